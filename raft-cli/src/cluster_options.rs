@@ -3,7 +3,7 @@
 
 use std::ffi::OsStr;
 
-use raft_kv_command_line::quoting::option;
+use raft_kv_command_line::quoting::quote_option;
 
 /// The global options that select the cluster and the user. Each element is the name of an option,
 /// and the option with its quoted value.
@@ -12,7 +12,7 @@ pub(crate) struct ClusterOptions(Vec<(&'static str, String)>);
 
 impl ClusterOptions {
     pub(crate) fn push(&mut self, name: &'static str, value: impl AsRef<OsStr>) {
-        self.0.push((name, option(name, value)));
+        self.0.push((name, quote_option(name, value)));
     }
 
     /// Appends to `arguments` each option that is not among them yet.
@@ -36,7 +36,7 @@ impl ClusterOptions {
 
     /// Adds the options to each `raft-cli` command that `advice` has in backticks. Nodes write such
     /// advice too, and cannot know how the user reaches them.
-    pub(crate) fn complete(&self, advice: &str) -> String {
+    pub(crate) fn add_to_commands_in(&self, advice: &str) -> String {
         const START: &str = "`raft-cli ";
 
         let mut text = String::new();
@@ -56,13 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_command_gets_the_options_that_it_lacks() {
+    fn suggested_commands_get_the_missing_connection_options() {
         let mut options = ClusterOptions::default();
         options.push("--endpoints", "a:1");
         options.push("--tls-dir", "my certs");
 
         assert_eq!(
-            options.complete("`raft-cli check`, `raft-kv log`, `raft-cli --endpoints b:1 status`."),
+            options.add_to_commands_in(
+                "`raft-cli check`, `raft-kv log`, `raft-cli --endpoints b:1 status`."
+            ),
             "`raft-cli check --endpoints a:1 --tls-dir 'my certs'`, `raft-kv log`, \
              `raft-cli --endpoints b:1 status --tls-dir 'my certs'`."
         );

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clear_yes_counts() {
+    fn confirmation_accepts_only_y_or_yes() {
         for answer in ["y", "Y", "yes", " Yes "] {
             assert!(check_answer(answer).is_ok(), "{answer}");
         }

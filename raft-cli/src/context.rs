@@ -18,12 +18,12 @@ use raft_kv_command_line::quoting::quote;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::arg_parsers::{parse_nonzero_duration, prefix_option};
 use crate::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Format, Output, note};
+use crate::output::{Format, Output, print_note};
 use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
-use crate::values::{duration, prefix_option};
 
 /// The default of `--endpoints`: the nodes that `cargo xtask cluster` starts.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
@@ -36,14 +36,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
 /// How long to wait before polling the cluster again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a finished command may take to close its session.
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Limit on the size of a value that is read from a file or a pipe. No server accepts larger ones.
-const VALUE_BYTES_MAX: u64 = 64 << 20;
+const INPUT_VALUE_BYTES_MAX: u64 = 64 << 20;
 
 /// Options that all commands share.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalOptions {
     /// Members to contact, HOST:PORT,… [default: 127.0.0.1:7101 to 7103]
     #[arg(
         long,
@@ -53,7 +53,7 @@ pub(crate) struct Global {
         value_delimiter = ',',
         hide_default_value = true,
         default_value = DEFAULT_ENDPOINTS,
-        value_parser = trimmed
+        value_parser = parse_trimmed
     )]
     pub(crate) endpoints: Vec<String>,
 
@@ -83,7 +83,7 @@ pub(crate) struct Global {
         env = "RAFT_TIMEOUT",
         value_name = "TIME",
         default_value = "5s",
-        value_parser = duration
+        value_parser = parse_nonzero_duration
     )]
     pub(crate) timeout: Duration,
 
@@ -100,9 +100,9 @@ pub(crate) struct Global {
     pub(crate) output: Format,
 }
 
-impl Global {
+impl GlobalOptions {
     /// Converts the endpoints from URLs, as `etcdctl` takes them, to `HOST:PORT` addresses.
-    pub(crate) fn remove_schemes(&mut self) -> Outcome {
+    pub(crate) fn remove_url_schemes(&mut self) -> Outcome {
         for endpoint in &mut self.endpoints {
             let address = match endpoint.split_once("://") {
                 Some(("https", _)) if self.tls_dir.is_none() => {
@@ -140,14 +140,14 @@ impl Global {
 
 /// Parses one item of a comma-separated list, without the spaces around the item.
 #[expect(clippy::unnecessary_wraps, reason = "clap requires a result")]
-fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
+fn parse_trimmed(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.trim().to_owned())
 }
 
 /// The state that a command runs with. All commands of an interactive shell share one context.
 pub(crate) struct Context {
     client: Client,
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     /// The time at which the current command times out.
     pub(crate) deadline: Instant,
     pub(crate) output: Output,
@@ -157,19 +157,19 @@ pub(crate) struct Context {
     /// The shell's line editor, lent to the running command. The editor holds the input that was
     /// typed ahead, so confirmation prompts must read through it.
     pub(crate) editor: Option<LineEditor>,
-    pub(crate) interrupt: Interrupt,
+    pub(crate) interrupt: InterruptHandler,
 }
 
 /// Creates a client for the members in `--endpoints`. Must be called within a tokio runtime.
-pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
+pub(crate) fn connect(global: &GlobalOptions) -> Result<Client, Failure> {
     Ok(Client::connect(
         global.endpoints.iter().cloned(),
-        options(global)?,
+        client_options(global)?,
     )?)
 }
 
 /// Builds the options of the client from the global command-line options.
-pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
+pub(crate) fn client_options(global: &GlobalOptions) -> Result<Options, Failure> {
     let token = global.token_file.as_ref().map(|path| read_token(path));
     // With a token, `ca.crt` is enough.
     if token.is_none()
@@ -184,7 +184,7 @@ pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
 
     let mut options = Options::default();
     options.timeout = global.timeout;
-    options.connect_timeout = CONNECT_TIMEOUT * distance(global);
+    options.connect_timeout = CONNECT_TIMEOUT * timeout_factor(global);
     options.tls_dir = global.tls_dir.clone();
     options.tunnels = global.tunnel.clone().map(crate::tunnel::tunnels);
     options.token = token.transpose()?;
@@ -193,7 +193,7 @@ pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
 
 /// Returns the factor for [`STATUS_TIMEOUT`] and [`CONNECT_TIMEOUT`]. It grows with `--timeout`,
 /// which users raise for a cluster with a long round-trip time.
-fn distance(global: &Global) -> u32 {
+fn timeout_factor(global: &GlobalOptions) -> u32 {
     match global.timeout.as_secs() {
         ..10 => 1,
         10..20 => 2,
@@ -203,21 +203,21 @@ fn distance(global: &Global) -> u32 {
 
 /// Reads an authentication token from a file. The token must never appear in an error.
 fn read_token(path: &Path) -> Result<Token, Failure> {
-    let unreadable = |error: io::Error| {
+    let read_failure = |error: io::Error| {
         Failure::usage(format!(
             "cannot read the token in {}: {error}",
             path.display()
         ))
     };
 
-    let found = fs::metadata(path).map_err(unreadable)?;
+    let metadata = fs::metadata(path).map_err(read_failure)?;
     // The file's group may read the token, because Kubernetes needs that for its secrets.
-    if system::is_open_to_all(&found) {
+    if system::is_open_to_all(&metadata) {
         let message = format!("all users of this machine can read {}", path.display());
         return Err(Failure::usage(message).hint("run `chmod 600` on it"));
     }
 
-    let text = fs::read_to_string(path).map_err(unreadable)?;
+    let text = fs::read_to_string(path).map_err(read_failure)?;
     Token::parse(&text).ok_or_else(|| {
         let message = format!("{} does not contain a token", path.display());
         Failure::usage(message).hint("create one: (umask 077 && raft-cli user token NAME > FILE)")
@@ -225,7 +225,7 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
 }
 
 impl Context {
-    pub(crate) fn new(global: Global, client: Client, mut output: Output) -> Context {
+    pub(crate) fn new(global: GlobalOptions, client: Client, mut output: Output) -> Context {
         output.cluster_options = global.cluster_options();
         Context {
             client,
@@ -234,7 +234,7 @@ impl Context {
             output,
             is_shell: false,
             editor: None,
-            interrupt: Interrupt::default(),
+            interrupt: InterruptHandler::default(),
         }
     }
 
@@ -251,29 +251,29 @@ impl Context {
 
     /// Returns a client for long-running commands, which have no overall deadline. Each request may
     /// take `--timeout`.
-    pub(crate) fn patient_client(&self) -> Client {
+    pub(crate) fn client_without_deadline(&self) -> Client {
         self.client.timeout(self.global.timeout)
     }
 
     /// Returns a client for cleaning up after a command. The client gets a grace period even if the
     /// deadline has passed.
     pub(crate) fn cleanup_client(&self) -> Client {
-        let soon = Instant::now() + CLOSE_TIMEOUT.min(self.global.timeout);
-        self.client.until(self.deadline.max(soon))
+        let grace_deadline = Instant::now() + SESSION_CLOSE_TIMEOUT.min(self.global.timeout);
+        self.client.until(self.deadline.max(grace_deadline))
     }
 
     /// How long to wait for the status of a member that seems to be down.
     pub(crate) fn status_timeout(&self) -> Duration {
-        STATUS_TIMEOUT * distance(&self.global)
+        STATUS_TIMEOUT * timeout_factor(&self.global)
     }
 
     /// The environment variables with which another `raft-cli` uses the same cluster.
-    pub(crate) fn cluster_variables(&self) -> Vec<(&'static str, OsString)> {
+    pub(crate) fn cluster_env_vars(&self) -> Vec<(&'static str, OsString)> {
         // The members may have changed since this process started.
         let mut endpoints = self.global.endpoints.clone();
-        let mut known = self.client.known_addresses();
-        known.retain(|address| !endpoints.contains(address));
-        endpoints.append(&mut known);
+        let mut discovered = self.client.known_addresses();
+        discovered.retain(|address| !endpoints.contains(address));
+        endpoints.append(&mut discovered);
 
         let mut variables = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
         if let Some(command) = &self.global.tunnel {
@@ -297,7 +297,7 @@ impl Context {
 
     /// Formats the command `name` on `keys`, for the user to paste. `name` is `history`, `revert`
     /// or `watch`.
-    pub(crate) fn command_line(&self, name: &str, keys: &KeyRange, options: &str) -> String {
+    pub(crate) fn suggested_command(&self, name: &str, keys: &KeyRange, options: &str) -> String {
         let options = self.output.cluster_options.append_to(options);
         let start = keys.start();
         let key = quote(system::os_string(start.to_vec()));
@@ -311,8 +311,8 @@ impl Context {
             _ => format!("{} {options}", prefix_option(start)),
         };
 
-        let program = if self.is_shell { "" } else { "raft-cli " };
-        format!("{program}{name} {arguments}")
+        let binary_prefix = if self.is_shell { "" } else { "raft-cli " };
+        format!("{binary_prefix}{name} {arguments}")
     }
 
     /// Restarts the time limit of `--timeout`.
@@ -321,9 +321,9 @@ impl Context {
     }
 
     /// Closes the client's session, if it has one.
-    pub(crate) async fn close(&self) {
+    pub(crate) async fn close_session(&self) {
         self.client
-            .timeout(CLOSE_TIMEOUT.min(self.global.timeout))
+            .timeout(SESSION_CLOSE_TIMEOUT.min(self.global.timeout))
             .close()
             .await;
     }
@@ -332,7 +332,7 @@ impl Context {
     /// itself.
     pub(crate) fn read_value(&mut self, argument: OsString) -> Result<Bytes, Failure> {
         match argument.as_encoded_bytes() {
-            b"-" => self.read_input("use @FILE instead"),
+            b"-" => self.read_stdin("use @FILE instead"),
             [b'@', path @ ..] => self.read_file(&system::os_string(path.to_vec())),
             _ => Ok(argument.into_encoded_bytes().into()),
         }
@@ -340,7 +340,7 @@ impl Context {
 
     /// Reads the value to store like [`read_value`](Self::read_value). With `is_literal`, the
     /// argument itself is always the value.
-    pub(crate) fn new_value(
+    pub(crate) fn read_value_to_store(
         &mut self,
         argument: OsString,
         is_literal: bool,
@@ -360,19 +360,19 @@ impl Context {
     /// Reads a file, or standard input for `-`.
     pub(crate) fn read_file(&mut self, path: &OsStr) -> Result<Bytes, Failure> {
         if path == "-" {
-            return self.read_input("give a FILE");
+            return self.read_stdin("give a FILE");
         }
-        self.check_input(Path::new(path))?;
+        self.check_not_shell_stdin(Path::new(path))?;
 
         let name = path.display().to_string();
         let file = File::open(path)
             .map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
-        read_all(file, &name)
+        read_value_to_end(file, &name)
     }
 
     /// Fails if `path` is the standard input of the shell. Reading it would swallow the next
     /// commands.
-    pub(crate) fn check_input(&self, path: &Path) -> Outcome {
+    pub(crate) fn check_not_shell_stdin(&self, path: &Path) -> Outcome {
         if self.is_shell && (path == Path::new("-") || system::is_stdin(path)) {
             let message = "the shell reads its commands from standard input; give a FILE";
             return Err(Failure::usage(message));
@@ -381,53 +381,53 @@ impl Context {
     }
 
     /// Reads standard input to its end. Fails in the shell, with `alternative` as the advice.
-    fn read_input(&mut self, instead: &str) -> Result<Bytes, Failure> {
+    fn read_stdin(&mut self, alternative: &str) -> Result<Bytes, Failure> {
         if self.is_shell {
             let message = "the shell reads its commands from standard input";
-            return Err(Failure::usage(format!("{message}; {instead}")));
+            return Err(Failure::usage(format!("{message}; {alternative}")));
         }
 
         if io::stdin().is_terminal() {
-            note("reading standard input; Ctrl-D ends it");
+            print_note("reading standard input; Ctrl-D ends it");
         }
-        let value = read_all(io::stdin().lock(), "standard input");
+        let value = read_value_to_end(io::stdin().lock(), "standard input");
         // `--timeout` applies to the cluster, not to the process that writes the value.
         self.restart_deadline();
         value
     }
 }
 
-fn read_all(source: impl Read, name: &str) -> Result<Bytes, Failure> {
+fn read_value_to_end(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     let mut value = Vec::new();
     source
         // Read one extra byte, to detect input that exceeds the limit.
-        .take(VALUE_BYTES_MAX + 1)
+        .take(INPUT_VALUE_BYTES_MAX + 1)
         .read_to_end(&mut value)
         .map_err(|error| Failure::new(Exit::Other, format!("cannot read {name}: {error}")))?;
 
-    if value.len() as u64 > VALUE_BYTES_MAX {
+    if value.len() as u64 > INPUT_VALUE_BYTES_MAX {
         return Err(Failure::new(
-            Exit::Refused,
-            format!("{name} is longer than {VALUE_BYTES_MAX} bytes"),
+            Exit::Rejected,
+            format!("{name} is longer than {INPUT_VALUE_BYTES_MAX} bytes"),
         ));
     }
     Ok(value.into())
 }
 
 /// The exit status of a process that a signal ended, as a shell reports it.
-pub(crate) fn status_of_signal(signal: i32) -> u8 {
+pub(crate) fn exit_status_of_signal(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
 /// Handles SIGINT and SIGTERM: passes a signal to the command that waits for one, or else exits the
 /// process.
 #[derive(Clone, Default)]
-pub(crate) struct Interrupt {
+pub(crate) struct InterruptHandler {
     /// Wakes the command that catches the next signal. `None` if a signal exits the process.
     catcher: Arc<Mutex<Option<Arc<Notify>>>>,
 }
 
-impl Interrupt {
+impl InterruptHandler {
     /// Installs the handlers for SIGINT and SIGTERM. Until then, these signals kill the process.
     ///
     /// # Panics
@@ -438,10 +438,10 @@ impl Interrupt {
         tokio::spawn(async move {
             loop {
                 let number = signals.next().await;
-                match interrupt.take() {
+                match interrupt.take_catcher() {
                     Some(catcher) => catcher.notify_one(),
                     None => {
-                        let status = status_of_signal(number);
+                        let status = exit_status_of_signal(number);
                         system::end_if_interrupted(status);
                         process::exit(status.into());
                     }
@@ -452,10 +452,10 @@ impl Interrupt {
     }
 
     /// Catches the next signal while the returned value lives. A second signal ends the process.
-    pub(crate) fn catch(&self) -> Caught {
+    pub(crate) fn catch_next_signal(&self) -> SignalCatcher {
         let notify = Arc::new(Notify::new());
         *self.catcher.lock().unwrap_or_else(PoisonError::into_inner) = Some(notify.clone());
-        Caught {
+        SignalCatcher {
             interrupt: self.clone(),
             notify,
         }
@@ -463,18 +463,21 @@ impl Interrupt {
 
     /// Runs `writes` until they finish or a signal arrives, so that the caller can report their
     /// progress.
-    pub(crate) async fn or_stop(&self, writes: impl Future<Output = Outcome>) -> Outcome {
-        let caught = self.catch();
+    pub(crate) async fn run_writes_until_interrupted(
+        &self,
+        writes: impl Future<Output = Outcome>,
+    ) -> Outcome {
+        let caught = self.catch_next_signal();
         tokio::select! {
             outcome = writes => outcome,
-            () = caught.signal() => {
+            () = caught.wait_for_signal() => {
                 let message = "interrupted; the last write may have been applied";
                 Err(Failure::new(Exit::Unknown, message))
             }
         }
     }
 
-    fn take(&self) -> Option<Arc<Notify>> {
+    fn take_catcher(&self) -> Option<Arc<Notify>> {
         self.catcher
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -483,20 +486,20 @@ impl Interrupt {
 }
 
 /// A guard that catches the next SIGINT or SIGTERM, until it is dropped.
-pub(crate) struct Caught {
-    interrupt: Interrupt,
+pub(crate) struct SignalCatcher {
+    interrupt: InterruptHandler,
     notify: Arc<Notify>,
 }
 
-impl Caught {
+impl SignalCatcher {
     /// Waits until SIGINT or SIGTERM arrives.
-    pub(crate) async fn signal(&self) {
+    pub(crate) async fn wait_for_signal(&self) {
         self.notify.notified().await;
     }
 }
 
-impl Drop for Caught {
+impl Drop for SignalCatcher {
     fn drop(&mut self) {
-        self.interrupt.take();
+        self.interrupt.take_catcher();
     }
 }

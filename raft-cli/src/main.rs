@@ -20,24 +20,24 @@
 //! - `system` has the code that depends on the operating system.
 //! - `progress` draws progress bars.
 
+mod arg_parsers;
+mod batching;
 mod cluster_options;
 mod command_line;
 mod commands;
 mod confirm;
 mod context;
+mod export_format;
 mod failure;
-mod key_directory;
-mod key_file;
-mod key_source;
-mod many_keys;
+mod import_directory;
+mod import_source;
 mod output;
 mod progress;
-mod review;
 mod shell;
 mod spool;
 mod system;
 mod tunnel;
-mod values;
+mod value_diff;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -45,21 +45,21 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use raft_kv_client::{Client, Options};
-use raft_kv_command_line::documentation;
+use raft_kv_command_line::completions_and_man;
 use tokio::runtime::{self, Runtime};
 
 use crate::command_line::{Cli, Command, parse, usage_failure};
 use crate::commands::snapshot::SnapshotCommand;
 use crate::commands::{ShellCommand, certs, elect, lock};
-use crate::context::{Context, Global, connect};
+use crate::context::{Context, GlobalOptions, connect};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Output};
 
 fn main() -> ExitCode {
-    system::with_large_stack(run_program)
+    system::with_large_stack(parse_and_execute)
 }
 
-fn run_program() -> ExitCode {
+fn parse_and_execute() -> ExitCode {
     // `raft-cli lock` runs this binary again for its helper processes.
     if let Some(code) = lock::run_helper(std::env::args_os()) {
         return code;
@@ -68,7 +68,7 @@ fn run_program() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let cli = match parse(&words) {
         Ok(cli) => cli,
-        Err(error) => return report_usage(&error),
+        Err(error) => return report_parse_error(&error),
     };
 
     // At its prompt, the shell handles Ctrl-C and goes on.
@@ -92,24 +92,27 @@ fn execute(
     // Commands that need no cluster run without a tokio runtime or a client.
     let command = match command {
         Command::Completions { shell } => {
-            let script = documentation::completions(Cli::command(), shell);
-            let printed = output.raw(script.as_bytes()).and_then(|()| output.flush());
-            return finish(printed.map(|()| 0).map_err(Failure::from), &mut output);
+            let script = completions_and_man::completions(Cli::command(), shell);
+            let printed = output
+                .write_raw(script.as_bytes())
+                .and_then(|()| output.flush());
+            return report_result(printed.map(|()| 0).map_err(Failure::from), &mut output);
         }
         #[cfg(feature = "man")]
         Command::Manual { dir } => {
-            let written = documentation::write_manual(Cli::command(), &dir).map_err(|error| {
-                let dir = dir.display();
-                Failure::new(
-                    Exit::Other,
-                    format!("cannot write the manual to {dir}: {error}"),
-                )
-            });
-            return finish(written.map(|()| 0), &mut output);
+            let written =
+                completions_and_man::write_manual(Cli::command(), &dir).map_err(|error| {
+                    let dir = dir.display();
+                    Failure::new(
+                        Exit::Other,
+                        format!("cannot write the manual to {dir}: {error}"),
+                    )
+                });
+            return report_result(written.map(|()| 0), &mut output);
         }
         Command::Certs(command) => {
             let result = certs::certs(command, &mut output);
-            return finish(result.map(|()| 0), &mut output);
+            return report_result(result.map(|()| 0), &mut output);
         }
         command => command,
     };
@@ -123,7 +126,7 @@ fn execute(
         Ok(runtime) => runtime,
         Err(error) => {
             let failure = Failure::new(Exit::Other, format!("cannot start: {error}"));
-            return finish(Err(failure), &mut output);
+            return report_result(Err(failure), &mut output);
         }
     };
 
@@ -131,27 +134,27 @@ fn execute(
     let guard = runtime.enter();
     let client = match client_for(&command, &mut global) {
         Ok(client) => client,
-        Err(failure) => return finish(Err(failure), &mut output),
+        Err(failure) => return report_result(Err(failure), &mut output),
     };
     let mut context = Context::new(global, client, output);
     if handles_interrupts(&command)
         && let Err(error) = context.interrupt.handle_signals()
     {
         let failure = Failure::new(Exit::Other, format!("cannot handle signals: {error}"));
-        return finish(Err(failure), &mut context.output);
+        return report_result(Err(failure), &mut context.output);
     }
     drop(guard);
 
-    let result = run(&runtime, &mut context, command);
-    runtime.block_on(context.close());
-    let status = finish(result, &mut context.output);
+    let result = run_command(&runtime, &mut context, command);
+    runtime.block_on(context.close_session());
+    let status = report_result(result, &mut context.output);
     // Dropping the runtime would wait for blocked tasks.
     runtime.shutdown_background();
     status
 }
 
-fn client_for(command: &Command, global: &mut Global) -> Result<Client, Failure> {
-    global.remove_schemes()?;
+fn client_for(command: &Command, global: &mut GlobalOptions) -> Result<Client, Failure> {
+    global.remove_url_schemes()?;
 
     // `snapshot verify` sends no request, so a wrong certificate or token must not stop it.
     if let Command::Shared(ShellCommand::Snapshot(SnapshotCommand::Verify { .. })) = command {
@@ -161,7 +164,7 @@ fn client_for(command: &Command, global: &mut Global) -> Result<Client, Failure>
 }
 
 /// Runs a command. Returns the exit status.
-fn run(runtime: &Runtime, context: &mut Context, command: Command) -> Result<u8, Failure> {
+fn run_command(runtime: &Runtime, context: &mut Context, command: Command) -> Result<u8, Failure> {
     match command {
         Command::Lock(args) => runtime.block_on(lock::lock(context, args)),
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => {
@@ -197,7 +200,7 @@ fn handles_interrupts(command: &Command) -> bool {
 }
 
 /// Prints the parser's message: an error, or the text of --help and --version.
-fn report_usage(error: &clap::Error) -> ExitCode {
+fn report_parse_error(error: &clap::Error) -> ExitCode {
     // If the message cannot be written, there is no other place to report that.
     let _ = error.print();
     if !error.use_stderr() {
@@ -208,7 +211,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
     if wants_json(std::env::args_os().skip(1)) {
         let mut output = Output::new(Format::Json);
         let printed = output
-            .json(&usage_failure(error).json())
+            .write_json(&usage_failure(error).json())
             .and_then(|()| output.flush());
         if printed.is_err_and(|error| error.kind() != io::ErrorKind::BrokenPipe) {
             return ExitCode::from(Exit::Other as u8);
@@ -240,7 +243,7 @@ fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
 }
 
 /// Prints the failure, if `result` is one. Returns the exit status of the process.
-fn finish(result: Result<u8, Failure>, output: &mut Output) -> u8 {
+fn report_result(result: Result<u8, Failure>, output: &mut Output) -> u8 {
     let failure = match result {
         Ok(status) => return status,
         Err(failure) => failure,

@@ -15,16 +15,16 @@ use raft_kv_api::{KeyValue, escape, escape_json};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use crate::arg_parsers::format_lease_id;
 use crate::cluster_options::ClusterOptions;
 use crate::system;
-use crate::values::format_lease_id;
 
 /// How often to check whether the reader of standard output has closed the pipe.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a command may wait at a terminal before it prints a note about the wait.
 pub(crate) const SILENT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of bytes of a value that a human-readable list shows.
-pub(crate) const SHOWN_BYTES: usize = 60;
+pub(crate) const SHOWN_VALUE_BYTES_MAX: usize = 60;
 
 /// The values of `--output`.
 // With doc comments on the variants, the help of every command would be three times as long.
@@ -40,7 +40,7 @@ pub(crate) struct Output {
     format: Format,
     is_terminal: bool,
     /// Whether control characters become `\xNN`.
-    escapes: bool,
+    escapes_control_characters: bool,
     out: BufWriter<Stdout>,
     /// The connection options to add to suggested commands. Empty in the shell.
     pub(crate) cluster_options: ClusterOptions,
@@ -52,7 +52,7 @@ impl Output {
         Output {
             format,
             is_terminal,
-            escapes: is_terminal,
+            escapes_control_characters: is_terminal,
             out: BufWriter::with_capacity(64 << 10, io::stdout()),
             cluster_options: ClusterOptions::default(),
         }
@@ -68,82 +68,82 @@ impl Output {
 
     /// Runs `print` with control characters escaped, even for a pipe. Use it for output that people
     /// read in a log.
-    pub(crate) fn escaped<T>(&mut self, print: impl FnOnce(&mut Output) -> T) -> T {
-        self.escapes = true;
+    pub(crate) fn with_escaping<T>(&mut self, print: impl FnOnce(&mut Output) -> T) -> T {
+        self.escapes_control_characters = true;
         let printed = print(self);
-        self.escapes = self.is_terminal;
+        self.escapes_control_characters = self.is_terminal;
         printed
     }
 
     /// Formats an error or a hint for printing: adds the connection options to the commands in
     /// `text`, and replaces control characters.
-    pub(crate) fn advice(&self, text: &str) -> String {
-        printable(&self.cluster_options.complete(text))
+    pub(crate) fn format_advice(&self, text: &str) -> String {
+        replace_control_characters(&self.cluster_options.add_to_commands_in(text))
     }
 
     /// Writes bytes unchanged, also to a terminal.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)
     }
 
     /// Writes text or a value. At a terminal, escapes all control characters except line breaks and
     /// tabs.
-    pub(crate) fn text(&mut self, text: impl AsRef<[u8]>) -> io::Result<()> {
+    pub(crate) fn write_text(&mut self, text: impl AsRef<[u8]>) -> io::Result<()> {
         let text = text.as_ref();
         // Pipes and files get the exact bytes. Only a terminal would act on escape sequences in
         // them.
-        if !self.escapes {
-            return self.raw(text);
+        if !self.escapes_control_characters {
+            return self.write_raw(text);
         }
 
         for part in text.split_inclusive(|byte| b"\n\t".contains(byte)) {
             let end = usize::from(part.ends_with(b"\n") || part.ends_with(b"\t"));
             let (part, end) = part.split_at(part.len() - end);
-            self.raw(escape(part).as_bytes())?;
-            self.raw(end)?;
+            self.write_raw(escape(part).as_bytes())?;
+            self.write_raw(end)?;
         }
         Ok(())
     }
 
     /// Writes a single value and a newline.
-    pub(crate) fn value(&mut self, value: &[u8]) -> io::Result<()> {
-        self.text(value)?;
-        self.raw(b"\n")
+    pub(crate) fn write_value(&mut self, value: &[u8]) -> io::Result<()> {
+        self.write_text(value)?;
+        self.write_raw(b"\n")
     }
 
     /// Writes a line of text.
-    pub(crate) fn line(&mut self, text: impl fmt::Display) -> io::Result<()> {
-        self.value(text.to_string().as_bytes())
+    pub(crate) fn write_line(&mut self, text: impl fmt::Display) -> io::Result<()> {
+        self.write_value(text.to_string().as_bytes())
     }
 
     /// Writes keys and values on one line, with tabs between them.
-    pub(crate) fn fields(&mut self, fields: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn write_fields(&mut self, fields: &[&[u8]]) -> io::Result<()> {
         for (number, field) in fields.iter().enumerate() {
             if number > 0 {
-                self.raw(b"\t")?;
+                self.write_raw(b"\t")?;
             }
-            if self.escapes {
-                self.raw(escape(field).as_bytes())?;
+            if self.escapes_control_characters {
+                self.write_raw(escape(field).as_bytes())?;
             } else {
-                self.raw(field)?;
+                self.write_raw(field)?;
             }
         }
-        self.raw(b"\n")
+        self.write_raw(b"\n")
     }
 
     /// Writes a JSON value on one line.
-    pub(crate) fn json(&mut self, value: &Value) -> io::Result<()> {
+    pub(crate) fn write_json(&mut self, value: &Value) -> io::Result<()> {
         // JSON is escaped for pipes too, because escaping does not change the decoded value.
-        self.raw(escape_json(value.to_string()).as_bytes())?;
-        self.raw(b"\n")
+        self.write_raw(escape_json(value.to_string()).as_bytes())?;
+        self.write_raw(b"\n")
     }
 
     /// Writes a result: as a line of text, or with `-o json` as a JSON value.
-    pub(crate) fn result(&mut self, text: impl fmt::Display, json: &Value) -> io::Result<()> {
+    pub(crate) fn write_result(&mut self, text: impl fmt::Display, json: &Value) -> io::Result<()> {
         if self.is_json() {
-            self.json(json)
+            self.write_json(json)
         } else {
-            self.line(text)
+            self.write_line(text)
         }
     }
 
@@ -155,7 +155,7 @@ impl Output {
 
 /// Waits until the reader of standard output closes the pipe. In `watch a | head -1`, this ends the
 /// watch before the next change, which may come days later.
-pub(crate) async fn reader_gone() {
+pub(crate) async fn wait_for_stdout_closed() {
     while system::stdout_has_reader() {
         sleep(READER_CHECK_INTERVAL).await;
     }
@@ -163,50 +163,57 @@ pub(crate) async fn reader_gone() {
 
 /// Replaces control characters. Text from a node must stay on one line, and must not control the
 /// terminal.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn replace_control_characters(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
 
 /// Prints a line that starts with `note:` on standard error. Write errors are ignored.
-pub(crate) fn note(text: impl fmt::Display) {
-    let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
+pub(crate) fn print_note(text: impl fmt::Display) {
+    let _ = writeln!(
+        io::stderr(),
+        "note: {}",
+        replace_control_characters(&text.to_string())
+    );
 }
 
 /// Like [`print_note`], but only if standard error is a terminal.
-pub(crate) fn note_at_terminal(text: impl fmt::Display) {
+pub(crate) fn print_note_at_terminal(text: impl fmt::Display) {
     if io::stderr().is_terminal() {
-        note(text);
+        print_note(text);
     }
 }
 
 /// Awaits `work`. After [`SILENT_WAIT_MAX`], prints a "waiting for" note at a terminal.
-pub(crate) async fn waiting_for<T>(what: impl fmt::Display, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_waiting_note<T>(
+    description: impl fmt::Display,
+    work: impl Future<Output = T>,
+) -> T {
     let mut work = pin!(work);
     if let Ok(done) = timeout(SILENT_WAIT_MAX, &mut work).await {
         return done;
     }
 
-    note_at_terminal(format_args!("waiting for {what}"));
+    print_note_at_terminal(format_args!("waiting for {description}"));
     work.await
 }
 
 /// Truncates a value to [`SHOWN_VALUE_BYTES_MAX`], and marks the cut with an ellipsis.
-pub(crate) fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
-    shortened_to(SHOWN_BYTES, value)
+pub(crate) fn truncate_value(value: &[u8]) -> Cow<'_, [u8]> {
+    truncate_value_to(SHOWN_VALUE_BYTES_MAX, value)
 }
 
 /// Truncates a value to at most `max` bytes, and marks the cut with an ellipsis.
-pub(crate) fn shortened_to(max: usize, value: &[u8]) -> Cow<'_, [u8]> {
-    if value.len() <= max {
+pub(crate) fn truncate_value_to(bytes_max: usize, value: &[u8]) -> Cow<'_, [u8]> {
+    if value.len() <= bytes_max {
         return value.into();
     }
 
     // Cut at a UTF-8 character boundary, or the partial character would be printed as escapes.
     let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
-    let end = (max - 3..=max).rfind(starts_character);
-    let (start, _) = value.split_at(end.unwrap_or(max));
+    let end = (bytes_max - 3..=bytes_max).rfind(starts_character);
+    let (start, _) = value.split_at(end.unwrap_or(bytes_max));
     [start, "…".as_bytes()].concat().into()
 }
 
@@ -231,7 +238,7 @@ pub(crate) fn kv_json(kv: &KeyValue) -> Value {
 }
 
 /// Adds a field to a JSON object.
-pub(crate) fn add(object: &mut Value, field: &str, value: Value) {
+pub(crate) fn add_json_field(object: &mut Value, field: &str, value: Value) {
     if let Some(fields) = object.as_object_mut() {
         fields.insert(field.to_owned(), value);
     }
@@ -248,7 +255,7 @@ impl fmt::Display for DisplayKey<'_> {
 
 /// Formats rows under a heading, with two spaces between columns. The columns named in `numeric`
 /// are aligned to the right.
-pub(crate) fn table(heading: &[&str], numeric: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn format_table(heading: &[&str], numeric: &[&str], rows: &[Vec<String>]) -> String {
     let widths = column_widths(heading, rows);
     let heading_row: Vec<String> = heading.iter().map(|name| (*name).to_owned()).collect();
 
@@ -308,8 +315,9 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_cut_between_characters() {
-        let text = |value: String| String::from_utf8(shortened(value.as_bytes()).into()).unwrap();
+    fn long_value_is_truncated_at_a_character_boundary() {
+        let text =
+            |value: String| String::from_utf8(truncate_value(value.as_bytes()).into()).unwrap();
         assert_eq!(text("a".repeat(60)), "a".repeat(60));
         assert_eq!(text("a".repeat(61)), "a".repeat(60) + "…");
         assert_eq!(
@@ -319,18 +327,18 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_are_replaced() {
-        assert_eq!(printable("a\nb\x1b[31m"), "a b [31m");
+    fn control_characters_become_spaces() {
+        assert_eq!(replace_control_characters("a\nb\x1b[31m"), "a b [31m");
     }
 
     #[test]
-    fn columns_are_as_wide_as_their_widest_cell() {
+    fn table_columns_are_as_wide_as_their_widest_cell() {
         let rows = [
             vec!["1".to_owned(), "leader".into(), "9".into()],
             vec!["12".into(), "ü".into(), "100".into()],
         ];
         assert_eq!(
-            table(&["ID", "ROLE", "LAG"], &["ID", "LAG"], &rows),
+            format_table(&["ID", "ROLE", "LAG"], &["ID", "LAG"], &rows),
             "ID  ROLE    LAG\n 1  leader    9\n12  ü       100\n"
         );
     }

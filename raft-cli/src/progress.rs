@@ -3,17 +3,17 @@
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Creates a progress bar for `total` keys. `action` is its label, such as "writing".
-pub(crate) fn keys(action: &'static str, total: u64) -> ProgressBar {
+pub(crate) fn bar_for_keys(action: &'static str, total: u64) -> ProgressBar {
     let template = "{msg} {bar:30} {human_pos} of {human_len} keys";
-    bar(template, action, total)
+    new_bar(template, action, total)
 }
 
 /// Creates a progress bar for `total` bytes.
-pub(crate) fn bytes(action: &'static str, total: u64) -> ProgressBar {
-    bar("{msg} {bar:30} {bytes} of {total_bytes}", action, total)
+pub(crate) fn bar_for_bytes(action: &'static str, total: u64) -> ProgressBar {
+    new_bar("{msg} {bar:30} {bytes} of {total_bytes}", action, total)
 }
 
-fn bar(template: &str, action: &'static str, total: u64) -> ProgressBar {
+fn new_bar(template: &str, action: &'static str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("our templates are valid");
     let bar = ProgressBar::new(total).with_style(style);
     bar.with_message(action)

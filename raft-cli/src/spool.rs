@@ -33,16 +33,16 @@ impl<T: Serialize> Spool<T> {
     pub(crate) fn push(&mut self, element: &T) -> Outcome {
         let encoded = packed::append(Vec::new(), element);
         let length = encoded.len().to_ne_bytes();
-        self.file.write_all(&length).map_err(failure)?;
-        self.file.write_all(&encoded).map_err(failure)
+        self.file.write_all(&length).map_err(temp_file_failure)?;
+        self.file.write_all(&encoded).map_err(temp_file_failure)
     }
 
     pub(crate) fn into_reader(self) -> Result<SpoolReader<T>, Failure> {
         let mut file = self
             .file
             .into_inner()
-            .map_err(|error| failure(error.into_error()))?;
-        file.rewind().map_err(failure)?;
+            .map_err(|error| temp_file_failure(error.into_error()))?;
+        file.rewind().map_err(temp_file_failure)?;
         Ok(SpoolReader {
             file: BufReader::new(file),
             element: PhantomData,
@@ -59,27 +59,31 @@ pub(crate) struct SpoolReader<T> {
 impl<T: DeserializeOwned> SpoolReader<T> {
     /// Goes back to the first element.
     pub(crate) fn rewind(&mut self) -> Outcome {
-        self.file.rewind().map_err(failure)
+        self.file.rewind().map_err(temp_file_failure)
     }
 
     /// Reads the next element. Returns `None` at the end of the list.
     pub(crate) fn read(&mut self) -> Result<Option<T>, Failure> {
-        if self.file.fill_buf().map_err(failure)?.is_empty() {
+        if self.file.fill_buf().map_err(temp_file_failure)?.is_empty() {
             return Ok(None);
         }
 
         let mut length = [0; size_of::<usize>()];
-        self.file.read_exact(&mut length).map_err(failure)?;
+        self.file
+            .read_exact(&mut length)
+            .map_err(temp_file_failure)?;
         let mut encoded = vec![0; usize::from_ne_bytes(length)];
-        self.file.read_exact(&mut encoded).map_err(failure)?;
+        self.file
+            .read_exact(&mut encoded)
+            .map_err(temp_file_failure)?;
 
         let element = packed::unpack("element", &encoded.into(), 0)
-            .map_err(|error| failure(io::Error::other(error)))?;
+            .map_err(|error| temp_file_failure(io::Error::other(error)))?;
         Ok(Some(element))
     }
 }
 
-fn failure(error: io::Error) -> Failure {
+fn temp_file_failure(error: io::Error) -> Failure {
     let dir = std::env::temp_dir();
     let message = format!("cannot use a temporary file in {}: {error}", dir.display());
     let variable = if cfg!(windows) { "TMP" } else { "TMPDIR" };
@@ -94,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_list_moves_to_a_file_and_keeps_its_order() {
+    fn large_spool_spills_to_a_file_and_keeps_its_order() {
         let put = |number: u8| Put::new(vec![number], vec![number; 1 << 20]);
         let mut spool = Spool::new();
         for number in 0..10 {

@@ -11,12 +11,12 @@ use crate::system;
 /// Returns a connector that runs `command` for each connection, with the address as the last
 /// argument.
 pub(crate) fn tunnels(command: String) -> Tunnels {
-    Tunnels::new(move |address| std::future::ready(open(&command, &address)))
+    Tunnels::new(move |address| std::future::ready(open_tunnel(&command, &address)))
 }
 
 /// Starts the tunnel command. Its standard input and output carry the connection, and the command
 /// ends when they close.
-fn open(command: &str, address: &str) -> io::Result<Tunnel> {
+fn open_tunnel(command: &str, address: &str) -> io::Result<Tunnel> {
     let words = shell_words::split(command).map_err(io::Error::other)?;
     let Some((program, arguments)) = words.split_first() else {
         return Err(io::Error::other("--tunnel is empty"));

@@ -9,33 +9,33 @@
 
 mod common;
 
-mod access;
-mod advice;
+mod access_control;
 mod bench;
 #[cfg(feature = "tls")]
 mod certs;
-mod commands;
 mod coordination;
-mod dropped_input;
-mod etcdctl;
-mod export;
-mod keys;
+mod custom_state_machine;
+mod etcdctl_compatibility;
+mod export_import;
+mod history;
+mod import_sync;
+mod key_selection;
+mod key_value_commands;
 #[cfg(feature = "tls")]
 mod load_balancer;
 mod lock;
-mod lock_lease;
-mod locks;
+mod lock_listing;
+mod lock_watchdog;
+mod lock_with_lease;
 mod newer_cluster;
-mod past;
+mod pipes_signals_and_backups;
 #[cfg(feature = "tls")]
 mod releases;
-mod replicated;
+mod silent_input_loss;
 mod split_brain;
 mod sqlite;
 mod status;
-mod sync;
-mod system;
+mod suggested_commands;
 mod terminal;
-mod usage;
-mod watch_command;
-mod watchdog;
+mod usage_errors;
+mod watch_exec;

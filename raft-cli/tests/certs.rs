@@ -13,7 +13,9 @@ use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports::port;
 use xtask_process::hermetic_command;
 
-use crate::common::{Ran, SHORT_TIMEOUT, command, quoted_program, run, words};
+use crate::common::{
+    CliOutput, SHORT_TIMEOUT, cli_command, quoted_binary_path, run_with_input, split_words,
+};
 
 /// A directory in which certificates are created.
 struct Certificates(TempDir);
@@ -22,32 +24,39 @@ impl Certificates {
     /// Creates a directory that has a CA.
     fn new() -> Certificates {
         let new = Certificates(tempfile::tempdir().unwrap());
-        new.ok(&["ca"]);
+        new.run_successfully(&["ca"]);
         new
     }
 
-    fn run(&self, arguments: &[&str]) -> Ran {
-        let mut certs = command();
-        run(certs.arg("certs").args(arguments).current_dir(&self.0), "")
+    fn run(&self, arguments: &[&str]) -> CliOutput {
+        let mut certs = cli_command();
+        run_with_input(certs.arg("certs").args(arguments).current_dir(&self.0), "")
     }
 
     /// Runs a command that must succeed. Returns its output.
-    fn ok(&self, arguments: &[&str]) -> String {
-        let ran = self.run(arguments);
-        assert_eq!((ran.status, ran.err.as_str()), (0, ""), "{arguments:?}");
-        ran.out
+    fn run_successfully(&self, arguments: &[&str]) -> String {
+        let result = self.run(arguments);
+        assert_eq!(
+            (result.status, result.stderr.as_str()),
+            (0, ""),
+            "{arguments:?}"
+        );
+        result.stdout
     }
 
     fn show(&self, arguments: &[&str]) -> Vec<Value> {
-        let ran = self.run(&[&["-o", "json", "show"], arguments].concat());
-        ran.json()[0]["certificates"].as_array().unwrap().clone()
+        let result = self.run(&[&["-o", "json", "show"], arguments].concat());
+        result.json_lines()[0]["certificates"]
+            .as_array()
+            .unwrap()
+            .clone()
     }
 
     fn read(&self, file: &str) -> String {
         fs::read_to_string(self.0.path().join("certs").join(file)).unwrap()
     }
 
-    fn mode(&self, path: &str) -> u32 {
+    fn file_mode(&self, path: &str) -> u32 {
         let path = self.0.path().join(path);
         path.metadata().unwrap().permissions().mode() & 0o7777
     }
@@ -69,13 +78,13 @@ impl Certificates {
 #[ignore = "needs openssl"]
 fn openssl_accepts_every_certificate() {
     let certificates = Certificates::new();
-    certificates.ok(&words("node 1 2 --host kv.example --host 10.0.0.1"));
-    certificates.ok(&["node", "*"]);
-    certificates.ok(&["client", "admin", "web"]);
+    certificates.run_successfully(&split_words("node 1 2 --host kv.example --host 10.0.0.1"));
+    certificates.run_successfully(&["node", "*"]);
+    certificates.run_successfully(&["client", "admin", "web"]);
     let verify = |options: &str, directory: &str| {
-        let place = format!("certs/{directory}");
+        let certs_dir = format!("certs/{directory}");
         certificates.openssl(&format!(
-            "verify -x509_strict {options} -CAfile {place}/ca.crt {place}/tls.crt"
+            "verify -x509_strict {options} -CAfile {certs_dir}/ca.crt {certs_dir}/tls.crt"
         ))
     };
     let mut subjects = BTreeSet::new();
@@ -91,15 +100,15 @@ fn openssl_accepts_every_certificate() {
                 .openssl(&format!("x509 -noout -subject -in {file}"))
                 .1,
         );
-        assert_eq!(certificates.mode(&format!("certs/{directory}")), 0o700);
+        assert_eq!(certificates.file_mode(&format!("certs/{directory}")), 0o700);
         assert_eq!(
-            certificates.mode(&format!("certs/{directory}/tls.key")),
+            certificates.file_mode(&format!("certs/{directory}/tls.key")),
             0o600
         );
     }
     assert_eq!(subjects.len(), 5, "{subjects:?}");
-    assert_eq!(certificates.mode("certs/ca"), 0o700);
-    assert_eq!(certificates.mode("certs/ca/ca.key"), 0o600);
+    assert_eq!(certificates.file_mode("certs/ca"), 0o700);
+    assert_eq!(certificates.file_mode("certs/ca/ca.key"), 0o600);
 
     for (directory, name, is_valid) in [
         ("node-1", "1.node.raft-kv.internal", true),
@@ -122,11 +131,11 @@ fn openssl_accepts_every_certificate() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn a_certificate_is_renewed_and_a_ca_is_not() {
+fn certs_renews_a_node_certificate_but_never_overwrites_the_ca() {
     let certificates = Certificates::new();
-    certificates.ok(&["node", "1", "--host", "kv.example"]);
+    certificates.run_successfully(&["node", "1", "--host", "kv.example"]);
     let old = ["tls.crt", "tls.key"].map(|name| certificates.read(&format!("node-1/{name}")));
-    certificates.ok(&["node", "1"]);
+    certificates.run_successfully(&["node", "1"]);
     let new = ["tls.crt", "tls.key"].map(|name| certificates.read(&format!("node-1/{name}")));
     assert!(old[0] != new[0] && old[1] != new[1]);
     let hosts = &certificates.show(&["certs/node-1/tls.crt"])[0]["hosts"];
@@ -138,40 +147,46 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
     assert_eq!(files.count(), 3);
 
     let ca = certificates.read("ca/ca.key");
-    let ran = certificates.run(&["ca"]);
-    ran.fails(2).says("certs/ca/ca.key already exists");
+    let result = certificates.run(&["ca"]);
+    result
+        .assert_fails_with(2)
+        .assert_stderr_has("certs/ca/ca.key already exists");
     assert_eq!(certificates.read("ca/ca.key"), ca);
 
     // During a CA rotation, `ca.crt` has both CAs, and the new CA signs.
-    let place = certificates.0.path().join("certs");
-    fs::rename(place.join("ca"), place.join("old")).unwrap();
-    certificates.ok(&["ca"]);
+    let certs_dir = certificates.0.path().join("certs");
+    fs::rename(certs_dir.join("ca"), certs_dir.join("old")).unwrap();
+    certificates.run_successfully(&["ca"]);
     let both = certificates.read("ca/ca.crt") + &certificates.read("old/ca.crt");
-    fs::write(place.join("ca/ca.crt"), &both).unwrap();
-    certificates.ok(&["node", "1"]);
+    fs::write(certs_dir.join("ca/ca.crt"), &both).unwrap();
+    certificates.run_successfully(&["node", "1"]);
     assert_eq!(certificates.read("node-1/ca.crt"), both);
     for (ca, accepted) in [("ca", true), ("old", false)] {
         let verify = format!("verify -CAfile certs/{ca}/ca.crt certs/node-1/tls.crt");
         assert_eq!(certificates.openssl(&verify).0, accepted, "{ca}");
     }
-    fs::write(place.join("ca/ca.crt"), certificates.read("old/ca.crt")).unwrap();
-    let ran = certificates.run(&["node", "1"]);
-    ran.exits(1).says("does not belong to the CA");
+    fs::write(certs_dir.join("ca/ca.crt"), certificates.read("old/ca.crt")).unwrap();
+    let result = certificates.run(&["node", "1"]);
+    result
+        .assert_exit_code(1)
+        .assert_stderr_has("does not belong to the CA");
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn show_knows_when_certificates_end() {
+fn certs_show_reports_expiry_dates() {
     let certificates = Certificates::new();
-    let ran = certificates.run(&["client", "web", "--days", "31"]);
+    let result = certificates.run(&["client", "web", "--days", "31"]);
     assert!(
-        ran.out.starts_with("FILE               FOR       EXPIRES"),
+        result
+            .stdout
+            .starts_with("FILE               FOR       EXPIRES"),
         "{}",
-        ran.out
+        result.stdout
     );
-    certificates.ok(&["node", "1", "--days", "36500"]);
+    certificates.run_successfully(&["node", "1", "--days", "36500"]);
     assert_eq!(certificates.run(&["show"]).status, 0);
-    certificates.ok(&["client", "admin", "--days", "30"]);
+    certificates.run_successfully(&["client", "admin", "--days", "30"]);
     assert_eq!(certificates.run(&["show"]).status, 0, "it is new");
 
     // This certificate was issued years ago, and expires soon.
@@ -179,15 +194,17 @@ fn show_knows_when_certificates_end() {
     let mut authority = Authority::new(home.path());
     authority.lifetime = Some(Duration::from_secs(20 * 86_400));
     let old = authority.user("old");
-    let ran = certificates.run(&["show", old.to_str().unwrap()]);
-    ran.exits(10).says("old/tls.crt expires in 20 days\n");
+    let result = certificates.run(&["show", old.to_str().unwrap()]);
+    result
+        .assert_exit_code(10)
+        .assert_stderr_has("old/tls.crt expires in 20 days\n");
 
     // Certificates from other tools, with both time formats of X.509.
     for (name, days) in [("short", 1), ("long", 20_000)] {
-        let (made, text) = certificates.openssl(&format!(
+        let (is_created, text) = certificates.openssl(&format!(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=admin -days {days} -keyout {name}.key -out {name}.crt"
         ));
-        assert!(made, "{text}");
+        assert!(is_created, "{text}");
     }
     let listed = certificates.show(&["certs", "short.crt", "long.crt"]);
     let cells = |field: &str| -> Vec<String> {
@@ -213,10 +230,13 @@ fn show_knows_when_certificates_end() {
 }
 
 #[test]
-fn wrong_files_and_names_are_explained() {
+fn certs_explains_invalid_files_and_names() {
     let certificates = Certificates(tempfile::tempdir().unwrap());
     let fails = |arguments: &[&str], status: i32, message: &str| {
-        certificates.run(arguments).fails(status).says(message);
+        certificates
+            .run(arguments)
+            .assert_fails_with(status)
+            .assert_stderr_has(message);
     };
     fails(
         &["node", "1"],
@@ -224,7 +244,7 @@ fn wrong_files_and_names_are_explained() {
         "there is no certs/ca/ca.crt\nhint: `raft-cli certs ca`",
     );
     fails(&["show"], 3, "cannot read certs: No such file");
-    certificates.ok(&["ca"]);
+    certificates.run_successfully(&["ca"]);
     fails(&["node", "0"], 2, "the id of a node");
     fails(&["node", "1", "--host", "kv1:7101"], 2, "without a port");
     fails(
@@ -257,11 +277,11 @@ fn wrong_files_and_names_are_explained() {
 /// still find the certificates.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn bench_and_commands_with_a_lock_use_the_certificates() {
+fn bench_and_commands_run_under_a_lock_inherit_the_tls_credentials() {
     let certificates = Certificates::new();
-    certificates.ok(&["node", "1"]);
-    certificates.ok(&["client", "web"]);
-    certificates.ok(&["client", "admin"]);
+    certificates.run_successfully(&["node", "1"]);
+    certificates.run_successfully(&["client", "web"]);
+    certificates.run_successfully(&["client", "admin"]);
     let home = certificates.0.path();
     let address = format!("127.0.0.1:{}", port());
     let mut config = NodeConfig::new(1, home.join("data"), [(1, address.clone())]);
@@ -270,50 +290,55 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
     let server = runtime.block_on(Server::start(config)).unwrap();
 
     let cli = |arguments: &[&str]| {
-        let mut cli = command();
+        let mut cli = cli_command();
         cli.args(["--endpoints", &address])
             .env("RAFT_TIMEOUT", "30s");
-        run(cli.args(arguments).current_dir(home), "")
+        run_with_input(cli.args(arguments).current_dir(home), "")
     };
-    let program = quoted_program();
-    let script = format!("cd / && {program} put a 1 && {program} get a");
+    let binary = quoted_binary_path();
+    let script = format!("cd / && {binary} put a 1 && {binary} get a");
     let web = ["--tls-dir", "certs/web"];
     for hold in [&["lock", "l"][..], &["elect", "e", "v"]] {
-        let ran = cli(&[&web, hold, &["--", "sh", "-c", &script]].concat());
+        let result = cli(&[&web, hold, &["--", "sh", "-c", &script]].concat());
         assert!(
-            ran.status == 0 && ran.out.ends_with("\n1\n"),
-            "{hold:?}: {ran:?}"
+            result.status == 0 && result.stdout.ends_with("\n1\n"),
+            "{hold:?}: {result:?}"
         );
     }
     let bench = ["bench", "--seconds", "1", "--warm-up", "0", "--keys", "9"];
-    cli(&[&web[..], &bench].concat()).exits(0);
+    cli(&[&web[..], &bench].concat()).assert_exit_code(0);
 
     let admin = ["--tls-dir", "certs/admin"];
     let added = cli(&[&admin[..], &["user", "add", "batch"]].concat());
-    added.exits(0);
+    added.assert_exit_code(0);
     let token = cli(&[&admin[..], &["user", "token", "batch"]].concat());
     let valid = home.join("valid");
     let invalid = home.join("invalid");
-    fs::write(&valid, token.out).unwrap();
+    fs::write(&valid, token.stdout).unwrap();
     fs::write(&invalid, format!("rkv_batch_{}", "x".repeat(43))).unwrap();
     for file in [&valid, &invalid] {
         fs::set_permissions(file, fs::Permissions::from_mode(0o600)).unwrap();
     }
     let by_token = ["--tls-dir", "certs/ca", "--token-file"];
-    let ran = cli(&[&by_token, &["valid"][..], &bench].concat());
-    ran.exits(0);
-    let ran = cli(&[
+    let result = cli(&[&by_token, &["valid"][..], &bench].concat());
+    result.assert_exit_code(0);
+    let result = cli(&[
         &by_token,
         &["invalid", "--timeout", SHORT_TIMEOUT, "get", "a"][..],
     ]
     .concat());
-    ran.exits(9)
-        .says("hint: use --tls-dir with the certificate of a user");
+    result
+        .assert_exit_code(9)
+        .assert_stderr_has("hint: use --tls-dir with the certificate of a user");
 
-    let ran = cli(&["--timeout", SHORT_TIMEOUT, "get", "a"]);
-    ran.exits(6).says("hint: if the cluster uses TLS");
-    let ran = cli(&["--tls-dir", "certs/ca", "get", "a"]);
-    ran.exits(2).says("certs/ca has no tls.crt");
+    let result = cli(&["--timeout", SHORT_TIMEOUT, "get", "a"]);
+    result
+        .assert_exit_code(6)
+        .assert_stderr_has("hint: if the cluster uses TLS");
+    let result = cli(&["--tls-dir", "certs/ca", "get", "a"]);
+    result
+        .assert_exit_code(2)
+        .assert_stderr_has("certs/ca has no tls.crt");
     server.stop();
     runtime.block_on(server.ended());
 }

@@ -8,12 +8,12 @@ use raft_node::{
 use tokio::runtime::Runtime;
 use xtask_fixtures::free_ports::addresses;
 
-use crate::common::{command, run, wait_until};
+use crate::common::{cli_command, run_with_input, wait_until};
 
 /// An empty state machine that claims to support the next toolkit version.
-struct Successor;
+struct NextReleaseMachine;
 
-impl StateMachine for Successor {
+impl StateMachine for NextReleaseMachine {
     type Output = Encoded;
 
     fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
@@ -40,34 +40,35 @@ impl StateMachine for Successor {
 }
 
 #[test]
-fn the_backup_of_a_newer_cluster_is_saved_with_a_note() {
+fn backup_of_a_newer_cluster_is_saved_and_verified_by_checksums_only() {
     let home = tempfile::tempdir().unwrap();
     let config = NodeConfig::new(1, home.path().join("data"), addresses(1));
     let options = ["--endpoints", &config.listen, "--timeout=60s", "-o", "json"];
     let cli = |arguments: &[&str]| {
-        let ran = run(command().args(options).args(arguments), "");
-        ran.exits(0);
-        ran
+        let result = run_with_input(cli_command().args(options).args(arguments), "");
+        result.assert_exit_code(0);
+        result
     };
 
     let runtime = Runtime::new().unwrap();
     let _node = runtime
-        .block_on(NodeHandle::start(config.clone(), Successor))
+        .block_on(NodeHandle::start(config.clone(), NextReleaseMachine))
         .unwrap();
     wait_until("the next toolkit version is in force", || {
-        let status = cli(&["status"]).json();
-        status[0]["members"][0]["toolkit_version"] == Successor.release().toolkit_version_max
+        let status = cli(&["status"]).json_lines();
+        status[0]["members"][0]["toolkit_version"]
+            == NextReleaseMachine.release().toolkit_version_max
     });
 
     let file = home.path().join("backup");
     for action in ["save", "verify"] {
-        let ran = cli(&["snapshot", action, file.to_str().unwrap()]);
+        let result = cli(&["snapshot", action, file.to_str().unwrap()]);
         assert!(
-            ran.err.contains("only its checksums were verified"),
-            "{ran:?}"
+            result.stderr.contains("only its checksums were verified"),
+            "{result:?}"
         );
 
-        let report = &ran.json()[0];
+        let report = &result.json_lines()[0];
         assert_eq!(report["verified"], "checksums");
         assert_eq!(report["bytes"], file.metadata().unwrap().len());
     }

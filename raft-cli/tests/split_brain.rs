@@ -15,16 +15,16 @@ use tokio::time::{sleep, timeout};
 use xtask_fixtures::directory_copy::DirectoryCopy;
 use xtask_fixtures::free_ports::addresses;
 
-use crate::common::{Ran, WAIT_TIMEOUT, alone, wait_until, words};
-use crate::replicated::Numbers;
+use crate::common::{CliOutput, WAIT_TIMEOUT, run_without_cluster, split_words, wait_until};
+use crate::custom_state_machine::NumberCounts;
 
 /// The data directories and addresses of up to four nodes.
-struct Site {
+struct NodeLayout {
     home: TempDir,
     addresses: BTreeMap<u64, String>,
 }
 
-impl Site {
+impl NodeLayout {
     fn new() -> Self {
         Self {
             home: tempfile::tempdir().unwrap(),
@@ -37,31 +37,31 @@ impl Site {
     }
 
     /// The settings of a node that begins as a cluster of one.
-    fn sole_voter(&self, id: u64) -> NodeConfig {
+    fn sole_voter_config(&self, id: u64) -> NodeConfig {
         let mut config = NodeConfig::new(id, self.dir(id), [(id, &self.addresses[&id])]);
         config.election_timeout = Duration::from_millis(500);
         config
     }
 
-    fn joining(&self, id: u64) -> NodeConfig {
+    fn joining_config(&self, id: u64) -> NodeConfig {
         NodeConfig::joining(id, self.dir(id), &self.addresses[&id])
     }
 
-    fn cli(&self, endpoints: &[u64], line: &str) -> Ran {
+    fn cli(&self, endpoints: &[u64], line: &str) -> CliOutput {
         let endpoints: Vec<&str> = endpoints.iter().map(|id| &*self.addresses[id]).collect();
-        alone(&words(&format!(
+        run_without_cluster(&split_words(&format!(
             "--endpoints {} {line}",
             endpoints.join(",")
         )))
     }
 
     /// Adds the running nodes 2 and 3 to the cluster of node 1, and lets node 2 lead.
-    fn grow(&self) {
+    fn grow_to_three_voters(&self) {
         for id in [2, 3] {
             let add = format!("member add {id} {} --voter", self.addresses[&id]);
-            self.cli(&[1], &add).exits(0);
+            self.cli(&[1], &add).assert_exit_code(0);
         }
-        self.cli(&[1], "leader move 2").exits(0);
+        self.cli(&[1], "leader move 2").assert_exit_code(0);
     }
 
     /// Asserts that `health` and `status` fail with this message. Retries, because a node may
@@ -69,8 +69,8 @@ impl Site {
     fn assert_split_brain(&self, endpoints: &[u64], evidence: &str) {
         for command in ["health", "status"] {
             wait_until(evidence, || {
-                let ran = self.cli(endpoints, command);
-                ran.status == 10 && ran.err.contains(evidence)
+                let result = self.cli(endpoints, command);
+                result.status == 10 && result.stderr.contains(evidence)
             });
         }
     }
@@ -96,24 +96,24 @@ async fn stop(node: impl AsRef<NodeControl>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_clusters_fail_health_and_status() {
-    let site = Site::new();
-    let _first = start_store(site.sole_voter(1)).await;
-    let _second = start_store(site.sole_voter(2)).await;
+async fn health_and_status_fail_if_the_endpoints_belong_to_two_clusters() {
+    let site = NodeLayout::new();
+    let _first = start_store(site.sole_voter_config(1)).await;
+    let _second = start_store(site.sole_voter_config(2)).await;
 
     site.assert_split_brain(&[1, 2], "split brain: one cluster answers at");
-    site.cli(&[1], "health --wait 1m").exits(0);
+    site.cli(&[1], "health --wait 1m").assert_exit_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn health_waits_for_the_cluster_that_replaces_the_first_one() {
+async fn health_wait_succeeds_once_a_new_cluster_replaces_the_old_cluster() {
     // The old cluster never passes `--all`, because a member is down.
-    let site = Arc::new(Site::new());
-    let old = start_store(site.sole_voter(1)).await;
-    let learner = Server::start(site.joining(3)).await.unwrap();
+    let site = Arc::new(NodeLayout::new());
+    let old = start_store(site.sole_voter_config(1)).await;
+    let learner = Server::start(site.joining_config(3)).await.unwrap();
     let add = format!("member add 3 {}", site.addresses[&3]);
-    site.cli(&[1], &add).exits(0);
+    site.cli(&[1], &add).assert_exit_code(0);
     stop_store(learner).await;
 
     let shared = site.clone();
@@ -122,41 +122,41 @@ async fn health_waits_for_the_cluster_that_replaces_the_first_one() {
     sleep(Duration::from_secs(2)).await;
     stop_store(old).await;
 
-    let _new = start_store(site.sole_voter(2)).await;
-    health.await.unwrap().exits(0);
+    let _new = start_store(site.sole_voter_config(2)).await;
+    health.await.unwrap().assert_exit_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_sole_voter_that_was_rolled_back_is_reported_until_it_halts() {
-    let site = Site::new();
-    stop_store(start_store(site.sole_voter(1)).await).await;
+async fn a_rolled_back_sole_voter_is_reported_as_split_brain_until_it_halts() {
+    let site = NodeLayout::new();
+    stop_store(start_store(site.sole_voter_config(1)).await).await;
     let copy = DirectoryCopy::take(&site.dir(1));
-    let first = start_store(site.sole_voter(1)).await;
-    let _second = Server::start(site.joining(2)).await.unwrap();
-    let _third = Server::start(site.joining(3)).await.unwrap();
-    site.grow();
+    let first = start_store(site.sole_voter_config(1)).await;
+    let _second = Server::start(site.joining_config(2)).await.unwrap();
+    let _third = Server::start(site.joining_config(3)).await.unwrap();
+    site.grow_to_three_voters();
     stop_store(first).await;
     copy.roll_back();
 
     // Node 1 starts at another address, where the leader does not reach it.
-    let mut hidden = site.sole_voter(1);
+    let mut hidden = site.sole_voter_config(1);
     hidden.listen.clone_from(&site.addresses[&4]);
     let first = start_store(hidden.clone()).await;
-    site.cli(&[4], "put only here").exits(0);
+    site.cli(&[4], "put only here").assert_exit_code(0);
     site.assert_split_brain(&[4, 2, 3], "both lead");
     stop_store(first).await;
 
-    let first = Server::start(site.sole_voter(1)).await.unwrap();
+    let first = Server::start(site.sole_voter_config(1)).await.unwrap();
     let exit = timeout(WAIT_TIMEOUT, first.ended()).await.unwrap();
     assert!(matches!(exit, Exit::Fatal(Fatal::Forked(_))), "{exit}");
-    let refusal = Server::start(hidden).await.unwrap_err();
-    assert!(refusal.to_string().contains("has halted"), "{refusal}");
-    site.cli(&[1, 2, 3], "health --wait 1m").exits(0);
+    let rejection = Server::start(hidden).await.unwrap_err();
+    assert!(rejection.to_string().contains("has halted"), "{rejection}");
+    site.cli(&[1, 2, 3], "health --wait 1m").assert_exit_code(0);
 
     let backup = site.home.path().join("halted.snap");
     recover(&[site.dir(1)], &backup, false).unwrap();
-    let config = site.sole_voter(4);
+    let config = site.sole_voter_config(4);
     restore(&RestoreOptions::new(
         backup,
         4,
@@ -165,54 +165,58 @@ async fn a_sole_voter_that_was_rolled_back_is_reported_until_it_halts() {
     ))
     .unwrap();
     let _saved = start_store(config).await;
-    assert_eq!(site.cli(&[4], "get only").out.trim(), "here");
+    assert_eq!(site.cli(&[4], "get only").stdout.trim(), "here");
 }
 
 /// Rolls node 1 back to the time when it was the sole voter. It must halt, and stay halted.
-async fn assert_halts<N: AsRef<NodeControl>>(
-    site: &Site,
+async fn assert_halts_after_rollback<N: AsRef<NodeControl>>(
+    site: &NodeLayout,
     start: impl AsyncFn(NodeConfig) -> Result<N, StartError>,
 ) {
-    let first = start(site.sole_voter(1)).await.unwrap();
-    site.cli(&[1], "health --wait 1m").exits(0);
+    let first = start(site.sole_voter_config(1)).await.unwrap();
+    site.cli(&[1], "health --wait 1m").assert_exit_code(0);
     stop(first).await;
     let copy = DirectoryCopy::take(&site.dir(1));
 
-    let first = start(site.sole_voter(1)).await.unwrap();
-    let _second = start(site.joining(2)).await.unwrap();
-    let _third = start(site.joining(3)).await.unwrap();
-    site.grow();
+    let first = start(site.sole_voter_config(1)).await.unwrap();
+    let _second = start(site.joining_config(2)).await.unwrap();
+    let _third = start(site.joining_config(3)).await.unwrap();
+    site.grow_to_three_voters();
     stop(first).await;
     copy.roll_back();
 
-    let first = start(site.sole_voter(1)).await.unwrap();
+    let first = start(site.sole_voter_config(1)).await.unwrap();
     let exit = timeout(WAIT_TIMEOUT, first.as_ref().ended()).await.unwrap();
     assert!(matches!(exit, Exit::Fatal(Fatal::Forked(_))), "{exit}");
     drop(first);
 
     let halted = DirectoryCopy::take(&site.dir(1));
-    let refusal = start(site.sole_voter(1)).await.err().unwrap();
+    let rejection = start(site.sole_voter_config(1)).await.err().unwrap();
     assert!(
         matches!(
-            refusal,
+            rejection,
             StartError::Directory(DirectoryError::Halted { .. })
         ),
-        "{refusal}"
+        "{rejection}"
     );
     assert!(halted.is_current());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_state_halts_after_a_fork() {
-    assert_halts(&Site::new(), Replicated::<Numbers>::start_without_waiting).await;
+async fn a_node_with_a_custom_state_halts_after_a_fork() {
+    assert_halts_after_rollback(
+        &NodeLayout::new(),
+        Replicated::<NumberCounts>::start_without_waiting,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn sqlite_halts_after_a_fork_and_can_be_exported() {
-    let site = Site::new();
-    assert_halts(&site, Sqlite::start_without_waiting).await;
+    let site = NodeLayout::new();
+    assert_halts_after_rollback(&site, Sqlite::start_without_waiting).await;
 
     let file = site.home.path().join("halted.db");
     Source::new(site.dir(1)).export(file).unwrap();

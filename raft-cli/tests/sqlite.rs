@@ -13,13 +13,13 @@ use xtask_fixtures::free_ports::addresses;
 use xtask_fixtures::socket_path::socket_path;
 use xtask_fixtures::timeouts::WAIT_TIMEOUT;
 
-use crate::common::{alone, assert_equal_states};
+use crate::common::{assert_no_divergence, run_without_cluster};
 
 const SCHEMA: &str = "CREATE TABLE t (n INTEGER, noise DEFAULT (random()))";
 const SELECT: &str = "SELECT noise FROM t ORDER BY n";
 
 /// The settings of all nodes of a new cluster. They elect quickly, and compact their logs often.
-fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
+fn node_configs(home: &Path, count: u64) -> Vec<NodeConfig> {
     let cluster = addresses(count);
     let config = |id: u64| {
         let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
@@ -55,7 +55,7 @@ pub(crate) async fn stop(db: &Sqlite) {
     db.ended().await;
 }
 
-async fn numbers(db: &Sqlite, query: &str) -> Vec<i64> {
+async fn query_numbers(db: &Sqlite, query: &str) -> Vec<i64> {
     db.query(query, (), |row| row.get(0)).await.unwrap()
 }
 
@@ -63,17 +63,20 @@ async fn numbers(db: &Sqlite, query: &str) -> Vec<i64> {
 #[track_caller]
 fn cli(options: &[&str], arguments: &[&str]) -> Value {
     let arguments = [&["--timeout", "30s", "-o", "json"], options, arguments].concat();
-    alone(&arguments).exits(0).json().remove(0)
+    run_without_cluster(&arguments)
+        .assert_exit_code(0)
+        .json_lines()
+        .remove(0)
 }
 
 /// Writes so often that the nodes compact their logs. Returns the result of [`SELECT`].
-async fn fill(db: &Sqlite) -> Vec<i64> {
+async fn insert_until_compaction(db: &Sqlite) -> Vec<i64> {
     db.migrate(&[SCHEMA]).await.unwrap();
     for n in 0..30 {
         let insert = db.execute("INSERT INTO t (n) VALUES (?)", [n]);
         insert.await.unwrap();
     }
-    numbers(db, SELECT).await
+    query_numbers(db, SELECT).await
 }
 
 #[test]
@@ -81,9 +84,9 @@ async fn fill(db: &Sqlite) -> Vec<i64> {
 fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
     let home = tempfile::tempdir().unwrap();
     let runtime = Runtime::new().unwrap();
-    let old = configs(&home.path().join("old"), 3);
+    let old = node_configs(&home.path().join("old"), 3);
     let nodes = runtime.block_on(start_all(&old));
-    runtime.block_on(fill(&nodes[0]));
+    runtime.block_on(insert_until_compaction(&nodes[0]));
     let options = ["--endpoints", &old[0].listen];
 
     let status = cli(&options, &["status"]);
@@ -97,23 +100,23 @@ fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
     let replacement = runtime.spawn(start(joining));
     cli(&options, &["member", "add", "3", address, "--voter"]);
     let replacement = runtime.block_on(replacement).unwrap();
-    assert_equal_states(&options);
+    assert_no_divergence(&options);
 
     // Now there is no majority without the new node.
     runtime.block_on(stop(&nodes[1]));
-    let rows = runtime.block_on(fill(&nodes[0]));
+    let rows = runtime.block_on(insert_until_compaction(&nodes[0]));
     assert_eq!(rows.len(), 60);
-    assert_eq!(runtime.block_on(numbers(&replacement, SELECT)), rows);
+    assert_eq!(runtime.block_on(query_numbers(&replacement, SELECT)), rows);
 
     let backup = home.path().join("backup");
     let file = backup.to_str().unwrap();
     let saved = cli(&options, &["snapshot", "save", file]);
     assert_eq!(cli(&options, &["snapshot", "verify", file]), saved);
 
-    let config = configs(&home.path().join("new"), 1).remove(0);
+    let config = node_configs(&home.path().join("new"), 1).remove(0);
     raft_sqlite::restore(&config, &backup).unwrap();
     let restored = runtime.block_on(start(config));
-    assert_eq!(runtime.block_on(numbers(&restored, SELECT)), rows);
+    assert_eq!(runtime.block_on(query_numbers(&restored, SELECT)), rows);
 }
 
 /// Not a test: the command of `--tunnel` runs the test harness with only this function.
@@ -156,7 +159,7 @@ fn a_tunnel_reaches_a_node_without_a_port() {
     let socket = socket_path(home.path()).display().to_string();
     let config = NodeConfig::new(1, path("data"), [(1, &socket)]);
     let db = runtime.block_on(start_on_socket(config));
-    runtime.block_on(fill(&db));
+    runtime.block_on(insert_until_compaction(&db));
 
     // The test harness's own output must not get into the tunnel.
     let script = r#"RAFT_TEST_RELAY_TO="$1" exec "$0" sqlite::helper_process_relays_the_tunnel --exact > /dev/null"#;

@@ -42,9 +42,9 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
             Ok(Input::Peer(envelope)) => {
                 let _ = raft.receive(envelope); // A rejected envelope changes nothing.
             }
-            Ok(Input::Propose(command, answer)) => {
+            Ok(Input::Propose(command, reply)) => {
                 if let Ok(ids) = raft.propose(vec![command.into()]) {
-                    waiting.insert(ids.first, answer);
+                    waiting.insert(ids.first, reply);
                 }
             }
             Ok(Input::Stop) => return applied,
@@ -75,7 +75,7 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
                     raft.applied(last).expect("entries that were handed out");
                 }
                 Effect::Outcome(id, outcome) => {
-                    let _ = waiting.remove(&id).map(|answer| answer.send(outcome));
+                    let _ = waiting.remove(&id).map(|reply| reply.send(outcome));
                 }
                 Effect::Event(_) => {} // A real driver logs the event.
                 other => unreachable!("no reads and no snapshots here: {other:?}"),
@@ -97,8 +97,8 @@ pub(crate) fn main() {
     let mut asked = peers.values().cycle();
     for command in commands {
         asked.any(|node| {
-            let (answer, outcome) = channel();
-            node.send(Input::Propose(command, answer)).expect("it runs");
+            let (reply, outcome) = channel();
+            node.send(Input::Propose(command, reply)).expect("it runs");
             matches!(outcome.recv(), Ok(Outcome::Committed(_)))
         });
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 type Commands = Vec<u8>;
 
 /// An envelope in the network. A snapshot comes with its file.
-struct Parcel(Envelope, Option<Commands>);
+struct Packet(Envelope, Option<Commands>);
 
 struct Node {
     raft: Raft,
@@ -21,21 +21,21 @@ struct Node {
 
 impl Node {
     /// Carries out all pending effects of the node.
-    fn drain(&mut self, network: &mut VecDeque<Parcel>) {
+    fn drain_effects(&mut self, network: &mut VecDeque<Packet>) {
         while let Some(effect) = self.raft.next_effect() {
-            self.run(effect, network)
+            self.handle_effect(effect, network)
                 .expect("an error ends the process");
         }
     }
 
-    fn run(
+    fn handle_effect(
         &mut self,
         effect: Effect,
-        network: &mut VecDeque<Parcel>,
+        network: &mut VecDeque<Packet>,
     ) -> Result<(), Box<dyn std::error::Error>> {
         let Self { raft, disk, state } = self;
         match effect {
-            Effect::Send(envelope) => network.push_back(Parcel(envelope, None)),
+            Effect::Send(envelope) => network.push_back(Packet(envelope, None)),
             Effect::Persist(job) => {
                 disk.persist(&job)?;
                 raft.persisted(job.id)?;
@@ -54,9 +54,9 @@ impl Node {
                 raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {
-                if let Message::SnapshotRequest { id, snapshot } = &envelope.message {
+                if let Message::InstallSnapshot { id, snapshot } = &envelope.message {
                     match disk.load_snapshot(snapshot.last)? {
-                        Some(file) => network.push_back(Parcel(envelope, Some(file))),
+                        Some(file) => network.push_back(Packet(envelope, Some(file))),
                         None => raft.snapshot_transfer_ended(*id, false),
                     }
                 }
@@ -76,20 +76,20 @@ impl Node {
 }
 
 #[derive(Default)]
-struct World {
+struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
-    network: VecDeque<Parcel>,
+    network: VecDeque<Packet>,
 }
 
-impl World {
+impl Cluster {
     /// Starts a node: as a member of a new cluster, as a new node of an existing one, or from its
     /// disk.
-    fn start(&mut self, node: u64, mut disk: MemoryStorage, founders: Option<Membership>) {
+    fn start(&mut self, node: u64, mut disk: MemoryStorage, initial_members: Option<Membership>) {
         let opened = Raft::open(
             config(),
             ClusterId([1; 16]),
             member(node),
-            founders,
+            initial_members,
             &mut disk,
         );
         let Opened { raft, state } = opened.expect("what this driver wrote");
@@ -98,36 +98,36 @@ impl World {
     }
 
     /// Lets time pass, and delivers all messages.
-    fn run(&mut self, ticks: u32) {
+    fn run_ticks(&mut self, ticks: u32) {
         for _ in 0..ticks {
             for node in self.nodes.values_mut() {
                 node.raft.tick(1);
-                node.drain(&mut self.network);
+                node.drain_effects(&mut self.network);
             }
-            while let Some(parcel) = self.network.pop_front() {
-                self.deliver(parcel);
+            while let Some(packet) = self.network.pop_front() {
+                self.deliver(packet);
             }
         }
     }
 
-    fn deliver(&mut self, Parcel(envelope, file): Parcel) {
+    fn deliver(&mut self, Packet(envelope, file): Packet) {
         let arrived = self.nodes.contains_key(&envelope.to.node);
         if let Some(node) = self.nodes.get_mut(&envelope.to.node) {
             // The file must be complete and durable before the core learns about the snapshot.
-            if let (Message::SnapshotRequest { snapshot, .. }, Some(file)) =
+            if let (Message::InstallSnapshot { snapshot, .. }, Some(file)) =
                 (&envelope.message, file)
             {
                 node.disk.save_snapshot(snapshot, &file).expect("disk");
             }
             let _ = node.raft.receive(envelope.clone()); // A rejected envelope changes nothing.
-            node.drain(&mut self.network);
+            node.drain_effects(&mut self.network);
         }
 
-        if let Message::SnapshotRequest { id, .. } = envelope.message
+        if let Message::InstallSnapshot { id, .. } = envelope.message
             && let Some(sender) = self.nodes.get_mut(&envelope.from.member.node)
         {
             sender.raft.snapshot_transfer_ended(id, arrived);
-            sender.drain(&mut self.network);
+            sender.drain_effects(&mut self.network);
         }
     }
 
@@ -140,16 +140,16 @@ impl World {
         for number in numbers {
             let batch = vec![vec![number].into()];
             self.leader().raft.propose(batch).expect("it leads");
-            self.run(20);
+            self.run_ticks(20);
         }
     }
 
-    fn change(&mut self, step: ChangeStep) {
+    fn change_membership(&mut self, step: ChangeStep) {
         let raft = &mut self.leader().raft;
-        let seen = raft.status().membership_at; // The change is rejected if this is stale.
-        raft.change_membership(MembershipChange::of(step), seen)
+        let based_on = raft.status().membership_at; // The change is rejected if this is stale.
+        raft.change_membership(MembershipChange::of(step), based_on)
             .expect("one change at a time");
-        self.run(200);
+        self.run_ticks(200);
     }
 }
 
@@ -169,39 +169,45 @@ fn config() -> Config {
 }
 
 pub(crate) fn main() {
-    let founders = (1..=3).map(|node| (member(node), Default::default()));
-    let founders = Membership::of_voters(founders).expect("three voters");
-    let mut world = World::default();
-    (1..=3).for_each(|node| world.start(node, MemoryStorage::default(), Some(founders.clone())));
-    world.run(500);
-    world.write(0..30);
-    assert_eq!(world.leader().raft.term_at(Index(20)), None); // The log was compacted.
+    let initial_members = (1..=3).map(|node| (member(node), Default::default()));
+    let initial_members = Membership::of_voters(initial_members).expect("three voters");
+    let mut cluster = Cluster::default();
+    (1..=3).for_each(|node| {
+        cluster.start(
+            node,
+            MemoryStorage::default(),
+            Some(initial_members.clone()),
+        );
+    });
+    cluster.run_ticks(500);
+    cluster.write(0..30);
+    assert_eq!(cluster.leader().raft.term_at(Index(20)), None); // The log was compacted.
 
     // A new node starts empty. The leader sends it a snapshot, because its log no longer starts at
     // index 1.
-    world.start(4, MemoryStorage::default(), None);
-    world.change(ChangeStep::add(
+    cluster.start(4, MemoryStorage::default(), None);
+    cluster.change_membership(ChangeStep::add(
         member(4),
         Default::default(),
         MemberRole::Promotable,
     ));
-    let n4 = world.nodes[&NodeId(4)].raft.status();
+    let n4 = cluster.nodes[&NodeId(4)].raft.status();
     assert_eq!(n4.member_role, Some(MemberRole::Voter)); // Node 4 has caught up.
 
     // Remove a follower. It learns that it was removed.
-    let leads = world.leader().raft.status().identity.member;
-    let leaves = member(if leads == member(1) { 2 } else { 1 });
-    world.change(ChangeStep::Remove(leaves));
-    let removed = world.nodes.remove(&leaves.node).expect("it runs");
+    let leader_id = cluster.leader().raft.status().identity.member;
+    let leaving = member(if leader_id == member(1) { 2 } else { 1 });
+    cluster.change_membership(ChangeStep::Remove(leaving));
+    let removed = cluster.nodes.remove(&leaving.node).expect("it runs");
     assert_eq!(removed.raft.status().member_role, None);
 
     // The new node crashes, misses many commands, and restarts from its disk.
-    let disk = world.nodes.remove(&NodeId(4)).expect("it runs").disk;
-    world.write(30..60);
-    world.start(4, disk, None);
-    world.run(200);
+    let disk = cluster.nodes.remove(&NodeId(4)).expect("it runs").disk;
+    cluster.write(30..60);
+    cluster.start(4, disk, None);
+    cluster.run_ticks(200);
     let all: Commands = (0..60).collect();
-    for (id, node) in &world.nodes {
+    for (id, node) in &cluster.nodes {
         assert_eq!(node.state, all);
         println!("n{id} has all commands");
     }

@@ -14,7 +14,7 @@ use raft_core::*;
 enum Input {
     Peer(Envelope),
     Propose(&'static str, Sender<LogId>),
-    Die,
+    Kill,
 }
 
 type Network = Arc<Mutex<BTreeMap<NodeId, Sender<Input>>>>;
@@ -48,13 +48,13 @@ fn run(node: u64, disk: &Mutex<MemoryStorage>, inbox: &Receiver<Input>, network:
             Ok(Input::Peer(envelope)) => {
                 let _ = raft.receive(envelope); // A rejected envelope changes nothing.
             }
-            Ok(Input::Propose(text, answer)) => {
+            Ok(Input::Propose(text, reply)) => {
                 // A rejection closes the channel, and the client tries another node.
                 if let Ok(ids) = raft.propose(vec![text.into()]) {
-                    waiting.insert(ids.first, answer);
+                    waiting.insert(ids.first, reply);
                 }
             }
-            Ok(Input::Die) => return,
+            Ok(Input::Kill) => return,
             Err(_) => raft.tick(1),
         }
         while let Some(effect) = raft.next_effect() {
@@ -80,7 +80,7 @@ fn run(node: u64, disk: &Mutex<MemoryStorage>, inbox: &Receiver<Input>, network:
                         .expect("handed out");
                 }
                 Effect::Outcome(id, Outcome::Committed(at)) => {
-                    waiting.remove(&id).map(|answer| answer.send(at));
+                    waiting.remove(&id).map(|reply| reply.send(at));
                 }
                 Effect::Outcome(id, Outcome::Unknown) => {
                     waiting.remove(&id);
@@ -107,12 +107,12 @@ fn start(node: u64, disk: &Arc<Mutex<MemoryStorage>>, network: &Network) -> thre
 fn propose(text: &'static str, network: &Network) -> LogId {
     loop {
         for node in 1..=3 {
-            let (answer, committed) = channel();
+            let (reply, committed) = channel();
             let sent = network
                 .lock()
                 .expect("network")
                 .get(&NodeId(node))
-                .is_some_and(|peer| peer.send(Input::Propose(text, answer)).is_ok());
+                .is_some_and(|peer| peer.send(Input::Propose(text, reply)).is_ok());
             if let (true, Ok(at)) = (sent, committed.recv()) {
                 return at;
             }
@@ -125,7 +125,7 @@ fn propose(text: &'static str, network: &Network) -> LogId {
 fn stop(node: u64, network: &Network) {
     let node = network.lock().expect("network").remove(&NodeId(node));
     if let Some(node) = node {
-        drop(node.send(Input::Die));
+        drop(node.send(Input::Kill));
     }
 }
 

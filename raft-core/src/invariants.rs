@@ -12,7 +12,7 @@ use crate::types::{Index, LogId, MemberId, Term};
 
 /// The node's state at the last check, to compare with the state after the current input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Checked {
+pub(crate) struct CheckedState {
     term: Term,
     voted_for: Option<MemberId>,
     commit: Index,
@@ -21,10 +21,10 @@ pub(crate) struct Checked {
     last: LogId,
     membership_at: LogId,
     /// The number of peers of a leader. None for other nodes.
-    peers: Option<usize>,
+    leader_peer_count: Option<usize>,
 }
 
-impl Checked {
+impl CheckedState {
     pub(crate) fn of(raft: &Raft) -> Self {
         Self {
             term: raft.term,
@@ -34,12 +34,12 @@ impl Checked {
             base: raft.log.base(),
             last: raft.log.last(),
             membership_at: raft.memberships.current_at(),
-            peers: peers(raft),
+            leader_peer_count: leader_peer_count(raft),
         }
     }
 }
 
-fn peers(raft: &Raft) -> Option<usize> {
+fn leader_peer_count(raft: &Raft) -> Option<usize> {
     match &raft.role {
         Role::Leader(leadership) => Some(leadership.peers.len()),
         _ => None,
@@ -48,105 +48,105 @@ fn peers(raft: &Raft) -> Option<usize> {
 
 /// Checks all invariants, and remembers the state for the next check. The cost does not depend on
 /// the length of the log.
-pub(crate) fn check(raft: &mut Raft) {
-    check_step(&raft.checked, raft);
+pub(crate) fn check_all(raft: &mut Raft) {
+    check_transition(&raft.last_checked, raft);
 
     // Update field by field, because this runs after every input, and usually few fields have
     // changed.
-    if raft.checked.voted_for != raft.voted_for {
-        raft.checked.voted_for = raft.voted_for;
+    if raft.last_checked.voted_for != raft.voted_for {
+        raft.last_checked.voted_for = raft.voted_for;
     }
-    raft.checked.term = raft.term;
-    raft.checked.commit = raft.commit;
-    raft.checked.applied = raft.apply.applied;
-    raft.checked.base = raft.log.base();
-    raft.checked.last = raft.log.last();
-    raft.checked.membership_at = raft.memberships.current_at();
-    raft.checked.peers = peers(raft);
+    raft.last_checked.term = raft.term;
+    raft.last_checked.commit = raft.commit;
+    raft.last_checked.applied = raft.apply.applied;
+    raft.last_checked.base = raft.log.base();
+    raft.last_checked.last = raft.log.last();
+    raft.last_checked.membership_at = raft.memberships.current_at();
+    raft.last_checked.leader_peer_count = leader_peer_count(raft);
 }
 
 /// Checks the invariants that [`Raft::applied`] can affect.
-pub(crate) fn check_applied(raft: &mut Raft) {
-    check_apply(&raft.checked, raft);
-    debug_check(raft);
-    raft.checked.applied = raft.apply.applied;
+pub(crate) fn check_after_applied(raft: &mut Raft) {
+    check_apply(&raft.last_checked, raft);
+    debug_check_all(raft);
+    raft.last_checked.applied = raft.apply.applied;
 }
 
 /// Checks the invariants that [`Raft::propose`] can affect.
-pub(crate) fn check_proposed(raft: &mut Raft) {
+pub(crate) fn check_after_propose(raft: &mut Raft) {
     let last = raft.log.last();
 
     // A leader never overwrites or deletes entries in its own log (Leader Append-Only).
-    check_append_only(&raft.checked, raft);
+    check_append_only(&raft.last_checked, raft);
     assert!(
         last.term <= raft.term,
         "the log holds {last}, beyond term {}",
         raft.term
     );
 
-    debug_check(raft);
-    raft.checked.last = last;
+    debug_check_all(raft);
+    raft.last_checked.last = last;
 }
 
 /// Checks the invariants that [`Raft::next_effect`] can affect. That call usually only hands out
 /// entries to apply.
-pub(crate) fn check_made(raft: &mut Raft) {
-    if is_as_checked(raft) {
-        check_handed(raft);
-        debug_check(raft);
+pub(crate) fn check_after_flush(raft: &mut Raft) {
+    if is_unchanged_since_check(raft) {
+        check_handed_out_index(raft);
+        debug_check_all(raft);
     } else {
-        check(raft);
+        check_all(raft);
     }
 }
 
 /// Checks the invariants that [`Raft::persisted`] can affect. That call usually only makes entries
 /// durable.
-pub(crate) fn check_persisted(raft: &mut Raft) {
-    if !is_as_checked(raft) {
-        check(raft);
+pub(crate) fn check_after_persisted(raft: &mut Raft) {
+    if !is_unchanged_since_check(raft) {
+        check_all(raft);
         return;
     }
 
     check_snapshots(raft);
     if matches!(raft.role, Role::Leader(_)) {
-        check_leader_state(raft);
+        check_leader_vote_durable(raft);
     }
-    debug_check(raft);
+    debug_check_all(raft);
 }
 
 /// Whether the leadership, the term, the log, the membership and the commit index are the same as
 /// at the last check. Otherwise everything has to be checked again.
 #[inline(always)]
-fn is_as_checked(raft: &Raft) -> bool {
-    let before = &raft.checked;
+fn is_unchanged_since_check(raft: &Raft) -> bool {
+    let before = &raft.last_checked;
     raft.log.last() == before.last
         && raft.memberships.current_at() == before.membership_at
         && raft.term == before.term
         && raft.commit == before.commit
         && raft.log.base() == before.base
-        && peers(raft) == before.peers
+        && leader_peer_count(raft) == before.leader_peer_count
 }
 
 /// Checks in builds with debug assertions that a partial check has missed nothing.
-fn debug_check(raft: &Raft) {
+fn debug_check_all(raft: &Raft) {
     if cfg!(debug_assertions) {
-        check_step(&raft.checked, raft);
+        check_transition(&raft.last_checked, raft);
     }
 }
 
-fn check_apply(before: &Checked, raft: &Raft) {
+fn check_apply(before: &CheckedState, raft: &Raft) {
     assert!(
         raft.apply.applied >= before.applied,
         "the applied index fell"
     );
     assert!(
-        raft.apply.applied <= raft.apply.handed,
+        raft.apply.applied <= raft.apply.handed_out,
         "more was applied than handed out"
     );
 }
 
 #[inline]
-fn check_step(before: &Checked, raft: &Raft) {
+fn check_transition(before: &CheckedState, raft: &Raft) {
     let base = raft.log.base();
     let last = raft.log.last();
 
@@ -171,7 +171,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         "the log holds {last}, beyond term {}",
         raft.term
     );
-    check_handed(raft);
+    check_handed_out_index(raft);
 
     assert!(
         // A node only commits entries that it has.
@@ -180,9 +180,9 @@ fn check_step(before: &Checked, raft: &Raft) {
         raft.commit
     );
     assert!(
-        raft.verified <= last.index,
+        raft.verified_index <= last.index,
         "{} is verified in a log that ends at {last}",
-        raft.verified
+        raft.verified_index
     );
 
     assert!(
@@ -245,28 +245,28 @@ fn check_snapshots(raft: &Raft) {
 /// Checks that only committed entries are applied, and that no entry is compacted before it is
 /// handed out to apply.
 #[inline(always)]
-fn check_handed(raft: &Raft) {
+fn check_handed_out_index(raft: &Raft) {
     assert!(
-        raft.apply.handed <= raft.commit,
+        raft.apply.handed_out <= raft.commit,
         "{} was handed out, only {} is committed",
-        raft.apply.handed,
+        raft.apply.handed_out,
         raft.commit
     );
     assert!(
-        raft.apply.applied <= raft.apply.handed,
+        raft.apply.applied <= raft.apply.handed_out,
         "{} was applied, and only {} is handed out",
         raft.apply.applied,
-        raft.apply.handed
+        raft.apply.handed_out
     );
     assert!(
-        raft.apply.handed >= raft.log.base().index || raft.snapshots.replaces_state(),
+        raft.apply.handed_out >= raft.log.base().index || raft.snapshots.is_replacing_state(),
         "the state machine is behind the log"
     );
 }
 
 /// Checks that a leader has kept its earlier last entry (Leader Append-Only, paper fig. 3).
 #[inline(always)]
-fn check_append_only(before: &Checked, raft: &Raft) {
+fn check_append_only(before: &CheckedState, raft: &Raft) {
     assert!(
         raft.log.contains(before.last),
         "a leader overwrote {} of its own log",
@@ -301,27 +301,27 @@ fn check_campaign(raft: &Raft) {
 }
 
 #[inline(never)]
-fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log: bool) {
+fn check_leader(before: &CheckedState, raft: &Raft, leadership: &Leadership, same_log: bool) {
     let me = raft.me();
     assert!(
         raft.voted_for == Some(me),
         "a leader must have voted for itself"
     );
-    check_leader_state(raft);
+    check_leader_vote_durable(raft);
     assert!(
         raft.leader == Some(me),
         "a leader must name itself as the leader"
     );
 
     // Before it was elected, this node was allowed to truncate its log.
-    if before.peers.is_some() && before.term == raft.term && !same_log {
+    if before.leader_peer_count.is_some() && before.term == raft.term && !same_log {
         check_append_only(before, raft);
     }
 
     let at = raft.memberships.current_at();
     // A leader runs one membership change at a time. But a new leader may have several uncommitted
     // memberships in its log.
-    let uncommitted = raft.memberships.uncommitted(raft.commit);
+    let uncommitted = raft.memberships.uncommitted_count(raft.commit);
     assert!(
         uncommitted <= 1 || raft.commit < leadership.term_start,
         "a leader has {uncommitted} memberships that are not committed"
@@ -329,7 +329,7 @@ fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log
 
     // `Progress` checks itself when it changes, so the peers need a check here only when their set
     // changes.
-    if before.peers != Some(leadership.peers.len()) || at != before.membership_at {
+    if before.leader_peer_count != Some(leadership.peers.len()) || at != before.membership_at {
         check_peers(raft, leadership);
     }
 
@@ -344,10 +344,10 @@ fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log
 }
 
 #[inline(always)]
-fn check_leader_state(raft: &Raft) {
+fn check_leader_vote_durable(raft: &Raft) {
     assert!(
         // After a crash, the node could vote again in the term that it led.
-        raft.pending_writes.durable_state == (raft.term, raft.voted_for),
+        raft.pending_writes.durable_term_and_vote == (raft.term, raft.voted_for),
         "a leader's term and vote must be durable"
     );
 }
@@ -356,24 +356,24 @@ fn check_leader_state(raft: &Raft) {
 fn check_peers(raft: &Raft, leadership: &Leadership) {
     let me = raft.me().node;
     let last = raft.log.last();
-    let known = |(id, _): (MemberId, _)| {
+    let has_progress = |(id, _): (MemberId, _)| {
         let peer = leadership.peers.get(&id.node);
         id.node == me || peer.is_some_and(|peer| peer.member == id)
     };
 
     assert!(
-        raft.membership().members().all(known),
+        raft.membership().members().all(has_progress),
         "the leader has no progress for a member"
     );
 
     for peer in leadership.peers.values() {
-        peer.check(last.index);
+        peer.assert_invariants(last.index);
     }
 }
 
 /// Checks that a leader may append a membership now: the one in force is committed, and so is an
 /// entry of this term (thesis §4.1).
-pub(crate) fn check_change(raft: &Raft) {
+pub(crate) fn check_may_append_membership(raft: &Raft) {
     let current_at = raft.memberships.current_at();
     assert!(
         current_at.index <= raft.commit,
@@ -386,8 +386,8 @@ pub(crate) fn check_change(raft: &Raft) {
 }
 
 /// Checks that the disk contains the state that a message reports.
-pub(crate) fn check_sent(raft: &Raft, envelope: &Envelope) {
-    let (term, vote) = raft.pending_writes.durable_state;
+pub(crate) fn check_durable_before_send(raft: &Raft, envelope: &Envelope) {
+    let (term, vote) = raft.pending_writes.durable_term_and_vote;
     assert!(
         // After a crash, the sender must not return to a term before one that others know.
         envelope.term <= term,
@@ -396,23 +396,23 @@ pub(crate) fn check_sent(raft: &Raft, envelope: &Envelope) {
     );
 
     match &envelope.message {
-        Message::SnapshotRequest { snapshot, .. } => {
+        Message::InstallSnapshot { snapshot, .. } => {
             let is_present_state = raft.config.snapshots.is_some_and(|policy| policy.on_demand)
-                && snapshot.last.index == raft.apply.handed;
+                && snapshot.last.index == raft.apply.handed_out;
             assert!(
                 is_present_state || raft.snapshots.durable.as_ref() == Some(snapshot),
                 "a snapshot is sent before it is durable"
             );
         }
         // A forgotten vote could be given a second time in the same term.
-        Message::VoteResponse { granted: true, .. } => {
+        Message::RequestVoteResponse { granted: true, .. } => {
             assert!(
                 (term, vote) == (envelope.term, Some(envelope.to)),
                 "a vote leaves before it is durable"
             );
         }
         // The leader counts acknowledged entries as being on this disk.
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result: AppendResult::Matched(index) | AppendResult::Full(index),
             ..
         }

@@ -302,8 +302,8 @@ pub use error::{
     Rejected, StartError, TransferError,
 };
 pub use extensions::health::disk_stall::Stalls;
-pub use extensions::health::slow_members::{Delays, ProcessorWait, Slowness};
-pub use extensions::health::succession::SlowLeader;
+pub use extensions::health::slow_leader_succession::SlowLeader;
+pub use extensions::health::slow_members::{CpuWait, Delays, Slowness};
 pub use extensions::rollback::fork::Fork;
 pub use log::entries::{Entries, EntriesIntoIter};
 pub use log::entry::{Entry, Payload};

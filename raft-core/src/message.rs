@@ -4,8 +4,8 @@ use alloc::boxed::Box;
 use core::fmt;
 
 use crate::extensions::health::disk_stall::Stalls;
+use crate::extensions::health::slow_leader_succession::SlowLeader;
 use crate::extensions::health::slow_members::Delays;
-use crate::extensions::health::succession::SlowLeader;
 use crate::log::entries::Entries;
 use crate::snapshot::Snapshot;
 use crate::types::{Boot, ClusterId, Index, LogId, MemberId, NodeId, Term};
@@ -72,7 +72,8 @@ pub enum Message {
     ///
     /// A learner that does not hear from a leader also sends this request, but only to find out
     /// whether it was removed ([`Message::NotAMember`]).
-    PreVoteRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "PreVoteRequest"))]
+    PreVote {
         /// Identifies the campaign.
         id: RequestId,
         /// The last entry of the sender's log.
@@ -86,7 +87,8 @@ pub enum Message {
         granted: bool,
     },
     /// The `RequestVote` RPC: asks for a vote in the envelope's term (paper §5.2).
-    VoteRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "VoteRequest"))]
+    RequestVote {
         /// Identifies the campaign.
         id: RequestId,
         /// The last entry of the candidate's log (`lastLogIndex` and `lastLogTerm`).
@@ -97,7 +99,8 @@ pub enum Message {
         transfer: bool,
     },
     /// The response to a [`Message::RequestVote`].
-    VoteResponse {
+    #[cfg_attr(feature = "serde", serde(rename = "VoteResponse"))]
+    RequestVoteResponse {
         /// The id of the request.
         id: RequestId,
         /// Whether the sender has voted for the candidate.
@@ -106,7 +109,8 @@ pub enum Message {
     },
     /// The `AppendEntries` RPC: replicates log entries to a follower (paper §5.3). Without entries,
     /// it only runs the consistency check. Heartbeats use [`Message::Heartbeat`].
-    AppendRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "AppendRequest"))]
+    AppendEntries {
         /// Identifies this request.
         id: RequestId,
         /// The entry that precedes the new entries (`prevLogIndex` and `prevLogTerm`).
@@ -124,26 +128,30 @@ pub enum Message {
     /// Pass this message to the core only when the complete file is checked and durable. If the
     /// following effects contain no [`PersistJob`](crate::PersistJob) that records the snapshot,
     /// the node did not need it, and the file can be deleted.
-    SnapshotRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "SnapshotRequest"))]
+    InstallSnapshot {
         /// Identifies the snapshot transfer.
         id: RequestId,
         /// The metadata of the snapshot: its last entry and its membership.
         snapshot: Snapshot,
     },
     /// The response to a [`Message::AppendEntries`] or a [`Message::InstallSnapshot`].
-    AppendResponse {
+    #[cfg_attr(feature = "serde", serde(rename = "AppendResponse"))]
+    AppendEntriesResponse {
         /// The id of the request.
         id: RequestId,
         /// Whether the entries were stored.
         result: AppendResult,
     },
     /// Asks the leader for a read index, so that the sender can serve follower reads (thesis §6.4).
-    ReadRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "ReadRequest"))]
+    ReadIndex {
         /// Identifies this request. A retry has a new id.
         id: RequestId,
     },
     /// The response to a [`Message::ReadIndex`].
-    ReadResponse {
+    #[cfg_attr(feature = "serde", serde(rename = "ReadResponse"))]
+    ReadIndexResponse {
         /// The id of the request.
         id: RequestId,
         /// The read index: the leader's commit index at some time after the request arrived. Each
@@ -161,7 +169,8 @@ pub enum Message {
     },
     /// The leader's heartbeat, which prevents elections (paper §5.2). Responses from a quorum also
     /// confirm the leadership for linearizable reads (thesis §6.4).
-    HeartbeatRequest {
+    #[cfg_attr(feature = "serde", serde(rename = "HeartbeatRequest"))]
+    Heartbeat {
         /// Identifies the round. All heartbeats of a round have the same id.
         id: RequestId,
         /// The leader's commit index.
@@ -231,7 +240,7 @@ impl Message {
     pub fn is_bulk(&self) -> bool {
         matches!(
             self,
-            Self::AppendRequest { .. } | Self::SnapshotRequest { .. }
+            Self::AppendEntries { .. } | Self::InstallSnapshot { .. }
         )
     }
 }
@@ -266,7 +275,7 @@ mod tests {
     /// An envelope is moved five times between two nodes. Above 128 bytes, each move is a function
     /// call instead of a few instructions.
     #[test]
-    fn an_envelope_is_small() {
+    fn envelope_fits_in_128_bytes() {
         assert!(size_of::<Envelope>() <= 128);
     }
 }

@@ -12,13 +12,13 @@ use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
 use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
+use crate::extensions::health::slow_leader_succession::Succession;
 use crate::extensions::health::slow_members::OwnDelays;
-use crate::extensions::health::succession::Succession;
-use crate::extensions::health::unusable::Usability;
-use crate::extensions::rollback::claim::Claim;
+use crate::extensions::health::unreachable_by_clients::Usability;
 use crate::extensions::rollback::fork::ForkState;
-use crate::extensions::rollback::survey::Survey;
-use crate::invariants::{self, Checked};
+use crate::extensions::rollback::lost_entry_claim::Claim;
+use crate::extensions::rollback::restart_survey::Survey;
+use crate::invariants::{self, CheckedState};
 use crate::log::Log;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::Membership;
@@ -30,7 +30,7 @@ use crate::persistence::pending_writes::PendingWrites;
 use crate::read::follower_read::ForwardedReads;
 use crate::read::read_index::ReadOrigin;
 use crate::replication::apply::ApplyState;
-use crate::role::{Leadership, OpenProposal, Role, RoleName};
+use crate::role::{Leadership, PendingProposal, Role, RoleName};
 use crate::snapshot::Snapshots;
 use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
 use crate::util::rng::Rng;
@@ -64,12 +64,12 @@ pub struct Raft {
     pub(crate) election_timer: ElectionTimer,
     /// The number of the newest request received from this term's leader. A `TimeoutNow` with a
     /// lower number is stale.
-    pub(crate) leader_number: u64,
+    pub(crate) leader_request_number: u64,
     pub(crate) transfer_attempts: TransferAttempts,
 
     // Log replication (paper §5.3), and writes to stable storage.
     /// The highest index at which this log is known to match the log of the current term's leader.
-    pub(crate) verified: Index,
+    pub(crate) verified_index: Index,
     pub(crate) pending_writes: PendingWrites,
     /// The commit index that the newest write to stable storage contains.
     pub(crate) stored_commit: Index,
@@ -83,7 +83,7 @@ pub struct Raft {
 
     // Linearizable reads (paper §8). A leader's reads live in its role.
     /// The follower reads: reads that arrived here while another node was the leader.
-    pub(crate) forwarded: ForwardedReads,
+    pub(crate) forwarded_reads: ForwardedReads,
 
     // The node's settings, and its substitutes for a clock, randomness and I/O.
     pub(crate) config: Config,
@@ -93,18 +93,18 @@ pub struct Raft {
     pub(crate) rng: Rng,
     /// The last sequence number given to a request, proposal, read or fetch. It is unique within a
     /// boot.
-    pub(crate) last_number: u64,
+    pub(crate) last_sequence_number: u64,
     pub(crate) outbox: Outbox,
 
     // Earlier values, which events and assertions compare with the current ones.
     /// The content of the last [`Event::RoleChanged`].
-    pub(crate) reported: ReportedRole,
+    pub(crate) reported_role: ReportedRole,
     /// The log entry of the membership that was in force at the last check for a role change.
-    pub(crate) reported_at: LogId,
+    pub(crate) reported_membership_at: LogId,
     /// For each node id, the last unexpected incarnation that [`Event::PeerReplaced`] has reported.
     pub(crate) reported_incarnations: BTreeMap<NodeId, Incarnation>,
     /// The state at the last check of the safety properties.
-    pub(crate) checked: Checked,
+    pub(crate) last_checked: CheckedState,
 
     // Our extensions for disks that lose data. Only its own module sees the fields of each.
     pub(crate) claim: Claim,
@@ -166,7 +166,7 @@ impl Raft {
 
         // A leader has no election timeout, and other nodes send no heartbeats.
         let at = match &self.role {
-            Role::Leader(leadership) => leadership.heartbeat_at,
+            Role::Leader(leadership) => leadership.next_heartbeat_at,
             _ => self.next_election_at(),
         };
         let at = self.survey.repeat_at().map_or(at, |repeat| repeat.min(at));
@@ -210,7 +210,7 @@ impl Raft {
     pub fn report_silences(&mut self, reporter: MemberId, silences: &[(MemberId, u64)]) {
         if self.membership().is_voter(reporter) {
             self.record_survey_silences(reporter.node, silences);
-            self.record_reach(reporter.node, silences);
+            self.record_quorum_reachability(reporter.node, silences);
         }
     }
 
@@ -254,7 +254,7 @@ impl Raft {
 
         let bytes = check_batch(&batch, &self.config)?;
         let bytes_max = self.config.uncommitted_bytes_max;
-        let mut waiting_bytes = leadership.open_bytes;
+        let mut waiting_bytes = leadership.pending_proposal_bytes;
         // Followers can commit entries without this node's disk. The entries stay in memory until
         // they are durable here too, so they count towards the limit. Fast path: usually everything
         // in memory is below the limit.
@@ -265,15 +265,15 @@ impl Raft {
 
         // A single command is always accepted if no other is pending. Otherwise a large command
         // might never be accepted.
-        let alone = waiting_bytes == 0 && batch.len() == 1;
-        if !alone && waiting_bytes + bytes > bytes_max {
+        let is_only_proposal = waiting_bytes == 0 && batch.len() == 1;
+        if !is_only_proposal && waiting_bytes + bytes > bytes_max {
             return Err(ProposeError::Busy);
         }
 
-        let first = self.last_number + 1;
+        let first = self.last_sequence_number + 1;
         let count = batch.len() as u64;
         // Ids are never used again, so an outcome cannot belong to two proposals.
-        self.last_number += count;
+        self.last_sequence_number += count;
         self.pending_writes
             .log_changed(self.log.last().index.next());
 
@@ -289,15 +289,15 @@ impl Raft {
 
             let bytes = entry.len_bytes();
             // The outcome is reported when the commit index reaches this entry.
-            leadership.open.push_back(OpenProposal {
+            leadership.pending_proposals.push_back(PendingProposal {
                 number,
                 index: id.index,
                 bytes,
             });
-            leadership.open_bytes += bytes;
+            leadership.pending_proposal_bytes += bytes;
             self.log.append(entry);
         }
-        invariants::check_proposed(self);
+        invariants::check_after_propose(self);
 
         Ok(ProposalIds {
             first: ProposalId {
@@ -322,26 +322,26 @@ impl Raft {
     pub fn read(&mut self) -> Result<ReadId, ReadError> {
         self.step(|raft| {
             let leader = raft.leader_node();
-            let number = raft.last_number + 1;
+            let number = raft.last_sequence_number + 1;
             let max = raft.config.reads_max;
-            let until = raft.read_deadline();
+            let deadline = raft.read_deadline();
 
             match &mut raft.role {
                 Role::Leader(leadership) if leadership.reads.count() < max => {
-                    leadership.reads.push(ReadOrigin::Local(number), until);
+                    leadership.reads.push(ReadOrigin::Local(number), deadline);
                 }
                 // While a majority is unreachable, reads would otherwise fill the memory.
                 Role::Leader(_) => return Err(ReadError::Busy),
                 // Without a leader, no node can provide a read index.
                 _ if leader.is_none() => return Err(ReadError::NotLeader { leader }),
-                _ if raft.forwarded.count() >= max => return Err(ReadError::Busy),
-                _ => raft.forwarded.push(number),
+                _ if raft.forwarded_reads.count() >= max => return Err(ReadError::Busy),
+                _ => raft.forwarded_reads.push(number),
             }
 
-            raft.last_number = number;
+            raft.last_sequence_number = number;
             Ok(ReadId {
                 boot: raft.identity.boot,
-                number: raft.last_number,
+                number: raft.last_sequence_number,
             })
         })
     }
@@ -361,8 +361,8 @@ impl Raft {
         }
 
         self.on_persisted(job);
-        self.report_role();
-        invariants::check_persisted(self);
+        self.report_role_if_changed();
+        invariants::check_after_persisted(self);
         Ok(())
     }
 
@@ -372,9 +372,9 @@ impl Raft {
     /// If no [`Effect::Apply`] has contained that entry, or an earlier call reported a later index.
     /// This is a bug in the driver, and nothing has changed.
     pub fn applied(&mut self, index: Index) -> Result<(), CompletionError> {
-        let possible = self.apply.complete(index);
-        invariants::check_applied(self);
-        if possible {
+        let was_handed_out = self.apply.record_applied(index);
+        invariants::check_after_applied(self);
+        if was_handed_out {
             Ok(())
         } else {
             Err(CompletionError::UnknownApply(index))
@@ -423,7 +423,7 @@ impl Raft {
     /// Cancels the backoff after a [failed](Self::snapshot_failed) snapshot. Call this when the
     /// cause of the failure is gone.
     pub fn retry_snapshot(&mut self) {
-        self.step(|raft| raft.snapshots.retry_at_once());
+        self.step(|raft| raft.snapshots.cancel_backoff());
     }
 
     /// Reports that the file of the snapshot that ends at `last` is corrupt or missing.
@@ -431,8 +431,8 @@ impl Raft {
     /// If the file belongs to the newest snapshot, the core requests a new snapshot at once. The
     /// new snapshot may end at the same entry, and then replaces the file. Until it is taken, this
     /// node cannot restart or send a snapshot.
-    pub fn snapshot_damaged(&mut self, last: LogId) {
-        self.step(|raft| raft.on_snapshot_damaged(last));
+    pub fn snapshot_corrupted(&mut self, last: LogId) {
+        self.step(|raft| raft.on_snapshot_corrupted(last));
     }
 
     /// Requests log compaction up to `up_to`, including entries that the snapshot policy would
@@ -495,11 +495,11 @@ impl Raft {
     pub fn next_effect(&mut self) -> Option<Effect> {
         if self.outbox.is_drained() {
             // Fast path: usually, all effects of the last input were taken already.
-            if !self.may_flush() {
+            if !self.may_need_flush() {
                 debug_assert!(self.is_flushed(), "`may_need_flush` has missed work");
                 return None;
             }
-            self.make_effects();
+            self.generate_effects();
         }
 
         // Effects are large, so returning them from this one place avoids a copy.
@@ -508,13 +508,13 @@ impl Raft {
 
     /// Creates the effects of all inputs since the last flush.
     #[inline(never)]
-    fn make_effects(&mut self) {
+    fn generate_effects(&mut self) {
         self.flush();
-        self.report_role();
+        self.report_role_if_changed();
         // Without effects, the new state is not visible outside, so its check can wait for the next
         // input.
         if !self.outbox.is_drained() {
-            invariants::check_made(self);
+            invariants::check_after_flush(self);
         }
     }
 
@@ -567,8 +567,8 @@ impl Raft {
     /// Handles an input, then checks the safety properties.
     pub(crate) fn step<T>(&mut self, input: impl FnOnce(&mut Self) -> T) -> T {
         let output = input(self);
-        self.report_role();
-        invariants::check(self);
+        self.report_role_if_changed();
+        invariants::check_all(self);
         output
     }
 
@@ -613,7 +613,7 @@ impl Raft {
     }
 
     /// The leader's state, or `None` if this node is not the leader.
-    pub(crate) fn leadership(&mut self) -> Option<&mut Leadership> {
+    pub(crate) fn leadership_mut(&mut self) -> Option<&mut Leadership> {
         match &mut self.role {
             Role::Leader(leadership) => Some(leadership),
             _ => None,
@@ -621,9 +621,9 @@ impl Raft {
     }
 
     /// Allocates the sequence number of a new request, membership change or fetch.
-    pub(crate) fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+    pub(crate) fn next_sequence_number(&mut self) -> u64 {
+        self.last_sequence_number += 1;
+        self.last_sequence_number
     }
 
     pub(crate) fn request_id(&self, number: u64) -> RequestId {
@@ -635,37 +635,37 @@ impl Raft {
 
     /// Emits [`Event::RoleChanged`] if the role, the term or the leader has changed.
     #[inline]
-    fn report_role(&mut self) {
+    fn report_role_if_changed(&mut self) {
         // Fast path: usually the role, the term and the leader are unchanged.
-        let ReportedRole { term, role, leader } = self.reported;
+        let ReportedRole { term, role, leader } = self.reported_role;
         let same_role = match self.role {
             Role::Leader(_) => role == RoleName::Leader,
             // A new membership can turn a follower into a learner, or back.
             Role::Follower => {
                 matches!(role, RoleName::Follower | RoleName::Learner)
-                    && self.reported_at == self.memberships.current_at()
+                    && self.reported_membership_at == self.memberships.current_at()
             }
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
 
         if !same_role || term != self.term || leader != self.leader_node() {
-            self.report_change();
+            self.emit_role_change();
         }
     }
 
     #[inline(never)]
-    fn report_change(&mut self) {
-        self.reported_at = self.memberships.current_at();
-        let now = self.role_to_report();
-        if now == self.reported {
+    fn emit_role_change(&mut self) {
+        self.reported_membership_at = self.memberships.current_at();
+        let current = self.role_to_report();
+        if current == self.reported_role {
             return;
         }
-        self.reported = now;
+        self.reported_role = current;
 
         // The node that was asked for a read index may not be the leader any more.
         self.fail_unconfirmed_reads();
 
-        let ReportedRole { term, role, leader } = now;
+        let ReportedRole { term, role, leader } = current;
         self.outbox
             .push(Effect::Event(Event::RoleChanged { term, role, leader }));
     }

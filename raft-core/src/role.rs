@@ -5,9 +5,9 @@ use alloc::collections::{BTreeMap, VecDeque};
 
 use crate::election::transfer::Transfer;
 use crate::extensions::health::slow_members::SlowMembers;
-use crate::membership::change::OpenChange;
-use crate::membership::promotion::CatchUp;
-use crate::read::read_index::Reads;
+use crate::membership::change::PendingChange;
+use crate::membership::promotion::CatchUpRound;
+use crate::read::read_index::LeaderReads;
 use crate::replication::progress::Progress;
 use crate::types::{Index, JobId, NodeId};
 use crate::util::small_map::SmallMap;
@@ -55,9 +55,9 @@ pub(crate) enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Campaign {
     /// The request number of this campaign, which the responses echo.
-    pub(crate) number: u64,
+    pub(crate) request_number: u64,
     /// Whether each node has granted its vote.
-    pub(crate) answers: BTreeMap<NodeId, bool>,
+    pub(crate) votes: BTreeMap<NodeId, bool>,
     /// The pending write with the candidate's vote for itself. `None` for a pre-vote, and once the
     /// vote is durable.
     pub(crate) own_vote_job: Option<JobId>,
@@ -73,23 +73,23 @@ pub(crate) struct Leadership {
     /// entries are too (paper §5.4.2, §8).
     pub(crate) term_start: Index,
     /// The tick at which the next heartbeat is due.
-    pub(crate) heartbeat_at: u64,
+    pub(crate) next_heartbeat_at: u64,
     /// The proposals that are not committed yet, in log order.
-    pub(crate) open: VecDeque<OpenProposal>,
+    pub(crate) pending_proposals: VecDeque<PendingProposal>,
     /// The total size of the uncommitted proposals.
-    pub(crate) open_bytes: usize,
-    pub(crate) reads: Reads,
+    pub(crate) pending_proposal_bytes: usize,
+    pub(crate) reads: LeaderReads,
     /// The membership change that is not complete yet.
-    pub(crate) change: Option<OpenChange>,
+    pub(crate) pending_change: Option<PendingChange>,
     /// The current catch-up round of each learner that is to be promoted (thesis §4.2.1).
-    pub(crate) catching_up: BTreeMap<NodeId, CatchUp>,
+    pub(crate) catch_up_rounds: BTreeMap<NodeId, CatchUpRound>,
     pub(crate) transfer: Option<Transfer>,
-    pub(crate) slow: SlowMembers,
+    pub(crate) slow_members: SlowMembers,
 }
 
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct OpenProposal {
+pub(crate) struct PendingProposal {
     pub(crate) number: u64,
     pub(crate) index: Index,
     pub(crate) bytes: usize,

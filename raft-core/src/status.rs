@@ -184,8 +184,8 @@ impl Raft {
             log_cache_bytes: self.log.cache_bytes(),
             full: self.disk_full.is_full(),
             held_messages: self.outbox.held_count(),
-            open_proposals: leadership.map_or(0, |leadership| leadership.open.len()),
-            open_reads: self.forwarded.count()
+            open_proposals: leadership.map_or(0, |leadership| leadership.pending_proposals.len()),
+            open_reads: self.forwarded_reads.count()
                 + leadership.map_or(0, |leadership| leadership.reads.count()),
             peers: leadership.map_or_else(Vec::new, |leadership| {
                 let peers = leadership.peers.values();
@@ -208,7 +208,9 @@ fn peer_status(peer: &Progress, now: u64) -> PeerStatus {
         },
         inflight_appends,
         inflight_bytes,
-        full: peer.full,
-        silent_ticks: peer.heard.then(|| now.saturating_sub(peer.heard_at)),
+        full: peer.is_disk_full,
+        silent_ticks: peer
+            .has_responded
+            .then(|| now.saturating_sub(peer.last_response_at)),
     }
 }

@@ -11,7 +11,7 @@ use crate::types::{Boot, ClusterId, Index, LogId, MemberId, Term};
 
 /// Upper limit for terms and indexes in messages. No cluster reaches it by counting, and arithmetic
 /// with numbers below it cannot overflow.
-const NUMBER_MAX: u64 = 1 << 62;
+const TERM_AND_INDEX_MAX: u64 = 1 << 62;
 
 impl Raft {
     pub(crate) fn on_tick(&mut self) {
@@ -41,12 +41,12 @@ impl Raft {
             return Ok(());
         }
         let sender = self.classify_sender(envelope.from.member);
-        if let Err(why) = self.check_claims(envelope, sender) {
-            return self.on_false_claim(envelope, why);
+        if let Err(rejection) = self.check_consistency(envelope, sender) {
+            return self.on_inconsistent_envelope(envelope, rejection);
         }
 
         if let SenderKind::OtherIncarnation(member) = sender {
-            self.report_replaced(member, envelope.from.member);
+            self.report_replaced_peer(member, envelope.from.member);
         }
         self.record_survey_contact(envelope.from.member);
         self.dispatch(envelope, sender);
@@ -54,7 +54,11 @@ impl Raft {
     }
 
     /// Rejects an envelope that contradicts this node's state, unless the envelope proves a fork.
-    fn on_false_claim(&mut self, envelope: &Envelope, why: Rejected) -> Result<(), Rejected> {
+    fn on_inconsistent_envelope(
+        &mut self,
+        envelope: &Envelope,
+        why: Rejected,
+    ) -> Result<(), Rejected> {
         // Only the connection's owner cares about malformed envelopes. The other errors are
         // contradictions between nodes, which an operator should see.
         if why != Rejected::Malformed {
@@ -85,20 +89,20 @@ impl Raft {
         let from = envelope.from.member;
         let term = envelope.term;
         match &mut envelope.message {
-            &mut Message::PreVoteRequest { id, last } => {
+            &mut Message::PreVote { id, last } => {
                 // The candidate may have missed its removal.
-                self.tell_if_removed(from, id);
+                self.notify_if_removed(from, id);
                 self.on_pre_vote(from, term, id, last);
             }
-            &mut Message::VoteRequest { id, last, transfer } => {
-                self.tell_if_removed(from, id);
+            &mut Message::RequestVote { id, last, transfer } => {
+                self.notify_if_removed(from, id);
                 self.on_request_vote(from, term, id, last, transfer);
             }
             // The leader has chosen this node as its successor (thesis §3.10).
             &mut Message::TimeoutNow { id, slow } => self.on_timeout_now(from, term, id, slow),
             &mut Message::SurveyRequest { id } => self.on_survey_request(from, id),
-            &mut Message::ReadRequest { id } => self.on_read_index(from, term, id),
-            &mut Message::AppendRequest {
+            &mut Message::ReadIndex { id } => self.on_read_index(from, term, id),
+            &mut Message::AppendEntries {
                 id,
                 prev,
                 ref mut entries,
@@ -106,20 +110,20 @@ impl Raft {
             } => {
                 // Never append entries of a former leader: the current one may have replaced them.
                 if term < self.term {
-                    self.refuse_former_leader(from, id, prev.index);
+                    self.reject_former_leader(from, id, prev.index);
                 } else if self.accept_leader(from, term, id) {
                     self.on_append_entries(from, id, prev, core::mem::take(entries), commit);
                 }
             }
-            &mut Message::SnapshotRequest { id, ref snapshot } => {
+            &mut Message::InstallSnapshot { id, ref snapshot } => {
                 // Never install a snapshot of a former leader either.
                 if term < self.term {
-                    self.refuse_former_leader(from, id, snapshot.last.index);
+                    self.reject_former_leader(from, id, snapshot.last.index);
                 } else if self.accept_leader(from, term, id) {
                     self.on_install_snapshot(from, id, snapshot.clone());
                 }
             }
-            &mut Message::HeartbeatRequest { id, commit } => {
+            &mut Message::Heartbeat { id, commit } => {
                 if term < self.term {
                     // The response carries this node's term, which makes the former leader step
                     // down.
@@ -128,7 +132,7 @@ impl Raft {
                         match_index: Index::ZERO,
                         full: self.disk_full.is_full(),
                         unusable: self.usability.is_unusable(),
-                        stalls: self.stalls(),
+                        stalls: self.own_stalls(),
                         delays: self.own_delays.latest(),
                     };
                     self.send(from, message, None);
@@ -147,55 +151,55 @@ impl Raft {
 
     /// Rejects an `AppendEntries` or `InstallSnapshot` of an older term. Its sender steps down when
     /// it sees the term in the response (paper §5.1).
-    fn refuse_former_leader(&mut self, from: MemberId, id: RequestId, prev: Index) {
+    fn reject_former_leader(&mut self, from: MemberId, id: RequestId, prev: Index) {
         let result = AppendResult::Conflict {
             prev,
             hint: LogId::ZERO,
             has_claim: self.claim.is_active(),
         };
-        self.send(from, Message::AppendResponse { id, result }, None);
+        self.send(from, Message::AppendEntriesResponse { id, result }, None);
     }
 
     /// Rejects a message that contradicts this node's state: a second leader in a term, a different
     /// committed entry, or a response to something that was never requested or sent.
-    fn check_claims(&self, envelope: &Envelope, sender: SenderKind) -> Result<(), Rejected> {
+    fn check_consistency(&self, envelope: &Envelope, sender: SenderKind) -> Result<(), Rejected> {
         let from = envelope.from.member;
         let term = envelope.term;
         match &envelope.message {
             // These requests assert nothing about committed entries or the leader.
-            Message::PreVoteRequest { .. }
-            | Message::VoteRequest { .. }
+            Message::PreVote { .. }
+            | Message::RequestVote { .. }
             | Message::TimeoutNow { .. }
             | Message::SurveyRequest { .. }
-            | Message::ReadRequest { .. } => Ok(()),
+            | Message::ReadIndex { .. } => Ok(()),
             // A former leader may be wrong about the log. Its entries are not used.
-            Message::AppendRequest { .. }
-            | Message::SnapshotRequest { .. }
-            | Message::HeartbeatRequest { .. }
+            Message::AppendEntries { .. }
+            | Message::InstallSnapshot { .. }
+            | Message::Heartbeat { .. }
                 if term < self.term =>
             {
                 Ok(())
             }
             // `AppendEntries` must neither come from a second leader nor change committed entries.
-            Message::AppendRequest { prev, entries, .. } => {
+            Message::AppendEntries { prev, entries, .. } => {
                 self.check_leader(from, term)?;
                 self.check_append(*prev, entries)
             }
-            Message::SnapshotRequest { snapshot, .. } => {
+            Message::InstallSnapshot { snapshot, .. } => {
                 self.check_leader(from, term)?;
                 self.check_snapshot(snapshot)
             }
-            Message::HeartbeatRequest { .. } => self.check_leader(from, term),
+            Message::Heartbeat { .. } => self.check_leader(from, term),
             &Message::PreVoteResponse { id, .. }
-            | &Message::VoteResponse { id, .. }
-            | &Message::ReadResponse { id, .. }
+            | &Message::RequestVoteResponse { id, .. }
+            | &Message::ReadIndexResponse { id, .. }
             | &Message::SurveyResponse { id, .. }
             | &Message::NotAMember { id, .. } => self.check_request_exists(id),
-            &Message::AppendResponse { id, result } => {
+            &Message::AppendEntriesResponse { id, result } => {
                 self.check_request_exists(id)?;
                 match result {
                     AppendResult::Matched(index) | AppendResult::Full(index) => {
-                        self.check_acknowledged(envelope, sender, id, index)
+                        self.check_acknowledged_index(envelope, sender, id, index)
                     }
                     // A conflict acknowledges nothing.
                     AppendResult::Conflict { .. } => Ok(()),
@@ -205,7 +209,7 @@ impl Raft {
                 id, match_index, ..
             } => {
                 self.check_request_exists(id)?;
-                self.check_acknowledged(envelope, sender, id, match_index)
+                self.check_acknowledged_index(envelope, sender, id, match_index)
             }
         }
     }
@@ -220,14 +224,14 @@ impl Raft {
 
     /// Rejects a response to a request that this boot has not sent yet.
     fn check_request_exists(&self, id: RequestId) -> Result<(), Rejected> {
-        if id.boot == self.identity.boot && id.number > self.last_number {
+        if id.boot == self.identity.boot && id.number > self.last_sequence_number {
             return Err(Rejected::Malformed);
         }
         Ok(())
     }
 
     /// Rejects the acknowledgement of an entry that this leader never had.
-    fn check_acknowledged(
+    fn check_acknowledged_index(
         &self,
         envelope: &Envelope,
         sender: SenderKind,
@@ -254,9 +258,9 @@ impl Raft {
     /// Handles a response: ignores it if it is stale, adopts a later term, and calls its handler.
     fn on_response(&mut self, from: MemberId, sender: SenderKind, term: Term, response: &Message) {
         let (Message::PreVoteResponse { id, .. }
-        | Message::VoteResponse { id, .. }
-        | Message::AppendResponse { id, .. }
-        | Message::ReadResponse { id, .. }
+        | Message::RequestVoteResponse { id, .. }
+        | Message::AppendEntriesResponse { id, .. }
+        | Message::ReadIndexResponse { id, .. }
         | Message::SurveyResponse { id, .. }
         | Message::HeartbeatResponse { id, .. }) = *response
         else {
@@ -276,7 +280,7 @@ impl Raft {
             // The response's term was too far ahead to enter in one step.
             _ if term > self.term => {}
             Message::SurveyResponse { id, ref report } => {
-                self.compare_history(from, **report);
+                self.record_member_history(from, **report);
                 if !self.is_forked() {
                     self.on_survey_response(from, id, **report);
                 }
@@ -289,11 +293,13 @@ impl Raft {
             }
             // All other responses count only in the term of their request.
             _ if term < self.term => {}
-            Message::VoteResponse { id, granted } => {
+            Message::RequestVoteResponse { id, granted } => {
                 self.on_request_vote_response(from, id, granted);
             }
-            Message::ReadResponse { id, index } => self.on_read_index_response(from, id, index),
-            Message::AppendResponse { id, result } => {
+            Message::ReadIndexResponse { id, index } => {
+                self.on_read_index_response(from, id, index);
+            }
+            Message::AppendEntriesResponse { id, result } => {
                 self.on_append_entries_response(from, id, result);
             }
             Message::HeartbeatResponse {
@@ -316,10 +322,10 @@ impl Raft {
     fn accept_leader(&mut self, from: MemberId, term: Term, id: RequestId) -> bool {
         // Until the survey has its responses, a forgotten vote of this node may have deposed the
         // sender.
-        if self.survey.is_asking() {
+        if self.survey.is_awaiting_responses() {
             return false;
         }
-        if self.refuse_if_disputed(from, term) {
+        if self.reject_if_disputed(from, term) {
             return false;
         }
 
@@ -343,7 +349,7 @@ impl Raft {
         self.election_timer.leader_heard_at = self.now;
         self.election_timer.is_leader_disconnected = false;
         // An older `TimeoutNow` does not count any more. See `on_timeout_now`.
-        self.leader_number = self.leader_number.max(id.number);
+        self.leader_request_number = self.leader_request_number.max(id.number);
         self.draw_election_timeout();
         true
     }
@@ -354,12 +360,12 @@ impl Raft {
         if self.is_forked() {
             return Err(Rejected::Forked);
         }
-        self.check_delivery(envelope)?;
+        self.check_addressing(envelope)?;
         check_fields(envelope)
     }
 
     /// Rejects an envelope that is not for this member of this cluster.
-    fn check_delivery(&self, envelope: &Envelope) -> Result<(), Rejected> {
+    fn check_addressing(&self, envelope: &Envelope) -> Result<(), Rejected> {
         // Entries of another cluster would corrupt the log. This happens when an address is reused.
         if envelope.cluster != self.identity.cluster || envelope.cluster == ClusterId::UNKNOWN {
             return Err(Rejected::OtherCluster(envelope.cluster));
@@ -400,7 +406,7 @@ impl Raft {
 
     /// Reports, once per incarnation, a node that has the id of `member` but another data
     /// directory.
-    fn report_replaced(&mut self, member: MemberId, from: MemberId) {
+    fn report_replaced_peer(&mut self, member: MemberId, from: MemberId) {
         let reported = &mut self.reported_incarnations;
         if reported.insert(from.node, from.incarnation) != Some(from.incarnation) {
             self.outbox
@@ -430,26 +436,28 @@ impl SenderKind {
 fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
     // No entry is newer than its sender's term, and index 0 belongs to term 0.
     let valid_id = |id: LogId| {
-        id.index.0 < NUMBER_MAX && id.term <= envelope.term && (id.index.0 == 0) == (id.term.0 == 0)
+        id.index.0 < TERM_AND_INDEX_MAX
+            && id.term <= envelope.term
+            && (id.index.0 == 0) == (id.term.0 == 0)
     };
-    let valid_index = |index: Index| index.0 < NUMBER_MAX;
+    let valid_index = |index: Index| index.0 < TERM_AND_INDEX_MAX;
 
-    if envelope.term.0 >= NUMBER_MAX || envelope.from.boot > Boot::MAX {
+    if envelope.term.0 >= TERM_AND_INDEX_MAX || envelope.from.boot > Boot::MAX {
         return Err(Rejected::Malformed);
     }
 
     let valid = match &envelope.message {
-        Message::PreVoteRequest { last, .. } | Message::VoteRequest { last, .. } => valid_id(*last),
+        Message::PreVote { last, .. } | Message::RequestVote { last, .. } => valid_id(*last),
         // Nobody forwards a `TimeoutNow`, so its id is always the sender's.
         Message::TimeoutNow { id, .. } => id.boot == envelope.from.boot,
-        Message::AppendRequest {
+        Message::AppendEntries {
             prev,
             entries,
             commit,
             ..
         } => valid_id(*prev) && are_contiguous(*prev, entries, valid_id) && valid_index(*commit),
         // A snapshot without entries would be useless, and one without voters harmful.
-        Message::SnapshotRequest { snapshot, .. } => {
+        Message::InstallSnapshot { snapshot, .. } => {
             let Snapshot {
                 last,
                 membership_at: at,
@@ -458,25 +466,25 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
             valid_id(*last) && valid_id(*at) && last.index > Index::ZERO && snapshot.is_valid()
         }
         Message::NotAMember { at, .. } => valid_id(*at) && at.index > Index::ZERO,
-        Message::HeartbeatRequest { commit, .. } => valid_index(*commit),
+        Message::Heartbeat { commit, .. } => valid_index(*commit),
         Message::HeartbeatResponse { match_index, .. } => valid_index(*match_index),
-        Message::ReadResponse { index, .. } => index.is_none_or(valid_index),
-        Message::ReadRequest { .. } | Message::SurveyRequest { .. } => true,
+        Message::ReadIndexResponse { index, .. } => index.is_none_or(valid_index),
+        Message::ReadIndex { .. } | Message::SurveyRequest { .. } => true,
         Message::SurveyResponse { report, .. } => {
             valid_id(report.last)
                 && valid_id(report.committed)
                 && report.committed <= report.last
                 && report.acknowledged <= report.committed.index
         }
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result: AppendResult::Matched(index) | AppendResult::Full(index),
             ..
         } => valid_index(*index),
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result: AppendResult::Conflict { prev, hint, .. },
             ..
         } => valid_index(*prev) && valid_id(*hint),
-        Message::PreVoteResponse { .. } | Message::VoteResponse { .. } => true,
+        Message::PreVoteResponse { .. } | Message::RequestVoteResponse { .. } => true,
     };
 
     if valid {

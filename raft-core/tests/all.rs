@@ -11,20 +11,20 @@
 mod attack;
 mod harness;
 
-mod bootstrap_from;
-mod conformance;
-mod contradictions;
+mod bootstrap_from_snapshot;
 mod encoding;
 mod examples;
 mod failover;
 mod golden;
 mod hostile;
+mod huge_terms_and_boots;
+mod log_repair_and_duplicates;
 mod partial_partitions;
-mod properties;
-mod random;
+mod random_faults;
 mod recover;
+mod regressions;
 mod replication_stalls;
+mod rule_tables;
 mod slow_leaders;
 mod slow_links;
-mod tables;
-mod wrong_numbers;
+mod storage_conformance;

@@ -8,7 +8,7 @@ use raft_core::*;
 use crate::attack::{self, Input, member};
 
 /// A joint membership in which no list is empty.
-fn parts() -> MembershipParts {
+fn joint_membership_parts() -> MembershipParts {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     let member_of = |node| (NodeId(node), Member::new(Incarnation(node), "x".into()));
     MembershipParts {
@@ -25,7 +25,7 @@ fn append() -> Envelope {
     let payloads = [
         Payload::Noop,
         Payload::Command("set".into()),
-        Payload::Membership(Membership::from_parts(parts()).unwrap()),
+        Payload::Membership(Membership::from_parts(joint_membership_parts()).unwrap()),
     ];
     let entry = |(index, payload)| Entry {
         id: LogId::new(index, 1),
@@ -39,7 +39,7 @@ fn append() -> Envelope {
         },
         to: member(1, 1),
         term: Term(1),
-        message: Message::AppendRequest {
+        message: Message::AppendEntries {
             id: RequestId {
                 boot: Boot(1),
                 number: 300,
@@ -52,8 +52,13 @@ fn append() -> Envelope {
 }
 
 #[test]
-fn a_membership_returns_its_parts() {
-    assert_eq!(Membership::from_parts(parts()).unwrap().to_parts(), parts());
+fn membership_round_trips_through_its_parts() {
+    assert_eq!(
+        Membership::from_parts(joint_membership_parts())
+            .unwrap()
+            .to_parts(),
+        joint_membership_parts()
+    );
 }
 
 /// Every variant of a message, with a different value in each field.
@@ -68,10 +73,10 @@ fn messages() -> Vec<Message> {
 
     let snapshot = Snapshot {
         last,
-        membership: Membership::from_parts(parts()).unwrap(),
+        membership: Membership::from_parts(joint_membership_parts()).unwrap(),
         membership_at: earlier,
     };
-    let processor = ProcessorWait {
+    let cpu = CpuWait {
         time_percent: 14,
         slowdown_percent: 15,
     };
@@ -86,7 +91,7 @@ fn messages() -> Vec<Message> {
         },
         delays: Delays {
             sync_micros: Some(13),
-            processor,
+            cpu,
         },
     };
     let slow = Some(SlowLeader {
@@ -99,17 +104,17 @@ fn messages() -> Vec<Message> {
         acknowledged: index,
         leader: Some(NodeId(2)),
     });
-    let append_response = |result| Message::AppendResponse { id, result };
+    let append_response = |result| Message::AppendEntriesResponse { id, result };
     let granted = true;
     let transfer = true;
 
     vec![
-        Message::PreVoteRequest { id, last },
+        Message::PreVote { id, last },
         Message::PreVoteResponse { id, granted },
-        Message::VoteRequest { id, last, transfer },
-        Message::VoteResponse { id, granted },
+        Message::RequestVote { id, last, transfer },
+        Message::RequestVoteResponse { id, granted },
         append().message,
-        Message::SnapshotRequest { id, snapshot },
+        Message::InstallSnapshot { id, snapshot },
         append_response(AppendResult::Matched(index)),
         append_response(AppendResult::Full(index)),
         append_response(AppendResult::Conflict {
@@ -117,13 +122,13 @@ fn messages() -> Vec<Message> {
             hint: last,
             has_claim: true,
         }),
-        Message::ReadRequest { id },
-        Message::ReadResponse {
+        Message::ReadIndex { id },
+        Message::ReadIndexResponse {
             id,
             index: Some(index),
         },
         Message::NotAMember { id, at: last },
-        Message::HeartbeatRequest { id, commit: index },
+        Message::Heartbeat { id, commit: index },
         heartbeat_response,
         Message::TimeoutNow { id, slow },
         Message::SurveyRequest { id },
@@ -167,7 +172,7 @@ fn the_encoding_is_stable() {
 }
 
 #[test]
-fn the_newest_message_is_among_the_pinned_ones() {
+fn pinned_encodings_include_the_last_message_variant() {
     let newest = to_stdvec(messages().last().unwrap()).unwrap()[0];
     let mut next = [0; 64];
     next[0] = newest + 1;
@@ -176,9 +181,13 @@ fn the_newest_message_is_among_the_pinned_ones() {
 }
 
 #[test]
-fn an_invalid_membership_is_refused() {
+fn decoding_rejects_an_invalid_membership() {
     for voters in [vec![], vec![NodeId(1), NodeId(1)], vec![NodeId(4)]] {
-        let bytes = to_stdvec(&MembershipParts { voters, ..parts() }).unwrap();
+        let bytes = to_stdvec(&MembershipParts {
+            voters,
+            ..joint_membership_parts()
+        })
+        .unwrap();
 
         assert!(from_bytes::<MembershipParts>(&bytes).is_ok());
         assert!(from_bytes::<Membership>(&bytes).is_err());
@@ -188,7 +197,7 @@ fn an_invalid_membership_is_refused() {
 /// With postcard, a byte string and a sequence of bytes have the same encoding. But it asks for
 /// space once for a string, and once for each element of a sequence.
 #[test]
-fn a_command_is_encoded_in_one_step() {
+fn command_is_encoded_as_one_byte_string() {
     struct CountWrites(usize);
 
     impl postcard::ser_flavors::Flavor for CountWrites {
@@ -216,7 +225,7 @@ fn a_command_is_encoded_in_one_step() {
 }
 
 #[test]
-fn a_huge_length_is_not_allocated() {
+fn decoding_rejects_a_huge_length_without_allocating() {
     let mut bytes = to_stdvec(&u64::MAX).unwrap();
     bytes.extend([1, 1, 0]);
 
@@ -247,7 +256,7 @@ proptest! {
     #[test]
     fn every_message_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         for input in attack::decode(&bytes) {
-            let Input::Hear(_, _, message) = input else { continue };
+            let Input::ReceiveFromMember(_, _, message) = input else { continue };
 
             match from_bytes::<Message>(&to_stdvec(&message).unwrap()) {
                 Ok(decoded) => prop_assert_eq!(decoded, message),
@@ -272,11 +281,11 @@ proptest! {
 }
 
 fn has_invalid_membership(message: &Message) -> bool {
-    let nobody = attack::of_nobody();
+    let empty = attack::empty_membership();
     match message {
-        Message::SnapshotRequest { snapshot, .. } => snapshot.membership == nobody,
-        Message::AppendRequest { entries, .. } => {
-            let payload = Payload::Membership(nobody);
+        Message::InstallSnapshot { snapshot, .. } => snapshot.membership == empty,
+        Message::AppendEntries { entries, .. } => {
+            let payload = Payload::Membership(empty);
             entries.iter().any(|entry| entry.payload == payload)
         }
         _ => false,

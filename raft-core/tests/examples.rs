@@ -10,16 +10,16 @@ mod snapshots_and_members;
 mod three_nodes;
 
 #[test]
-fn three_nodes_over_channels() {
+fn embed_example_runs() {
     embed::main();
 }
 
 #[test]
-fn a_node_that_is_killed_comes_back() {
+fn three_nodes_example_recovers_a_killed_node() {
     three_nodes::main();
 }
 
 #[test]
-fn snapshots_and_changes_of_the_membership() {
+fn snapshots_and_members_example_runs() {
     snapshots_and_members::main();
 }

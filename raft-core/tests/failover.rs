@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::harness::Cluster;
-use crate::random::Rng;
+use crate::random_faults::Rng;
 use crate::slow_links::SlowNetwork;
 use raft_core::{Config, Raft};
 
@@ -13,7 +13,7 @@ const TIMEOUT: u64 = 100;
 
 /// How the followers notice that the leader died.
 #[derive(Clone, Copy, Debug)]
-enum Notice {
+enum FailureDetection {
     /// They hear nothing for an election timeout.
     Silence,
     /// Their drivers see its connections end.
@@ -22,8 +22,8 @@ enum Notice {
 
 /// Elects a leader, kills it, and counts the ticks until the next one leads. With `unequal` logs,
 /// each follower has one entry more than the one before it.
-fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) -> u64 {
-    let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), nodes), 1);
+fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, detection: FailureDetection) -> u64 {
+    let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(seed), nodes), 1);
     network.elect();
     // The leader may die at any time between two heartbeats.
     network.steps(50 + seed % 10);
@@ -34,7 +34,7 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
     followers.rotate_left(first);
     if unequal {
         for &follower in &followers {
-            network.cluster.cut.insert((leader, follower));
+            network.cluster.cut_links.insert((leader, follower));
             network.cluster.propose(leader, &["x"]).unwrap();
             network.steps(2);
         }
@@ -43,7 +43,7 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
     let died_at = network.now;
     // The last messages of the leader arrive before its connections end.
     network.step();
-    if let Notice::Disconnect = notice {
+    if let FailureDetection::Disconnect = detection {
         let heartbeat = network.cluster.config.heartbeat_ticks;
         for &follower in &followers {
             network
@@ -57,14 +57,14 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
 }
 
 /// The longest failover time of 30 runs, in ticks.
-fn longest(nodes: u64, unequal: bool, notice: Notice) -> u64 {
-    let run = |seed| ticks_without_leader(seed, nodes, unequal, notice);
+fn longest_failover_ticks(nodes: u64, unequal: bool, detection: FailureDetection) -> u64 {
+    let run = |seed| ticks_without_leader(seed, nodes, unequal, detection);
     let mut ticks: Vec<u64> = (0..30).map(run).collect();
     ticks.sort_unstable();
     let percentile = |percent: usize| ticks[(ticks.len() - 1) * percent / 100];
     let mean = ticks.iter().sum::<u64>() / ticks.len() as u64;
     println!(
-        "{nodes} nodes, unequal logs: {unequal}, {notice:?}: mean {mean}, median {}, 90 % {}, 99 % {}, longest {}",
+        "{nodes} nodes, unequal logs: {unequal}, {detection:?}: mean {mean}, median {}, 90 % {}, 99 % {}, longest {}",
         percentile(50),
         percentile(90),
         percentile(99),
@@ -77,20 +77,20 @@ fn longest(nodes: u64, unequal: bool, notice: Notice) -> u64 {
 /// node has the log to win, it must not wait for another election timeout.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn unequal_logs_cost_no_second_timeout() {
+fn failover_with_unequal_logs_needs_no_second_election_timeout() {
     for nodes in [3, 5] {
-        assert!(longest(nodes, true, Notice::Disconnect) < TIMEOUT / 2);
-        assert!(longest(nodes, true, Notice::Silence) < 2 * TIMEOUT + 10);
+        assert!(longest_failover_ticks(nodes, true, FailureDetection::Disconnect) < TIMEOUT / 2);
+        assert!(longest_failover_ticks(nodes, true, FailureDetection::Silence) < 2 * TIMEOUT + 10);
     }
 }
 
 /// After a silence, followers with equal logs may campaign at the same moment and split the votes.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_split_vote_costs_no_second_timeout() {
+fn failover_after_a_split_vote_needs_no_second_election_timeout() {
     for nodes in [3, 5] {
-        assert!(longest(nodes, false, Notice::Disconnect) < TIMEOUT / 5);
-        assert!(longest(nodes, false, Notice::Silence) < 3 * TIMEOUT);
+        assert!(longest_failover_ticks(nodes, false, FailureDetection::Disconnect) < TIMEOUT / 5);
+        assert!(longest_failover_ticks(nodes, false, FailureDetection::Silence) < 3 * TIMEOUT);
     }
 }
 
@@ -108,8 +108,8 @@ impl SlowDisk {
         if network.now < self.done_at {
             return;
         }
-        network.cluster.save(node, self.writing);
-        self.writing = network.cluster.nodes[&node].jobs.len();
+        network.cluster.complete_writes(node, self.writing);
+        self.writing = network.cluster.nodes[&node].pending_writes.len();
         if self.writing > 0 {
             self.done_at = network.now + TIMEOUT + rng.below(TIMEOUT);
         }
@@ -119,7 +119,7 @@ impl SlowDisk {
 /// Kills the leader and another one of five voters, while all disks are slow. Returns the ticks
 /// until the next leader commits an entry.
 fn ticks_with_slow_disks(seed: u64) -> u64 {
-    let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), 5), 10);
+    let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(seed), 5), 10);
     network.jitter = 5;
     network.elect();
     network.steps(50 + seed % 10);
@@ -130,7 +130,7 @@ fn ticks_with_slow_disks(seed: u64) -> u64 {
     let mut disks: BTreeMap<u64, SlowDisk> = BTreeMap::new();
     for node in network.cluster.ids() {
         if network.cluster.is_up(node) {
-            network.cluster.node(node).hold = true;
+            network.cluster.node(node).holds_writes = true;
             disks.insert(node, SlowDisk::default());
         }
     }
@@ -170,7 +170,7 @@ fn elections_end_although_disks_are_slow() {
 #[test]
 fn the_first_election_after_a_crash_succeeds_at_any_round_trip_time() {
     for delay in [1, 5, 10, 15] {
-        let mut network = SlowNetwork::new(Cluster::founded(Config::new(1), 3), delay);
+        let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(1), 3), delay);
         network.elect();
         network.steps(TIMEOUT);
         let leader = network.leader();

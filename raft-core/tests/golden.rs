@@ -74,7 +74,7 @@
 //!
 //! ## Messages written by hand
 //!
-//! KIND is a name from `harness/handwritten.rs`, such as `append`, `heartbeat`, `vote`, `prevote`,
+//! KIND is a name from `harness/injected_messages.rs`, such as `append`, `heartbeat`, `vote`, `prevote`,
 //! `read`, `snapshot`, `survey`, `timeout-now` and `not-a-member`. The names of responses end in
 //! `-response`. For `not-a-member`, `last` is the entry of the committed membership.
 //!
@@ -83,7 +83,7 @@
 //! - `granted=no` rejects a vote. `transfer=yes` marks a `RequestVote` as part of a leadership
 //!   transfer.
 //! - `cluster=other` makes the sender a node of another cluster.
-//! - `overheard=yes` passes the message to `Raft::overhear` instead of `Raft::receive`.
+//! - `overheard=yes` passes the message to `Raft::check_for_fork` instead of `Raft::receive`.
 //!
 //! ## Expected values
 //!
@@ -102,46 +102,46 @@ use std::error::Error;
 use std::fmt::Write as _;
 
 use crate::harness::{Cluster, DiskCopy, describe_envelope};
-use crate::slow_leaders::stopped_for;
+use crate::slow_leaders::cpu_wait_of;
 use goldenscript::Command;
 use raft_core::{
     Boot, Config, Entry, Envelope, Incarnation, Index, LogId, RequestId, RoleName, SnapshotPolicy,
 };
 
-type Res<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 #[derive(Default)]
 struct Script {
     cluster: Option<Cluster>,
-    kept: Vec<Envelope>,
+    kept_messages: Vec<Envelope>,
     copies: BTreeMap<u64, DiskCopy>,
 }
 
 impl goldenscript::Runner for Script {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &goldenscript::Context) -> Res<String> {
+    fn run(&mut self, command: &Command, _: &goldenscript::Context) -> ScriptResult<String> {
         let mut output = match command.name.as_str() {
             "cluster" | "bootstrap" => self.create(command)?,
             "silence" => self.report_silences(command)?,
             "tick" | "pause" | "campaign" | "elect" | "leader-dead" | "broadcast-commit" => {
-                self.time(command)?
+                self.run_time_command(command)?
             }
-            "run" => self.run_all(command)?,
-            "propose" | "read" => self.ask(command)?,
+            "run" => self.run_all_nodes(command)?,
+            "propose" | "read" => self.propose_or_read(command)?,
             "deliver" | "settle" | "drop" | "keep" | "replay" | "inject" => {
-                self.network(command)?
+                self.run_network_command(command)?
             }
             "hold" | "save" | "crash" | "restart" | "slow" | "snapshot-work" | "disk-full"
             | "unusable" | "usable" | "disk-wait" | "has-space" | "damaged" | "log-damaged"
-            | "snapshot-interval" | "request-snapshot" => self.disk(command)?,
-            "lose" => self.lose(command)?,
+            | "snapshot-interval" | "request-snapshot" => self.run_disk_command(command)?,
+            "lose" => self.lose_entries(command)?,
             "copy" | "roll-back" => self.copies(command)?,
             "repair" => self.repair(command)?,
-            "delays" => self.delays(command)?,
-            "join" | "wipe" => self.arrive(command)?,
-            "change" | "transfer" => self.rule(command)?,
-            "isolate" | "disconnect" | "heal" => self.links(command)?,
+            "delays" => self.set_delays(command)?,
+            "join" | "wipe" => self.join_or_wipe(command)?,
+            "change" | "transfer" => self.change_or_transfer(command)?,
+            "isolate" | "disconnect" | "heal" => self.run_link_command(command)?,
             "messages" | "status" | "log" => self.show(command)?,
             "expect" => self.expect(command)?,
             other => return Err(format!("unknown command {other}").into()),
@@ -152,7 +152,7 @@ impl goldenscript::Runner for Script {
         Ok(output)
     }
 
-    fn end_script(&mut self) -> Res<()> {
+    fn end_script(&mut self) -> ScriptResult<()> {
         if let Some(cluster) = &self.cluster
             && !cluster.checker.allows_forks
         {
@@ -163,19 +163,19 @@ impl goldenscript::Runner for Script {
     }
 }
 
-fn parse<T: std::str::FromStr>(text: &str) -> Res<T> {
+fn parse<T: std::str::FromStr>(text: &str) -> ScriptResult<T> {
     text.parse()
         .map_err(|_| format!("cannot read {text}").into())
 }
 
-fn node_arg(args: &mut goldenscript::ArgumentConsumer<'_>) -> Res<u64> {
+fn node_arg(args: &mut goldenscript::ArgumentConsumer<'_>) -> ScriptResult<u64> {
     parse(args.next_pos().ok_or("which node?")?)
 }
 
 /// Parses `ENTRIES/TAIL`, `ENTRIES/TAIL/BYTES` or `ENTRIES/TAIL/BYTES/TAIL-BYTES`.
-fn snapshot_policy(text: &str) -> Res<SnapshotPolicy> {
+fn snapshot_policy(text: &str) -> ScriptResult<SnapshotPolicy> {
     let mut parts = text.split('/');
-    let mut next = |or: u64| parts.next().map_or(Ok(or), parse::<u64>);
+    let mut next = |default: u64| parts.next().map_or(Ok(default), parse::<u64>);
     let mut policy = SnapshotPolicy::default();
     policy.entries_max = next(1)?;
     policy.retained_entries = next(0)?;
@@ -184,7 +184,7 @@ fn snapshot_policy(text: &str) -> Res<SnapshotPolicy> {
     Ok(policy)
 }
 
-fn log_id(text: &str) -> Res<LogId> {
+fn log_id(text: &str) -> ScriptResult<LogId> {
     let (index, term) = text.split_once('@').ok_or("a log id is index@term")?;
     Ok(LogId::new(parse(index)?, parse(term)?))
 }
@@ -196,7 +196,7 @@ impl Script {
             .expect("a script starts with `cluster` or `bootstrap`")
     }
 
-    fn create(&mut self, command: &Command) -> Res<String> {
+    fn create(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let mut config = Config::new(1);
         config.election_timeout_ticks = args.take_key("T").map_or(Ok(10), parse)?;
@@ -216,7 +216,7 @@ impl Script {
             .take_key("snapshots")
             .map(snapshot_policy)
             .transpose()?;
-        let list = |text: &str| -> Res<Vec<u64>> {
+        let list = |text: &str| -> ScriptResult<Vec<u64>> {
             text.split(',')
                 .filter(|part| !part.is_empty())
                 .map(parse)
@@ -224,11 +224,16 @@ impl Script {
         };
         let logs = args
             .take_key("logs")
-            .map(|logs| logs.split(';').map(list).collect::<Res<Vec<_>>>())
+            .map(|logs| logs.split(';').map(list).collect::<ScriptResult<Vec<_>>>())
             .transpose()?;
         let terms = args
             .take_key("terms")
-            .map(|terms| terms.split(';').map(parse).collect::<Res<Vec<u64>>>())
+            .map(|terms| {
+                terms
+                    .split(';')
+                    .map(parse)
+                    .collect::<ScriptResult<Vec<u64>>>()
+            })
             .transpose()?;
         let nodes = args.take_key("nodes").map(parse::<u64>).transpose()?;
         self.cluster = Some(if command.name == "bootstrap" {
@@ -243,7 +248,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn report_silences(&mut self, command: &Command) -> Res<String> {
+    fn report_silences(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let reporter = parse(args.take_key("from").ok_or("`from` is missing")?)?;
@@ -259,7 +264,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn time(&mut self, command: &Command) -> Res<String> {
+    fn run_time_command(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let ticks: Option<u32> = args.next_pos().map(parse).transpose()?;
@@ -272,13 +277,13 @@ impl Script {
             "leader-dead" => cluster.raft(id).leader_presumed_dead(ticks.unwrap_or(0)),
             "broadcast-commit" => {
                 cluster.raft(id).broadcast_commit();
-                cluster.drain(id);
+                cluster.drain_effects(id);
             }
             _ => {
                 for _ in 0..20 {
                     // Time passes on all nodes, but messages of other candidates are dropped.
                     campaign(cluster, id)?;
-                    cluster.settle();
+                    cluster.deliver_all();
                     if cluster.leader() == Some(id) {
                         return Ok(String::new());
                     }
@@ -286,7 +291,7 @@ impl Script {
                         if other != id && cluster.is_up(other) {
                             cluster.tick(other, 1);
                             cluster
-                                .net
+                                .in_flight
                                 .retain(|envelope| envelope.from.member.node.0 != other);
                         }
                     }
@@ -297,7 +302,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn run_all(&mut self, command: &Command) -> Res<String> {
+    fn run_all_nodes(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let ticks: u32 = parse(args.next_pos().ok_or("for how long?")?)?;
         args.reject_next()?;
@@ -308,12 +313,12 @@ impl Script {
                     cluster.tick(id, 1);
                 }
             }
-            cluster.settle();
+            cluster.deliver_all();
         }
         Ok(String::new())
     }
 
-    fn ask(&mut self, command: &Command) -> Res<String> {
+    fn propose_or_read(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let values: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
@@ -327,24 +332,24 @@ impl Script {
         }
         Ok(match cluster.propose(id, &values) {
             Ok(numbers) => {
-                cluster.node(id).refused = None;
+                cluster.node(id).last_rejection = None;
                 format!("proposals {numbers:?}\n")
             }
             Err(error) => {
-                cluster.node(id).refused = Some(format!("{error:?}"));
+                cluster.node(id).last_rejection = Some(format!("{error:?}"));
                 format!("refused: {error}\n")
             }
         })
     }
 
-    fn delays(&mut self, command: &Command) -> Res<String> {
+    fn set_delays(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let delays = raft_core::Delays {
             sync_micros: match args.take_key("sync").unwrap_or("1") {
                 "none" => None,
                 millis => Some(1000 * parse::<u32>(millis)?),
             },
-            processor: stopped_for(args.take_key("stopped").map_or(Ok(0), parse::<u8>)?),
+            cpu: cpu_wait_of(args.take_key("stopped").map_or(Ok(0), parse::<u8>)?),
         };
         while let Some(id) = args.next_pos() {
             self.cluster().raft(parse(id)?).set_delays(delays);
@@ -353,7 +358,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn arrive(&mut self, command: &Command) -> Res<String> {
+    fn join_or_wipe(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let incarnation = args.next_pos().map_or(Ok(id), parse)?;
@@ -366,11 +371,11 @@ impl Script {
     }
 
     /// Lets a leader change the membership or transfer leadership.
-    fn rule(&mut self, command: &Command) -> Res<String> {
+    fn change_or_transfer(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let cluster = self.cluster();
-        let (done, refused) = if command.name == "transfer" {
+        let (done, rejection) = if command.name == "transfer" {
             let to = args.next_pos().map(parse).transpose()?;
             match cluster.transfer(id, to) {
                 Ok(to) => (format!("transfer to n{to}"), None),
@@ -382,17 +387,17 @@ impl Script {
             while let Some((key, value)) = args.next_key() {
                 steps.push(crate::harness::parse_step(key, value).ok_or("cannot read a step")?);
             }
-            match cluster.change(id, steps, at) {
+            match cluster.change_membership(id, steps, at) {
                 Ok(number) => (format!("change {number}"), None),
                 Err(error) => (format!("refused: {error}"), Some(format!("{error:?}"))),
             }
         };
         args.reject_next()?;
-        cluster.node(id).refused = refused;
+        cluster.node(id).last_rejection = rejection;
         Ok(format!("{done}\n"))
     }
 
-    fn network(&mut self, command: &Command) -> Res<String> {
+    fn run_network_command(&mut self, command: &Command) -> ScriptResult<String> {
         if command.name == "inject" {
             return self.inject(command);
         }
@@ -404,11 +409,11 @@ impl Script {
             from.is_none_or(|from| envelope.from.member.node.0 == from)
                 && to.is_none_or(|to| envelope.to.node.0 == to)
         };
-        let kept = std::mem::take(&mut self.kept);
+        let kept = std::mem::take(&mut self.kept_messages);
         let cluster = self.cluster.as_mut().ok_or("no cluster")?;
         if command.name == "settle" {
-            cluster.settle();
-            self.kept = kept;
+            cluster.deliver_all();
+            self.kept_messages = kept;
             return Ok(String::new());
         }
         if command.name == "replay" {
@@ -416,34 +421,35 @@ impl Script {
                 .for_each(|envelope| cluster.deliver(envelope));
             return Ok(String::new());
         }
-        let (taken, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut cluster.net)
+        let (taken, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut cluster.in_flight)
             .into_iter()
             .partition(matches);
-        cluster.net = rest.into();
+        cluster.in_flight = rest.into();
         let mut output = String::new();
         match command.name.as_str() {
             "deliver" => taken
                 .into_iter()
                 .for_each(|envelope| cluster.deliver(envelope)),
             "drop" => taken.iter().for_each(|envelope| {
-                cluster.lose(envelope);
+                cluster.lose_message(envelope);
                 writeln!(output, "lost: {}", describe_envelope(envelope)).unwrap();
             }),
             _ => {
-                self.kept = kept;
-                self.kept.extend(taken);
+                self.kept_messages = kept;
+                self.kept_messages.extend(taken);
                 return Ok(output);
             }
         }
-        self.kept = kept;
+        self.kept_messages = kept;
         Ok(output)
     }
 
     /// Delivers a message that is written by hand, such as a late or a wrong one.
-    fn inject(&mut self, command: &Command) -> Res<String> {
+    fn inject(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let kind = args.next_pos().ok_or("what kind?")?;
-        let mut number = |key: &str, or: u64| args.take_key(key).map_or(Ok(or), parse::<u64>);
+        let mut number =
+            |key: &str, default: u64| args.take_key(key).map_or(Ok(default), parse::<u64>);
         let from = number("from", 0)?;
         let to = number("to", 0)?;
         let term = number("term", 0)?;
@@ -466,21 +472,21 @@ impl Script {
             .map(|list| {
                 list.split(',')
                     .map(|id| Ok(crate::harness::scripted_entry(log_id(id)?)))
-                    .collect::<Res<_>>()
+                    .collect::<ScriptResult<_>>()
             })
             .transpose()?
             .unwrap_or_default();
         args.reject_next()?;
-        let asker = if kind.ends_with("response") || kind == "not-a-member" {
+        let requester_boot = if kind.ends_with("response") || kind == "not-a-member" {
             self.cluster().nodes[&to].boot
         } else {
             boot
         };
         let id = RequestId {
-            boot: Boot(asker),
+            boot: Boot(requester_boot),
             number: id,
         };
-        let fields = crate::harness::handwritten::Fields {
+        let fields = crate::harness::injected_messages::Fields {
             commit: Index(commit),
             match_index: Index(match_index),
             last,
@@ -491,8 +497,8 @@ impl Script {
             granted,
             transfer,
         };
-        let message =
-            crate::harness::handwritten::handwritten(kind, id, fields).ok_or("unknown message")?;
+        let message = crate::harness::injected_messages::handwritten(kind, id, fields)
+            .ok_or("unknown message")?;
         let mut envelope = crate::harness::envelope(from, term, message);
         envelope.from.member.incarnation = Incarnation(incarnation);
         envelope.from.boot = Boot(boot);
@@ -505,19 +511,19 @@ impl Script {
             let ids = (1..=last.index.0).map(|index| LogId::new(index, last.term.0));
             let content = ids.map(crate::harness::scripted_entry).collect();
             cluster
-                .cargo
-                .insert((from, id), crate::harness::Content::new(content));
+                .snapshots_in_flight
+                .insert((from, id), crate::harness::SnapshotContent::new(content));
         }
         if is_overheard {
-            cluster.raft(to).overhear(&envelope);
-            cluster.drain(to);
+            cluster.raft(to).check_for_fork(&envelope);
+            cluster.drain_effects(to);
         } else {
             cluster.deliver(envelope);
         }
         Ok(String::new())
     }
 
-    fn disk(&mut self, command: &Command) -> Res<String> {
+    fn run_disk_command(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let count: Option<usize> = args.next_pos().map(parse).transpose()?;
@@ -526,15 +532,15 @@ impl Script {
         args.reject_next()?;
         let cluster = self.cluster();
         match command.name.as_str() {
-            "hold" => cluster.node(id).hold = true,
+            "hold" => cluster.node(id).holds_writes = true,
             "save" => {
-                cluster.save(id, count.unwrap_or(usize::MAX));
+                cluster.complete_writes(id, count.unwrap_or(usize::MAX));
                 if count.is_none() {
-                    cluster.node(id).hold = false;
+                    cluster.node(id).holds_writes = false;
                 }
             }
             "crash" => cluster.crash(id, kept),
-            "slow" => cluster.node(id).slow = true,
+            "slow" => cluster.node(id).delays_snapshot_work = true,
             "snapshot-interval" => {
                 let times = count.and_then(|times| u32::try_from(times).ok());
                 cluster
@@ -543,11 +549,11 @@ impl Script {
             }
             "request-snapshot" => {
                 cluster.raft(id).request_snapshot();
-                cluster.drain(id);
+                cluster.drain_effects(id);
             }
             "disk-full" | "has-space" => {
                 cluster.raft(id).storage_full(command.name == "disk-full");
-                cluster.drain(id);
+                cluster.drain_effects(id);
             }
             "unusable" | "usable" => cluster.raft(id).set_unusable(command.name == "unusable"),
             "disk-wait" => {
@@ -556,38 +562,38 @@ impl Script {
             }
             "damaged" => {
                 let newest = cluster.raft(id).status().snapshot;
-                cluster.raft(id).snapshot_damaged(newest);
-                cluster.drain(id);
+                cluster.raft(id).snapshot_corrupted(newest);
+                cluster.drain_effects(id);
             }
             "log-damaged" => {
                 let up_to = count.ok_or("up to which entry?")?;
                 cluster.raft(id).request_compaction(Index(up_to as u64));
-                cluster.drain(id);
+                cluster.drain_effects(id);
             }
-            "snapshot-work" => cluster.chore(id, !fails),
+            "snapshot-work" => cluster.do_snapshot_work(id, !fails),
             _ => cluster.start(id),
         }
         Ok(String::new())
     }
 
-    fn lose(&mut self, command: &Command) -> Res<String> {
+    fn lose_entries(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let kept = parse(args.take_key("after").ok_or("after which entry?")?)?;
         let knows_end = args.take_key("end") != Some("unknown");
         args.reject_next()?;
-        self.cluster().damage(id, kept, knows_end);
+        self.cluster().corrupt_disk(id, kept, knows_end);
         Ok(String::new())
     }
 
-    fn copies(&mut self, command: &Command) -> Res<String> {
+    fn copies(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         args.reject_next()?;
 
         let cluster = self.cluster.as_mut().ok_or("no cluster")?;
         if command.name == "copy" {
-            self.copies.insert(id, cluster.copy(id));
+            self.copies.insert(id, cluster.copy_disk(id));
         } else {
             cluster.crash(id, 0);
             cluster.roll_back(id, self.copies.get(&id).ok_or("no copy")?.clone());
@@ -596,7 +602,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn repair(&mut self, command: &Command) -> Res<String> {
+    fn repair(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let from = parse(args.take_key("from").ok_or("from which node?")?)?;
@@ -610,19 +616,19 @@ impl Script {
         })
     }
 
-    fn links(&mut self, command: &Command) -> Res<String> {
+    fn run_link_command(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let cluster = self.cluster();
         match command.name.as_str() {
-            "heal" => cluster.cut.clear(),
+            "heal" => cluster.cut_links.clear(),
             "disconnect" => {
                 let link = (node_arg(&mut args)?, node_arg(&mut args)?);
-                cluster.cut.insert(link);
+                cluster.cut_links.insert(link);
             }
             _ => {
                 let id = node_arg(&mut args)?;
                 for other in cluster.ids() {
-                    cluster.cut.extend([(id, other), (other, id)]);
+                    cluster.cut_links.extend([(id, other), (other, id)]);
                 }
             }
         }
@@ -630,13 +636,13 @@ impl Script {
         Ok(String::new())
     }
 
-    fn show(&mut self, command: &Command) -> Res<String> {
+    fn show(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let mut output = String::new();
         let cluster = self.cluster();
         match command.name.as_str() {
             "messages" => cluster
-                .net
+                .in_flight
                 .iter()
                 .for_each(|envelope| writeln!(output, "{}", describe_envelope(envelope)).unwrap()),
             "log" => {
@@ -681,18 +687,18 @@ impl Script {
 
     /// Runs the command `expect`, which compares values of a node. Updating the scripts does not
     /// change these lines.
-    fn expect(&mut self, command: &Command) -> Res<String> {
+    fn expect(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
         let cluster = self.cluster();
-        while let Some((key, wanted)) = args.next_key() {
+        while let Some((key, expected)) = args.next_key() {
             let node = &cluster.nodes[&id];
-            let found = match (key, &node.raft) {
+            let actual = match (key, &node.raft) {
                 ("log", _) => disk_terms(cluster, id),
                 ("forked", _) => node.is_forked.to_string(),
-                ("awaited", Some(raft)) => {
-                    crate::harness::list(raft.awaited_voters().iter().map(|voter| voter.node))
-                }
+                ("awaited", Some(raft)) => crate::harness::format_nodes(
+                    raft.awaited_voters().iter().map(|voter| voter.node),
+                ),
                 ("deadline_in", Some(raft)) => raft.ticks_until_deadline().to_string(),
                 ("outcomes", _) => node.outcomes.len().to_string(),
                 ("outcome", _) => match node.outcomes.last_key_value() {
@@ -703,7 +709,7 @@ impl Script {
                 ("answered", _) => node
                     .reads
                     .values()
-                    .filter(|&&answered| answered)
+                    .filter(|&&is_served| is_served)
                     .count()
                     .to_string(),
                 ("read", _) => match node.reads.last_key_value() {
@@ -713,17 +719,25 @@ impl Script {
                 },
                 ("state-machine", _) => node.applied.len().to_string(),
                 ("snapshots-sent", _) => cluster
-                    .cargo
+                    .snapshots_in_flight
                     .keys()
                     .filter(|(from, _)| *from == id)
                     .count()
                     .to_string(),
                 // The name of the last error.
-                ("refused", _) => node.refused.as_deref().map_or("none".into(), name),
+                ("refused", _) => node
+                    .last_rejection
+                    .as_deref()
+                    .map_or("none".into(), variant_name),
                 // How often this event has occurred since the last start, as in `Removed=1`.
                 (key, _) if key.starts_with(char::is_uppercase) => {
-                    let told = |event: &&raft_core::Event| name(&format!("{event:?}")) == key;
-                    node.events.iter().filter(told).count().to_string()
+                    let is_named_event =
+                        |event: &&raft_core::Event| variant_name(&format!("{event:?}")) == key;
+                    node.events
+                        .iter()
+                        .filter(is_named_event)
+                        .count()
+                        .to_string()
                 }
                 // How many messages of this kind the node has in flight, as in
                 // `sends_TimeoutNow=1`.
@@ -731,12 +745,12 @@ impl Script {
                     let kind = key.trim_start_matches("sends_");
                     let sent = |envelope: &&Envelope| {
                         envelope.from.member.node.0 == id
-                            && name(&format!("{:?}", envelope.message)) == kind
+                            && variant_name(&format!("{:?}", envelope.message)) == kind
                     };
-                    cluster.net.iter().filter(sent).count().to_string()
+                    cluster.in_flight.iter().filter(sent).count().to_string()
                 }
                 ("sends", _) => cluster
-                    .net
+                    .in_flight
                     .iter()
                     .filter(|envelope| envelope.from.member.node.0 == id)
                     .count()
@@ -744,8 +758,8 @@ impl Script {
                 (_, None) => return Err(format!("n{id} is down").into()),
                 (_, Some(raft)) => status_field(&raft.status(), key)?,
             };
-            if found != wanted {
-                return Err(format!("n{id}: {key} is {found}, not {wanted}").into());
+            if actual != expected {
+                return Err(format!("n{id}: {key} is {actual}, not {expected}").into());
             }
         }
         args.reject_next()?;
@@ -754,17 +768,17 @@ impl Script {
 }
 
 /// The name of an enum variant, without its fields.
-fn name(debug: &str) -> String {
+fn variant_name(debug: &str) -> String {
     debug
         .chars()
         .take_while(char::is_ascii_alphanumeric)
         .collect()
 }
 
-fn status_field(status: &raft_core::Status, key: &str) -> Res<String> {
+fn status_field(status: &raft_core::Status, key: &str) -> ScriptResult<String> {
     let node =
         |member: Option<raft_core::NodeId>| member.map_or("none".into(), |node| node.to_string());
-    let peer = |prefix: &str| -> Res<raft_core::PeerStatus> {
+    let peer = |prefix: &str| -> ScriptResult<raft_core::PeerStatus> {
         let id: u64 = parse(key.trim_start_matches(prefix))?;
         Ok(*status
             .peers
@@ -791,15 +805,15 @@ fn status_field(status: &raft_core::Status, key: &str) -> Res<String> {
         "open_reads" => status.open_reads.to_string(),
         "open_proposals" => status.open_proposals.to_string(),
         "config" => crate::harness::describe_membership(&status.membership),
-        "voters" => crate::harness::list(status.membership.voters().iter().copied()),
-        "learners" => crate::harness::list(status.membership.learners()),
+        "voters" => crate::harness::format_nodes(status.membership.voters().iter().copied()),
+        "learners" => crate::harness::format_nodes(status.membership.learners()),
         "member_role" => status
             .member_role
             .map_or("none".into(), |role| format!("{role:?}").to_lowercase()),
         "config_at" => status.membership_at.to_string(),
         "config_committed" => status.membership_committed.to_string(),
         "transfer" => node(status.transfer_to),
-        "peers" => crate::harness::list(status.peers.iter().map(|peer| peer.member.node)),
+        "peers" => crate::harness::format_nodes(status.peers.iter().map(|peer| peer.member.node)),
         "members" => status.membership.voters().len().to_string(),
         key if key.starts_with("match") => peer("match")?.match_index.to_string(),
         key if key.starts_with("next") => peer("next")?.next_index.to_string(),
@@ -826,7 +840,7 @@ fn disk_terms(cluster: &Cluster, id: u64) -> String {
     base.into_iter().chain(terms).collect::<Vec<_>>().join(",")
 }
 
-fn campaign(cluster: &mut Cluster, id: u64) -> Res<()> {
+fn campaign(cluster: &mut Cluster, id: u64) -> ScriptResult<()> {
     // A node that could not serve all requests waits several timeouts longer.
     let limit = 5 * cluster.config.election_timeout_ticks;
     for _ in 0..=limit {
@@ -842,7 +856,7 @@ fn campaign(cluster: &mut Cluster, id: u64) -> Res<()> {
 }
 
 #[test]
-fn scripts() {
+fn scripts_produce_their_expected_output() {
     let mut paths: Vec<_> = std::fs::read_dir("tests/golden")
         .unwrap()
         .map(|entry| entry.unwrap().path())

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::attack::{Fetched, Input, Mark, decode, member, run};
+use crate::attack::{Fetched, Input, Milestone, decode, member, run};
 use crate::harness::request;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -23,26 +23,26 @@ fn log_id() -> impl Strategy<Value = LogId> {
     (number(), number()).prop_map(|(index, term)| LogId::new(index, term))
 }
 
-const MARKS: [Mark; 13] = [
-    Mark::Led,
-    Mark::Committed,
-    Mark::Restarted,
-    Mark::Cut,
-    Mark::Fetched,
-    Mark::Took,
-    Mark::SentSnapshot,
-    Mark::Installed,
-    Mark::Answered,
-    Mark::Changed,
-    Mark::Transfer,
-    Mark::Removed,
-    Mark::Rejected,
+const MILESTONES: [Milestone; 13] = [
+    Milestone::Led,
+    Milestone::Committed,
+    Milestone::Restarted,
+    Milestone::Truncated,
+    Milestone::Fetched,
+    Milestone::TookSnapshot,
+    Milestone::SentSnapshot,
+    Milestone::InstalledSnapshot,
+    Milestone::ServedRead,
+    Milestone::ChangedMembership,
+    Milestone::Transfer,
+    Milestone::Removed,
+    Milestone::Rejected,
 ];
 
 /// The milestones that no run has reached.
-fn missing(reached: &BTreeSet<Mark>) -> Vec<Mark> {
-    let not_there = |mark: &Mark| !reached.contains(mark);
-    MARKS.into_iter().filter(not_there).collect()
+fn missed_milestones(reached: &BTreeSet<Milestone>) -> Vec<Milestone> {
+    let not_there = |mark: &Milestone| !reached.contains(mark);
+    MILESTONES.into_iter().filter(not_there).collect()
 }
 
 proptest! {
@@ -63,11 +63,11 @@ proptest! {
         let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
         for (at, ticks) in lies {
             inputs.push(Input::Tick(ticks));
-            inputs.push(Input::Hear(2, 0, Message::NotAMember { id, at }));
+            inputs.push(Input::ReceiveFromMember(2, 0, Message::NotAMember { id, at }));
         }
         inputs.extend(elected());
         let marks = run(&inputs).1;
-        prop_assert!(marks.contains(&Mark::Led) && !marks.contains(&Mark::Removed));
+        prop_assert!(marks.contains(&Milestone::Led) && !marks.contains(&Milestone::Removed));
     }
 }
 
@@ -78,16 +78,16 @@ fn elected() -> Vec<Input> {
     for _ in 0..4 {
         inputs.push(Input::Drain(usize::MAX));
         inputs.push(Input::Persist(usize::MAX));
-        inputs.push(Input::Agree(usize::MAX));
+        inputs.push(Input::PeersAccept(usize::MAX));
     }
     inputs
 }
 
 /// Inputs in which both other voters say that the node was removed.
-fn removed() -> Vec<Input> {
+fn removal_inputs() -> Vec<Input> {
     let id = request(1);
     let at = LogId::new(5, 1);
-    let says = |voter| Input::Hear(voter, 0, Message::NotAMember { id, at });
+    let says = |voter| Input::ReceiveFromMember(voter, 0, Message::NotAMember { id, at });
     // The voters respond to the node's requests for votes.
     let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
     inputs.extend([3; 6].map(Input::Tick));
@@ -96,7 +96,7 @@ fn removed() -> Vec<Input> {
 }
 
 /// Inputs in which a later leader sends a snapshot that replaces the node's log.
-fn deposed() -> Vec<Input> {
+fn deposing_inputs() -> Vec<Input> {
     let id = request(1);
     let snapshot = Snapshot {
         last: LogId::new(3, 3),
@@ -106,7 +106,7 @@ fn deposed() -> Vec<Input> {
     vec![
         Input::Propose(3, 1),
         Input::Drain(usize::MAX),
-        Input::Hear(2, 1, Message::SnapshotRequest { id, snapshot }),
+        Input::ReceiveFromMember(2, 1, Message::InstallSnapshot { id, snapshot }),
         Input::Drain(usize::MAX),
         Input::Persist(usize::MAX),
         Input::Drain(usize::MAX),
@@ -114,7 +114,7 @@ fn deposed() -> Vec<Input> {
 }
 
 /// Inputs after which the leader's log is compacted, and a peer has an empty log.
-fn with_a_short_log() -> Vec<Input> {
+fn lagging_peer_inputs() -> Vec<Input> {
     let mut inputs = Vec::new();
     for _ in 0..3 {
         inputs.push(Input::Propose(3, 1));
@@ -122,10 +122,10 @@ fn with_a_short_log() -> Vec<Input> {
             inputs.extend([
                 Input::Drain(usize::MAX),
                 Input::Persist(usize::MAX),
-                Input::Agree(usize::MAX),
+                Input::PeersAccept(usize::MAX),
                 Input::Fetched(Fetched::All),
                 Input::Apply(usize::MAX),
-                Input::Taken(true),
+                Input::SnapshotTaken(true),
             ]);
         }
     }
@@ -138,9 +138,9 @@ fn with_a_short_log() -> Vec<Input> {
     inputs.extend([
         Input::Change(vec![learner], None),
         Input::Drain(usize::MAX),
-        Input::Refuse,
-        Input::Refuse,
-        Input::Refuse,
+        Input::PeerRejects,
+        Input::PeerRejects,
+        Input::PeerRejects,
     ]);
     inputs
 }
@@ -148,34 +148,34 @@ fn with_a_short_log() -> Vec<Input> {
 /// Shows that the generator is useful. Some runs reach every part of the core, and attack a leader.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn leaders_are_attacked_too() {
+fn generated_inputs_reach_leadership_and_every_milestone() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut led_runs = 0;
     let mut reached = BTreeSet::new();
     for number in 0..300 {
         let mut attack = inputs().new_tree(&mut runner).expect("a tree").current();
         let mut inputs = match number % 20 {
-            0 => removed(),
-            10 => [elected(), deposed()].concat(),
-            odd if odd % 2 == 1 => [elected(), with_a_short_log()].concat(),
+            0 => removal_inputs(),
+            10 => [elected(), deposing_inputs()].concat(),
+            odd if odd % 2 == 1 => [elected(), lagging_peer_inputs()].concat(),
             _ => elected(),
         };
         inputs.append(&mut attack);
         let marks = run(&inputs).1;
-        led_runs += usize::from(marks.contains(&Mark::Led));
+        led_runs += usize::from(marks.contains(&Milestone::Led));
         reached.extend(marks);
     }
     assert!(
         led_runs > 250,
         "only {led_runs} of 300 runs had a leader to attack"
     );
-    let missing = missing(&reached);
+    let missing = missed_milestones(&reached);
     assert!(missing.is_empty(), "no run came to {missing:?}");
 }
 
 /// The corpus of the fuzzer reaches every part of the core.
 #[test]
-fn the_corpus_of_the_fuzzer() {
+fn fuzz_corpus_is_deterministic_and_reaches_every_milestone() {
     let mut reached = BTreeSet::new();
     let mut files = 0;
     for file in std::fs::read_dir("fuzz/corpus/attack").unwrap() {
@@ -191,7 +191,7 @@ fn the_corpus_of_the_fuzzer() {
         files += 1;
     }
     assert!(files >= 20, "only {files} files");
-    let missing = missing(&reached);
+    let missing = missed_milestones(&reached);
     assert!(
         missing.is_empty(),
         "the corpus does not come to {missing:?}"

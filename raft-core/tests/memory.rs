@@ -7,7 +7,7 @@ use allocation_counter::measure;
 use bytes::Bytes;
 use raft_core::*;
 
-fn me() -> MemberId {
+fn own_member_id() -> MemberId {
     MemberId {
         node: NodeId(1),
         incarnation: Incarnation(1),
@@ -22,10 +22,10 @@ fn config() -> Config {
 
 /// A cluster of one, with this many applied entries of two terms in its log.
 fn recovered(entries: u64) -> Raft {
-    let membership = Membership::of_voters([(me(), Bytes::new())]).unwrap();
+    let membership = Membership::of_voters([(own_member_id(), Bytes::new())]).unwrap();
     let identity = Identity {
         cluster: ClusterId([1; 16]),
-        member: me(),
+        member: own_member_id(),
         boot: Boot(2),
     };
     let disk = DiskSummary {
@@ -59,7 +59,7 @@ fn drain(raft: &mut Raft) {
 
 /// Proposes batches until the log has this many entries. Returns by how many bytes the memory of
 /// this thread has grown.
-fn grow(raft: &mut Raft, entries: u64) -> i64 {
+fn memory_growth_until(raft: &mut Raft, entries: u64) -> i64 {
     let kept = measure(|| {
         while raft.status().last.index.0 < entries {
             raft.propose(vec![Bytes::from(vec![7; 64]); 500]).unwrap();
@@ -89,8 +89,8 @@ fn memory_does_not_grow_with_the_log() {
         raft.tick(1);
         drain(&mut raft);
     }
-    let early = grow(&mut raft, 10_000);
-    let late = grow(&mut raft, 300_000);
+    let early = memory_growth_until(&mut raft, 10_000);
+    let late = memory_growth_until(&mut raft, 300_000);
     println!("10,000 proposals: {early} bytes are kept; 290,000 more: {late} bytes");
     assert!(early > 1 << 14, "the tail is kept");
     assert!(

@@ -8,13 +8,13 @@ use crate::harness::{Cluster, short_timeouts};
 use raft_core::Outcome;
 
 /// The working links between five nodes: two-way links, and one-way links.
-struct Network {
+struct Topology {
     name: &'static str,
-    both: &'static [(u64, u64)],
+    two_way: &'static [(u64, u64)],
     one_way: &'static [(u64, u64)],
 }
 
-const ALL: &[(u64, u64)] = &[
+const ALL_LINKS: &[(u64, u64)] = &[
     (1, 2),
     (1, 3),
     (1, 4),
@@ -27,57 +27,57 @@ const ALL: &[(u64, u64)] = &[
     (4, 5),
 ];
 
-const NETWORKS: [Network; 7] = [
-    Network {
+const TOPOLOGIES: [Topology; 7] = [
+    Topology {
         name: "whole",
-        both: ALL,
+        two_way: ALL_LINKS,
         one_way: &[],
     },
-    Network {
+    Topology {
         name: "a bridge: 3 hears both halves, which do not hear each other",
-        both: &[(1, 2), (1, 3), (2, 3), (3, 4), (3, 5), (4, 5)],
+        two_way: &[(1, 2), (1, 3), (2, 3), (3, 4), (3, 5), (4, 5)],
         one_way: &[],
     },
-    Network {
+    Topology {
         name: "a star: all hear 3 alone",
-        both: &[(1, 3), (2, 3), (3, 4), (3, 5)],
+        two_way: &[(1, 3), (2, 3), (3, 4), (3, 5)],
         one_way: &[],
     },
-    Network {
+    Topology {
         name: "a chain",
-        both: &[(1, 2), (2, 3), (3, 4), (4, 5)],
+        two_way: &[(1, 2), (2, 3), (3, 4), (4, 5)],
         one_way: &[],
     },
-    Network {
+    Topology {
         name: "a ring",
-        both: &[(1, 2), (2, 3), (3, 4), (4, 5), (1, 5)],
+        two_way: &[(1, 2), (2, 3), (3, 4), (4, 5), (1, 5)],
         one_way: &[],
     },
-    Network {
+    Topology {
         name: "1 is heard, and hears nobody",
-        both: &[(2, 3), (2, 4), (2, 5), (3, 4), (3, 5), (4, 5)],
+        two_way: &[(2, 3), (2, 4), (2, 5), (3, 4), (3, 5), (4, 5)],
         one_way: &[(1, 2), (1, 3), (1, 4), (1, 5)],
     },
-    Network {
+    Topology {
         name: "1 hears, and nobody hears it",
-        both: &[(2, 3), (2, 4), (2, 5), (3, 4), (3, 5), (4, 5)],
+        two_way: &[(2, 3), (2, 4), (2, 5), (3, 4), (3, 5), (4, 5)],
         one_way: &[(2, 1), (3, 1), (4, 1), (5, 1)],
     },
 ];
 
-fn cut(cluster: &mut Cluster, network: &Network) {
+fn apply_topology(cluster: &mut Cluster, topology: &Topology) {
     for from in 1..=5 {
         for to in (1..=5).filter(|&to| to != from) {
-            let both = network.both.contains(&(from.min(to), from.max(to)));
-            if !both && !network.one_way.contains(&(from, to)) {
-                cluster.cut.insert((from, to));
+            let both = topology.two_way.contains(&(from.min(to), from.max(to)));
+            if !both && !topology.one_way.contains(&(from, to)) {
+                cluster.cut_links.insert((from, to));
             }
         }
     }
 }
 
 /// Whether the cluster can commit a command.
-fn commits(cluster: &mut Cluster) -> bool {
+fn can_commit(cluster: &mut Cluster) -> bool {
     for id in cluster.ids() {
         let Ok(numbers) = cluster.propose(id, &["x"]) else {
             continue;
@@ -94,8 +94,8 @@ fn commits(cluster: &mut Cluster) -> bool {
 }
 
 /// Elects `leader`, cuts the links, and checks that a leader appears, commits, and stays.
-fn check(seed: u64, network: &Network, leader: u64) {
-    let mut cluster = Cluster::founded(short_timeouts(seed), 5).without_trace();
+fn check(seed: u64, topology: &Topology, leader: u64) {
+    let mut cluster = Cluster::bootstrap_voters(short_timeouts(seed), 5).without_trace();
     let first = cluster.run_until_leader();
     if first != leader {
         cluster.transfer(first, Some(leader)).unwrap();
@@ -103,27 +103,27 @@ fn check(seed: u64, network: &Network, leader: u64) {
     cluster.run(12);
     assert_eq!(cluster.leader(), Some(leader));
 
-    cut(&mut cluster, network);
+    apply_topology(&mut cluster, topology);
     cluster.run(150);
-    assert!(commits(&mut cluster), "nothing is committed");
+    assert!(can_commit(&mut cluster), "nothing is committed");
     let elections = cluster.checker.elections;
     cluster.run(300);
-    assert!(commits(&mut cluster), "nothing is committed later");
-    cluster.cut.clear();
+    assert!(can_commit(&mut cluster), "nothing is committed later");
+    cluster.cut_links.clear();
     cluster.run(100);
-    assert!(commits(&mut cluster), "nothing is committed in the end");
+    assert!(can_commit(&mut cluster), "nothing is committed in the end");
     let more = cluster.checker.elections - elections;
     assert_eq!(more, 0, "{more} more leaders in 40 timeouts");
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_healthy_majority_has_a_leader_and_keeps_it() {
+fn connected_majority_elects_and_keeps_a_leader() {
     for seed in xtask_testing::seeds(0..2) {
-        for network in &NETWORKS {
+        for topology in &TOPOLOGIES {
             for leader in 1..=5 {
-                println!("led by n{leader}, then {}", network.name);
-                check(seed, network, leader);
+                println!("led by n{leader}, then {}", topology.name);
+                check(seed, topology, leader);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The mistakes of a driver that `Raft::recover` rejects. `conformance.rs` has those that only the
+//! The mistakes of a driver that `Raft::recover` rejects. `storage_conformance.rs` has those that only the
 //! conformance suite can see.
 
 use raft_core::*;
@@ -61,7 +61,7 @@ impl Restart {
 }
 
 #[test]
-fn the_membership_and_the_terms_come_from_the_entries() {
+fn recovery_derives_membership_and_terms_from_the_log() {
     for compacted in 0..=3 {
         let mut restart = Restart::correct();
         restart.log.drain(..compacted);
@@ -91,7 +91,7 @@ fn only_a_state_machine_on_disk_may_be_ahead_of_the_snapshot() {
 }
 
 #[test]
-fn wrong_inputs_are_rejected() {
+fn recovery_rejects_inconsistent_inputs() {
     type Mistake = fn(&mut Restart);
     let mistakes: [(Mistake, &str); 15] = [
         (
@@ -138,11 +138,14 @@ fn wrong_inputs_are_rejected() {
         ),
     ];
 
-    for (mistake, why) in mistakes {
+    for (mistake, expected_text) in mistakes {
         let mut restart = Restart::correct();
         mistake(&mut restart);
 
-        let error = restart.run().expect_err(why).to_string();
-        assert!(error.contains(why), "`{why}` is missing in: {error}");
+        let error = restart.run().expect_err(expected_text).to_string();
+        assert!(
+            error.contains(expected_text),
+            "`{expected_text}` is missing in: {error}"
+        );
     }
 }

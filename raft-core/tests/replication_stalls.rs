@@ -9,7 +9,7 @@ const TIMEOUT: u64 = 100;
 
 /// A cluster of three, and its leader, which has just proposed a command.
 fn cluster_with_pending_entry(seed: u64) -> (Cluster, u64) {
-    let mut cluster = Cluster::founded(Config::new(seed), 3).without_trace();
+    let mut cluster = Cluster::bootstrap_voters(Config::new(seed), 3).without_trace();
     let leader = cluster.run_until_leader();
     cluster.run(20);
     cluster.propose(leader, &["large"]).unwrap();
@@ -19,9 +19,9 @@ fn cluster_with_pending_entry(seed: u64) -> (Cluster, u64) {
 /// Runs for two election timeouts, in which no entries arrive on the `stalled` links.
 fn run_without_entries(cluster: &mut Cluster, stalled: &[(u64, u64)]) {
     for _ in 0..2 * TIMEOUT {
-        while let Some(envelope) = cluster.net.pop_front() {
+        while let Some(envelope) = cluster.in_flight.pop_front() {
             let link = (envelope.from.member.node.0, envelope.to.node.0);
-            let is_append = matches!(envelope.message, Message::AppendRequest { .. });
+            let is_append = matches!(envelope.message, Message::AppendEntries { .. });
             if !(is_append && stalled.contains(&link)) {
                 cluster.deliver(envelope);
             }
@@ -35,7 +35,7 @@ fn run_without_entries(cluster: &mut Cluster, stalled: &[(u64, u64)]) {
 }
 
 /// Lets the connections on the `stalled` links time out this many times.
-fn time_out(cluster: &mut Cluster, stalled: &[(u64, u64)], times: u32) {
+fn time_out_connections(cluster: &mut Cluster, stalled: &[(u64, u64)], times: u32) {
     for _ in 0..times {
         run_without_entries(cluster, stalled);
         for &(from, to) in stalled {
@@ -48,7 +48,7 @@ fn links_from(node: u64) -> [(u64, u64); 2] {
     [(node, node % 3 + 1), (node, (node + 1) % 3 + 1)]
 }
 
-fn step_downs(cluster: &Cluster) -> usize {
+fn count_step_downs(cluster: &Cluster) -> usize {
     let events = cluster.nodes.values().flat_map(|node| &node.events);
     events
         .filter(|event| matches!(event, Event::ReplicationStalled { .. }))
@@ -59,30 +59,30 @@ fn step_downs(cluster: &Cluster) -> usize {
 fn another_voter_replaces_a_leader_whose_entries_do_not_arrive() {
     for seed in 0..10 {
         let (mut cluster, old) = cluster_with_pending_entry(seed);
-        time_out(&mut cluster, &links_from(old), 2);
+        time_out_connections(&mut cluster, &links_from(old), 2);
         assert!(cluster.raft(old).is_replication_stalled());
 
-        time_out(&mut cluster, &links_from(old), 2);
+        time_out_connections(&mut cluster, &links_from(old), 2);
         assert_ne!(cluster.leader().unwrap(), old, "seed {seed}");
-        assert_eq!(step_downs(&cluster), 1, "seed {seed}");
+        assert_eq!(count_step_downs(&cluster), 1, "seed {seed}");
     }
 }
 
 #[test]
-fn a_slow_link_deposes_no_leader_even_after_one_reset() {
+fn leader_stays_after_one_connection_reset_on_a_slow_link() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
-    time_out(&mut cluster, &links_from(leader), 1);
+    time_out_connections(&mut cluster, &links_from(leader), 1);
     for _ in 0..5 {
         run_without_entries(&mut cluster, &links_from(leader));
     }
-    assert_eq!(step_downs(&cluster), 0);
+    assert_eq!(count_step_downs(&cluster), 0);
 }
 
 #[test]
 fn an_acknowledgement_ends_the_stall() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
     for _ in 0..3 {
-        time_out(&mut cluster, &links_from(leader), 1);
+        time_out_connections(&mut cluster, &links_from(leader), 1);
         run_without_entries(&mut cluster, &[]);
         cluster.propose(leader, &["next"]).unwrap();
         assert!(!cluster.raft(leader).is_replication_stalled());
@@ -90,42 +90,44 @@ fn an_acknowledgement_ends_the_stall() {
 }
 
 #[test]
-fn one_stalled_follower_deposes_no_leader() {
+fn leader_stays_if_only_one_follower_is_stalled() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
-    time_out(&mut cluster, &links_from(leader)[..1], 4);
+    time_out_connections(&mut cluster, &links_from(leader)[..1], 4);
     cluster.propose(leader, &["next"]).unwrap();
     cluster.tick(leader, 1);
-    assert_eq!(step_downs(&cluster), 0);
+    assert_eq!(count_step_downs(&cluster), 0);
 }
 
 #[test]
 fn a_stalled_leader_stays_if_the_others_are_no_quorum() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
     cluster.crash(leader % 3 + 1, 0);
-    time_out(&mut cluster, &links_from(leader), 4);
+    time_out_connections(&mut cluster, &links_from(leader), 4);
     assert!(cluster.raft(leader).is_replication_stalled());
-    assert_eq!(step_downs(&cluster), 0);
+    assert_eq!(count_step_downs(&cluster), 0);
 }
 
 #[test]
 fn step_downs_back_off_if_all_voters_share_the_fault() {
     let (mut cluster, _) = cluster_with_pending_entry(1);
     let all_links = [1, 2, 3].map(links_from).concat();
-    time_out(&mut cluster, &all_links, 50);
-    let early = step_downs(&cluster);
-    time_out(&mut cluster, &all_links, 50);
-    let late = step_downs(&cluster) - early;
+    time_out_connections(&mut cluster, &all_links, 50);
+    let early = count_step_downs(&cluster);
+    time_out_connections(&mut cluster, &all_links, 50);
+    let late = count_step_downs(&cluster) - early;
     assert!(late > 0 && late < early * 2 / 3, "{early}, then {late}");
 }
 
 #[test]
 fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
     let (mut cluster, old) = cluster_with_pending_entry(1);
-    time_out(&mut cluster, &links_from(old), 4);
+    time_out_connections(&mut cluster, &links_from(old), 4);
 
     let leader = cluster.leader().unwrap();
     let prefer_old = ChangeStep::Priority(member(old), 1);
-    cluster.change(leader, vec![prefer_old], None).unwrap();
+    cluster
+        .change_membership(leader, vec![prefer_old], None)
+        .unwrap();
     cluster.run(100);
     assert!(cluster.raft(leader).membership().has_priorities());
     assert_eq!(cluster.raft(leader).preferred_leaders().count(), 0);
@@ -134,7 +136,7 @@ fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
 #[test]
 fn a_later_step_down_of_the_same_node_is_as_fast_as_the_first() {
     let (mut cluster, old) = cluster_with_pending_entry(1);
-    time_out(&mut cluster, &links_from(old), 4);
+    time_out_connections(&mut cluster, &links_from(old), 4);
     cluster.run(300 * TIMEOUT as u32);
 
     let leader = cluster.leader().unwrap();
@@ -142,7 +144,7 @@ fn a_later_step_down_of_the_same_node_is_as_fast_as_the_first() {
     transfer.unwrap();
     cluster.run(20);
     cluster.propose(old, &["large"]).unwrap();
-    time_out(&mut cluster, &links_from(old), 2);
+    time_out_connections(&mut cluster, &links_from(old), 2);
     cluster.tick(old, 1);
-    assert_eq!(step_downs(&cluster), 2);
+    assert_eq!(count_step_downs(&cluster), 2);
 }

@@ -4,15 +4,15 @@
 use std::collections::VecDeque;
 
 use crate::harness::{Cluster, parse_step};
-use crate::random::Rng;
-use raft_core::{Config, Delays, ProcessorWait};
+use crate::random_faults::Rng;
+use raft_core::{Config, CpuWait, Delays};
 
 const SECOND: u64 = 100;
 
 /// The CPU wait that a process measures if it is stopped for this share of the time.
-pub(crate) fn stopped_for(percent: u8) -> ProcessorWait {
+pub(crate) fn cpu_wait_of(percent: u8) -> CpuWait {
     let time_percent = percent.min(90);
-    ProcessorWait {
+    CpuWait {
         time_percent,
         slowdown_percent: 100 * u16::from(time_percent) / u16::from(100 - time_percent),
     }
@@ -33,7 +33,7 @@ struct Machines {
 
 impl Machines {
     fn new() -> Self {
-        let mut cluster = Cluster::founded(Config::new(1), 3).without_trace();
+        let mut cluster = Cluster::bootstrap_voters(Config::new(1), 3).without_trace();
         let leader = cluster.run_until_leader();
         Self {
             cluster,
@@ -46,7 +46,7 @@ impl Machines {
     }
 
     /// Runs with this many writes per second. `wait` gets a node and the leader.
-    fn run(&mut self, seconds: u64, writes: u64, wait: impl Fn(u64, u64) -> ProcessorWait) {
+    fn run(&mut self, seconds: u64, writes: u64, wait: impl Fn(u64, u64) -> CpuWait) {
         for _ in 0..seconds * SECOND {
             self.now += 1;
             if self.now * writes % SECOND < writes {
@@ -70,22 +70,22 @@ impl Machines {
             if !is_paused {
                 let percent = self.pauses[at].iter().filter(|paused| **paused).count();
                 let elapsed = self.now - std::mem::replace(&mut self.ran_at[at], self.now);
-                self.tick(at as u64 + 1, elapsed as u32, stopped_for(percent as u8));
+                self.tick(at as u64 + 1, elapsed as u32, cpu_wait_of(percent as u8));
             }
         }
         self.settle();
     }
 
-    fn tick(&mut self, node: u64, ticks: u32, processor: ProcessorWait) {
+    fn tick(&mut self, node: u64, ticks: u32, cpu: CpuWait) {
         self.cluster.raft(node).set_delays(Delays {
             sync_micros: Some(1000),
-            processor,
+            cpu,
         });
         self.cluster.tick(node, ticks);
     }
 
     fn settle(&mut self) {
-        self.cluster.settle();
+        self.cluster.deliver_all();
         if let Some(leader) = self.cluster.leader().filter(|new| *new != self.leader) {
             self.leader = leader;
             self.successors.push(leader);
@@ -95,32 +95,32 @@ impl Machines {
     /// Makes these nodes slow for four seconds. Measuring that takes another second at most.
     fn slow_down(&mut self, slow: &[u64]) {
         self.run(4, 10, |node, _| {
-            stopped_for(if slow.contains(&node) { 90 } else { 0 })
+            cpu_wait_of(if slow.contains(&node) { 90 } else { 0 })
         });
     }
 }
 
-fn healthy(_: u64, _: u64) -> ProcessorWait {
-    ProcessorWait::default()
+fn no_cpu_wait(_: u64, _: u64) -> CpuWait {
+    CpuWait::default()
 }
 
 /// The CPU wait of a node if all nodes have a CPU quota that only the leader's work exceeds.
-fn quota(node: u64, leader: u64) -> ProcessorWait {
-    stopped_for(if node == leader { 90 } else { 0 })
+fn leader_exceeds_cpu_quota(node: u64, leader: u64) -> CpuWait {
+    cpu_wait_of(if node == leader { 90 } else { 0 })
 }
 
 #[test]
-fn successors_that_become_slow_leave_as_long_as_that_helps() {
+fn slow_leaders_keep_transferring_while_transfers_help() {
     let mut machines = Machines::new();
     for count in 1..=5 {
         machines.slow_down(&[machines.leader]);
         assert_eq!(machines.successors.len(), count);
-        machines.run(2, 50, healthy);
+        machines.run(2, 50, no_cpu_wait);
     }
 }
 
 #[test]
-fn successors_that_become_slow_leave_if_their_predecessors_were_slow_as_followers_too() {
+fn slow_leader_transfers_if_its_predecessor_stayed_slow_as_a_follower() {
     let mut machines = Machines::new();
     for count in 1..=4 {
         let slow = machines.leader;
@@ -131,7 +131,7 @@ fn successors_that_become_slow_leave_if_their_predecessors_were_slow_as_follower
 }
 
 #[test]
-fn a_slow_successor_leaves_while_its_predecessor_is_still_slow() {
+fn second_slow_leader_transfers_to_the_remaining_fast_voter() {
     let mut machines = Machines::new();
     let first = machines.leader;
     machines.slow_down(&[first]);
@@ -147,41 +147,44 @@ fn a_slow_successor_leaves_while_its_predecessor_is_still_slow() {
 fn each_voter_gets_one_chance_if_the_load_makes_every_leader_slow() {
     let mut machines = Machines::new();
     let first = machines.leader;
-    machines.run(15, 10, quota);
+    machines.run(15, 10, leader_exceeds_cpu_quota);
     let second = machines.successors[0];
     assert_eq!(machines.successors, [second, 6 - first - second]);
 
     // Neither a break in the load nor a higher rate at the limit shows that a transfer has helped.
-    machines.run(5, 10, healthy);
-    machines.run(10, 50, quota);
+    machines.run(5, 10, no_cpu_wait);
+    machines.run(10, 50, leader_exceeds_cpu_quota);
     assert_eq!(machines.successors.len(), 2);
 }
 
 /// The voter with the lowest priority may be a small machine, which would be slower still.
 #[test]
-fn a_load_that_makes_every_leader_slow_does_not_make_the_tiebreaker_lead() {
+fn overload_never_moves_leadership_to_the_lowest_priority_voter() {
     let mut machines = Machines::new();
     let first = machines.leader;
     let second = first % 3 + 1;
     let priority = |node, value| parse_step("priority", &format!("{node}:{value}")).unwrap();
     let steps = vec![priority(first, 2), priority(second, 1)];
-    machines.cluster.change(first, steps, None).unwrap();
+    machines
+        .cluster
+        .change_membership(first, steps, None)
+        .unwrap();
 
-    machines.run(15, 10, quota);
+    machines.run(15, 10, leader_exceeds_cpu_quota);
     assert_eq!(machines.successors, [second, first]);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_leader_that_had_to_stay_tries_again_after_half_an_hour() {
+fn slow_leader_retries_transfers_after_half_an_hour() {
     let mut machines = Machines::new();
-    machines.run(7, 0, quota);
+    machines.run(7, 0, leader_exceeds_cpu_quota);
 
     // Whole heartbeat intervals at once, to save time.
     let mut successors_after = |seconds| {
         for _ in 0..seconds * 10 {
             for node in 1..=3 {
-                machines.tick(node, 10, quota(node, machines.leader));
+                machines.tick(node, 10, leader_exceeds_cpu_quota(node, machines.leader));
             }
             machines.settle();
         }
@@ -192,11 +195,11 @@ fn a_leader_that_had_to_stay_tries_again_after_half_an_hour() {
 }
 
 #[test]
-fn a_starved_leader_leaves_but_not_one_that_shares_an_overloaded_machine() {
+fn cpu_starved_leader_transfers_unless_followers_are_starved_too() {
     let waits = |leader_slowdown, follower_slowdown| {
         move |node, leader| {
             let is_leader = node == leader;
-            ProcessorWait {
+            CpuWait {
                 time_percent: if is_leader { 80 } else { 10 },
                 slowdown_percent: if is_leader {
                     leader_slowdown
@@ -215,7 +218,7 @@ fn a_starved_leader_leaves_but_not_one_that_shares_an_overloaded_machine() {
 }
 
 #[test]
-fn a_leader_with_long_stops_leaves_within_five_seconds() {
+fn leader_with_long_pauses_transfers_within_five_seconds() {
     let mut machines = Machines::new();
     let slow = machines.leader;
     for tick in 0..5 * SECOND {

@@ -16,7 +16,7 @@ pub(crate) struct SlowNetwork {
     pub(crate) now: u64,
     delay: u64,
     pub(crate) jitter: u64,
-    on_its_way: VecDeque<(u64, Envelope)>,
+    delayed_messages: VecDeque<(u64, Envelope)>,
     appends: u64,
     sent: u64,
 }
@@ -28,7 +28,7 @@ impl SlowNetwork {
             now: 0,
             delay,
             jitter: 0,
-            on_its_way: VecDeque::new(),
+            delayed_messages: VecDeque::new(),
             appends: 0,
             sent: 0,
         }
@@ -40,35 +40,37 @@ impl SlowNetwork {
 
     pub(crate) fn step(&mut self) {
         self.now += 1;
-        self.collect();
+        self.delay_new_messages();
         while self
-            .on_its_way
+            .delayed_messages
             .front()
             .is_some_and(|(at, _)| *at <= self.now)
         {
-            let (_, envelope) = self.on_its_way.pop_front().unwrap();
+            let (_, envelope) = self.delayed_messages.pop_front().unwrap();
             self.cluster.deliver(envelope);
-            self.collect();
+            self.delay_new_messages();
         }
         for id in self.cluster.ids() {
             if self.cluster.is_up(id) {
                 self.cluster.tick(id, 1);
-                self.collect();
+                self.delay_new_messages();
             }
         }
     }
 
-    fn collect(&mut self) {
-        while let Some(envelope) = self.cluster.net.pop_front() {
+    fn delay_new_messages(&mut self) {
+        while let Some(envelope) = self.cluster.in_flight.pop_front() {
             self.appends += u64::from(
-                matches!(&envelope.message, Message::AppendRequest { entries, .. } if !entries.is_empty()),
+                matches!(&envelope.message, Message::AppendEntries { entries, .. } if !entries.is_empty()),
             );
             self.sent += 1;
             // Looks random, but is the same in every run.
             let late = self.sent.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
             let at = self.now + self.delay + late % (self.jitter + 1);
-            let place = self.on_its_way.partition_point(|(other, _)| *other <= at);
-            self.on_its_way.insert(place, (at, envelope));
+            let position = self
+                .delayed_messages
+                .partition_point(|(other, _)| *other <= at);
+            self.delayed_messages.insert(position, (at, envelope));
         }
     }
 
@@ -91,10 +93,10 @@ impl SlowNetwork {
 /// conflict must count, whichever copy of the probe it responds to.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_follower_is_repaired_whatever_the_round_trip() {
+fn follower_log_is_repaired_at_any_round_trip_time() {
     for delay in [1, 4, 5, 6, 8, 10, 15] {
         // The default settings: an election timeout of 100 ticks, and a heartbeat interval of 10.
-        let mut network = SlowNetwork::new(Cluster::founded(Config::new(7), 3), delay);
+        let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(7), 3), delay);
         network.cluster.crash(3, 9);
         network.elect();
         network.steps(100);
@@ -123,9 +125,9 @@ fn a_follower_is_repaired_whatever_the_round_trip() {
 
 /// Slow messages are not treated as lost, and are not sent again and again.
 #[test]
-fn a_long_way_is_no_loss() {
+fn high_latency_causes_no_retransmissions() {
     for delay in [4, 8, 16, 20] {
-        let mut network = SlowNetwork::new(Cluster::founded(Config::new(7), 3), delay);
+        let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(7), 3), delay);
         network.elect();
         network.steps(300);
         let leader = network.leader();
@@ -151,9 +153,9 @@ fn a_long_way_is_no_loss() {
 /// half an election timeout.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn overtaking_is_no_loss() {
+fn reordered_messages_do_not_delay_replication() {
     for seed in xtask_testing::seeds(0..20) {
-        let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), 3), 1);
+        let mut network = SlowNetwork::new(Cluster::bootstrap_voters(Config::new(seed), 3), 1);
         network.elect();
         network.steps(100);
         let leader = network.leader();
@@ -186,12 +188,12 @@ fn ticks_until_replicated(network: &mut SlowNetwork, leader: u64) -> u64 {
 }
 
 fn leader_of_one(config: Config) -> Raft {
-    let mut cluster = Cluster::founded(config, 1);
+    let mut cluster = Cluster::bootstrap_voters(config, 1);
     cluster.run_until_leader();
     cluster.node(1).raft.take().unwrap()
 }
 
-fn jobs(raft: &mut Raft) -> Vec<JobId> {
+fn drain_persist_jobs(raft: &mut Raft) -> Vec<JobId> {
     let mut jobs = Vec::new();
     while let Some(effect) = raft.next_effect() {
         match effect {
@@ -208,9 +210,9 @@ fn jobs(raft: &mut Raft) -> Vec<JobId> {
 fn the_only_voter_leads_even_if_its_disk_hangs() {
     let mut raft = leader_of_one(Config::new(3));
     raft.propose(vec![Bytes::from_static(b"x")]).unwrap();
-    let under_way = jobs(&mut raft);
+    let pending_jobs = drain_persist_jobs(&mut raft);
     raft.tick(300);
-    for job in under_way {
+    for job in pending_jobs {
         raft.persisted(job).unwrap();
     }
     assert_eq!(raft.status().role, RoleName::Leader);
@@ -218,7 +220,7 @@ fn the_only_voter_leads_even_if_its_disk_hangs() {
 }
 
 #[test]
-fn the_first_batch_is_bounded_too() {
+fn batch_above_the_uncommitted_limit_is_rejected_unless_it_has_one_command() {
     let mut config = Config::new(3);
     config.uncommitted_bytes_max = 1000;
     let mut raft = leader_of_one(config);
@@ -235,25 +237,25 @@ fn the_first_batch_is_bounded_too() {
 /// F-O8.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn held_messages_are_bounded() {
-    let mut cluster = Cluster::founded(Config::new(7), 3).without_trace();
+fn responses_waiting_for_a_hung_disk_are_bounded() {
+    let mut cluster = Cluster::bootstrap_voters(Config::new(7), 3).without_trace();
     let leader = cluster.run_until_leader();
     let follower = cluster.ids().into_iter().find(|&id| id != leader).unwrap();
-    cluster.node(follower).hold = true;
+    cluster.node(follower).holds_writes = true;
     for i in 0..6000 {
         cluster.propose(leader, &[&format!("v{i}")]).unwrap();
-        cluster.settle();
+        cluster.deliver_all();
     }
     let held = cluster.raft(follower).status().held_messages;
     assert!((1..=4096).contains(&held), "{held} envelopes wait");
-    cluster.save(follower, usize::MAX);
-    cluster.settle();
+    cluster.complete_writes(follower, usize::MAX);
+    cluster.deliver_all();
 }
 
 /// F-O8: a restarted node replays a long log while new entries arrive. They must not fill the
 /// memory. The state machine is so slow that it never completes a job.
 #[test]
-fn the_tail_is_bounded_while_a_node_replays() {
+fn log_cache_is_bounded_while_a_node_replays_its_log() {
     let mut config = Config::new(7);
     config.log_cache_bytes_max = 1 << 16;
     config.apply_bytes_max = 1 << 10;
@@ -281,13 +283,13 @@ fn the_tail_is_bounded_while_a_node_replays() {
     };
     let mut raft = Raft::recover_from_summary(config, disk).unwrap();
     let payload = Payload::Command(Bytes::from(vec![0; 1000]));
-    let held_back = |raft: &Raft| raft.status().log_cache_bytes;
+    let cache_bytes = |raft: &Raft| raft.status().log_cache_bytes;
     for index in 101..2000u64 {
         let entry = Entry {
             id: LogId::new(index, 1),
             payload: payload.clone(),
         };
-        let append = Message::AppendRequest {
+        let append = Message::AppendEntries {
             id: request(index),
             prev: LogId::new(index - 1, 1),
             entries: vec![entry].into(),
@@ -300,9 +302,9 @@ fn the_tail_is_bounded_while_a_node_replays() {
             }
         }
         assert!(
-            held_back(&raft) <= (1 << 17) + 2000,
+            cache_bytes(&raft) <= (1 << 17) + 2000,
             "{} bytes are kept in memory",
-            held_back(&raft)
+            cache_bytes(&raft)
         );
     }
 }
@@ -310,14 +312,14 @@ fn the_tail_is_bounded_while_a_node_replays() {
 /// F-O8: followers can commit entries without the leader's disk. The leader must reject commands
 /// before too many entries wait for its disk.
 #[test]
-fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
+fn log_cache_is_bounded_on_a_leader_with_a_slow_disk() {
     const BYTES_MAX: usize = 1 << 16;
     let mut config = Config::new(7);
     config.uncommitted_bytes_max = BYTES_MAX;
     config.log_cache_bytes_max = BYTES_MAX;
-    let mut cluster = Cluster::founded(config, 3);
+    let mut cluster = Cluster::bootstrap_voters(config, 3);
     let leader = cluster.run_until_leader();
-    cluster.node(leader).hold = true;
+    cluster.node(leader).holds_writes = true;
     let value = "x".repeat(1000);
     let mut accepted = 0;
     for step in 0..2000 {
@@ -326,10 +328,10 @@ fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
             Err(ProposeError::Busy) => {}
             Err(error) => panic!("{error}"),
         }
-        cluster.settle();
+        cluster.deliver_all();
         // The disk only completes one of ten writes.
         if step % 10 == 0 {
-            cluster.save(leader, 1);
+            cluster.complete_writes(leader, 1);
         }
         let status = cluster.raft(leader).status();
         assert_eq!(status.commit, status.last.index, "the followers commit");
@@ -345,9 +347,9 @@ fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
 /// F-O6: a voter with a full disk accepts a few commands, without which nothing could be committed.
 /// They must fit into the reserve of its log. Otherwise it could not store a vote after them.
 #[test]
-fn a_full_voter_takes_only_what_its_reserve_holds() {
+fn voter_with_a_full_disk_accepts_only_commands_that_fit_its_reserve() {
     for (commands, taken) in [(10, true), (20, false)] {
-        let mut cluster = Cluster::founded(Config::new(7), 3);
+        let mut cluster = Cluster::bootstrap_voters(Config::new(7), 3);
         let leader = cluster.run_until_leader();
         let value = "x".repeat(1000);
         cluster
@@ -359,7 +361,7 @@ fn a_full_voter_takes_only_what_its_reserve_holds() {
         }
         for _ in 0..10 {
             cluster.tick(leader, 1);
-            cluster.settle();
+            cluster.deliver_all();
         }
         let status = cluster.raft(leader).status();
         assert_eq!(

@@ -65,10 +65,10 @@ impl ServerConfig {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), ServerConfigError> {
         self.node.validate()?;
-        Ok(self.store().validate()?)
+        Ok(self.store_config().validate()?)
     }
 
-    pub(crate) fn store(&self) -> StoreConfig {
+    pub(crate) fn store_config(&self) -> StoreConfig {
         StoreConfig {
             state_max: self.state_max,
             value_memory: self.value_memory,

@@ -48,7 +48,7 @@ pub enum Fault {
     /// The write is not applied, and the leader replies that the outcome is unknown.
     LostAndUnknown,
     /// The write is applied, and there is no reply.
-    NoAnswer,
+    NoResponse,
     /// The node replies that it is busy.
     Busy,
     /// The session ends before the write is applied.
@@ -59,8 +59,8 @@ pub enum Fault {
 #[must_use = "the cluster stops as soon as it is dropped"]
 pub struct FakeCluster {
     shared: Arc<Mutex<FakeState>>,
-    nodes: BTreeMap<u64, Node>,
-    time: JoinHandle<()>,
+    nodes: BTreeMap<u64, FakeNode>,
+    clock_task: JoinHandle<()>,
 }
 
 impl fmt::Debug for FakeCluster {
@@ -71,14 +71,14 @@ impl fmt::Debug for FakeCluster {
     }
 }
 
-struct Node {
+struct FakeNode {
     address: SocketAddr,
-    task: Option<JoinHandle<()>>,
+    accept_task: Option<JoinHandle<()>>,
 }
 
 /// The state that all fake nodes share: the store, the leader, and the injected faults.
 struct FakeState {
-    cluster: [u8; 16],
+    cluster_id: [u8; 16],
     store: Sessions<Store>,
     /// The user name as which all clients are treated.
     user: Bytes,
@@ -86,14 +86,14 @@ struct FakeState {
     leader: Option<u64>,
     addresses: BTreeMap<u64, SocketAddr>,
     faults: VecDeque<Fault>,
-    refuses_queries: bool,
-    silent: Vec<u64>,
-    isolated: Vec<u64>,
-    connections: u64,
+    rejects_queries: bool,
+    silent_nodes: Vec<u64>,
+    isolated_nodes: Vec<u64>,
+    connections_accepted: u64,
     connections_open: u64,
-    requests: BTreeMap<u64, u64>,
+    request_counts: BTreeMap<u64, u64>,
     /// The channel of each running node that closes its connections, on a send or on a drop.
-    hang_up: BTreeMap<u64, watch::Sender<()>>,
+    disconnect_signals: BTreeMap<u64, watch::Sender<()>>,
     watchers: FakeWatchers,
 }
 
@@ -104,26 +104,26 @@ impl FakeCluster {
     /// If there is no free port.
     pub async fn start(nodes: u64) -> FakeCluster {
         let shared = FakeState {
-            cluster: *b"fake cluster 1.0",
+            cluster_id: *b"fake cluster 1.0",
             store: with_sessions(Settings::default()),
             user: Bytes::new(),
             term: 1,
             leader: Some(1),
             addresses: BTreeMap::new(),
             faults: VecDeque::new(),
-            refuses_queries: false,
-            silent: Vec::new(),
-            isolated: Vec::new(),
-            connections: 0,
+            rejects_queries: false,
+            silent_nodes: Vec::new(),
+            isolated_nodes: Vec::new(),
+            connections_accepted: 0,
             connections_open: 0,
-            requests: BTreeMap::new(),
-            hang_up: BTreeMap::new(),
+            request_counts: BTreeMap::new(),
+            disconnect_signals: BTreeMap::new(),
             watchers: FakeWatchers::new(),
         };
 
         let shared = Arc::new(Mutex::new(shared));
         let mut cluster = FakeCluster {
-            time: tokio::spawn(pass_time(shared.clone())),
+            clock_task: tokio::spawn(run_store_clock(shared.clone())),
             shared,
             nodes: BTreeMap::new(),
         };
@@ -150,21 +150,23 @@ impl FakeCluster {
     /// Replaces the cluster by another one at the same addresses, as after a restore.
     pub fn replace(&self) {
         let mut shared = lock(&self.shared);
-        shared.cluster = *b"fake cluster 2.0";
-        for hang_up in shared.hang_up.values() {
-            hang_up.send_replace(());
+        shared.cluster_id = *b"fake cluster 2.0";
+        for disconnect in shared.disconnect_signals.values() {
+            disconnect.send_replace(());
         }
     }
 
     async fn listen(&mut self, node: u64, address: SocketAddr) {
         let shared = self.shared.clone();
-        let cluster = move || lock(&shared).cluster;
-        let ours = cluster.clone();
+        let cluster = move || lock(&shared).cluster_id;
+        let own_cluster_id = cluster.clone();
         let admit = move |client: &Hello| {
-            if client.identity.may_belong_to(ours()) {
+            if client.identity.may_belong_to(own_cluster_id()) {
                 Ok(())
             } else {
-                Err(Refusal::WrongCluster { ours: ours() })
+                Err(Refusal::WrongCluster {
+                    ours: own_cluster_id(),
+                })
             }
         };
 
@@ -175,17 +177,17 @@ impl FakeCluster {
             boot: 1,
         };
 
-        let local = move || Local::new(wire::PROTOCOL, identity());
+        let local = move || Local::new(wire::PROTOCOL_VERSIONS, identity());
         let mut listener = Listener::bind(address, NetworkConfig::default(), local, admit)
             .await
             .expect("a free port on the loopback");
         let address = listener.local_addr();
 
-        let (hang_up, mut hung_up) = watch::channel(());
+        let (disconnect, mut disconnected) = watch::channel(());
         {
             let mut shared = lock(&self.shared);
             shared.addresses.insert(node, address);
-            shared.hang_up.insert(node, hang_up);
+            shared.disconnect_signals.insert(node, disconnect);
         }
 
         let shared = self.shared.clone();
@@ -193,31 +195,40 @@ impl FakeCluster {
             loop {
                 let link = listener.accept().await;
                 // Earlier disconnect signals must not close the new connection.
-                hung_up.mark_unchanged();
+                disconnected.mark_unchanged();
                 {
                     let mut shared = lock(&shared);
-                    shared.connections += 1;
+                    shared.connections_accepted += 1;
                     shared.connections_open += 1;
                 }
-                tokio::spawn(serve(node, link, shared.clone(), hung_up.clone()));
+                tokio::spawn(serve_connection(
+                    node,
+                    link,
+                    shared.clone(),
+                    disconnected.clone(),
+                ));
             }
         });
 
         self.nodes.insert(
             node,
-            Node {
+            FakeNode {
                 address,
-                task: Some(task),
+                accept_task: Some(task),
             },
         );
     }
 
     /// Stops a node, and closes its port and connections.
     pub fn stop(&mut self, node: u64) {
-        if let Some(task) = self.nodes.get_mut(&node).and_then(|node| node.task.take()) {
+        if let Some(task) = self
+            .nodes
+            .get_mut(&node)
+            .and_then(|node| node.accept_task.take())
+        {
             task.abort();
         }
-        lock(&self.shared).hang_up.remove(&node);
+        lock(&self.shared).disconnect_signals.remove(&node);
     }
 
     /// The addresses of the nodes, in the order of their ids.
@@ -229,7 +240,7 @@ impl FakeCluster {
     }
 
     /// Starts a new term with the given leader, or without a leader.
-    pub fn lead(&self, leader: Option<u64>) {
+    pub fn set_leader(&self, leader: Option<u64>) {
         let mut shared = lock(&self.shared);
         shared.term += 1;
         shared.leader = leader;
@@ -237,13 +248,13 @@ impl FakeCluster {
 
     /// Queues faults for the next writes, one for each. Session registrations do not count as
     /// writes.
-    pub fn fault(&self, faults: impl IntoIterator<Item = Fault>) {
+    pub fn inject_faults(&self, faults: impl IntoIterator<Item = Fault>) {
         lock(&self.shared).faults.extend(faults);
     }
 
     /// Rejects all later reads of a key or a range.
-    pub fn refuse_queries(&self) {
-        lock(&self.shared).refuses_queries = true;
+    pub fn reject_queries(&self) {
+        lock(&self.shared).rejects_queries = true;
     }
 
     /// Treats all clients as this user. By default, they have none.
@@ -254,15 +265,15 @@ impl FakeCluster {
     /// Sets whether a node is silent: it keeps its connections open, but responds to no request.
     pub fn silence(&self, node: u64, silent: bool) {
         let mut shared = lock(&self.shared);
-        shared.silent.retain(|other| *other != node);
+        shared.silent_nodes.retain(|other| *other != node);
         if silent {
-            shared.silent.push(node);
+            shared.silent_nodes.push(node);
         }
     }
 
     /// Disconnects a node from the leader. Clients still reach it.
     pub fn isolate(&self, node: u64) {
-        lock(&self.shared).isolated.push(node);
+        lock(&self.shared).isolated_nodes.push(node);
     }
 
     /// Calls `inspect` with the store that all nodes share.
@@ -272,7 +283,7 @@ impl FakeCluster {
 
     /// The number of connections that were opened, at all nodes.
     pub fn connections(&self) -> u64 {
-        lock(&self.shared).connections
+        lock(&self.shared).connections_accepted
     }
 
     /// The number of open connections, at all nodes.
@@ -288,7 +299,7 @@ impl FakeCluster {
     /// The number of requests that have reached a node.
     pub fn requests(&self, node: u64) -> u64 {
         lock(&self.shared)
-            .requests
+            .request_counts
             .get(&node)
             .copied()
             .unwrap_or_default()
@@ -301,7 +312,7 @@ impl Drop for FakeCluster {
         for node in nodes {
             self.stop(node);
         }
-        self.time.abort();
+        self.clock_task.abort();
     }
 }
 
@@ -310,38 +321,38 @@ fn lock(shared: &Mutex<FakeState>) -> MutexGuard<'_, FakeState> {
 }
 
 /// What a fake node does with a request: respond, stay silent, or close the connection.
-enum Fate {
-    Answer(Box<Result<Reply, RequestError>>),
-    Silence,
-    HangUp,
+enum Reaction {
+    Respond(Box<Result<Reply, RequestError>>),
+    StaySilent,
+    Disconnect,
 }
 
-impl Fate {
-    fn answer(body: Result<Reply, RequestError>) -> Fate {
-        Fate::Answer(Box::new(body))
+impl Reaction {
+    fn respond(body: Result<Reply, RequestError>) -> Reaction {
+        Reaction::Respond(Box::new(body))
     }
 }
 
-async fn serve(
+async fn serve_connection(
     node: u64,
     mut link: Link,
     shared: Arc<Mutex<FakeState>>,
-    mut hung_up: watch::Receiver<()>,
+    mut disconnected: watch::Receiver<()>,
 ) {
     let connection = lock(&shared).watchers.connect(node, link.sender.clone());
-    relay(node, connection, &mut link, &shared, &mut hung_up).await;
+    serve_frames(node, connection, &mut link, &shared, &mut disconnected).await;
 
     let mut shared = lock(&shared);
     shared.watchers.disconnect(connection);
     shared.connections_open -= 1;
 }
 
-async fn relay(
+async fn serve_frames(
     node: u64,
     connection: u64,
     link: &mut Link,
     shared: &Mutex<FakeState>,
-    hung_up: &mut watch::Receiver<()>,
+    disconnected: &mut watch::Receiver<()>,
 ) {
     // Close a connection that asks to be forwarded. Clients can reach every running node directly.
     if ForwardRequest::decode(&link.hello.application).is_some() {
@@ -351,12 +362,12 @@ async fn relay(
     loop {
         let frames = tokio::select! {
             frames = link.receiver.recv_many() => frames,
-            _ = hung_up.changed() => return,
+            _ = disconnected.changed() => return,
         };
 
         let Ok(frames) = frames else { return };
         for frame in frames {
-            if !answer(node, connection, &link.sender, shared, frame) {
+            if !handle_request(node, connection, &link.sender, shared, frame) {
                 return;
             }
         }
@@ -364,7 +375,7 @@ async fn relay(
 }
 
 /// Decodes and serves a request frame. Returns false if the connection must be closed.
-fn answer(
+fn handle_request(
     node: u64,
     connection: u64,
     sender: &Sender,
@@ -376,8 +387,8 @@ fn answer(
     };
 
     let mut shared = lock(shared);
-    *shared.requests.entry(node).or_default() += 1;
-    if shared.silent.contains(&node) {
+    *shared.request_counts.entry(node).or_default() += 1;
+    if shared.silent_nodes.contains(&node) {
         return true;
     }
 
@@ -388,7 +399,7 @@ fn answer(
             let id = (connection, request);
             shared.watchers.watches.request_progress(id, revision);
         }
-        request => return shared.answer(node, sender, frame.request_id, request),
+        request => return shared.handle_request(node, sender, frame.request_id, request),
     }
 
     shared.notify_watchers();
@@ -398,15 +409,21 @@ fn answer(
 impl FakeState {
     /// Responds to a request that is not about a watch. Returns false if the connection must be
     /// closed.
-    fn answer(&mut self, node: u64, sender: &Sender, request_id: u64, request: Request) -> bool {
-        let body = match self.fate(node, request) {
-            Fate::Answer(body) => *body,
-            Fate::Silence => return true,
-            Fate::HangUp => return false,
+    fn handle_request(
+        &mut self,
+        node: u64,
+        sender: &Sender,
+        request_id: u64,
+        request: Request,
+    ) -> bool {
+        let body = match self.react_to(node, request) {
+            Reaction::Respond(body) => *body,
+            Reaction::StaySilent => return true,
+            Reaction::Disconnect => return false,
         };
 
         let header = Header {
-            cluster: self.cluster,
+            cluster: self.cluster_id,
             node,
             revision: self.store.revision(),
             applied: self.store.applied().0,
@@ -422,46 +439,46 @@ impl FakeState {
         sent
     }
 
-    fn fate(&mut self, node: u64, request: Request) -> Fate {
-        let leads = self.leader == Some(node);
+    fn react_to(&mut self, node: u64, request: Request) -> Reaction {
+        let is_leader = self.leader == Some(node);
         match request {
-            Request::Status => Fate::answer(Ok(Reply::Status(Box::new(self.status(node))))),
+            Request::Status => Reaction::respond(Ok(Reply::Status(Box::new(self.status(node))))),
             Request::Confirm { stale, min_applied } => {
-                let early = self.before_read(node, stale, min_applied);
-                early.unwrap_or_else(|| Fate::answer(Ok(Reply::Confirmed)))
+                let early_reaction = self.check_read(node, stale, min_applied);
+                early_reaction.unwrap_or_else(|| Reaction::respond(Ok(Reply::Confirmed)))
             }
             Request::App(request) => self.read(node, request),
             Request::Backup { .. } if self.faults.front() == Some(&Fault::LoseRequest) => {
                 self.faults.pop_front();
-                Fate::HangUp
+                Reaction::Disconnect
             }
             Request::Admin(_) | Request::Backup { .. } => {
-                Fate::answer(Err(RequestError::Invalid("no operator here".into())))
+                Reaction::respond(Err(RequestError::Invalid("no operator here".into())))
             }
-            Request::Write(_) if !leads => Fate::answer(Err(self.not_leader())),
+            Request::Write(_) if !is_leader => Reaction::respond(Err(self.not_leader_error())),
             Request::Write(command) => match validate_command(&command) {
                 Ok(()) => self.write(&Command {
                     principal: self.user.clone(),
                     ..command
                 }),
-                Err(error) => Fate::answer(Err(error)),
+                Err(error) => Reaction::respond(Err(error)),
             },
         }
     }
 
     /// The reaction to a read that this node cannot serve: `NotLeader`, or silence while it lags
     /// behind. None if it can serve the read.
-    fn before_read(&self, node: u64, stale: bool, min_applied: u64) -> Option<Fate> {
+    fn check_read(&self, node: u64, stale: bool, min_applied: u64) -> Option<Reaction> {
         if !stale && self.leader != Some(node) {
-            return Some(Fate::answer(Err(self.not_leader())));
+            return Some(Reaction::respond(Err(self.not_leader_error())));
         }
 
         // A real node waits until it has applied the entry.
-        (self.store.applied().0 < min_applied).then_some(Fate::Silence)
+        (self.store.applied().0 < min_applied).then_some(Reaction::StaySilent)
     }
 
-    fn read(&mut self, node: u64, request: KvRequest) -> Fate {
-        let early = match request {
+    fn read(&mut self, node: u64, request: KvRequest) -> Reaction {
+        let early_reaction = match request {
             KvRequest::Read {
                 freshness,
                 min_applied,
@@ -471,15 +488,15 @@ impl FakeState {
                 freshness,
                 min_applied,
                 ..
-            } => self.before_read(node, freshness == Freshness::Stale, min_applied),
-            _ => self.before_read(node, false, 0),
+            } => self.check_read(node, freshness == Freshness::Stale, min_applied),
+            _ => self.check_read(node, false, 0),
         };
-        if let Some(fate) = early {
-            return fate;
+        if let Some(reaction) = early_reaction {
+            return reaction;
         }
 
         let reply = match request {
-            KvRequest::Read { .. } if self.refuses_queries => {
+            KvRequest::Read { .. } if self.rejects_queries => {
                 Err(RequestError::Invalid("no queries here".into()))
             }
             KvRequest::Read { query, .. } => validate_query(&query)
@@ -491,68 +508,68 @@ impl FakeState {
                     .validate_read()
                     .map(|()| KvReply::Transaction(reply))
             }
-            KvRequest::Lease(request) => self.lease_request(&request).map(KvReply::Lease),
+            KvRequest::Lease(request) => self.serve_lease_request(&request).map(KvReply::Lease),
             KvRequest::Access => Ok(KvReply::Access(self.store.access_reply())),
             KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. } => {
-                return Fate::Silence;
+                return Reaction::StaySilent;
             }
         };
-        Fate::answer(reply.map(Reply::App))
+        Reaction::respond(reply.map(Reply::App))
     }
 
-    fn write(&mut self, command: &Command) -> Fate {
-        let registers = command.operation.is_none();
+    fn write(&mut self, command: &Command) -> Reaction {
+        let registers_session = command.operation.is_none();
         // Faults are only for writes, and not for opening a session.
-        let fault = if registers {
+        let fault = if registers_session {
             None
         } else {
             self.faults.pop_front()
         };
 
         match fault {
-            None | Some(Fault::Nothing) => Fate::answer(Ok(self.apply(command))),
+            None | Some(Fault::Nothing) => Reaction::respond(Ok(self.apply(command))),
             Some(Fault::LoseResponse) => {
                 self.apply(command);
-                Fate::HangUp
+                Reaction::Disconnect
             }
-            Some(Fault::LoseRequest) => Fate::HangUp,
+            Some(Fault::LoseRequest) => Reaction::Disconnect,
             Some(Fault::AppliedButUnknown) => {
                 self.apply(command);
-                Fate::answer(Err(RequestError::Unknown))
+                Reaction::respond(Err(RequestError::Unknown))
             }
-            Some(Fault::LostAndUnknown) => Fate::answer(Err(RequestError::Unknown)),
-            Some(Fault::NoAnswer) => {
+            Some(Fault::LostAndUnknown) => Reaction::respond(Err(RequestError::Unknown)),
+            Some(Fault::NoResponse) => {
                 self.apply(command);
-                Fate::Silence
+                Reaction::StaySilent
             }
-            Some(Fault::Busy) => Fate::answer(Err(RequestError::Busy)),
+            Some(Fault::Busy) => Reaction::respond(Err(RequestError::Busy)),
             Some(Fault::EndSession) => {
                 self.apply(&Command {
                     principal: self.user.clone(),
                     ..Command::end_session(command.session)
                 });
-                Fate::answer(Ok(self.apply(command)))
+                Reaction::respond(Ok(self.apply(command)))
             }
         }
     }
 
     fn apply(&mut self, command: &Command) -> Reply {
-        let at = LogId {
+        let log_id = LogId {
             index: Index(self.store.applied().0 + 1),
             term: Term(self.term),
         };
         self.store
-            .apply_command(at, command)
+            .apply_command(log_id, command)
             .expect("a command of this version")
     }
 
-    fn not_leader(&self) -> RequestError {
+    fn not_leader_error(&self) -> RequestError {
         RequestError::NotLeader {
-            leader: self.hint(),
+            leader: self.leader_hint(),
         }
     }
 
-    fn hint(&self) -> Option<LeaderHint> {
+    fn leader_hint(&self) -> Option<LeaderHint> {
         let node = self.leader?;
         self.addresses.get(&node).map(|address| LeaderHint {
             node,
@@ -561,23 +578,24 @@ impl FakeState {
     }
 
     /// Whether `node` is unreachable for the leader: stopped, silent or isolated.
-    fn is_cut_off(&self, node: u64) -> bool {
-        let is_stopped = !self.hang_up.contains_key(&node);
-        is_stopped || self.silent.contains(&node) || self.isolated.contains(&node)
+    fn is_unreachable(&self, node: u64) -> bool {
+        let is_stopped = !self.disconnect_signals.contains_key(&node);
+        is_stopped || self.silent_nodes.contains(&node) || self.isolated_nodes.contains(&node)
     }
 
     fn status(&self, node: u64) -> NodeStatus {
         let applied = self.store.applied().0;
-        let leads = self.leader == Some(node);
+        let is_leader = self.leader == Some(node);
         let member = |(&id, address): (&u64, &SocketAddr)| {
             let mut member = MemberStatus::default();
             member.id = id;
             member.incarnation = id * 10;
             member.address = address.to_string();
             member.voter = true;
-            member.match_index = if leads { applied } else { 0 };
+            member.match_index = if is_leader { applied } else { 0 };
             // An unreachable member reports a silence that exceeds `election_timeout_ms`.
-            member.silent_ms = leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 });
+            member.silent_ms =
+                is_leader.then_some(if self.is_unreachable(id) { 12_345 } else { 1 });
             member
         };
 
@@ -585,12 +603,12 @@ impl FakeState {
         status.id = node;
         status.incarnation = node * 10;
         status.boot = 1;
-        status.role = if leads {
+        status.role = if is_leader {
             NodeRole::Leader
         } else {
             NodeRole::Follower
         };
-        status.leader = self.hint();
+        status.leader = self.leader_hint();
         status.term = self.term;
         status.commit = applied;
         status.applied = applied;
@@ -608,17 +626,17 @@ impl FakeState {
     }
 }
 
-const TICK: Duration = Duration::from_millis(10);
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of leases in one list reply. No test needs more.
-const LISTED_MAX: usize = 1000;
+const LISTED_LEASES_MAX: usize = 1000;
 
 /// The watchers of all nodes.
 struct FakeWatchers {
     /// Keyed by the connection and the request id of each watch.
     watches: Watchers<u64>,
     connections: BTreeMap<u64, (u64, Sender)>,
-    last: u64,
-    begun: Instant,
+    last_connection_id: u64,
+    started_at: Instant,
 }
 
 impl FakeWatchers {
@@ -626,8 +644,8 @@ impl FakeWatchers {
         FakeWatchers {
             watches: Watchers::default(),
             connections: BTreeMap::new(),
-            last: 0,
-            begun: Instant::now(),
+            last_connection_id: 0,
+            started_at: Instant::now(),
         }
     }
 
@@ -637,9 +655,10 @@ impl FakeWatchers {
 
     /// Adds a connection to a node, and returns its number.
     fn connect(&mut self, node: u64, sender: Sender) -> u64 {
-        self.last += 1;
-        self.connections.insert(self.last, (node, sender));
-        self.last
+        self.last_connection_id += 1;
+        self.connections
+            .insert(self.last_connection_id, (node, sender));
+        self.last_connection_id
     }
 
     /// Removes a closed connection with its watches.
@@ -651,29 +670,29 @@ impl FakeWatchers {
 
 /// Ticks the store's clock forever, and applies the operations that become due, such as lease
 /// expiry.
-async fn pass_time(shared: Arc<Mutex<FakeState>>) {
-    let mut ticks = interval(TICK);
+async fn run_store_clock(shared: Arc<Mutex<FakeState>>) {
+    let mut ticks = interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut last = Instant::now();
+    let mut last_tick = Instant::now();
     loop {
         ticks.tick().await;
         let now = Instant::now();
-        let elapsed = now - last;
-        last = now;
+        let elapsed = now - last_tick;
+        last_tick = now;
 
         let mut shared = lock(&shared);
-        let leading = shared.leader.map(|_| Term(shared.term));
+        let leader_term = shared.leader.map(|_| Term(shared.term));
         let elapsed = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
-        for operation in shared.store.tick(leading, elapsed) {
-            shared.apply(&leaders(operation));
+        for operation in shared.store.tick(leader_term, elapsed) {
+            shared.apply(&leader_command(operation));
         }
         shared.notify_watchers();
     }
 }
 
 /// Wraps an operation that the leader itself proposes in a command without a session.
-fn leaders(operation: Operation) -> Command {
+fn leader_command(operation: Operation) -> Command {
     Command {
         session: 0,
         sequence: 0,
@@ -685,20 +704,20 @@ fn leaders(operation: Operation) -> Command {
 
 impl FakeState {
     /// Serves a lease request, as the leader does.
-    fn lease_request(&mut self, request: &LeaseRequest) -> Result<LeaseReply, RequestError> {
-        let listed = |limit: u64| match usize::try_from(limit) {
-            Ok(0) | Err(_) => LISTED_MAX,
-            Ok(limit) => limit.min(LISTED_MAX),
+    fn serve_lease_request(&mut self, request: &LeaseRequest) -> Result<LeaseReply, RequestError> {
+        let effective_limit = |limit: u64| match usize::try_from(limit) {
+            Ok(0) | Err(_) => LISTED_LEASES_MAX,
+            Ok(limit) => limit.min(LISTED_LEASES_MAX),
         };
 
         let store = &mut self.store;
         Ok(match request {
             LeaseRequest::Info { lease, after } => {
-                LeaseReply::Info(store.lease(*lease, after, 1 << 20))
+                LeaseReply::Info(store.lease_info(*lease, after, 1 << 20))
             }
             LeaseRequest::List { after, limit } => LeaseReply::List {
-                leases: store.leases(*after).take(listed(*limit)).collect(),
-                more: store.leases(*after).nth(listed(*limit)).is_some(),
+                leases: store.leases(*after).take(effective_limit(*limit)).collect(),
+                more: store.leases(*after).nth(effective_limit(*limit)).is_some(),
             },
             LeaseRequest::KeepAlive { lease } => LeaseReply::KeptAlive {
                 ttl_ms: store.keep_alive(*lease, Term(self.term))?,
@@ -709,31 +728,31 @@ impl FakeState {
     fn watch(&mut self, connection: u64, request_id: u64, watch: Watch) {
         let watch_id = (connection, request_id);
         if let Err(error) = validate_range(&watch.keys) {
-            return self.send(watch_id, Err(error));
+            return self.send_to_watch(watch_id, Err(error));
         }
 
         let caller = Caller {
             user: self.user.clone(),
             ..Caller::default()
         };
-        let begun = self
+        let result = self
             .watchers
             .watches
-            .begin(watch_id, &caller, watch, &self.store);
-        let started = begun.map(|()| KvReply::Watch(WatchReply::Started).into());
-        self.send(watch_id, started);
+            .start_watch(watch_id, &caller, watch, &self.store);
+        let started = result.map(|()| KvReply::Watch(WatchReply::Started).into());
+        self.send_to_watch(watch_id, started);
     }
 
     fn unwatch(&mut self, connection: u64, request_id: u64) {
         let watch_id = (connection, request_id);
-        self.watchers.watches.end(watch_id);
-        self.send(watch_id, Ok(KvReply::Watch(WatchReply::Ended).into()));
+        self.watchers.watches.end_watch(watch_id);
+        self.send_to_watch(watch_id, Ok(KvReply::Watch(WatchReply::Ended).into()));
     }
 
     /// Sends new changes to the watchers.
     fn notify_watchers(&mut self) {
         loop {
-            let now = self.watchers.begun.elapsed().as_millis();
+            let now = self.watchers.started_at.elapsed().as_millis();
             let now = u64::try_from(now).unwrap_or(u64::MAX);
             let (notifications, more) =
                 self.watchers
@@ -741,8 +760,8 @@ impl FakeState {
                     .poll(&self.store, &Archive::default(), now);
 
             for (watch, Notification { body, bytes }) in notifications {
-                self.send(watch, body.map(|reply| KvReply::Watch(reply).into()));
-                self.watchers.watches.taken(watch.0, bytes);
+                self.send_to_watch(watch, body.map(|reply| KvReply::Watch(reply).into()));
+                self.watchers.watches.on_message_sent(watch.0, bytes);
             }
             if !more {
                 return;
@@ -750,16 +769,20 @@ impl FakeState {
         }
     }
 
-    fn send(&mut self, (connection, request_id): (u64, u64), body: Result<Reply, RequestError>) {
+    fn send_to_watch(
+        &mut self,
+        (connection, request_id): (u64, u64),
+        body: Result<Reply, RequestError>,
+    ) {
         let Some((node, sender)) = self.watchers.connections.get(&connection) else {
             return;
         };
-        if self.silent.contains(node) {
+        if self.silent_nodes.contains(node) {
             return;
         }
 
         let header = Header {
-            cluster: self.cluster,
+            cluster: self.cluster_id,
             node: *node,
             revision: self.store.revision(),
             applied: self.store.applied().0,

@@ -30,7 +30,7 @@ mod server;
 #[cfg(feature = "etcd")]
 mod system;
 #[cfg(feature = "http")]
-mod tabs;
+mod web_ui;
 
 pub use config::{ServerConfig, ServerConfigError};
 pub use raft_core::{NodeId, Term};

@@ -91,8 +91,8 @@ impl Server {
     /// Reports that the application cannot write a file of its own, such as an audit log. For 15 s,
     /// the status shows `reason`, and `/health` fails. The metrics count a failure of the task
     /// `files`.
-    pub fn report_file_failure(&self, why: String) {
-        self.0.control().report_file_failure(why);
+    pub fn report_file_failure(&self, reason: String) {
+        self.0.control().report_file_failure(reason);
     }
 
     /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
@@ -170,12 +170,12 @@ impl Server {
 /// compile the whole node again.
 fn start(config: ServerConfig) -> Pin<Box<dyn Future<Output = Result<Server, StartError>> + Send>> {
     Box::pin(async move {
-        let store = config.store();
+        let store = config.store_config();
         store.validate()?;
 
         let mut application = KvService::application(&store, serve_http(&store));
         // gRPC uses HTTP/2.
-        application.http2 = cfg!(feature = "etcd");
+        application.supports_http2 = cfg!(feature = "etcd");
         Ok(Server(Handle::start(config.node, application).await?))
     })
 }
@@ -185,8 +185,8 @@ fn start(config: ServerConfig) -> Pin<Box<dyn Future<Output = Result<Server, Sta
 fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
     let progress_interval = store.watch_progress_notify_interval;
     Some(Box::new(move |port| {
-        let etcd = crate::etcd_port::Etcd::of(&port, progress_interval);
-        let site = crate::tabs::site(&port).with_handler(std::sync::Arc::new(etcd));
+        let etcd = crate::etcd_port::EtcdHandler::for_port(&port, progress_interval);
+        let site = crate::web_ui::site(&port).with_handler(std::sync::Arc::new(etcd));
         raft_node_http::spawn(site, port.connections, &port.runtime)
     }))
 }
@@ -196,7 +196,7 @@ fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
 fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
     Some(Box::new(|port| {
         let why = "this raft-kv was built without the feature `etcd`";
-        let site = crate::web_ui::site(&port).with_absent("/v3", why);
+        let site = crate::web_ui::site(&port).with_unsupported_prefix("/v3", why);
         raft_node_http::spawn(site, port.connections, &port.runtime)
     }))
 }

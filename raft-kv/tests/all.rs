@@ -10,13 +10,13 @@
     reason = "a test may fail so"
 )]
 
-mod binary;
-mod node_slots;
-mod nodes;
-mod processes;
+mod binary_harness;
+mod node_harness;
+mod process_harness;
+mod test_concurrency_limit;
 
 #[cfg(feature = "tls")]
-mod access;
+mod access_control;
 #[cfg(all(feature = "tls", feature = "http"))]
 mod audit_log;
 mod backup;
@@ -24,40 +24,40 @@ mod client_coordination;
 mod client_examples;
 #[cfg(feature = "test-util")]
 mod client_fake_cluster;
-mod client_interface;
-mod crowds;
-mod diverged;
+mod client_rust_conventions;
+mod custom_state_recovery;
+mod disk_rollbacks;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod evicted_values;
+#[cfg(feature = "tls")]
+mod expired_leader_certificate;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod failing_disk;
-mod file_check;
-mod forwarding;
+mod foreign_data_directories;
+mod forwarding_limits;
 mod http;
 mod killed_leader;
 mod limits;
-mod log_binary;
+mod log_command;
 mod metrics;
+mod multi_region_load;
 mod node_embedded;
 mod node_snapshots;
 mod node_upgrade;
-mod other_releases;
-mod own_state;
 #[cfg(all(feature = "tls", feature = "http"))]
 mod readiness;
+mod release_compatibility;
+mod replica_divergence;
 #[cfg(feature = "tls")]
 mod retirement;
-mod rollbacks;
+mod scrub;
 mod serve_binary;
 mod serve_clients;
 mod serve_cluster;
 mod serve_stderr;
-mod state_kinds;
-#[cfg(feature = "http")]
-mod tabs;
 #[cfg(feature = "tls")]
 mod tls;
 mod unstarted_members;
-#[cfg(feature = "tls")]
-mod unusable_leader;
+#[cfg(feature = "http")]
+mod web_ui;

@@ -4,16 +4,16 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use raft_kv::api::{KeyRange, Rights};
+use raft_kv::api::{KeyRange, Permissions};
 use raft_kv::client::{Client, raw};
 use raft_kv_api::Admin;
 use serde_json::Value;
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports::port;
 
-use crate::access::{change, user};
-use crate::binary::{Node, WAIT_TIMEOUT, alone, refused_with};
-use crate::nodes::{patient, until};
+use crate::access_control::{change_access, user_with_grants};
+use crate::binary_harness::{Node, WAIT_TIMEOUT, assert_fails_with, single_node_arguments};
+use crate::node_harness::{long_timeout_options, wait_until};
 
 /// The records in a file, without their times. Waits until the last one contains `end`.
 fn records(file: &Path, end: &str) -> Vec<Value> {
@@ -36,31 +36,31 @@ fn records(file: &Path, end: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn the_audit_log_says_who_has_changed_what() {
+async fn the_audit_log_records_each_change_with_its_user() {
     let home = tempfile::tempdir().unwrap();
     let ca = Authority::new(&home.path().join("certs"));
     let certificate = ca.node(1);
     let port = port();
     let file = home.path().join("audit.jsonl");
-    let mut arguments = alone(&home.path().join("data"), port);
+    let mut arguments = single_node_arguments(&home.path().join("data"), port);
     arguments.extend(["--tls-dir".into(), certificate.to_str().unwrap().into()]);
     arguments.extend(["--audit-log".into(), file.to_str().unwrap().into()]);
     arguments.push("--audit-keys".into());
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let node = Node::start(&arguments);
-    node.says("role=\"leader\"");
+    node.wait_for_log_line("role=\"leader\"");
     let connect = |name: &str| {
-        let mut options = patient();
+        let mut options = long_timeout_options();
         options.tls_dir = Some(ca.user(name));
         Client::connect([format!("127.0.0.1:{port}")], options).unwrap()
     };
     let admin = connect("admin");
     let web = connect("web");
 
-    change(&admin, |access| {
-        let app = user(&[(Rights::ReadWrite, "app/")]);
+    change_access(&admin, |access| {
+        let app = user_with_grants(&[(Permissions::ReadWrite, "app/")]);
         access.users.insert("web".into(), app);
-        access.closed = true;
+        access.auth_enabled = true;
     })
     .await;
     web.put("app/a", "secret").await.unwrap();
@@ -72,13 +72,13 @@ async fn the_audit_log_says_who_has_changed_what() {
     let all = records(&file, "\"action\":\"delete\"");
     let text = serde_json::to_string(&all).unwrap();
     assert!(!text.contains("secret"), "{text}");
-    let told = |record: &Value| {
+    let summarize = |record: &Value| {
         let field = |name: &str| record[name].as_str().unwrap_or_default().to_owned();
         let what = field("name") + &field("key");
         [field("user"), field("action"), what, field("rights")].join("|")
     };
     assert_eq!(
-        all.iter().map(told).collect::<Vec<_>>(),
+        all.iter().map(summarize).collect::<Vec<_>>(),
         [
             "|become leader||",
             "admin|close access||",
@@ -92,7 +92,7 @@ async fn the_audit_log_says_who_has_changed_what() {
 
     let _backup = admin.backup().await.unwrap();
     let all = records(&file, "backup");
-    assert_eq!(told(all.last().unwrap()), "admin|save backup||");
+    assert_eq!(summarize(all.last().unwrap()), "admin|save backup||");
 
     // `logrotate` renames the file, and needs no signal.
     fs::rename(&file, home.path().join("audit.jsonl.1")).unwrap();
@@ -112,7 +112,7 @@ async fn the_status_says_that_audit_records_were_lost() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("audit.jsonl");
     let port = port();
-    let mut arguments = alone(&home.path().join("data"), port);
+    let mut arguments = single_node_arguments(&home.path().join("data"), port);
     arguments.extend(["--audit-log".into(), file.to_str().unwrap().into()]);
     arguments.push("--audit-keys".into());
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -122,17 +122,17 @@ async fn the_status_says_that_audit_records_were_lost() {
 
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
-    let client = Client::connect([format!("127.0.0.1:{port}")], patient()).unwrap();
+    let client = Client::connect([format!("127.0.0.1:{port}")], long_timeout_options()).unwrap();
     client.put("key", "value").await.unwrap();
 
     let is_loss = |fault: String| fault.contains("audit records were lost");
-    until(async || raw::overview(&client).await.disk_faults().any(is_loss)).await;
+    wait_until(async || raw::overview(&client).await.disk_faults().any(is_loss)).await;
 }
 
 #[test]
-fn a_node_without_its_audit_log_does_not_start() {
+fn a_node_does_not_start_if_it_cannot_open_its_audit_log() {
     let home = tempfile::tempdir().unwrap();
-    let mut arguments = alone(&home.path().join("data"), port());
+    let mut arguments = single_node_arguments(&home.path().join("data"), port());
     arguments.extend(["--audit-log".into(), "/no/such/folder/file".into()]);
-    refused_with(&arguments, 2, &["--audit-log", "/no/such/folder/file"]);
+    assert_fails_with(&arguments, 2, &["--audit-log", "/no/such/folder/file"]);
 }

@@ -23,8 +23,10 @@ use xtask_fixtures::free_ports;
 use xtask_fixtures::socket_path::socket_path;
 use xtask_process::hermetic_command;
 
-use crate::binary;
-use crate::nodes::{Nodes, client_of, found, patient_network, restore_node, soon, stop};
+use crate::binary_harness;
+use crate::node_harness::{
+    Nodes, client_of, network_with_long_timeouts, restore_node, stop, wait_for_some, with_timeout,
+};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -41,7 +43,7 @@ fn put(key: &'static str) -> Operation {
 }
 
 /// A store with session 1, which has put two keys.
-fn store() -> Sessions<Store> {
+fn sample_store() -> Sessions<Store> {
     let mut store = with_sessions(Settings::default());
     let commands = [
         Command::register_session(),
@@ -54,8 +56,8 @@ fn store() -> Sessions<Store> {
     store
 }
 
-/// Returns the bytes of a backup of [`store`].
-fn bytes() -> Vec<u8> {
+/// Returns the bytes of a backup of [`sample_store`].
+fn backup_bytes() -> Vec<u8> {
     let member = MemberId {
         node: NodeId(1),
         incarnation: Incarnation(0x11),
@@ -75,7 +77,7 @@ fn bytes() -> Vec<u8> {
     encoder
         .write_all(&wire::encode_snapshot_head(&head))
         .unwrap();
-    store().snapshot().write_to(&mut encoder).unwrap();
+    sample_store().snapshot().write_to(&mut encoder).unwrap();
     encoder.finish().unwrap().1
 }
 
@@ -89,16 +91,16 @@ fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
 fn every_changed_or_missing_byte_of_a_backup_is_detected() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
-    let whole = bytes();
+    let whole = backup_bytes();
     std::fs::write(&file, &whole).unwrap();
     let summary = Backup::read(&file).unwrap().summary();
     assert_eq!((summary.revision, summary.keys), (Some(3), Some(2)));
     assert_eq!(summary.bytes, whole.len() as u64);
-    assert_eq!(summary.state_hash, store().state_hash());
+    assert_eq!(summary.state_hash, sample_store().state_hash());
 
     let data_dir = home.path().join("data");
-    let refused = |damaged: &[u8], what: &str| {
-        std::fs::write(&file, damaged).unwrap();
+    let rejected = |corrupt: &[u8], what: &str| {
+        std::fs::write(&file, corrupt).unwrap();
         let error = Backup::read(&file).map(drop).expect_err(what);
         assert!(error.to_string().contains("backup.snap"), "{what}: {error}");
         let restored = restore(&options(file.clone(), data_dir.clone()));
@@ -107,32 +109,32 @@ fn every_changed_or_missing_byte_of_a_backup_is_detected() {
     };
     for at in 0..whole.len() {
         for bit in [1, 0x80] {
-            let mut damaged = whole.clone();
-            damaged[at] ^= bit;
-            refused(&damaged, &format!("byte {at}"));
+            let mut corrupt = whole.clone();
+            corrupt[at] ^= bit;
+            rejected(&corrupt, &format!("byte {at}"));
         }
-        refused(&whole[..at], &format!("cut at {at}"));
+        rejected(&whole[..at], &format!("cut at {at}"));
     }
     let longer = [&whole[..], &[0]].concat();
-    refused(&longer, "a byte more");
-    refused(b"{\"not\": \"a backup\"}", "another file");
+    rejected(&longer, "a byte more");
+    rejected(b"{\"not\": \"a backup\"}", "another file");
 }
 
 #[test]
-fn missing_newer_and_damaged_backups_have_different_errors() {
+fn missing_newer_and_corrupt_backups_have_different_errors() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
     let missing = Backup::read(&file).map(drop);
     assert!(matches!(missing, Err(BackupError::Missing { .. })));
     // A snapshot with a newer version of the state's format. Its checksums are correct.
-    let whole = bytes();
+    let whole = backup_bytes();
     let last = Backup::read(&{
         std::fs::write(&file, &whole).unwrap();
         file.clone()
     });
     let head = last.unwrap().head;
     let mut state = Vec::new();
-    store().snapshot().write_to(&mut state).unwrap();
+    sample_store().snapshot().write_to(&mut state).unwrap();
     let mut read_as_version = |version| {
         state[0] = version;
         let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
@@ -149,10 +151,10 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
 }
 
 #[test]
-fn a_newer_backup_is_refused_by_its_head_whatever_its_state() {
+fn a_backup_with_a_newer_header_is_rejected_before_its_state_is_read() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
-    std::fs::write(&file, bytes()).unwrap();
+    std::fs::write(&file, backup_bytes()).unwrap();
     let mut head = wire::encode_snapshot_head(&Backup::read(&file).unwrap().head).to_vec();
     head[0] += 1;
     let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
@@ -169,7 +171,7 @@ fn a_backup_in_a_newer_file_format_is_kept_whatever_its_length() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
     // No file of this release ends right after its header.
-    let mut header = bytes()[..512].to_vec();
+    let mut header = backup_bytes()[..512].to_vec();
     header[8] += 1;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..]);
     header[12..16].copy_from_slice(&crc.to_le_bytes());
@@ -186,7 +188,7 @@ fn a_backup_in_a_newer_file_format_is_kept_whatever_its_length() {
 }
 
 #[test]
-fn a_packed_or_encrypted_backup_is_not_called_damaged() {
+fn a_compressed_or_encrypted_backup_is_not_reported_as_corrupt() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let error = |content: &[u8]| {
         std::fs::write(&file, content).unwrap();
@@ -201,16 +203,16 @@ fn a_packed_or_encrypted_backup_is_not_called_damaged() {
         (b"\x8c\x0d\x04", "gpg -d"),
         (&tar, "tar -xOf"),
     ] {
-        let error = error(&[start, &bytes()].concat());
+        let error = error(&[start, &backup_bytes()].concat());
         assert!(
             error.contains(command) && !error.contains("corrupt"),
             "{error}"
         );
     }
 
-    let mut damaged = bytes();
-    damaged[0] = 0x8c;
-    assert!(error(&damaged).contains("corrupt"));
+    let mut corrupt = backup_bytes();
+    corrupt[0] = 0x8c;
+    assert!(error(&corrupt).contains("corrupt"));
 }
 
 /// The container image has no `/tmp`, and no other way to pass in a file.
@@ -218,7 +220,7 @@ fn a_packed_or_encrypted_backup_is_not_called_damaged() {
 fn a_backup_is_restored_from_standard_input() {
     let home = tempfile::tempdir().unwrap();
     let restore = |path: &str, temporary: &Path, input: &[u8]| {
-        let mut command = binary::command();
+        let mut command = binary_harness::command();
         command.args([
             "restore",
             path,
@@ -232,45 +234,45 @@ fn a_backup_is_restored_from_standard_input() {
         command.arg(data.path()).env("TMPDIR", temporary);
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         child.stdin.take().unwrap().write_all(input).unwrap();
-        binary::finish(child)
+        binary_harness::finish(child)
     };
 
     for (path, temporary) in [("-", home.path()), ("/dev/stdin", Path::new("/no/such"))] {
-        let output = restore(path, temporary, &bytes());
+        let output = restore(path, temporary, &backup_bytes());
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 0);
 
-    let nothing = binary::error_of(&restore("-", home.path(), b""));
+    let nothing = binary_harness::error_of(&restore("-", home.path(), b""));
     assert!(nothing.contains("no backup has arrived"), "{nothing}");
-    let cut = binary::error_of(&restore("-", home.path(), &bytes()[..600]));
+    let cut = binary_harness::error_of(&restore("-", home.path(), &backup_bytes()[..600]));
     assert!(cut.contains("-: corrupt"), "{cut}");
 }
 
 #[test]
-fn a_backup_file_appears_only_when_complete_and_replaces_none_unasked() {
+fn a_backup_file_appears_only_when_complete_and_overwrites_only_on_request() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
     let names = || std::fs::read_dir(home.path()).unwrap().count();
     let mut draft = BackupWriter::create(&file, false).unwrap();
-    draft.write_all(&bytes()[..100]).unwrap();
+    draft.write_all(&backup_bytes()[..100]).unwrap();
     drop(draft);
     assert_eq!(names(), 0);
     let mut draft = BackupWriter::create(&file, false).unwrap();
-    draft.write_all(&bytes()[..100]).unwrap();
+    draft.write_all(&backup_bytes()[..100]).unwrap();
     assert!(matches!(
         draft.finish::<BackupState>(),
         Err(BackupWriteError::Verify(_))
     ));
     assert_eq!(names(), 0);
     let mut draft = BackupWriter::create(&file, false).unwrap();
-    draft.write_all(&bytes()).unwrap();
+    draft.write_all(&backup_bytes()).unwrap();
     draft.finish::<BackupState>().unwrap();
     assert_eq!(names(), 1);
     let exists = BackupWriter::create(&file, false).map(drop);
     assert!(matches!(exists, Err(BackupWriteError::Exists(_))));
     let mut draft = BackupWriter::create(&file, true).unwrap();
-    draft.write_all(&bytes()).unwrap();
+    draft.write_all(&backup_bytes()).unwrap();
     draft.finish::<BackupState>().unwrap();
     assert_eq!(names(), 1);
 }
@@ -278,7 +280,7 @@ fn a_backup_file_appears_only_when_complete_and_replaces_none_unasked() {
 /// Saves a backup at a path. Replaces an existing file if that is allowed.
 fn save_to(path: &Path) -> Result<Backup, BackupWriteError> {
     let mut draft = BackupWriter::create(path, true)?;
-    draft.write_all(&bytes()).unwrap();
+    draft.write_all(&backup_bytes()).unwrap();
     draft.finish::<BackupState>()
 }
 
@@ -300,7 +302,7 @@ fn a_backup_can_be_written_to_a_pipe() {
 
     save_to(&pipe).unwrap();
 
-    assert_eq!(reader.join().unwrap(), bytes());
+    assert_eq!(reader.join().unwrap(), backup_bytes());
     assert!(pipe.symlink_metadata().unwrap().file_type().is_fifo());
     assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 1);
 }
@@ -329,19 +331,19 @@ fn a_backup_replaces_the_target_of_a_link_and_not_the_link() {
     // The target of the link does not exist yet.
     assert!(matches!(
         save_to(&link),
-        Err(BackupWriteError::Unfit { .. })
+        Err(BackupWriteError::UnsupportedFileType { .. })
     ));
     std::fs::write(&old, "old").unwrap();
     let exists = BackupWriter::create(&link, false).map(drop);
     assert!(matches!(exists, Err(BackupWriteError::Exists(_))));
     save_to(&link).unwrap();
     assert!(link.is_symlink());
-    assert_eq!(std::fs::read(&old).unwrap(), bytes());
+    assert_eq!(std::fs::read(&old).unwrap(), backup_bytes());
     let socket = socket_path(home.path());
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     assert!(matches!(
         save_to(&socket),
-        Err(BackupWriteError::Unfit { .. })
+        Err(BackupWriteError::UnsupportedFileType { .. })
     ));
 }
 
@@ -349,7 +351,7 @@ fn a_backup_replaces_the_target_of_a_link_and_not_the_link() {
 /// again. F-O3.
 #[test]
 fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
-    let mut store = store();
+    let mut store = sample_store();
     let before = store.revision();
     store.start_new_cluster(Index(1003), 1000).unwrap();
     assert_eq!(store.revision(), before + 1000);
@@ -423,7 +425,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     );
     assert_eq!(
         Some(recovered.backup.last),
-        recovered.report.candidates[0].last
+        recovered.report.used_directories[0].last
     );
     let known = recovered.report.commit.0 + recovered.report.uncertain;
     assert_eq!(known, recovered.backup.last.index.0);
@@ -439,9 +441,9 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     assert!(recovered.is_complete() && recovered.report.missing().count() == 0);
 
     // An older copy of the directory would look the same, so the verdict names that condition.
-    let mut program = binary::command();
-    program.arg("recover").arg(&one).args(["--out", "-"]);
-    let text = String::from_utf8(program.output().unwrap().stderr).unwrap();
+    let mut binary_command = binary_harness::command();
+    binary_command.arg("recover").arg(&one).args(["--out", "-"]);
+    let text = String::from_utf8(binary_command.output().unwrap().stderr).unwrap();
     let verdict = text
         .lines()
         .find(|line| line.contains("no acknowledged write"));
@@ -474,7 +476,10 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);
-    assert_eq!(rest.report.candidates[0].last, Some(recovered.backup.last));
+    assert_eq!(
+        rest.report.used_directories[0].last,
+        Some(recovered.backup.last)
+    );
     assert!(rest.report.unapplied.is_some() && !rest.is_complete());
     assert!(std::fs::read(&segment).unwrap() == content);
 }
@@ -497,10 +502,10 @@ async fn restored_cluster(backup: &Path, dir: &Path, size: u64) -> (Vec<Server>,
 
 /// Known fault F-O3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
+async fn a_restore_never_reuses_a_fencing_token_or_lease_or_continues_a_watch() {
     let home = tempfile::tempdir().unwrap();
     let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
-    std::fs::write(backup_of(0), bytes()).unwrap();
+    std::fs::write(backup_of(0), backup_bytes()).unwrap();
     let mut earlier = Vec::new();
 
     // Restore the first backup, then twice the backup of the restored cluster, then the first
@@ -518,7 +523,7 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
             assert!(token > old_token, "{token} after {old_token}");
             assert_eq!(client.keep_alive(old_lease).await, Err(LeaseError::Ended));
             let mut watch = client.watch("lock").from(old_token + 1).await.unwrap();
-            let update = soon(watch.next()).await;
+            let update = with_timeout(watch.next()).await;
             assert!(matches!(update, Err(WatchError::Compacted { .. })));
         }
         let of_all = async || {
@@ -528,7 +533,7 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
                 .ok()
                 .filter(|comparison| comparison.not_compared == 0)
         };
-        assert!(found(of_all).await.is_equal());
+        assert!(wait_for_some(of_all).await.is_equal());
 
         earlier.push((lease.id(), token));
         for server in &servers {
@@ -538,10 +543,10 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
+async fn a_backup_whose_revision_is_ahead_of_the_clock_needs_a_revision_jump() {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
-    std::fs::write(path("old"), bytes()).unwrap();
+    std::fs::write(path("old"), backup_bytes()).unwrap();
     let cluster = free_ports::addresses(1);
     let mut far = RestoreOptions::new(path("old"), 1, path("first"), cluster.clone());
     far.revision_jump = Some(1 << 60);
@@ -556,13 +561,13 @@ async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
     let mut options = options(path("ahead"), path("second"));
     assert!(matches!(restore(&options), Err(RestoreError::Clock { .. })));
 
-    let mut command = binary::command();
+    let mut command = binary_harness::command();
     command.arg("restore").arg(path("ahead"));
     command.args(["--id", "1", "--cluster", "1=a:1", "--data-dir"]);
-    let refused = binary::finish(command.arg(path("second")).spawn().unwrap());
-    let said = String::from_utf8(refused.stderr).unwrap();
-    let (_, hint) = said.split_once("hint: ").expect(&said);
-    assert_eq!(refused.status.code(), Some(2));
+    let rejected = binary_harness::finish(command.arg(path("second")).spawn().unwrap());
+    let output_text = String::from_utf8(rejected.stderr).unwrap();
+    let (_, hint) = output_text.split_once("hint: ").expect(&output_text);
+    assert_eq!(rejected.status.code(), Some(2));
     assert!(hint.contains("--revision-jump"), "{hint}");
     // No fixed number is safe, because an earlier restore may have jumped further.
     assert!(!hint.contains(char::is_numeric), "{hint}");
@@ -575,7 +580,7 @@ async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
 async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
     let home = tempfile::tempdir().unwrap();
     let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
-    std::fs::write(backup_of(0), bytes()).unwrap();
+    std::fs::write(backup_of(0), backup_bytes()).unwrap();
     // Release 0.1.0 has restored the first backup a minute ago.
     let mut highest = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 60) * 1_000_000;
 
@@ -587,8 +592,8 @@ async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
         let mut options = RestoreOptions::new(backup_of(source), 1, node.data_dir, node.cluster);
         options.revision_jump = jump;
         assert!(restore(&options).unwrap().is_from_clock);
-        nodes.again(1).await;
-        soon(nodes.running[&1].ready()).await.unwrap();
+        nodes.start_node(1).await;
+        with_timeout(nodes.running[&1].ready()).await.unwrap();
         nodes.running[&1].backup(backup_of(cluster)).await.unwrap();
 
         let token = nodes.client().put("lock", "").await.unwrap().revision;
@@ -599,10 +604,10 @@ async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_store_refuses_0_1_0_until_its_cluster_is_formed() {
+async fn a_restored_node_refuses_peers_of_0_1_0_until_its_cluster_is_formed() {
     let mut nodes = Nodes::new(2);
     let backup = nodes.home.path().join("backup");
-    std::fs::write(&backup, bytes()).unwrap();
+    std::fs::write(&backup, backup_bytes()).unwrap();
     restore_node(&nodes.config(1), &backup);
     restore_node(&nodes.config(2), &backup);
 
@@ -611,14 +616,17 @@ async fn a_restored_store_refuses_0_1_0_until_its_cluster_is_formed() {
         ..ProcessIdentity::default()
     };
     let of_0_1_0 = move || Local::new(Versions::only(2), node_2);
-    let dial = Dial::new(patient_network(), Role::Peer, of_0_1_0);
+    let dial = Dial::new(network_with_long_timeouts(), Role::Peer, of_0_1_0);
 
-    nodes.again(1).await;
-    let refusal = dial.connect(&nodes.cluster[&1]).await.unwrap_err();
-    assert!(refusal.to_string().contains("same release"), "{refusal}");
+    nodes.start_node(1).await;
+    let connect_error = dial.connect(&nodes.cluster[&1]).await.unwrap_err();
+    assert!(
+        connect_error.to_string().contains("same release"),
+        "{connect_error}"
+    );
 
-    nodes.again(2).await;
-    soon(nodes.running[&1].ready()).await.unwrap();
+    nodes.start_node(2).await;
+    with_timeout(nodes.running[&1].ready()).await.unwrap();
     nodes.stop(2).await;
     let _ = dial.connect(&nodes.cluster[&1]).await.unwrap();
     nodes.stop_all().await;

@@ -7,11 +7,11 @@ use raft_kv::api::{Event, KeyRange};
 use raft_kv::client::{Client, LockError, Range, Watch, WatchError, WriteError};
 use tokio::time::sleep;
 
-use crate::nodes::{Nodes, SHORT_TIMEOUT, found, soon, until};
+use crate::node_harness::{Nodes, SHORT_TIMEOUT, wait_for_some, wait_until, with_timeout};
 
 /// Returns the revision and the value of the next event, which must be a put.
-async fn next(watch: &mut Watch) -> (u64, String) {
-    let update = soon(watch.next()).await.unwrap();
+async fn next_put(watch: &mut Watch) -> (u64, String) {
+    let update = with_timeout(watch.next()).await.unwrap();
     let [Event::Put { kv, .. }] = &update.events[..] else {
         panic!("{update:?}");
     };
@@ -21,9 +21,10 @@ async fn next(watch: &mut Watch) -> (u64, String) {
 }
 
 /// Waits until this number of clients hold or wait for a lock.
-async fn queued(client: &Client, lock: &str, count: u64) {
+async fn wait_for_contenders(client: &Client, lock: &str, count: u64) {
     let keys = KeyRange::Prefix(format!("{lock}/").into());
-    until(async || client.range(keys.clone()).count_only().await.unwrap().count >= count).await;
+    wait_until(async || client.range(keys.clone()).count_only().await.unwrap().count >= count)
+        .await;
 }
 
 /// The watch receives each change once, even if its node or the leader stops. F-C8, F-C9.
@@ -48,9 +49,9 @@ async fn a_watch_continues_while_nodes_restart() {
             let revision = client.put(key, value.clone()).await.unwrap().revision;
             written.push((revision, value));
         }
-        nodes.again(stopped).await;
+        nodes.start_node(stopped).await;
         for expected in written.drain(..) {
-            assert_eq!(next(&mut watch).await, expected);
+            assert_eq!(next_put(&mut watch).await, expected);
         }
     }
 }
@@ -64,13 +65,13 @@ async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
     let client = nodes.client();
     let other = nodes.client();
     let held = client.lock("l").ttl(Duration::from_secs(20)).value("first");
-    let held = soon(held.acquire()).await.unwrap();
+    let held = with_timeout(held.acquire()).await.unwrap();
     let waits = tokio::spawn(other.lock("l").ttl(Duration::from_secs(20)).acquire());
-    queued(&client, "l", 2).await;
+    wait_for_contenders(&client, "l", 2).await;
 
     let leader = nodes.leader(&client).await;
     nodes.stop(leader).await;
-    soon(held.renewed()).await;
+    with_timeout(held.renewed()).await;
     assert!(!held.is_lost());
     client.put("k", "1").if_lock(&held).await.unwrap();
     let taken = client.lock("l").try_once().await.unwrap_err();
@@ -79,7 +80,7 @@ async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
 
     let token = held.token();
     assert!(held.release().await.unwrap());
-    let next = soon(waits).await.unwrap().unwrap();
+    let next = with_timeout(waits).await.unwrap().unwrap();
     assert!(next.token() > token);
     other.put("k", "2").if_lock(&next).await.unwrap();
 }
@@ -90,18 +91,20 @@ async fn a_partitioned_holder_loses_its_lock_by_its_own_clock() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
     let held = client.lock("l").ttl(Duration::from_secs(3));
-    let held = soon(held.acquire()).await.unwrap();
+    let held = with_timeout(held.acquire()).await.unwrap();
     for id in 1..=3 {
         nodes.stop(id).await;
     }
     let left = held.remaining();
     assert!(left <= Duration::from_secs(3));
-    soon(held.lost()).await;
+    with_timeout(held.lost()).await;
     assert!(held.is_lost());
     for id in 1..=3 {
-        nodes.again(id).await;
+        nodes.start_node(id).await;
     }
-    let next = soon(nodes.client().lock("l").acquire()).await.unwrap();
+    let next = with_timeout(nodes.client().lock("l").acquire())
+        .await
+        .unwrap();
     assert!(next.token() > held.token() && held.is_lost());
     let late = client.put("k", "late").if_lock(&held).await;
     assert!(
@@ -116,7 +119,7 @@ async fn a_partitioned_holder_loses_its_lock_by_its_own_clock() {
 async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
-    let held = soon(client.lock("l").acquire()).await.unwrap();
+    let held = with_timeout(client.lock("l").acquire()).await.unwrap();
     let waited = client.lock("l").wait(SHORT_TIMEOUT).await;
     assert!(matches!(waited, Err(LockError::TimedOut)), "{waited:?}");
     // Only the holder's lease is left.
@@ -125,7 +128,7 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
 
     // Nothing renews this lease, so it expires and its key is deleted. On a busy machine, it may
     // expire before it has a key.
-    let (lease, written) = found(async || {
+    let (lease, written) = wait_for_some(async || {
         let lease = client
             .grant(Duration::from_secs(1))
             .await
@@ -139,14 +142,14 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
         .from(written.revision + 1)
         .await
         .unwrap();
-    let gone = soon(watch.next()).await.unwrap();
+    let gone = with_timeout(watch.next()).await.unwrap();
     assert!(matches!(&gone.events[..], [Event::Deleted { .. }]));
     assert_eq!(client.lease_info(lease).await.unwrap(), None);
 }
 
 /// Known fault F-C10.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_from_a_compacted_revision_fails_with_the_oldest_one() {
+async fn a_watch_from_a_compacted_revision_fails_and_names_the_oldest_revision() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
     for value in ["1", "2", "3", "4"] {
@@ -155,10 +158,10 @@ async fn a_watch_from_a_compacted_revision_fails_with_the_oldest_one() {
     assert_eq!(client.compact(3).await.unwrap().oldest, 3);
     let keys = KeyRange::Key("k".into());
     let mut watch = client.watch(keys.clone()).from(2).await.unwrap();
-    let told = soon(watch.next()).await;
-    assert_eq!(told, Err(WatchError::Compacted { oldest: 3 }));
+    let result = with_timeout(watch.next()).await;
+    assert_eq!(result, Err(WatchError::Compacted { oldest: 3 }));
     let mut watch = client.watch(keys).from(3).await.unwrap();
-    assert_eq!(next(&mut watch).await, (3, "2".to_owned()));
+    assert_eq!(next_put(&mut watch).await, (3, "2".to_owned()));
 }
 
 /// Changes that a slow watcher has not taken stay in the store. They do not delay writes on the
@@ -179,7 +182,7 @@ async fn a_slow_watch_delays_no_request_and_misses_no_change() {
             .unwrap();
     }
     for number in 0..COUNT {
-        assert_eq!(next(&mut watch).await.1, value(number));
+        assert_eq!(next_put(&mut watch).await.1, value(number));
         if number % 50 == 0 {
             sleep(Duration::from_millis(20)).await;
         }
@@ -188,7 +191,7 @@ async fn a_slow_watch_delays_no_request_and_misses_no_change() {
 
 #[tokio::test]
 async fn a_put_keeps_the_lease_or_the_value_of_its_key() {
-    let (_nodes, client) = Nodes::working(1).await;
+    let (_nodes, client) = Nodes::start_with_key(1).await;
     let lease = client
         .grant(Duration::from_secs(600))
         .await
@@ -226,7 +229,7 @@ async fn a_range_filters_by_the_revisions_of_creation_and_change() {
 
 #[tokio::test]
 async fn otherwise_delete_runs_only_if_a_condition_is_false() {
-    let (_nodes, client) = Nodes::working(1).await;
+    let (_nodes, client) = Nodes::start_with_key(1).await;
     for (value, holds) in [("v", true), ("other", false)] {
         let transaction = client.transaction().if_value("k", value);
         let done = transaction.otherwise_delete("k").await.unwrap();

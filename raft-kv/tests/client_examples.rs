@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use raft_kv::api::KeyRange;
 use tokio::sync::watch;
 
-use crate::nodes::{Nodes, soon};
+use crate::node_harness::{Nodes, with_timeout};
 
 #[allow(dead_code, reason = "its main is not run")]
 #[path = "../client/examples/cron_once.rs"]
@@ -26,14 +26,14 @@ async fn workers_with_a_lock_take_turns_and_do_each_job_once() {
         tokio::spawn(async move { leader_worker::run(&client, me, 4).await })
     });
     for worker in workers {
-        soon(worker).await.unwrap().unwrap();
+        with_timeout(worker).await.unwrap().unwrap();
     }
     let done = nodes.client().get("example/worker/done").await.unwrap();
     assert_eq!(done.kv.unwrap().value, "12");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_follows_changes_of_its_settings() {
+async fn the_reloading_config_example_follows_changes_of_its_settings() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
     client.put("c/a", "1").await.unwrap();
@@ -47,7 +47,7 @@ async fn a_program_follows_changes_of_its_settings() {
     };
     let mut becomes = async |wanted| {
         let becomes = settings.wait_for(has(wanted));
-        soon(becomes).await.unwrap();
+        with_timeout(becomes).await.unwrap();
     };
     becomes(&[("c/a", "1")]).await;
     client.put("c/b", "2").await.unwrap();
@@ -60,11 +60,11 @@ async fn a_program_follows_changes_of_its_settings() {
     changed.await.unwrap();
     becomes(&[("c/b", "3")]).await;
     drop(settings);
-    soon(following).await.unwrap().unwrap();
+    with_timeout(following).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scheduled_job_runs_once_each_time() {
+async fn the_cron_example_runs_each_scheduled_job_once() {
     let nodes = Nodes::start(1).await;
     for time in [1, 2] {
         let runs = Arc::new(AtomicU64::new(0));
@@ -83,7 +83,7 @@ async fn a_scheduled_job_runs_once_each_time() {
             .collect();
         let mut ran = 0;
         for machine in machines {
-            ran += u64::from(soon(machine).await.unwrap().unwrap());
+            ran += u64::from(with_timeout(machine).await.unwrap().unwrap());
         }
         assert_eq!((ran, runs.load(Ordering::Relaxed)), (1, 1));
     }

@@ -1,8 +1,8 @@
 //! The client library against a fake cluster, with real sockets and scripted faults.
 
 mod coordination;
-mod detached;
-mod range;
+mod detached_locks;
+mod paged_ranges;
 mod semaphore;
 mod shared_lease;
 mod watch;
@@ -17,15 +17,15 @@ use raft_node_machine::Sessions;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
-use xtask_fixtures::clock::ignore_stalls;
+use xtask_fixtures::clock::pause_clock_during_stalls;
 
-use crate::nodes::{WAIT_TIMEOUT, patient, soon};
+use crate::node_harness::{WAIT_TIMEOUT, long_timeout_options, with_timeout};
 
 /// A timeout that a test waits for. Such a test ignores stalls, or runs alone.
-const HASTY: Duration = Duration::from_millis(300);
+const BRIEF_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn options() -> Options {
-    let mut options = patient();
+    let mut options = long_timeout_options();
     options.seed = Some(1);
     options
 }
@@ -88,7 +88,7 @@ async fn writes_are_read_back_and_conditions_are_checked() {
 #[tokio::test]
 async fn one_follower_is_enough_to_find_the_leader() {
     let cluster = FakeCluster::start(3).await;
-    cluster.lead(Some(3));
+    cluster.set_leader(Some(3));
     let client = Client::connect([cluster.endpoints()[1].clone()], options()).unwrap();
     client.put("a", "1").await.unwrap();
     assert_eq!(client.leader().await.unwrap().node, 3);
@@ -96,7 +96,7 @@ async fn one_follower_is_enough_to_find_the_leader() {
 
 /// With TLS and a round trip of 250 ms, one attempt takes longer than the usual time limit.
 #[tokio::test]
-async fn a_cluster_far_away_is_reached() {
+async fn the_client_connects_although_the_handshake_exceeds_the_connect_timeout() {
     let cluster = FakeCluster::start(1).await;
     let node = cluster.endpoints()[0].clone();
     let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -117,8 +117,8 @@ async fn a_cluster_far_away_is_reached() {
 }
 
 #[tokio::test]
-async fn a_write_is_applied_once_however_its_answer_is_lost() {
-    ignore_stalls();
+async fn a_write_is_applied_once_despite_lost_requests_and_responses() {
+    pause_clock_during_stalls();
     let mut cluster = FakeCluster::start(3).await;
     let client = client(&cluster);
     client.put("n", "0").await.unwrap();
@@ -131,11 +131,11 @@ async fn a_write_is_applied_once_however_its_answer_is_lost() {
         Fault::EndSession,
     ];
     for (number, fault) in (1..).zip(faults) {
-        cluster.fault([fault]);
+        cluster.inject_faults([fault]);
         let written = client.put("n", number.to_string()).await.unwrap();
         assert_eq!(written.revision, number + 2, "{fault:?}");
     }
-    cluster.fault([Fault::NoAnswer]);
+    cluster.inject_faults([Fault::NoResponse]);
     let late = tokio::spawn({
         let client = client.clone();
         async move { client.put("n", "last").await }
@@ -146,7 +146,7 @@ async fn a_write_is_applied_once_however_its_answer_is_lost() {
         }
     };
     all_asked.await;
-    cluster.lead(Some(2));
+    cluster.set_leader(Some(2));
     cluster.stop(1);
     assert_eq!(
         late.await.unwrap().unwrap().revision,
@@ -154,23 +154,23 @@ async fn a_write_is_applied_once_however_its_answer_is_lost() {
         "it was applied again by the next leader"
     );
     cluster.restart(1).await;
-    cluster.lead(Some(1));
+    cluster.set_leader(Some(1));
     assert_eq!(client.put("n", "end").await.unwrap().revision, 10);
 }
 
 #[tokio::test]
-async fn without_an_answer_the_outcome_is_unknown_and_without_a_leader_not_applied() {
-    ignore_stalls();
+async fn a_timed_out_write_is_unknown_without_a_response_and_not_applied_without_a_leader() {
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(2).await;
-    let client = client(&cluster).timeout(HASTY);
+    let client = client(&cluster).timeout(BRIEF_TIMEOUT);
     client.put("a", "1").await.unwrap();
-    cluster.fault([Fault::NoAnswer]);
+    cluster.inject_faults([Fault::NoResponse]);
     let error = client.put("a", "2").await.unwrap_err();
     assert!(
         matches!(&error, WriteError::Unknown(failure) if failure.cause == Cause::Deadline),
         "{error}"
     );
-    cluster.lead(None);
+    cluster.set_leader(None);
     // The old leader rejects the write, so it is certainly not applied.
     let error = client.put("a", "3").await.unwrap_err();
     assert!(
@@ -192,11 +192,11 @@ async fn without_an_answer_the_outcome_is_unknown_and_without_a_leader_not_appli
 
 #[tokio::test]
 async fn the_outcome_is_unknown_if_the_session_ends_between_two_attempts() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     client.put("a", "1").await.unwrap();
-    cluster.fault([Fault::AppliedButUnknown, Fault::EndSession]);
+    cluster.inject_faults([Fault::AppliedButUnknown, Fault::EndSession]);
     let error = client.put("a", "2").await.unwrap_err();
     assert!(
         matches!(&error, WriteError::Unknown(failure) if failure.cause == Cause::SessionExpired),
@@ -211,7 +211,7 @@ async fn the_outcome_is_unknown_if_the_session_ends_between_two_attempts() {
 
 #[tokio::test]
 async fn many_requests_share_the_connections_and_all_writes_are_applied_once() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(3).await;
     let client = client(&cluster);
     let writes = (0..2000).map(|number| {
@@ -235,12 +235,12 @@ async fn many_requests_share_the_connections_and_all_writes_are_applied_once() {
 
 #[tokio::test]
 async fn the_overview_has_all_members_even_if_one_is_down() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let mut cluster = FakeCluster::start(3).await;
     let endpoints = cluster.endpoints();
     cluster.stop(2);
     cluster.silence(3, true);
-    let client = Client::connect([endpoints[0].clone()], options().timeout(HASTY)).unwrap();
+    let client = Client::connect([endpoints[0].clone()], options().timeout(BRIEF_TIMEOUT)).unwrap();
     let overview = tokio::time::timeout(WAIT_TIMEOUT, raw::overview(&client));
     let overview = overview
         .await
@@ -258,24 +258,24 @@ async fn the_overview_has_all_members_even_if_one_is_down() {
             (Some(3), endpoints[2].clone(), false)
         ]
     );
-    assert_eq!(overview.voters(), Some((3, 1)));
+    assert_eq!(overview.voter_counts(), Some((3, 1)));
     assert_eq!(overview.members[2].status, Err(EndpointState::Silent));
 }
 
 #[tokio::test]
-async fn writes_over_a_limit_are_refused_and_not_retried() {
-    ignore_stalls();
+async fn writes_over_a_limit_are_rejected_and_not_retried() {
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     client.put("a", "1").await.unwrap();
     let before = cluster.requests(1);
     let error = client.put(vec![b'k'; 5000], "v").await.unwrap_err();
-    assert!(matches!(error, WriteError::Refused(_)), "{error}");
+    assert!(matches!(error, WriteError::Rejected(_)), "{error}");
     let error = client.put("a", vec![0; (3 << 19) + 1]).await.unwrap_err();
-    assert!(matches!(error, WriteError::Refused(_)), "{error}");
+    assert!(matches!(error, WriteError::Rejected(_)), "{error}");
     let error = client.put("a", vec![0; 5 << 20]).await.unwrap_err();
     assert!(
-        matches!(error, WriteError::Refused(_)),
+        matches!(error, WriteError::Rejected(_)),
         "larger than a frame: {error}"
     );
     assert!(cluster.requests(1) <= before + 3);
@@ -302,7 +302,7 @@ async fn dropping_the_last_client_closes_its_connections() {
 #[tokio::test]
 async fn the_request_for_a_backup_is_repeated_after_a_lost_connection() {
     let cluster = FakeCluster::start(1).await;
-    cluster.fault([Fault::LoseRequest]);
+    cluster.inject_faults([Fault::LoseRequest]);
 
     let error = client(&cluster).backup().await.unwrap_err();
     assert!(error.to_string().contains("no operator here"), "{error}");

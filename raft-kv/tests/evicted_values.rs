@@ -12,20 +12,20 @@ use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_store::backup::{Backup, BackupWriter};
 use xtask_process::hermetic_command;
 
-use crate::binary::{refused, run};
-use crate::nodes::{Nodes, client_of, restore_node, soon, until};
+use crate::binary_harness::{assert_fails, run};
+use crate::node_harness::{Nodes, client_of, restore_node, wait_until, with_timeout};
 
 const KEYS: u8 = 20;
 
-fn evicting(mut config: ServerConfig) -> ServerConfig {
+fn without_value_memory(mut config: ServerConfig) -> ServerConfig {
     config.value_memory = 0;
     config.node.snapshot_every = 10;
     config.node.snapshot_tail = 0;
     config
 }
 
-fn loading(config: ServerConfig) -> ServerConfig {
-    let mut config = evicting(config);
+fn with_value_memory(config: ServerConfig) -> ServerConfig {
+    let mut config = without_value_memory(config);
     config.value_memory = 64 << 20;
     config
 }
@@ -55,16 +55,16 @@ async fn evict(client: &Client) {
     }
 }
 
-async fn filled(count: u64) -> (Nodes, Client) {
+async fn cluster_with_evicted_values(count: u64) -> (Nodes, Client) {
     let mut nodes = Nodes::new(count);
-    nodes.start_all(evicting).await;
+    nodes.start_all(without_value_memory).await;
     let client = nodes.client();
     for number in 0..KEYS {
         client.put(key(number), value(number)).await.unwrap();
     }
     evict(&client).await;
     for id in 1..=count {
-        until(async || file_with(&nodes.config(id).node.data_dir, &value(KEYS - 1)).is_some())
+        wait_until(async || file_with(&nodes.config(id).node.data_dir, &value(KEYS - 1)).is_some())
             .await;
     }
     (nodes, client)
@@ -95,22 +95,22 @@ fn file_with(dir: &Path, value: &[u8]) -> Option<(PathBuf, usize)> {
 }
 
 /// Corrupts each copy of the value of a key, and returns their files. The node may be running.
-fn damage_copies(dir: &Path, number: u8) -> Vec<PathBuf> {
+fn corrupt_all_copies(dir: &Path, number: u8) -> Vec<PathBuf> {
     let value = value(number);
-    let mut damaged = Vec::new();
+    let mut corrupt = Vec::new();
     for (path, at) in files_with(dir, &value) {
         // A running node may have removed the file as garbage.
         let Ok(file) = fs::File::options().write(true).open(&path) else {
             continue;
         };
         file.write_all_at(&[value[9] ^ 1], at as u64 + 9).unwrap();
-        damaged.push(path);
+        corrupt.push(path);
     }
-    damaged
+    corrupt
 }
 
 /// Corrupts the value of a key on a node that has stopped, and returns its file.
-fn damage(dir: &Path, number: u8) -> PathBuf {
+fn corrupt_value(dir: &Path, number: u8) -> PathBuf {
     let (file, at) = file_with(dir, &value(number)).unwrap();
     let mut bytes = fs::read(&file).unwrap();
     bytes[at + 9] ^= 1;
@@ -119,9 +119,9 @@ fn damage(dir: &Path, number: u8) -> PathBuf {
 }
 
 /// Waits until a node has all keys with their first values.
-async fn has_all_keys(address: &str) {
+async fn wait_for_all_keys(address: &str) {
     let client = client_of(address);
-    until(async || {
+    wait_until(async || {
         let found = client.range(all()).stale().await.unwrap().kvs;
         found
             .into_iter()
@@ -134,10 +134,12 @@ async fn has_all_keys(address: &str) {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn reads_commands_and_watches_get_evicted_values() {
-    let (mut nodes, client) = filled(1).await;
+    let (mut nodes, client) = cluster_with_evicted_values(1).await;
     // After a start, no value is in memory.
-    nodes.run(evicting(nodes.config(1))).await;
-    has_all_keys(&nodes.cluster[&1]).await;
+    nodes
+        .start_node_with(without_value_memory(nodes.config(1)))
+        .await;
+    wait_for_all_keys(&nodes.cluster[&1]).await;
     assert_eq!(
         client.get(key(3)).await.unwrap().kv.unwrap().value,
         value(3)
@@ -161,7 +163,7 @@ async fn reads_commands_and_watches_get_evicted_values() {
     client.delete(KeyRange::Prefix("k1".into())).await.unwrap();
     let mut previous = Vec::new();
     while previous.len() < 12 {
-        for event in soon(watch.next()).await.unwrap().events {
+        for event in with_timeout(watch.next()).await.unwrap().events {
             previous.push(match event {
                 Event::Put { previous, .. } => previous.unwrap().value,
                 Event::Deleted { previous } => previous.value,
@@ -178,34 +180,34 @@ async fn reads_commands_and_watches_get_evicted_values() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn verify_names_the_file_with_a_damaged_value() {
-    let (mut nodes, _client) = filled(1).await;
+async fn verify_names_the_file_with_a_corrupt_value() {
+    let (mut nodes, _client) = cluster_with_evicted_values(1).await;
     nodes.stop_all().await;
     let dir = nodes.config(1).node.data_dir;
     let verify = ["log", "verify", dir.to_str().unwrap()];
     assert!(run(&verify).status.success());
-    let file = damage(&dir, 0);
-    refused(&verify, 3, &[file.to_str().unwrap()]);
+    let file = corrupt_value(&dir, 0);
+    assert_fails(&verify, 3, &[file.to_str().unwrap()]);
 }
 
 /// The keys fit into the memory, but newer values of the history have taken it.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it() {
-    let (mut nodes, client) = filled(3).await;
+async fn a_corrupt_value_of_a_small_state_is_fetched_before_a_command_reads_it() {
+    let (mut nodes, client) = cluster_with_evicted_values(3).await;
     nodes.stop_all().await;
-    damage(&nodes.config(1).node.data_dir, 0);
+    corrupt_value(&nodes.config(1).node.data_dir, 0);
     let roomy = |config| {
-        let mut config = evicting(config);
+        let mut config = without_value_memory(config);
         config.value_memory = 1 << 20;
         config
     };
     nodes.start_all(roomy).await;
     let swapped = client.put(key(0), "new").if_value(value(0));
     swapped.await.unwrap();
-    let damaged = client_of(&nodes.cluster[&1]);
-    until(async || {
-        let found = damaged.get(key(0)).stale().await;
+    let corrupt = client_of(&nodes.cluster[&1]);
+    wait_until(async || {
+        let found = corrupt.get(key(0)).stale().await;
         found.is_ok_and(|found| found.kv.unwrap().value == "new")
     })
     .await;
@@ -214,21 +216,22 @@ async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it()
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn running_nodes_fetch_their_damaged_values_from_each_other() {
-    let (mut nodes, client) = filled(3).await;
+async fn running_nodes_fetch_their_corrupt_values_from_each_other() {
+    let (mut nodes, client) = cluster_with_evicted_values(3).await;
     nodes.stop_all().await;
     // Key 0 is left only on node 3.
-    let damages = [(1, 0), (2, 0), (3, 1)];
-    let files = damages.map(|(id, number)| damage(&nodes.config(id).node.data_dir, number));
-    nodes.start_all(evicting).await;
+    let corruptions = [(1, 0), (2, 0), (3, 1)];
+    let files =
+        corruptions.map(|(id, number)| corrupt_value(&nodes.config(id).node.data_dir, number));
+    nodes.start_all(without_value_memory).await;
     // This command cannot be applied without the value.
     let unchanged = client.put(key(0), value(0)).if_value(value(0));
     unchanged.await.unwrap();
     // A read finds the other corruption, and the checkpoint that replaces the file needs the value.
     for id in 1..=3 {
-        has_all_keys(&nodes.cluster[&id]).await;
+        wait_for_all_keys(&nodes.cluster[&id]).await;
     }
-    until(async || {
+    wait_until(async || {
         evict(&client).await;
         files.iter().all(|file| !file.exists())
     })
@@ -246,7 +249,7 @@ async fn get_if_unchanged(client: &Client, other: u8, read: u8) -> Result<(), Wr
 
 #[tokio::test]
 async fn a_transaction_that_only_reads_waits_for_evicted_values() {
-    let (mut nodes, client) = filled(1).await;
+    let (mut nodes, client) = cluster_with_evicted_values(1).await;
     let unchanged = client.transaction().if_value(key(1), value(1));
     let done = unchanged.then_get(key(2)).await.unwrap();
 
@@ -255,9 +258,9 @@ async fn a_transaction_that_only_reads_waits_for_evicted_values() {
 }
 
 /// Waits until a node shows a problem with these words.
-async fn shows(address: &str, words: &str) {
+async fn wait_for_problem(address: &str, words: &str) {
     let client = client_of(address);
-    until(async || {
+    wait_until(async || {
         let status = client.status(address).await;
         status.is_ok_and(|status| status.problems_text().contains(words))
     })
@@ -266,20 +269,20 @@ async fn shows(address: &str, words: &str) {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
-    let (mut nodes, client) = filled(3).await;
+async fn a_value_that_is_corrupt_on_all_nodes_affects_only_its_key() {
+    let (mut nodes, client) = cluster_with_evicted_values(3).await;
     nodes.stop_all().await;
     let mut files = [1, 2, 3]
-        .map(|id| damage(&nodes.config(id).node.data_dir, 0))
+        .map(|id| corrupt_value(&nodes.config(id).node.data_dir, 0))
         .to_vec();
     // This value has an intact copy, and comes later in the search.
-    files.push(damage(&nodes.config(1).node.data_dir, 1));
+    files.push(corrupt_value(&nodes.config(1).node.data_dir, 1));
     // With memory for all values, a start finds the corruption.
-    nodes.start_all(loading).await;
+    nodes.start_all(with_value_memory).await;
     evict(&client).await;
     let lost = "the value of \"k00\" is corrupt, and no node that answers has a copy";
     for address in nodes.cluster.values() {
-        shows(address, lost).await;
+        wait_for_problem(address, lost).await;
     }
     let repaired = client_of(&nodes.cluster[&1]).get(key(1)).stale().await;
     assert_eq!(repaired.unwrap().kv.unwrap().value, value(1));
@@ -292,31 +295,31 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
 
     // Follow the advice in the error messages.
     client.put(key(0), value(0)).await.unwrap();
-    shows(&nodes.cluster[&1], "with the current revision").await;
+    wait_for_problem(&nodes.cluster[&1], "with the current revision").await;
     let revision = client.get(key(0)).await.unwrap().header.revision;
     client.compact(revision).await.unwrap();
-    until(async || files.iter().all(|file| !file.exists())).await;
-    has_all_keys(&nodes.cluster[&1]).await;
+    wait_until(async || files.iter().all(|file| !file.exists())).await;
+    wait_for_all_keys(&nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery() {
+async fn recover_saves_all_other_keys_when_a_command_is_blocked_by_a_lost_value() {
     for count in [1, 3] {
-        let (mut nodes, client) = filled(count).await;
+        let (mut nodes, client) = cluster_with_evicted_values(count).await;
         nodes.stop_all().await;
         let dirs: Vec<_> = (1..=count)
             .map(|id| nodes.config(id).node.data_dir)
             .collect();
         for dir in &dirs {
-            damage(dir, 0);
+            corrupt_value(dir, 0);
         }
         // No node knows of the corruption yet, so the command is committed.
-        nodes.start_all(evicting).await;
+        nodes.start_all(without_value_memory).await;
         let blocked = async || {
             for address in nodes.cluster.values() {
-                shows(
+                wait_for_problem(
                     address,
                     "cannot be applied, because it reads the corrupt value",
                 )
@@ -329,8 +332,8 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
         }
         // A restart gives up nothing, even if all other values fit into the memory.
         nodes.stop_all().await;
-        nodes.start_all(loading).await;
-        shows(&nodes.cluster[&1], "`raft-kv recover`").await;
+        nodes.start_all(with_value_memory).await;
+        wait_for_problem(&nodes.cluster[&1], "`raft-kv recover`").await;
         nodes.stop_all().await;
         let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
         assert_eq!(recovered.lost.named, [key(0)]);
@@ -346,10 +349,10 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_needs() {
-    let (mut nodes, client) = filled(3).await;
+    let (mut nodes, client) = cluster_with_evicted_values(3).await;
     nodes.stop_all().await;
     let with_long_log = |config| {
-        let mut config = evicting(config);
+        let mut config = without_value_memory(config);
         config.node.snapshot_tail = 10_000;
         config
     };
@@ -357,7 +360,7 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     // If node 3 were behind, it would get a snapshot, and would never need the value.
     client.put("other", "before").await.unwrap();
     let third = client_of(&nodes.cluster[&3]);
-    until(async || {
+    wait_until(async || {
         let found = third.get("other").stale().await;
         found.is_ok_and(|found| found.kv.is_some_and(|kv| kv.value == "before"))
     })
@@ -370,11 +373,11 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     client.compact(revision).await.unwrap();
     evict(&client).await;
     for id in [1, 2] {
-        damage_copies(&nodes.config(id).node.data_dir, 0);
+        corrupt_all_copies(&nodes.config(id).node.data_dir, 0);
     }
-    assert!(!damage_copies(&nodes.config(3).node.data_dir, 0).is_empty());
+    assert!(!corrupt_all_copies(&nodes.config(3).node.data_dir, 0).is_empty());
     let config = with_long_log(nodes.config(3));
-    let exit = soon(Server::start(config.clone()).await.unwrap().ended()).await;
+    let exit = with_timeout(Server::start(config.clone()).await.unwrap().ended()).await;
     assert!(
         matches!(&exit, Exit::PartsLost(why) if why.contains("data-")),
         "{exit}"
@@ -384,37 +387,37 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     lock.unlock().unwrap();
 
     client.put(key(0), value(0)).await.unwrap();
-    let address = nodes.run(config).await;
-    until(async || client_of(&address).get(key(0)).stale().await.is_ok()).await;
-    has_all_keys(&address).await;
+    let address = nodes.start_node_with(config).await;
+    wait_until(async || client_of(&address).get(key(0)).stale().await.is_ok()).await;
+    wait_for_all_keys(&address).await;
     nodes.stop_all().await;
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_missing_data_file_can_be_put_back() {
-    let (mut nodes, _) = filled(3).await;
+    let (mut nodes, _) = cluster_with_evicted_values(3).await;
     nodes.stop(1).await;
-    let config = evicting(nodes.config(1));
+    let config = without_value_memory(nodes.config(1));
     let (file, _) = file_with(&config.node.data_dir, &value(0)).unwrap();
     let aside = nodes.home.path().join("aside");
     fs::rename(&file, &aside).unwrap();
-    let Err(refused) = Server::start(config.clone()).await else {
+    let Err(rejected) = Server::start(config.clone()).await else {
         panic!("it has started")
     };
     assert!(
-        refused.to_string().contains("put the file back"),
-        "{refused}"
+        rejected.to_string().contains("put the file back"),
+        "{rejected}"
     );
     fs::rename(&aside, &file).unwrap();
-    has_all_keys(&nodes.run(config).await).await;
+    wait_for_all_keys(&nodes.start_node_with(config).await).await;
     nodes.stop_all().await;
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_backup_of_data_files_is_restored() {
-    let (mut nodes, _) = filled(1).await;
+    let (mut nodes, _) = cluster_with_evicted_values(1).await;
     nodes.stop_all().await;
     let backup = nodes.home.path().join("backup");
     recover(&[nodes.config(1).node.data_dir], &backup, false).unwrap();
@@ -423,7 +426,11 @@ async fn a_backup_of_data_files_is_restored() {
     restore_node(&new.config(1), &backup);
     // The first start reads the values from the restored state, and the second from data files.
     for _ in 0..2 {
-        has_all_keys(&new.run(evicting(new.config(1))).await).await;
+        wait_for_all_keys(
+            &new.start_node_with(without_value_memory(new.config(1)))
+                .await,
+        )
+        .await;
         new.client().put("other", "").await.unwrap();
     }
     new.stop_all().await;
@@ -431,12 +438,12 @@ async fn a_backup_of_data_files_is_restored() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
-    let (mut nodes, _) = filled(2).await;
+async fn recover_takes_each_value_from_a_directory_in_which_it_is_intact() {
+    let (mut nodes, _) = cluster_with_evicted_values(2).await;
     nodes.stop_all().await;
     let dirs = [1, 2].map(|id| nodes.config(id).node.data_dir);
     for (dir, number) in [(0, 1), (1, 2), (0, 3), (1, 3)] {
-        damage(&dirs[dir], number);
+        corrupt_value(&dirs[dir], number);
     }
     let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
     assert_eq!(recovered.lost.named, [key(3)]);
@@ -446,15 +453,15 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() {
-    let (mut nodes, client) = filled(1).await;
+async fn recover_prefers_a_snapshot_after_the_command_that_reads_a_lost_value() {
+    let (mut nodes, client) = cluster_with_evicted_values(1).await;
     let dirs = ["1", "copy"].map(|name| nodes.home.path().join(name));
     // Each start adds the same no-op to the log of its directory.
     let start = async |nodes: &mut Nodes, dir: usize, snapshot_every| {
-        let mut config = evicting(nodes.config(1));
+        let mut config = without_value_memory(nodes.config(1));
         config.node.data_dir = dirs[dir].clone();
         config.node.snapshot_every = snapshot_every;
-        nodes.run(config).await;
+        nodes.start_node_with(config).await;
         client.get("other").await.unwrap();
     };
     start(&mut nodes, 0, 10_000).await;
@@ -464,24 +471,28 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     let copied = hermetic_command("cp").arg("-a").args(&dirs).status();
     assert!(copied.unwrap().success());
     start(&mut nodes, 1, 1).await;
-    until(async || client.status(&nodes.cluster[&1]).await.unwrap().first > reader).await;
+    wait_until(async || client.status(&nodes.cluster[&1]).await.unwrap().first > reader).await;
     start(&mut nodes, 0, 10_000).await;
     nodes.stop_all().await;
     for dir in &dirs {
-        damage(dir, 0);
+        corrupt_value(dir, 0);
     }
     let backup = nodes.home.path().join("backup");
     let recovered = recover(&dirs, &backup, false).unwrap();
     assert_eq!(
-        recovered.report.candidates[0].last,
-        recovered.report.candidates[1].last
+        recovered.report.used_directories[0].last,
+        recovered.report.used_directories[1].last
     );
     assert!(recovered.report.snapshot.unwrap().index.0 >= reader && recovered.is_complete());
 
     // Now the first log is newer. It continues the snapshot of the other directory.
-    let address = nodes.run(evicting(nodes.config(1))).await;
-    until(async || client.status(&address).await.unwrap().commit > recovered.backup.last.index.0)
+    let address = nodes
+        .start_node_with(without_value_memory(nodes.config(1)))
         .await;
+    wait_until(async || {
+        client.status(&address).await.unwrap().commit > recovered.backup.last.index.0
+    })
+    .await;
     nodes.stop_all().await;
     let later = recover(&dirs, &backup, true).unwrap();
     assert!(later.backup.last > recovered.backup.last && later.is_complete());
@@ -490,7 +501,7 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_backup_that_a_client_has_fetched_restores_everything() {
-    let (mut nodes, client) = filled(1).await;
+    let (mut nodes, client) = cluster_with_evicted_values(1).await;
     let file = nodes.home.path().join("backup");
 
     let mut stream = client.backup().await.unwrap();
@@ -504,7 +515,11 @@ async fn a_backup_that_a_client_has_fetched_restores_everything() {
 
     let mut new = Nodes::new(1);
     restore_node(&new.config(1), &file);
-    has_all_keys(&new.run(evicting(new.config(1))).await).await;
+    wait_for_all_keys(
+        &new.start_node_with(without_value_memory(new.config(1)))
+            .await,
+    )
+    .await;
     new.stop_all().await;
 }
 
@@ -513,10 +528,12 @@ async fn a_backup_that_a_client_has_fetched_restores_everything() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_running_node_replaces_files_that_were_deleted() {
     for kind in ["data-", ".snap", ".seg"] {
-        let (mut nodes, client) = filled(1).await;
+        let (mut nodes, client) = cluster_with_evicted_values(1).await;
         let dir = nodes.config(1).node.data_dir;
         // Otherwise, a checkpoint in progress could replace the files by chance.
-        nodes.run(evicting(nodes.config(1))).await;
+        nodes
+            .start_node_with(without_value_memory(nodes.config(1)))
+            .await;
         client.put("other", "last").await.unwrap();
         for file in fs::read_dir(&dir)
             .unwrap()
@@ -531,7 +548,7 @@ async fn a_running_node_replaces_files_that_were_deleted() {
         let address = nodes.cluster[&1].clone();
         let copy = tempfile::tempdir().unwrap();
         let data_dir = copy.path().join("copy");
-        until(async || {
+        wait_until(async || {
             let _ = fs::remove_dir_all(&data_dir);
             let mut cp = hermetic_command("cp");
             cp.arg("-r").arg(&dir).arg(&data_dir).output().unwrap();
@@ -541,8 +558,10 @@ async fn a_running_node_replaces_files_that_were_deleted() {
         })
         .await;
 
-        nodes.run(evicting(nodes.config(1))).await;
-        has_all_keys(&address).await;
+        nodes
+            .start_node_with(without_value_memory(nodes.config(1)))
+            .await;
+        wait_for_all_keys(&address).await;
         assert_eq!(client.get("other").await.unwrap().kv.unwrap().value, "last");
     }
 }
@@ -550,24 +569,25 @@ async fn a_running_node_replaces_files_that_were_deleted() {
 #[cfg(all(feature = "tls", feature = "http"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
-    let (mut nodes, _) = filled(1).await;
+async fn the_json_status_names_a_lost_key_only_while_authentication_is_disabled() {
+    let (mut nodes, _) = cluster_with_evicted_values(1).await;
     nodes.stop_all().await;
     let ca = xtask_fixtures::certificates::Authority::new(&nodes.home.path().join("certs"));
-    let mut config = loading(nodes.config(1));
+    let mut config = with_value_memory(nodes.config(1));
     config.node.tls_dir = Some(ca.node(1));
-    damage(&config.node.data_dir, 0);
-    let address = nodes.run(config).await;
+    corrupt_value(&config.node.data_dir, 0);
+    let address = nodes.start_node_with(config).await;
 
     let certificates = ca.user("admin");
-    let status = || crate::tabs::rights::fetch(&address, "/status.json", &certificates, None);
-    until(async || status().contains(&key(0))).await;
+    let status =
+        || crate::web_ui::permissions::fetch(&address, "/status.json", &certificates, None);
+    wait_until(async || status().contains(&key(0))).await;
 
-    let options = crate::nodes::patient().tls_dir(&certificates);
+    let options = crate::node_harness::long_timeout_options().tls_dir(&certificates);
     let admin = Client::connect([&address], options).unwrap();
-    crate::access::change(&admin, |access| access.closed = true).await;
+    crate::access_control::change_access(&admin, |access| access.auth_enabled = true).await;
 
-    until(async || status().contains("a value is corrupt, and no node")).await;
+    wait_until(async || status().contains("a value is corrupt, and no node")).await;
     assert!(!status().contains(&key(0)));
     nodes.stop_all().await;
 }

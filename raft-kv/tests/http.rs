@@ -12,38 +12,38 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use xtask_http::Http;
 
-use crate::binary::WAIT_TIMEOUT;
-use crate::nodes::{Nodes, found};
+use crate::binary_harness::WAIT_TIMEOUT;
+use crate::node_harness::{Nodes, wait_for_some};
 
 /// How long a node waits for the head of a request, and for its own loop. It is not a setting.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A parsed response. The head is in lower case.
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: String,
 }
 
 /// Sends hostile bytes, and returns the response up to the end of the connection.
-fn ask_raw(address: &str, request: &[u8]) -> String {
+fn send_bytes(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // The node may reject the request before it has all of it.
     let _ = stream.write_all(request);
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    String::from_utf8(answer).unwrap()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8(response).unwrap()
 }
 
 /// Sends a request that may break the rules of HTTP, given its method and path, and its header
 /// lines.
-pub(crate) fn forge(address: &str, line: &str, headers: &str) -> Answer {
+pub(crate) fn send_raw_request(address: &str, line: &str, headers: &str) -> HttpResponse {
     let request = format!("{line} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
-    despite_stall(|| {
-        let answer = ask_raw(address, request.as_bytes());
-        let (head, body) = answer.split_once("\r\n\r\n").ok_or("no response")?;
-        Ok(Answer {
+    retry_after_stall(|| {
+        let response = send_bytes(address, request.as_bytes());
+        let (head, body) = response.split_once("\r\n\r\n").ok_or("no response")?;
+        Ok(HttpResponse {
             status: head.split(' ').nth(1).unwrap().parse()?,
             head: head.to_lowercase(),
             body: body.to_owned(),
@@ -52,15 +52,15 @@ pub(crate) fn forge(address: &str, line: &str, headers: &str) -> Answer {
 }
 
 /// Sends a request without a body.
-fn ask(node: &Http, method: &str, path: &str) -> Answer {
-    despite_stall(|| {
+fn send_request(node: &Http, method: &str, path: &str) -> HttpResponse {
+    retry_after_stall(|| {
         let response = node.send(method, path, &[])?;
         let mut head = String::new();
         for (name, value) in &response.headers {
             head += &format!("{name}: {}\r\n", value.to_str()?.to_lowercase());
         }
 
-        Ok(Answer {
+        Ok(HttpResponse {
             status: response.status,
             head,
             body: response.text(),
@@ -68,34 +68,36 @@ fn ask(node: &Http, method: &str, path: &str) -> Answer {
     })
 }
 
-pub(crate) fn get(address: &str, path: &str) -> Answer {
-    ask(&Http::plain(address), "GET", path)
+pub(crate) fn get(address: &str, path: &str) -> HttpResponse {
+    send_request(&Http::plain(address), "GET", path)
 }
 
 /// Repeats a request once if the machine has stalled during it. The node is right to give up then.
-fn despite_stall(send: impl Fn() -> Result<Answer, Box<dyn Error>>) -> Answer {
+fn retry_after_stall(send: impl Fn() -> Result<HttpResponse, Box<dyn Error>>) -> HttpResponse {
     let started = Instant::now();
-    let answer = send();
+    let response = send();
 
-    let is_served = answer.as_ref().is_ok_and(|answer| answer.status != 503);
+    let is_served = response
+        .as_ref()
+        .is_ok_and(|response| response.status != 503);
     if !is_served && started.elapsed() >= NODE_TIMEOUT {
         return send().unwrap();
     }
-    answer.unwrap()
+    response.unwrap()
 }
 
 /// A cluster of one node, which has a leader.
-async fn alone() -> (Nodes, Client, String) {
-    let (nodes, client) = Nodes::working(1).await;
+async fn single_node() -> (Nodes, Client, String) {
+    let (nodes, client) = Nodes::start_with_key(1).await;
     let address = nodes.cluster[&1].clone();
     (nodes, client, address)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_json_status_extends_that_of_the_command_line() {
-    let (_nodes, client, address) = alone().await;
+async fn the_json_status_has_all_fields_of_the_cli_status() {
+    let (_nodes, client, address) = single_node().await;
     // The node measures its directory in the background.
-    let expected = found(async || {
+    let expected = wait_for_some(async || {
         let overview = raw::overview(&client).await;
         let row = json!(member_row(&overview, &overview.members[0], None));
         row["disk_bytes"].is_u64().then_some(row)
@@ -103,11 +105,11 @@ async fn the_json_status_extends_that_of_the_command_line() {
     .await;
     let expected = expected.as_object().unwrap();
 
-    let is_measured = |answer: &Answer| !answer.body.contains(r#""disk_bytes":null"#);
-    let answer = until(&address, "/status.json", is_measured).await;
-    assert_eq!(answer.status, 200);
-    assert!(answer.head.contains("content-type: application/json"));
-    let mut document: Value = serde_json::from_str(&answer.body).unwrap();
+    let is_measured = |response: &HttpResponse| !response.body.contains(r#""disk_bytes":null"#);
+    let response = wait_until(&address, "/status.json", is_measured).await;
+    assert_eq!(response.status, 200);
+    assert!(response.head.contains("content-type: application/json"));
+    let mut document: Value = serde_json::from_str(&response.body).unwrap();
     let row = document.as_object_mut().unwrap();
     let term = row["term"].as_u64().unwrap();
     assert_eq!(row.remove("election_timeout_ms"), Some(json!(500)));
@@ -126,8 +128,8 @@ async fn the_json_status_extends_that_of_the_command_line() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_break_a_rule_are_refused() {
-    let (_nodes, _client, address) = alone().await;
+async fn invalid_methods_hosts_bodies_and_headers_are_rejected() {
+    let (_nodes, _client, address) = single_node().await;
     spawn_blocking(move || {
         let host = "Host: localhost\r\n";
         let long = format!("{host}X: {}\r\n", "x".repeat(8 << 10));
@@ -168,10 +170,10 @@ async fn requests_that_break_a_rule_are_refused() {
             ("GET /status.json", &long, 431),
         ];
         for (line, headers, status) in cases {
-            let answer = forge(&address, line, headers);
-            assert_eq!(answer.status, status, "{line} {headers}");
+            let response = send_raw_request(&address, line, headers);
+            assert_eq!(response.status, status, "{line} {headers}");
             assert_eq!(
-                answer.body.is_empty(),
+                response.body.is_empty(),
                 line.starts_with("HEAD") || status == 431
             );
             // The HTTP library itself responds with status 431.
@@ -184,13 +186,13 @@ async fn requests_that_break_a_rule_are_refused() {
                  base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
             ] {
                 assert!(
-                    status == 431 || answer.head.contains(header),
+                    status == 431 || response.head.contains(header),
                     "{}",
-                    answer.head
+                    response.head
                 );
             }
-            assert!(!answer.head.contains("access-control"));
-            assert_eq!(status == 405, answer.head.contains("allow: get, head"));
+            assert!(!response.head.contains("access-control"));
+            assert_eq!(status == 405, response.head.contains("allow: get, head"));
         }
     })
     .await
@@ -199,28 +201,28 @@ async fn requests_that_break_a_rule_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_with_a_slow_request_is_closed() {
-    let (_nodes, _client, address) = alone().await;
-    let answer = spawn_blocking(move || ask_raw(&address, b"GET /status.json HTT"));
-    assert_eq!(answer.await.unwrap(), "");
+    let (_nodes, _client, address) = single_node().await;
+    let response = spawn_blocking(move || send_bytes(&address, b"GET /status.json HTT"));
+    assert_eq!(response.await.unwrap(), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_above_the_limit_get_status_503() {
-    let (_nodes, _client, address) = alone().await;
+    let (_nodes, _client, address) = single_node().await;
     spawn_blocking(move || {
-        let refused = || {
+        let rejected = || {
             let open = || {
                 let mut stream = TcpStream::connect(&address).unwrap();
                 stream.write_all(b"GET ").unwrap();
                 stream
             };
             let held: Vec<TcpStream> = (0..64).map(|_| open()).collect();
-            let answer = get(&address, "/status.json");
+            let response = get(&address, "/status.json");
             drop(held);
-            answer.status == 503
+            response.status == 503
         };
         // On a busy machine, the first connections may be closed before the last one is open.
-        assert!((0..20).any(|_| refused()));
+        assert!((0..20).any(|_| rejected()));
         while get(&address, "/status.json").status == 503 {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -230,20 +232,20 @@ async fn connections_above_the_limit_get_status_503() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_answers_under_the_added_host_names() {
+async fn a_node_serves_the_host_names_in_http_hosts() {
     let mut nodes = Nodes::new(1);
     let mut config = nodes.config(1);
     config.node.http_hosts = vec!["etcd".into()];
-    let address = nodes.run(config).await;
+    let address = nodes.start_node_with(config).await;
     nodes.client().put("k", "v").await.unwrap();
 
     spawn_blocking(move || {
         let json = cfg!(feature = "etcd").then_some(("POST", "/v3/maintenance/status"));
         let named = |host| Http::plain(&address).with_header("Host", host);
         for (method, path) in [("GET", "/metrics")].into_iter().chain(json) {
-            let known = ask(&named("Etcd:2379"), method, path);
+            let known = send_request(&named("Etcd:2379"), method, path);
             assert_eq!(known.status, 200, "{path}: {}", known.body);
-            let other = ask(&named("etcd.evil.example"), method, path);
+            let other = send_request(&named("etcd.evil.example"), method, path);
             assert_eq!(other.status, 421, "{path}");
             assert!(other.body.contains("`http_hosts`"), "{}", other.body);
         }
@@ -253,61 +255,67 @@ async fn a_node_answers_under_the_added_host_names() {
 }
 
 /// Repeats a GET request until the response satisfies `wanted`.
-pub(crate) async fn until(
+pub(crate) async fn wait_until(
     address: &str,
     path: &'static str,
-    wanted: impl Fn(&Answer) -> bool,
-) -> Answer {
-    found(async || {
+    wanted: impl Fn(&HttpResponse) -> bool,
+) -> HttpResponse {
+    wait_for_some(async || {
         let address = address.to_owned();
-        let answer = spawn_blocking(move || get(&address, path)).await;
-        Some(answer.unwrap()).filter(&wanted)
+        let response = spawn_blocking(move || get(&address, path)).await;
+        Some(response.unwrap()).filter(&wanted)
     })
     .await
 }
 
 /// Waits until the metrics have these lines.
-async fn shows(address: &str, metrics: &[&str]) {
-    let has = |answer: &Answer| {
+async fn wait_for_metrics(address: &str, metrics: &[&str]) {
+    let has = |response: &HttpResponse| {
         let mut metrics = metrics.iter();
-        metrics.all(|metric| answer.body.lines().any(|line| line == *metric))
+        metrics.all(|metric| response.body.lines().any(|line| line == *metric))
     };
-    until(address, "/metrics", has).await;
+    wait_until(address, "/metrics", has).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_leader_is_live_but_not_ready() {
     let mut nodes = Nodes::new(3);
-    nodes.again(1).await;
+    nodes.start_node(1).await;
     let cluster = nodes.cluster.clone();
     let first = &cluster[&1];
-    until(first, "/livez", |answer| answer.status == 200).await;
-    let forming = until(first, "/readyz", |answer| answer.body.contains("waiting")).await;
+    wait_until(first, "/livez", |response| response.status == 200).await;
+    let forming = wait_until(first, "/readyz", |response| {
+        response.body.contains("waiting")
+    })
+    .await;
     assert_eq!(forming.status, 503, "{}", forming.body);
-    nodes.again(2).await;
-    nodes.again(3).await;
+    nodes.start_node(2).await;
+    nodes.start_node(3).await;
 
     // Followers serve linearizable reads too.
     for address in cluster.values() {
-        let ready = until(address, "/readyz?verbose", |answer| answer.status == 200).await;
+        let ready = wait_until(address, "/readyz?verbose", |response| {
+            response.status == 200
+        })
+        .await;
         let last_checks = "[+]linearizable_read ok\n[+]forwarding ok\nok\n";
         assert!(ready.body.ends_with(last_checks), "{}", ready.body);
-        let healthy = until(address, "/health", |answer| answer.status == 200).await;
-        let said: Value = serde_json::from_str(&healthy.body).unwrap();
-        assert_eq!(said, json!({ "health": "true", "reason": "" }));
-        shows(address, &["etcd_server_has_leader 1"]).await;
+        let healthy = wait_until(address, "/health", |response| response.status == 200).await;
+        let output_text: Value = serde_json::from_str(&healthy.body).unwrap();
+        assert_eq!(output_text, json!({ "health": "true", "reason": "" }));
+        wait_for_metrics(address, &["etcd_server_has_leader 1"]).await;
     }
     nodes.stop(2).await;
     nodes.stop(3).await;
-    let unready = |answer: &Answer| {
-        answer
+    let unready = |response: &HttpResponse| {
+        response
             .body
             .contains("[-]linearizable_read failed: no leader")
     };
-    let ready = until(first, "/readyz", unready).await;
+    let ready = wait_until(first, "/readyz", unready).await;
     assert_eq!(ready.status, 503);
     assert!(ready.body.contains("[+]loop ok"), "{}", ready.body);
-    let ill = until(first, "/health", |answer| answer.status == 503).await;
+    let ill = wait_until(first, "/health", |response| response.status == 503).await;
     assert_eq!(ill.body, r#"{"health":"false","reason":"RAFT NO LEADER"}"#);
     for (path, status) in [
         ("/livez", 200),
@@ -322,16 +330,16 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
         ("/readyz/serializable_read?verbose=1", 200),
         ("/readyz/linearizable_read", 503),
     ] {
-        until(first, path, |answer| answer.status == status).await;
+        wait_until(first, path, |response| response.status == status).await;
     }
-    shows(first, &["etcd_server_has_leader 0", "raft_kv_is_leader 0"]).await;
+    wait_for_metrics(first, &["etcd_server_has_leader 0", "raft_kv_is_leader 0"]).await;
     // Health checks accept any host name. The other rules apply.
     let address = first.clone();
     spawn_blocking(move || {
         let node = Http::plain(&address).with_header("Host", "kv.example");
-        assert_eq!(ask(&node, "GET", "/livez").status, 200);
-        assert_eq!(ask(&node, "GET", "/readyz/member").status, 200);
-        assert_eq!(ask(&node, "POST", "/livez").status, 405);
+        assert_eq!(send_request(&node, "GET", "/livez").status, 200);
+        assert_eq!(send_request(&node, "GET", "/readyz/member").status, 200);
+        assert_eq!(send_request(&node, "POST", "/livez").status, 405);
     })
     .await
     .unwrap();
@@ -339,12 +347,15 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
 
 /// If the check failed, liveness probes would restart the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_waits_for_others_passes_the_serializable_check() {
+async fn a_bootstrapping_node_passes_the_serializable_health_check() {
     let mut nodes = Nodes::new(3);
-    nodes.again(1).await;
+    nodes.start_node(1).await;
 
     for (path, status) in [("/health?serializable=true", 200), ("/health", 503)] {
-        until(&nodes.cluster[&1], path, |answer| answer.status == status).await;
+        wait_until(&nodes.cluster[&1], path, |response| {
+            response.status == status
+        })
+        .await;
     }
 }
 
@@ -366,21 +377,21 @@ async fn a_full_store_is_ready_but_not_healthy() {
 
     let address = &nodes.cluster[&1];
     for path in ["/health", "/health?serializable=true&exclude=CORRUPT"] {
-        let full = until(address, path, |answer| {
-            answer.body.contains("ALARM NOSPACE")
+        let full = wait_until(address, path, |response| {
+            response.body.contains("ALARM NOSPACE")
         })
         .await;
         assert_eq!(full.status, 503);
     }
     for path in ["/health?exclude=NOSPACE", "/readyz"] {
-        until(address, path, |answer| answer.status == 200).await;
+        wait_until(address, path, |response| response.status == 200).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn health_checks_are_answered_while_too_many_connections_are_open() {
-    let (_nodes, _client, address) = alone().await;
+async fn health_checks_succeed_while_too_many_connections_are_open() {
+    let (_nodes, _client, address) = single_node().await;
     spawn_blocking(move || {
         let open = || {
             let mut stream = TcpStream::connect(&address).unwrap();

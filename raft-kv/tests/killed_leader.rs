@@ -2,8 +2,8 @@
 
 use raft_kv::api::KeyRange;
 
-use crate::nodes::found;
-use crate::processes::Processes;
+use crate::node_harness::wait_for_some;
+use crate::process_harness::Processes;
 
 /// In the second round, the majority needs the node that was killed in the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -12,7 +12,7 @@ async fn acknowledged_writes_survive_a_killed_leader() {
     cluster.local.start_all().unwrap();
     let client = cluster.client();
     for id in 1..=3 {
-        cluster.says(id, "membership committed");
+        cluster.wait_for_log_line(id, "membership committed");
     }
 
     let mut acknowledged = Vec::new();
@@ -24,8 +24,8 @@ async fn acknowledged_writes_survive_a_killed_leader() {
             acknowledged.push((key.into(), value.into(), written.revision));
         }
 
-        let leader = found(async || client.leader().await).await.node as u8;
-        cluster.local.all_well().unwrap();
+        let leader = wait_for_some(async || client.leader().await).await.node as u8;
+        cluster.local.ensure_no_unexpected_exit().unwrap();
         cluster.kill(leader);
 
         let kvs = client.range(KeyRange::Prefix("".into())).await.unwrap().kvs;

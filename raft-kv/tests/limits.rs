@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::wire::{self, CLIENT_FRAME_BYTES_MAX, LIST_MAX, kind};
+use raft_kv_api::wire::{self, CLIENT_FRAME_BYTES_MAX, REQUEST_LIST_MAX, kind};
 use raft_kv_api::{
     BackupChunk, CONDITIONS_MAX, Command, CommandReply, Condition, DELETED_MAX, DEPTH_MAX, Delete,
-    Freshness, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query, QueryReply, Refusal,
-    Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step, Transaction,
+    Freshness, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query, QueryReply,
+    Rejection, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step, Transaction,
 };
 use raft_kv_client::raw;
 use raft_net_tcp::{CloseReason, Link, Local, ProcessIdentity, Role};
@@ -19,7 +19,9 @@ use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
 use crate::http::get;
-use crate::nodes::{Nodes, WAIT_TIMEOUT, patient_network, soon, until};
+use crate::node_harness::{
+    Nodes, WAIT_TIMEOUT, network_with_long_timeouts, wait_until, with_timeout,
+};
 use crate::serve_clients::{connect, response, send};
 
 const MIB: usize = 1 << 20;
@@ -59,26 +61,26 @@ impl Connection {
 
         let body = wire::encode_request(&request, wire::ProtocolVersion::NEWEST);
         let sending = self.link.sender.send(kind::REQUEST, number, body);
-        soon(sending).await.unwrap();
+        with_timeout(sending).await.unwrap();
     }
 
     /// The next response to any request. None if the connection is closed.
     async fn receive(&mut self) -> Option<Outcome> {
         loop {
-            let frame = soon(self.link.receiver.recv()).await.ok()?;
-            if frame.request_id != wire::NOT_ASKED {
+            let frame = with_timeout(self.link.receiver.recv()).await.ok()?;
+            if frame.request_id != wire::UNSOLICITED_REQUEST_ID {
                 return Some(wire::decode_response(frame.body).unwrap().body);
             }
         }
     }
 
-    async fn ask(&mut self, request: Request) -> Outcome {
+    async fn request(&mut self, request: Request) -> Outcome {
         self.send(request).await;
         self.receive().await.unwrap()
     }
 
     async fn query(&mut self, query: Query) -> QueryReply {
-        match self.ask(read(query)).await {
+        match self.request(read(query)).await {
             Ok(Reply::App(KvReply::Query(found))) => found,
             other => panic!("{other:?}"),
         }
@@ -93,9 +95,9 @@ impl Connection {
             let request = Request::Backup {
                 id,
                 offset,
-                here: false,
+                on_this_node: false,
             };
-            match self.ask(request).await? {
+            match self.request(request).await? {
                 // The node is still encoding it.
                 Reply::Backup(chunk) if chunk.bytes.is_empty() => id = chunk.id,
                 Reply::Backup(chunk) => return Ok(chunk),
@@ -107,7 +109,7 @@ impl Connection {
     /// Writes a new value of this size, and reads it.
     async fn assert_works(&mut self, bytes: usize) {
         let value = vec![self.last_number as u8; bytes];
-        assert_done(self.ask(put("bystander", value.clone())).await);
+        assert_done(self.request(put("bystander", value.clone())).await);
         assert!(self.query(key("bystander")).await.kvs[0].value == value);
     }
 }
@@ -118,7 +120,7 @@ async fn start() -> (Nodes, Connection, Connection) {
     let mut config = nodes.config(1);
     // A read waits for two election timeouts.
     config.node.election_timeout = WAIT_TIMEOUT;
-    nodes.run(config).await;
+    nodes.start_node_with(config).await;
     nodes.client().put("started", "").await.unwrap();
 
     let greedy = Connection::open(&nodes).await;
@@ -130,8 +132,8 @@ async fn start() -> (Nodes, Connection, Connection) {
 /// connection ends.
 async fn announce_frame(address: &str, body_bytes: u32) -> CloseReason {
     let now = Duration::ZERO;
-    let config = patient_network().into();
-    let local = Local::new(wire::PROTOCOL, ProcessIdentity::default());
+    let config = network_with_long_timeouts().into();
+    let local = Local::new(wire::PROTOCOL_VERSIONS, ProcessIdentity::default());
     let mut machine = raft_net_tcp::Connection::dial(config, Role::Client, &local, None, now);
     let mut stream = TcpStream::connect(address).await.unwrap();
     let hello = machine.take_transmit(now).concat();
@@ -154,7 +156,7 @@ async fn announce_frame(address: &str, body_bytes: u32) -> CloseReason {
     machine.close_reason().expect("the node says why").clone()
 }
 
-fn budget(nodes: &Nodes, budget: &str, metric: &str) -> usize {
+fn budget_metric(nodes: &Nodes, budget: &str, metric: &str) -> usize {
     let metrics = block_in_place(|| get(&nodes.cluster[&1], "/metrics")).body;
     let name = format!("raft_kv_budget_{metric}{{budget=\"{budget}\"}} ");
     let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
@@ -164,7 +166,8 @@ fn budget(nodes: &Nodes, budget: &str, metric: &str) -> usize {
 #[track_caller]
 fn assert_done(outcome: Outcome) {
     match outcome.unwrap() {
-        Reply::Command(CommandReply::Refused(why)) | Reply::App(KvReply::Transaction(Err(why))) => {
+        Reply::Command(CommandReply::Rejected(why))
+        | Reply::App(KvReply::Transaction(Err(why))) => {
             panic!("{why}")
         }
         Reply::Session(reply) => panic!("{reply:?}"),
@@ -235,7 +238,7 @@ fn with_parts(count: usize) -> Transaction {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_oversized_request_fails_alone() {
+async fn an_oversized_request_is_rejected_without_affecting_other_clients() {
     type WithSize = fn(usize) -> Request;
     let cases: [(&str, usize, WithSize); 8] = [
         ("key", 4 << 10, |bytes| put(vec![1; bytes], "")),
@@ -252,12 +255,14 @@ async fn an_oversized_request_fails_alone() {
         }),
         ("depth", DEPTH_MAX, |depth| as_command(with_depth(depth))),
         ("parts", PARTS_MAX, |count| as_command(with_parts(count))),
-        ("read", LIST_MAX, |count| as_read(with_parts(count), 0)),
+        ("read", REQUEST_LIST_MAX, |count| {
+            as_read(with_parts(count), 0)
+        }),
     ];
     let (mut nodes, mut greedy, mut bystander) = start().await;
 
     for (name, max, with_size) in cases {
-        assert_done(greedy.ask(with_size(max)).await);
+        assert_done(greedy.request(with_size(max)).await);
 
         greedy.send(with_size(max + 1)).await;
         bystander.assert_works(1).await;
@@ -268,7 +273,7 @@ async fn an_oversized_request_fails_alone() {
     }
 
     let max = CLIENT_FRAME_BYTES_MAX;
-    let reason = soon(announce_frame(&nodes.cluster[&1], max + 1)).await;
+    let reason = with_timeout(announce_frame(&nodes.cluster[&1], max + 1)).await;
     let too_large = raft_net_tcp::Refusal::FrameTooLarge { max };
     assert_eq!(reason, CloseReason::Remote(too_large));
     bystander.assert_works(1).await;
@@ -278,13 +283,13 @@ async fn an_oversized_request_fails_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_request_for_too_many_keys_fails_alone() {
+async fn a_request_for_too_many_keys_is_rejected_without_affecting_other_clients() {
     let (mut nodes, mut greedy, mut bystander) = start().await;
     let puts = (0..=DELETED_MAX).map(|number| Step::Put(Put::new(format!("k{number}"), "")));
     for puts in Vec::from_iter(puts).chunks(10_000) {
         let nest = |puts: &[Step]| Step::Transaction(with_steps(puts.to_vec()));
         let transaction = with_steps(puts.chunks(STEPS_MAX).map(nest).collect());
-        assert_done(greedy.ask(as_command(transaction)).await);
+        assert_done(greedy.request(as_command(transaction)).await);
     }
     let all = KeyRange::Prefix("k".into());
     let sort = read(Query {
@@ -307,21 +312,21 @@ async fn a_request_for_too_many_keys_fails_alone() {
 
     greedy.send(delete(all.clone())).await;
     bystander.assert_works(1).await;
-    let refused = Reply::Command(CommandReply::Refused(Refusal::TooManyDeleted));
-    assert_eq!(greedy.receive().await, Some(Ok(refused)));
+    let rejected = Reply::Command(CommandReply::Rejected(Rejection::TooManyDeleted));
+    assert_eq!(greedy.receive().await, Some(Ok(rejected)));
 
     // With one key less, both are within the limit.
     for request in [delete(KeyRange::Key("k0".into())), sort, delete(all)] {
-        assert_done(greedy.ask(request).await);
+        assert_done(greedy.request(request).await);
     }
     nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_list_comes_in_parts() {
+async fn a_large_range_is_returned_in_pages() {
     let (mut nodes, mut greedy, mut bystander) = start().await;
     for (key, kib) in [("x1", 400), ("x2", 400), ("x3", 400), ("x4", 1500)] {
-        assert_done(greedy.ask(put(key, vec![1; kib << 10])).await);
+        assert_done(greedy.request(put(key, vec![1; kib << 10])).await);
     }
 
     for (from, count, more) in [("x1", 2, true), ("x3", 1, true), ("x4", 1, false)] {
@@ -335,7 +340,7 @@ async fn a_long_list_comes_in_parts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn requests_beyond_the_budget_wait_alone() {
+async fn requests_beyond_the_memory_budget_do_not_delay_other_clients() {
     const REQUESTS: usize = 150;
     const ENTRIES_AHEAD: u64 = 20;
     let (mut nodes, mut greedy, mut bystander) = start().await;
@@ -352,16 +357,16 @@ async fn requests_beyond_the_budget_wait_alone() {
             assert_done(greedy.receive().await.unwrap());
         }
     });
-    until(async || budget(&nodes, "requests", "shortages_total") > 0).await;
+    wait_until(async || budget_metric(&nodes, "requests", "shortages_total") > 0).await;
 
     bystander.assert_works(MIB).await;
-    let used_mib = budget(&nodes, "requests", "used_bytes") / MIB;
+    let used_mib = budget_metric(&nodes, "requests", "used_bytes") / MIB;
     assert!((60..=65).contains(&used_mib), "{used_mib} MiB");
 
     for _ in 0..ENTRIES_AHEAD {
         bystander.assert_works(1).await;
     }
-    soon(flood).await.unwrap();
+    with_timeout(flood).await.unwrap();
     nodes.stop_all().await;
 }
 
@@ -370,22 +375,22 @@ async fn requests_beyond_the_budget_wait_alone() {
 async fn a_client_that_never_reads_harms_only_itself() {
     const READS: usize = 300;
     let (mut nodes, mut greedy, mut bystander) = start().await;
-    assert_done(greedy.ask(put("large", vec![1; MIB])).await);
+    assert_done(greedy.request(put("large", vec![1; MIB])).await);
 
     for _ in 0..READS {
         greedy.send(read(key("large"))).await;
     }
-    until(async || budget(&nodes, "replies", "shortages_total") > 0).await;
+    wait_until(async || budget_metric(&nodes, "replies", "shortages_total") > 0).await;
 
     bystander.assert_works(MIB).await;
     // The buffers of the sockets have taken some replies meanwhile.
-    let used_mib = budget(&nodes, "replies", "used_bytes") / MIB;
+    let used_mib = budget_metric(&nodes, "replies", "used_bytes") / MIB;
     assert!((64..=129).contains(&used_mib), "{used_mib} MiB");
 
     // The node closes the stalled connection, and drops its replies.
-    until(async || {
+    wait_until(async || {
         bystander.assert_works(1).await;
-        budget(&nodes, "replies", "used_bytes") == 0
+        budget_metric(&nodes, "replies", "used_bytes") == 0
     })
     .await;
     let mut received = 0;
@@ -407,7 +412,7 @@ async fn backups_are_limited_and_independent() {
     for number in 0..10 {
         let mut value = vec![0; MIB];
         random.fill(&mut value);
-        assert_done(fast.ask(put(format!("k{number}"), value)).await);
+        assert_done(fast.request(put(format!("k{number}"), value)).await);
     }
 
     let paused = slow.backup_chunk(0, 0).await.unwrap();
@@ -434,12 +439,12 @@ async fn backups_are_limited_and_independent() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_revision_outlasts_as_many_changes_as_the_status_says() {
+async fn the_history_keeps_a_revision_for_as_many_bytes_as_the_status_reports() {
     for (history_max, mebibytes) in [(0, 15), (40 << 20, 39)] {
         let mut nodes = Nodes::new(1);
         let mut config = nodes.config(1);
         config.history_max = history_max;
-        let address = nodes.run(config).await;
+        let address = nodes.start_node_with(config).await;
         let client = nodes.client();
         // Random bytes, because the files are compressed.
         let put = || {
@@ -460,7 +465,7 @@ async fn a_revision_outlasts_as_many_changes_as_the_status_says() {
         for _ in 0..20 {
             put().await.unwrap();
         }
-        until(async || client.get("k").at(revision).await.is_err()).await;
+        wait_until(async || client.get("k").at(revision).await.is_err()).await;
         nodes.stop_all().await;
     }
 }

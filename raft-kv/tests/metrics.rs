@@ -9,15 +9,15 @@ use tokio::task::spawn_blocking;
 use xtask_process::hermetic_command;
 
 use crate::http::get;
-use crate::nodes::{Nodes, found, steady};
+use crate::node_harness::{Nodes, wait_for_some, with_stable_leader};
 
-fn docs(name: &str) -> PathBuf {
+fn doc_path(name: &str) -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.parent().unwrap().join("docs").join(name)
 }
 
 /// Returns the name and type of each metric in the output of `/metrics`.
-fn declared(text: &str) -> BTreeMap<String, String> {
+fn exported_metrics(text: &str) -> BTreeMap<String, String> {
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types
         .map(|line| line.split_once(' ').unwrap())
@@ -26,8 +26,8 @@ fn declared(text: &str) -> BTreeMap<String, String> {
 }
 
 /// Returns the name and type of each metric in docs/metrics.md.
-fn described() -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(docs("metrics.md")).unwrap();
+fn documented_metrics() -> BTreeMap<String, String> {
+    let text = std::fs::read_to_string(doc_path("metrics.md")).unwrap();
     let mut kinds = BTreeMap::new();
     for line in text.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
@@ -49,35 +49,35 @@ fn described() -> BTreeMap<String, String> {
 async fn metrics_of_a_leader() -> String {
     let mut nodes = Nodes::new(3);
     // After an election, another node would have counted the requests.
-    nodes.start_all(steady).await;
+    nodes.start_all(with_stable_leader).await;
     let client = nodes.client();
     for key in 0..20 {
         client.put(format!("{key}"), "value").await.unwrap();
     }
     client.get("1").await.unwrap();
-    let answer = found(async || {
+    let response = wait_for_some(async || {
         let address = client.leader().await?.address;
-        let answer = spawn_blocking(move || get(&address, "/metrics"))
+        let response = spawn_blocking(move || get(&address, "/metrics"))
             .await
             .unwrap();
         // A round trip is measured with the next heartbeat.
-        let measured = answer
+        let measured = response
             .body
             .matches("\nraft_kv_peer_round_trip_seconds_count");
-        let leads = answer.body.contains("\nraft_kv_is_leader 1\n");
-        (leads && measured.count() == 2).then_some(answer)
+        let leads = response.body.contains("\nraft_kv_is_leader 1\n");
+        (leads && measured.count() == 2).then_some(response)
     })
     .await;
     let kind = "content-type: text/plain; version=0.0.4";
-    assert!(answer.head.contains(kind), "{}", answer.head);
-    answer.body
+    assert!(response.head.contains(kind), "{}", response.head);
+    response.body
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn the_metrics_match_their_documentation() {
     let text = metrics_of_a_leader().await;
-    assert_eq!(declared(&text), described());
+    assert_eq!(exported_metrics(&text), documented_metrics());
     let value = |name: &str| -> f64 {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("{name}"))
@@ -146,7 +146,7 @@ async fn promtool_accepts_the_metrics() {
 #[test]
 #[ignore = "needs promtool"]
 fn the_recommended_alerts_are_valid_and_fire() {
-    let rules = docs("alerts.yml");
+    let rules = doc_path("alerts.yml");
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/alerts_test.yml");
     for arguments in [
         ["check", "rules", rules.to_str().unwrap()],
@@ -157,7 +157,7 @@ fn the_recommended_alerts_are_valid_and_fire() {
     }
     // Each metric in the rules exists.
     let rules = std::fs::read_to_string(rules).unwrap();
-    let described = described();
+    let described = documented_metrics();
     for part in rules.split("raft_kv_").skip(1) {
         let end = part.find(|c: char| !c.is_ascii_lowercase() && c != '_');
         let name = format!("raft_kv_{}", &part[..end.unwrap()]);

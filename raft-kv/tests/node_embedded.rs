@@ -13,7 +13,9 @@ use raft_node::{
 };
 
 use crate::http::get;
-use crate::nodes::{WAIT_TIMEOUT, client_of, configs, found, soon, stop_node};
+use crate::node_harness::{
+    WAIT_TIMEOUT, client_of, configs, stop_node, wait_for_some, with_timeout,
+};
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]
@@ -72,7 +74,7 @@ pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
     nodes
 }
 
-pub(crate) fn count(output: Result<Bytes, NodeError>) -> u64 {
+pub(crate) fn decode_count(output: Result<Bytes, NodeError>) -> u64 {
     u64::from_le_bytes(output.unwrap()[..].try_into().unwrap())
 }
 
@@ -86,7 +88,7 @@ async fn commands_are_replicated_and_survive_a_restart() {
         for (node, config) in nodes.iter().zip(&configs) {
             let before = node.read(|counter| counter.0).await.unwrap();
             assert_eq!(before, round * 9 + (config.id - 1) * 3);
-            assert_eq!(count(node.propose("+++").await), before + 3);
+            assert_eq!(decode_count(node.propose("+++").await), before + 3);
             // Nodes with other state machines serve HTTP too.
             let address = config.listen.clone();
             let status = tokio::task::spawn_blocking(move || get(&address, "/status.json"))
@@ -109,31 +111,37 @@ async fn commands_are_checked_before_they_reach_the_log() {
     let nodes = start(&configs, Counter::default).await;
     let largest = vec![1; COMMAND_BYTES_MAX - 100];
     let length = largest.len() as u64;
-    assert_eq!(count(nodes[1].propose(largest).await), length);
+    assert_eq!(decode_count(nodes[1].propose(largest).await), length);
     let too_large = nodes[1].propose(vec![1; COMMAND_BYTES_MAX + 1]).await;
     assert!(
         matches!(
             too_large,
-            Err(NodeError::Refused(RequestError::TooLarge { .. }))
+            Err(NodeError::Rejected(RequestError::TooLarge { .. }))
         ),
         "{too_large:?}"
     );
     let invalid = RequestError::Invalid("nothing to add".into());
-    assert_eq!(nodes[1].propose("").await, Err(NodeError::Refused(invalid)));
+    assert_eq!(
+        nodes[1].propose("").await,
+        Err(NodeError::Rejected(invalid))
+    );
 
     // A client of the key-value store learns why its requests fail, but it can check the cluster.
     let client = client_of(&configs[0].listen);
-    let refused = client.put("a", "1").await.unwrap_err();
-    assert!(matches!(refused, WriteError::Refused(_)), "{refused}");
-    assert!(refused.to_string().contains("another program"), "{refused}");
+    let rejected = client.put("a", "1").await.unwrap_err();
+    assert!(matches!(rejected, WriteError::Rejected(_)), "{rejected}");
+    assert!(
+        rejected.to_string().contains("another program"),
+        "{rejected}"
+    );
     assert!(client.get("a").await.is_err());
-    client.confirm().await.unwrap();
+    client.confirm_quorum().await.unwrap();
     assert_eq!(nodes[0].read(|counter| counter.0).await, Ok(length));
 }
 
 /// If the command were sent, an attempt without a response would make its outcome unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_oversized_command_is_refused_without_a_leader() {
+async fn an_oversized_command_is_rejected_without_a_leader() {
     let home = tempfile::tempdir().unwrap();
     let config = configs(home.path(), 3).remove(0);
     let node = NodeHandle::start_without_waiting(config, Counter::default()).await;
@@ -142,7 +150,7 @@ async fn an_oversized_command_is_refused_without_a_leader() {
     assert!(
         matches!(
             outcome,
-            Err(NodeError::Refused(RequestError::TooLarge { .. }))
+            Err(NodeError::Rejected(RequestError::TooLarge { .. }))
         ),
         "{outcome:?}"
     );
@@ -197,10 +205,10 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_changes_of_a_removed_node_end() {
+async fn the_change_stream_closes_when_the_node_is_removed() {
     let home = tempfile::tempdir().unwrap();
     let nodes = start(&configs(home.path(), 3), Counter::default).await;
-    let leader = found(async || nodes[0].status().await.ok()?.leader).await;
+    let leader = wait_for_some(async || nodes[0].status().await.ok()?.leader).await;
     let id = 1 + leader.0 % 3;
     let node = |id: u64| &nodes[id as usize - 1];
     let (_, mut changes) = node(id).follow(|_| ()).await.unwrap();
@@ -211,32 +219,32 @@ async fn the_changes_of_a_removed_node_end() {
         .change_members(remove)
         .await
         .unwrap();
-    soon(async { while changes.next().await.is_some() {} }).await;
+    with_timeout(async { while changes.next().await.is_some() {} }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_stops_with_its_last_handle() {
+async fn a_node_stops_when_its_last_handle_is_dropped() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 1);
     let nodes = start(&configs, Counter::default).await;
     let clone = nodes[0].clone();
     drop(nodes);
-    assert_eq!(count(clone.propose("+").await), 1);
+    assert_eq!(decode_count(clone.propose("+").await), 1);
     drop(clone);
     // The directory and the port are free again.
     let start = || NodeHandle::start_without_waiting(configs[0].clone(), Counter::default());
-    let again = found(async || start().await.ok()).await;
+    let again = wait_for_some(async || start().await.ok()).await;
     assert_eq!(again.read(|counter| counter.0).await, Ok(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_directory_needs_a_list_and_is_not_made_without() {
+async fn a_first_start_without_a_member_list_fails_and_creates_no_directory() {
     let home = tempfile::tempdir().unwrap();
     let mut config = configs(home.path(), 1).remove(0);
     config.cluster = BTreeMap::new();
-    let refused = NodeHandle::start_without_waiting(config.clone(), Counter::default())
+    let rejected = NodeHandle::start_without_waiting(config.clone(), Counter::default())
         .await
         .unwrap_err();
-    assert!(matches!(refused, StartError::Config(_)), "{refused}");
+    assert!(matches!(rejected, StartError::Config(_)), "{rejected}");
     assert!(!config.data_dir.exists());
 }

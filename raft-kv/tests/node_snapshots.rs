@@ -16,7 +16,7 @@ use raft_node::{
 };
 use tokio::task::JoinSet;
 
-use crate::nodes::{self, WAIT_TIMEOUT, found, soon, stop_node};
+use crate::node_harness::{self, WAIT_TIMEOUT, stop_node, wait_for_some, with_timeout};
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]
@@ -26,7 +26,7 @@ struct Lines {
 }
 
 /// The number of remembered commands. With 1 KiB each, a snapshot has several chunks.
-const KEPT: usize = 2000;
+const KEPT_COMMANDS: usize = 2000;
 
 impl StateMachine for Lines {
     type Output = Encoded;
@@ -34,7 +34,7 @@ impl StateMachine for Lines {
     fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         self.count += 1;
         self.last.push(command.clone());
-        if self.last.len() > KEPT {
+        if self.last.len() > KEPT_COMMANDS {
             self.last.remove(0);
         }
         Ok(Encoded::default())
@@ -60,7 +60,7 @@ impl StateMachine for Lines {
         let mut number = [0; 8];
         from.read_exact(&mut number)?;
         self.count = u64::from_le_bytes(number);
-        for _ in 0..self.count.min(KEPT as u64) {
+        for _ in 0..self.count.min(KEPT_COMMANDS as u64) {
             from.read_exact(&mut number)?;
             let mut line = vec![0; usize::try_from(u64::from_le_bytes(number)).unwrap()];
             from.read_exact(&mut line)?;
@@ -80,7 +80,10 @@ async fn start_all(home: &Path) -> (Vec<NodeConfig>, Nodes) {
         config.snapshot_tail = 10;
         config
     };
-    let configs: Vec<_> = nodes::configs(home, 3).into_iter().map(often).collect();
+    let configs: Vec<_> = node_harness::configs(home, 3)
+        .into_iter()
+        .map(often)
+        .collect();
     let mut nodes = Nodes::new();
     for config in &configs {
         nodes.insert(config.id, start(config).await);
@@ -112,7 +115,7 @@ async fn write(nodes: &Nodes, lines: usize) {
 /// entries if it has recently heard from a follower that lacks them.
 async fn write_until_compacted(nodes: &Nodes, index: u64) -> usize {
     let mut written = 0;
-    soon(async {
+    with_timeout(async {
         for node in nodes.values() {
             while node.status().await.unwrap().first <= index {
                 write(nodes, 10).await;
@@ -126,11 +129,11 @@ async fn write_until_compacted(nodes: &Nodes, index: u64) -> usize {
 
 /// Waits until the status of a node satisfies `is_wanted`.
 #[track_caller]
-fn until(
+fn wait_until(
     node: &NodeHandle<Lines>,
     is_wanted: impl Fn(&NodeInfo) -> bool,
 ) -> impl Future<Output = NodeInfo> {
-    found(async move || node.status().await.ok().filter(&is_wanted))
+    wait_for_some(async move || node.status().await.ok().filter(&is_wanted))
 }
 
 async fn start(config: &NodeConfig) -> NodeHandle<Lines> {
@@ -158,7 +161,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
 
     let mut written = 50 + write_until_compacted(&nodes, 800).await;
     nodes.insert(3, start(&configs[2]).await);
-    let back = until(&nodes[&3], |status| status.applied > written as u64).await;
+    let back = wait_until(&nodes[&3], |status| status.applied > written as u64).await;
     assert!(back.first > had + 1, "{back:?}");
 
     // The log before the snapshot is removed, and no incomplete file remains.
@@ -173,7 +176,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
             let count = |end| names.iter().filter(|name| name.ends_with(end)).count();
             count(".seg") < 12 && count(".tmp") == 0
         };
-        nodes::until(is_tidy).await;
+        node_harness::wait_until(is_tidy).await;
     }
 
     stop_all(nodes).await;
@@ -185,7 +188,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     written += 1;
     for node in nodes.values() {
         let read = node.read(|lines| (lines.count, lines.last.len()));
-        assert_eq!(read.await, Ok((written as u64, written.min(KEPT))));
+        assert_eq!(read.await, Ok((written as u64, written.min(KEPT_COMMANDS))));
     }
     stop_all(nodes).await;
 }
@@ -194,7 +197,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
 /// takes a new one of the same state, even without further writes, and the follower receives that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_leader_replaces_a_damaged_snapshot() {
+async fn a_leader_replaces_a_corrupt_snapshot() {
     let home = tempfile::tempdir().unwrap();
     let (mut configs, mut nodes) = start_all(home.path()).await;
     write(&nodes, 50).await;
@@ -214,16 +217,16 @@ async fn a_leader_replaces_a_damaged_snapshot() {
     }
 
     // Either node may be the leader.
-    spoil(&configs[0].data_dir);
-    spoil(&configs[1].data_dir);
+    corrupt_snapshots(&configs[0].data_dir);
+    corrupt_snapshots(&configs[1].data_dir);
     nodes.insert(3, start(&configs[2]).await);
-    until(&nodes[&3], |status| status.first > written).await;
+    wait_until(&nodes[&3], |status| status.first > written).await;
     assert_eq!(nodes[&3].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
 
 /// Flips a bit in the middle of each snapshot. An older one may not have been deleted yet.
-fn spoil(dir: &Path) {
+fn corrupt_snapshots(dir: &Path) {
     for name in files(dir).iter().filter(|name| name.ends_with(".snap")) {
         let file = match File::options().read(true).write(true).open(dir.join(name)) {
             // A running node has deleted the older one just now.
@@ -239,17 +242,17 @@ fn spoil(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_node_with_a_damaged_snapshot_receives_that_of_the_leader() {
+async fn a_node_with_a_corrupt_snapshot_receives_the_leaders_snapshot() {
     let home = tempfile::tempdir().unwrap();
     let (configs, nodes) = start_all(home.path()).await;
     let written = write_until_compacted(&nodes, 200).await as u64;
     stop_all(nodes).await;
-    spoil(&configs[0].data_dir);
+    corrupt_snapshots(&configs[0].data_dir);
     let mut nodes = BTreeMap::new();
     for config in &configs {
         nodes.insert(config.id, start(config).await);
     }
-    until(&nodes[&1], |status| status.applied > written).await;
+    wait_until(&nodes[&1], |status| status.applied > written).await;
     assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
@@ -278,16 +281,16 @@ async fn a_missing_snapshot_can_be_put_back() {
         move_snapshots(home.path(), &config.data_dir);
         nodes.insert(config.id, start(config).await);
     }
-    until(&nodes[&1], |status| status.applied > written).await;
+    wait_until(&nodes[&1], |status| status.applied > written).await;
     assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
 
 /// With a single node, no other member could repair the files after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_node_replaces_damaged_files_from_its_memory() {
+async fn a_running_node_replaces_corrupt_files_from_its_memory() {
     let home = tempfile::tempdir().unwrap();
-    let mut config = nodes::configs(home.path(), 1).remove(0);
+    let mut config = node_harness::configs(home.path(), 1).remove(0);
     config.segment_bytes = 64 << 10;
     config.check_interval = Duration::from_millis(20);
     let dir = &config.data_dir;
@@ -296,17 +299,17 @@ async fn a_running_node_replaces_damaged_files_from_its_memory() {
     let segment = dir.join("00000000000000000001.seg");
     let file = File::options().write(true).open(&segment).unwrap();
     file.write_all_at(b"damage", 20_000).unwrap();
-    nodes::until(async || !segment.exists()).await;
+    node_harness::wait_until(async || !segment.exists()).await;
     stop_all(nodes).await;
 
     let nodes = Nodes::from([(1, start(&config).await)]);
     let snapshot = files(dir).into_iter().find(|name| name.ends_with(".snap"));
     let snapshot = dir.join(snapshot.unwrap());
-    spoil(dir);
+    corrupt_snapshots(dir);
     let is_sound =
         || SnapshotReader::open_file(&OsFiles, &snapshot).and_then(SnapshotReader::verify);
     // The new snapshot may have the same name.
-    nodes::until(async || !snapshot.exists() || is_sound().is_ok()).await;
+    node_harness::wait_until(async || !snapshot.exists() || is_sound().is_ok()).await;
     stop_all(nodes).await;
 
     let node = start(&config).await;

@@ -9,8 +9,8 @@ use raft_node::{
     ApplyError, Encoded, NodeConfig, NodeHandle, Release, StateMachine, StateSnapshot,
 };
 
-use crate::node_embedded::count;
-use crate::nodes::{WAIT_TIMEOUT, configs, soon, stop_node};
+use crate::node_embedded::decode_count;
+use crate::node_harness::{WAIT_TIMEOUT, configs, stop_node, with_timeout};
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");
@@ -90,7 +90,7 @@ async fn start(config: &NodeConfig, version_max: u16) -> NodeHandle<Counter> {
 
 /// Known fault F-O1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_raises_the_version_after_the_last_node() {
+async fn the_cluster_version_rises_only_after_the_last_node_is_upgraded() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
     let mut nodes = Vec::new();
@@ -100,7 +100,7 @@ async fn a_rolling_upgrade_raises_the_version_after_the_last_node() {
     let mut total = 0;
     for (at, config) in configs.iter().enumerate() {
         total += 1;
-        assert_eq!(count(nodes[at].propose(ADD).await), total);
+        assert_eq!(decode_count(nodes[at].propose(ADD).await), total);
         // A node that is not upgraded yet would have to stop at the new command.
         let version = nodes[at].read(|counter| counter.version).await;
         assert_eq!(version, Ok(1), "after {at} of 3 nodes");
@@ -108,7 +108,10 @@ async fn a_rolling_upgrade_raises_the_version_after_the_last_node() {
         stop_node(&nodes[at]).await;
         nodes[at] = start(config, 2).await;
     }
-    assert_eq!(count(nodes[0].propose_for(2, DOUBLE).await), 2 * total);
+    assert_eq!(
+        decode_count(nodes[0].propose_for(2, DOUBLE).await),
+        2 * total
+    );
     for node in &nodes {
         stop_node(node).await;
     }
@@ -125,7 +128,7 @@ async fn an_older_release_stops_on_an_upgraded_directory() {
 
     // The node may have stopped before it had a snapshot of the new version.
     let why = match NodeHandle::start_without_waiting(config, Counter::supporting(1)).await {
-        Ok(node) => soon(node.ended()).await.to_string(),
+        Ok(node) => with_timeout(node.ended()).await.to_string(),
         Err(error) => error.to_string(),
     };
     assert!(why.contains("a newer release wrote"), "{why}");

@@ -10,8 +10,8 @@ use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
 use xtask_http::Http;
 
-use crate::binary;
-use crate::nodes::{soon, until};
+use crate::binary_harness;
+use crate::node_harness::{wait_until, with_timeout};
 use crate::tls::Nodes;
 
 /// Forwards connections to `target`. After this future is dropped, only the open connections
@@ -30,7 +30,7 @@ async fn a_follower_that_cannot_forward_is_not_ready() {
     let mut nodes = Nodes::start(|config| config).await;
     let admin = nodes.ca.user("admin");
     let client = nodes.client(Some(admin.clone()));
-    soon(client.confirm()).await.unwrap();
+    with_timeout(client.confirm_quorum()).await.unwrap();
 
     // Node 3 restarts as a follower, and reaches the others only through proxies.
     let mut config = nodes.config(3);
@@ -43,29 +43,29 @@ async fn a_follower_that_cannot_forward_is_not_ready() {
     }
     config.node.dial_override = routes;
     nodes.stop(3).await;
-    soon(client.put("without", "3")).await.unwrap();
-    nodes.again(3, config).await;
+    with_timeout(client.put("without", "3")).await.unwrap();
+    nodes.start_node_with(3, config).await;
 
     let http = Http::mutual_tls(&nodes.cluster[&3], &admin).unwrap();
     let check = |path| block_in_place(|| http.get(path).unwrap());
-    until(async || check("/readyz").status == 200).await;
+    wait_until(async || check("/readyz").status == 200).await;
     let status = client.status(&nodes.cluster[&3]).await.unwrap();
     assert_eq!(status.role, NodeRole::Follower);
 
     // Raft still works, but new connections are refused.
     proxies.shutdown().await;
-    until(async || check("/readyz").text().contains("cannot forward requests")).await;
-    until(async || check("/readyz?exclude=forwarding").status == 200).await;
+    wait_until(async || check("/readyz").text().contains("cannot forward requests")).await;
+    wait_until(async || check("/readyz?exclude=forwarding").status == 200).await;
     assert_eq!(check("/health").status, 503);
     assert_eq!(check("/livez").status, 200);
 }
 
 #[test]
-fn check_config_refuses_the_certificate_of_another_node() {
+fn check_config_rejects_the_certificate_of_another_node() {
     let home = tempfile::tempdir().unwrap();
     let certificates = Authority::new(home.path()).node(2);
     let check = |id: u64| {
-        let mut command = binary::command();
+        let mut command = binary_harness::command();
         command.args(["check-config", "--data-dir=data", &format!("--id={id}")]);
         command.arg(format!("--cluster={id}=127.0.0.1:1"));
         command.arg("--tls-dir").arg(&certificates);
@@ -73,11 +73,11 @@ fn check_config_refuses_the_certificate_of_another_node() {
     };
 
     assert_eq!(check(2).status.code(), Some(0), "{:?}", check(2));
-    let refused = check(1);
-    let message = String::from_utf8_lossy(&refused.stderr);
+    let rejected = check(1);
+    let message = String::from_utf8_lossy(&rejected.stderr);
     assert!(
-        !refused.status.success() && message.contains("not for node 1"),
-        "{refused:?}"
+        !rejected.status.success() && message.contains("not for node 1"),
+        "{rejected:?}"
     );
     assert!(!home.path().join("data").exists());
 }

@@ -7,13 +7,13 @@ use raft_kv::backup::{ClusterId, DirectoryError, RestoreError, RestoreOptions, r
 use raft_kv::{Exit, Fatal, NodeId, NodeStartError, Server, ServerConfig, StartError};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Local, ProcessIdentity, Role};
-use raft_node_protocol::wire::PROTOCOL;
+use raft_node_protocol::wire::PROTOCOL_VERSIONS;
 use tempfile::TempDir;
 use xtask_fixtures::free_ports;
 
-use crate::nodes::{patient_network, soon, stop, until};
-use crate::tls::{Nodes, hasty, migrating, plain};
-use crate::{access, binary};
+use crate::node_harness::{network_with_long_timeouts, stop, wait_until, with_timeout};
+use crate::tls::{Nodes, with_short_election_timeout, with_tls_migration, without_tls};
+use crate::{access_control, binary_harness};
 
 const RETIRED: Exit = Exit::Fatal(Fatal::Retired { by: NodeId(1) });
 
@@ -27,9 +27,9 @@ struct Disaster {
 
 impl Disaster {
     async fn new(change: fn(ServerConfig) -> ServerConfig) -> Self {
-        let mut old = Nodes::start(|config| change(hasty(config))).await;
+        let mut old = Nodes::start(|config| change(with_short_election_timeout(config))).await;
         for server in old.running.values() {
-            soon(server.ready()).await.unwrap();
+            with_timeout(server.ready()).await.unwrap();
         }
 
         let home = tempfile::tempdir().unwrap();
@@ -62,36 +62,38 @@ impl Disaster {
     }
 
     async fn start_old(&mut self, id: u64) {
-        self.old.again(id, hasty(self.old.config(id))).await;
+        self.old
+            .start_node_with(id, with_short_election_timeout(self.old.config(id)))
+            .await;
     }
 
-    async fn end_of(&mut self, id: u64) -> Exit {
-        soon(self.old.running.remove(&id).unwrap().ended()).await
+    async fn wait_for_exit(&mut self, id: u64) -> Exit {
+        with_timeout(self.old.running.remove(&id).unwrap().ended()).await
     }
 
     /// Waits until an old node reports this connection refusal. Then both old nodes must still
     /// serve.
-    async fn assert_survives(&mut self, refusal: &str) {
-        until(async || {
+    async fn assert_survives(&mut self, refusal_text: &str) {
+        wait_until(async || {
             let mut statuses = String::new();
             for server in self.old.running.values() {
                 statuses += &format!("{:?}", server.status().await.unwrap());
             }
-            statuses.contains(refusal)
+            statuses.contains(refusal_text)
         })
         .await;
 
         // Each tick looks at the connection refusals, and the node needs a tick to miss its quorum.
         self.old.stop(3).await;
         let survivor = &self.old.running[&2];
-        until(async || survivor.status().await.unwrap().leader.is_none()).await;
+        wait_until(async || survivor.status().await.unwrap().leader.is_none()).await;
         self.old.stop(2).await;
     }
 }
 
 async fn start(config: ServerConfig) -> Server {
     let server = Server::start(config).await.unwrap();
-    soon(server.ready()).await.unwrap();
+    with_timeout(server.ready()).await.unwrap();
     server
 }
 
@@ -114,7 +116,7 @@ async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
 
     for id in [2, 3] {
         disaster.start_old(id).await;
-        assert_eq!(disaster.end_of(id).await, RETIRED);
+        assert_eq!(disaster.wait_for_exit(id).await, RETIRED);
         assert!(matches!(
             Server::start(disaster.old.config(id)).await,
             Err(StartError::Node(NodeStartError::Directory(
@@ -126,7 +128,7 @@ async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
         let halted = disaster.old.config(id).node.data_dir.join("halted");
         std::fs::remove_file(&halted).unwrap();
         disaster.start_old(id).await;
-        assert_eq!(disaster.end_of(id).await, RETIRED);
+        assert_eq!(disaster.wait_for_exit(id).await, RETIRED);
         std::fs::remove_file(&halted).unwrap();
     }
 
@@ -135,7 +137,7 @@ async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
     let successor = start(config).await;
     disaster.start_old(2).await;
     disaster.start_old(3).await;
-    until(async || {
+    wait_until(async || {
         client
             .get("after the backup")
             .await
@@ -152,10 +154,10 @@ async fn a_successor_at_another_address_retires_running_nodes() {
     let config = disaster.restore(&free_ports::addresses(1)[&1], &[disaster.id]);
     let successor = start(config).await;
 
-    assert_eq!(disaster.end_of(2).await, RETIRED);
-    assert_eq!(disaster.end_of(3).await, RETIRED);
+    assert_eq!(disaster.wait_for_exit(2).await, RETIRED);
+    assert_eq!(disaster.wait_for_exit(3).await, RETIRED);
     disaster.start_old(1).await;
-    assert_eq!(disaster.end_of(1).await, RETIRED);
+    assert_eq!(disaster.wait_for_exit(1).await, RETIRED);
     stop(&successor).await;
 }
 
@@ -174,14 +176,14 @@ async fn an_old_node_at_the_address_of_a_new_member_is_retired() {
     stop(&second).await;
 
     disaster.start_old(2).await;
-    assert_eq!(disaster.end_of(2).await, RETIRED);
+    assert_eq!(disaster.wait_for_exit(2).await, RETIRED);
     stop(&first).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_successor_needs_the_id_of_an_old_member() {
-    let disaster = Disaster::new(plain).await;
+async fn a_restore_with_retire_needs_a_node_id_of_the_old_cluster() {
+    let disaster = Disaster::new(without_tls).await;
     let dir = disaster.home.path().join("new");
     let mut options = RestoreOptions::new(&disaster.backup, 4, &dir, [(4, "a:1")]);
     options.retire.insert(disaster.id);
@@ -209,7 +211,7 @@ async fn a_node_that_cannot_tell_whether_it_has_halted_does_not_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_trial_restore_retires_nothing() {
+async fn a_restore_without_retire_leaves_the_old_cluster_running() {
     let mut disaster = Disaster::new(|config| config).await;
     let config = disaster.restore(&disaster.old.cluster[&1], &[]);
     // Until it has a cluster id, the node accepts the old nodes. A restart ends these connections.
@@ -223,9 +225,9 @@ async fn a_trial_restore_retires_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn nothing_is_retired_without_tls() {
-    let mut disaster = Disaster::new(plain).await;
+    let mut disaster = Disaster::new(without_tls).await;
     let config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
-    let successor = start(migrating(config)).await;
+    let successor = start(with_tls_migration(config)).await;
 
     disaster.assert_survives("has retired cluster").await;
     stop(&successor).await;
@@ -235,10 +237,10 @@ async fn nothing_is_retired_without_tls() {
 /// authentication was enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_node_that_migrates_to_tls_believes_no_refusal_even_with_closed_access() {
-    let mut disaster = Disaster::new(migrating).await;
+async fn a_node_that_migrates_to_tls_ignores_retirement_even_with_authentication_enabled() {
+    let mut disaster = Disaster::new(with_tls_migration).await;
     let admin = disaster.old.client(Some(disaster.old.ca.user("admin")));
-    access::change(&admin, |access| access.closed = true).await;
+    access_control::change_access(&admin, |access| access.auth_enabled = true).await;
 
     // The successor's notices reach nobody.
     let mut config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
@@ -259,10 +261,10 @@ async fn send_notice(address: &str, certificates: &Path, cluster: ClusterId, nod
     };
     let local = move || Local {
         application: "retire".into(),
-        ..Local::new(PROTOCOL, identity)
+        ..Local::new(PROTOCOL_VERSIONS, identity)
     };
     let tls = Arc::new(Tls::for_client(certificates).unwrap());
-    let dial = Dial::new(patient_network(), Role::Client, local).transport(tls);
+    let dial = Dial::new(network_with_long_timeouts(), Role::Client, local).transport(tls);
     let _ = dial.connect(address).await.unwrap();
 }
 
@@ -280,13 +282,13 @@ async fn only_a_member_that_names_the_cluster_retires_a_node() {
 
     // The exit names the first sender that the node has believed.
     send_notice(address, &old.certificates("node-1"), *id, 1).await;
-    assert_eq!(disaster.end_of(2).await, RETIRED);
+    assert_eq!(disaster.wait_for_exit(2).await, RETIRED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn the_option_must_name_the_cluster_of_the_backup() {
-    let disaster = Disaster::new(plain).await;
+async fn the_retire_flag_must_name_the_cluster_of_the_backup() {
+    let disaster = Disaster::new(without_tls).await;
     let dir = disaster.home.path().join("new");
     let mut line = vec!["restore", disaster.backup.to_str().unwrap()];
     line.extend([
@@ -299,11 +301,11 @@ async fn the_option_must_name_the_cluster_of_the_backup() {
     let other = ClusterId([7; 16]).to_string();
 
     line.extend(["--retire", &other]);
-    binary::refused(&line, 2, &[&right]);
+    binary_harness::assert_fails(&line, 2, &[&right]);
     assert!(!dir.exists());
 
     line.extend(["--retire", &right]);
-    assert!(binary::run(&line).status.success());
+    assert!(binary_harness::run(&line).status.success());
     let file = std::fs::read_to_string(dir.join("predecessors")).unwrap();
     assert!(file.contains(&format!("cluster {right}\n")), "{file}");
     assert!(file.contains(&format!("cluster {other}\n")), "{file}");

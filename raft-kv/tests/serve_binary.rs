@@ -14,11 +14,11 @@ use xtask_fixtures::free_ports::port;
 use xtask_fixtures::socket_path::socket_path;
 use xtask_process::{Process, Signal, hermetic_command};
 
-use crate::binary::{
-    Node, WAIT_TIMEOUT, alone, command, error_of, finish, refused, refused_with, run,
-    run_unprivileged, start,
+use crate::binary_harness::{
+    Node, WAIT_TIMEOUT, assert_fails, assert_fails_with, command, error_of, finish, run,
+    run_unprivileged, single_node_arguments, start,
 };
-use crate::nodes::client_of;
+use crate::node_harness::client_of;
 
 #[test]
 fn invalid_flags_cause_exit_status_2() {
@@ -26,7 +26,7 @@ fn invalid_flags_cause_exit_status_2() {
     let dir = home.path().join("n1");
     // `GOOD` is replaced by valid flags, and `DIR` by a new directory.
     let good = "serve --id 1 --data-dir DIR --cluster 1=127.0.0.1:7999";
-    for (flags, says) in [
+    for (flags, expected_text) in [
         ("run", "run"),
         ("serve --id 1", "missing: --data-dir or RAFT_KV_DATA_DIR"),
         ("serve --id x", "--id"),
@@ -80,14 +80,14 @@ fn invalid_flags_cause_exit_status_2() {
         let words = flags
             .split_whitespace()
             .map(|word| word.replace("DIR", dir.to_str().unwrap()));
-        refused_with(&Vec::from_iter(words), 2, &[says]);
+        assert_fails_with(&Vec::from_iter(words), 2, &[expected_text]);
     }
     let all = [
         "--id or RAFT_KV_ID",
         "--data-dir or RAFT_KV_DATA_DIR",
         "--cluster or RAFT_KV_CLUSTER",
     ];
-    refused(&["serve"], 2, &all);
+    assert_fails(&["serve"], 2, &all);
     assert!(!dir.exists(), "nothing was made for wrong flags");
 }
 
@@ -112,10 +112,10 @@ fn flags_override_the_environment_which_overrides_the_file() {
         .env("RAFT_KV_ELECTION_TIMEOUT", "3s")
         .output()
         .unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(0), "{said}");
+    let output_text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(0), "{output_text}");
     assert_eq!(
-        said,
+        output_text,
         "id = 1 # file\nlisten = \"a:1\" # from --cluster\ndata_dir = \"/from/file\" # file\ncluster = \"1=a:1,2=b:2\" # \
          file\njoin = false # default\nelection_timeout = \"2s\" # flag\nheartbeat = \"80ms\" # environment\nreplace_after = \"15m\" # default\nsnapshot_every = 500000 # \
          default\nsnapshot_bytes = \"64MiB\" # default\nstate_max = \"2GiB\" # default\nvalue_memory = \"256MiB\" # default\nhistory_max = \"2GiB\" # default\nwatch_progress_notify_interval = \"5000ms\" # default\nsegment_bytes = \"16MiB\" # default\nlog_format = \"text\" # \
@@ -123,16 +123,16 @@ fn flags_override_the_environment_which_overrides_the_file() {
          common_name_users = false # default\ninsecure = false # default\nprint_entries = false # default\nexit_with_stdin = false # default\n"
     );
     // The output is a valid configuration file.
-    fs::write(&file, said).unwrap();
+    fs::write(&file, output_text).unwrap();
     let again = run(&["check-config", "--config", file.to_str().unwrap()]);
     assert_eq!(again.status.code(), Some(0));
 }
 
 #[test]
-fn an_error_in_the_file_names_the_file_and_the_option() {
+fn an_error_in_the_config_file_names_the_file_and_the_option() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
-    for (line, says) in [
+    for (line, expected_text) in [
         ("hartbeat = '50ms'", "unexpected argument 'hartbeat'"),
         ("data-dir = 'data'", "unexpected argument 'data-dir'"),
         ("config = 'other.toml'", "unexpected argument 'config'"),
@@ -148,23 +148,23 @@ fn an_error_in_the_file_names_the_file_and_the_option() {
         fs::write(&file, line).unwrap();
         // The file is checked, even if a flag overrides it.
         let flags = ["check-config", "--config", path, "--heartbeat", "50ms"];
-        refused(&flags, 2, &[path, says]);
+        assert_fails(&flags, 2, &[path, expected_text]);
     }
 }
 
 /// The node would stop if connections left it no file descriptor for its log.
 #[test]
-fn connections_leave_files_for_the_log() {
+fn a_connection_flood_leaves_file_descriptors_for_the_log() {
     let home = tempfile::tempdir().unwrap();
     let port = port();
     let mut limited = hermetic_command("sh");
     limited.args(["-c", "ulimit -n 200 && exec \"$0\" \"$@\""]);
     limited.arg(command().get_program());
-    limited.args(alone(home.path(), port));
+    limited.args(single_node_arguments(home.path(), port));
     // A new log file for each 64 KiB.
     limited.args(["--segment-bytes", "64KiB"]);
     let mut node = Node::spawn(limited.stderr(Stdio::piped()));
-    node.says("node started");
+    node.wait_for_log_line("node started");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let address = format!("127.0.0.1:{port}");
     let client = runtime.block_on(async { client_of(&address) });
@@ -193,7 +193,8 @@ fn the_data_directory_becomes_private() {
     let dir = home.path().join("data");
     fs::create_dir(&dir).unwrap();
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
-    start(&alone(&dir, port())).says("all users could open the data directory");
+    start(&single_node_arguments(&dir, port()))
+        .wait_for_log_line("all users could open the data directory");
     let mode = fs::metadata(&dir).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
@@ -207,7 +208,7 @@ fn an_error_about_the_files_of_another_user_has_a_hint() {
     let chmod = |mode| fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
 
     chmod(0o000);
-    let output = run_unprivileged(command().args(alone(&dir, port())));
+    let output = run_unprivileged(command().args(single_node_arguments(&dir, port())));
     // Otherwise, the directory could not be deleted.
     chmod(0o700);
 
@@ -216,7 +217,7 @@ fn an_error_about_the_files_of_another_user_has_a_hint() {
 }
 
 /// The output or the error of `check-config` with only these environment variables.
-fn with_variables(variables: &[(&str, &str)]) -> Result<String, String> {
+fn check_config_with_env(variables: &[(&str, &str)]) -> Result<String, String> {
     let output = command()
         .arg("check-config")
         .envs(variables.iter().copied())
@@ -239,17 +240,19 @@ fn variables_of_etcd_cause_warnings_without_their_values() {
     ];
     let home = tempfile::tempdir().unwrap();
     let mut serve = command();
-    serve.args(alone(home.path(), port())).envs(variables);
+    serve
+        .args(single_node_arguments(home.path(), port()))
+        .envs(variables);
     let node = Node::spawn(&mut serve);
-    let warning = node.says("ETCD_CLIENT_CERT_AUTH is ignored");
+    let warning = node.wait_for_log_line("ETCD_CLIENT_CERT_AUTH is ignored");
     assert!(warning.contains("--tls-dir"), "{warning}");
 
     // These commands fail, because they have only the variables of etcd.
     for verb in ["serve", "check-config"] {
         let output = command().arg(verb).envs(variables).output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(said.matches("ETCD_").count(), 1, "{said}");
-        assert!(!said.contains("secret"), "{said}");
+        let output_text = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output_text.matches("ETCD_").count(), 1, "{output_text}");
+        assert!(!output_text.contains("secret"), "{output_text}");
     }
 }
 
@@ -268,31 +271,43 @@ fn empty_variables_are_unset_and_switches_accept_1_and_0() {
         let mut variables: Vec<_> = all.iter().map(|name| (name.as_str(), "")).collect();
         variables.extend([("RAFT_KV_ID", "1"), ("RAFT_KV_DATA_DIR", "/data")]);
         variables.extend(given);
-        with_variables(&variables).unwrap()
+        check_config_with_env(&variables).unwrap()
     };
-    let said = run(&[("RAFT_KV_CLUSTER", "1=a:1")]);
-    assert!(said.contains("join = false # default"), "{said}");
-    assert!(said.contains("heartbeat = \"100ms\" # default"), "{said}");
+    let output_text = run(&[("RAFT_KV_CLUSTER", "1=a:1")]);
+    assert!(
+        output_text.contains("join = false # default"),
+        "{output_text}"
+    );
+    assert!(
+        output_text.contains("heartbeat = \"100ms\" # default"),
+        "{output_text}"
+    );
     for on in ["1", "true", "yes"] {
-        let said = run(&[("RAFT_KV_JOIN", on), ("RAFT_KV_LISTEN", "a:1")]);
-        assert!(said.contains("join = true # environment"), "{said}");
+        let output_text = run(&[("RAFT_KV_JOIN", on), ("RAFT_KV_LISTEN", "a:1")]);
+        assert!(
+            output_text.contains("join = true # environment"),
+            "{output_text}"
+        );
     }
     // A variable overrides the file, also to turn something off.
-    let said = run(&[
+    let output_text = run(&[
         ("RAFT_KV_CONFIG", file.path().to_str().unwrap()),
         ("RAFT_KV_JOIN", "0"),
     ]);
-    assert!(said.contains("join = false # environment"), "{said}");
+    assert!(
+        output_text.contains("join = false # environment"),
+        "{output_text}"
+    );
 }
 
 #[test]
-fn an_error_about_a_variable_names_it() {
+fn an_error_in_an_environment_variable_names_the_variable() {
     let good = [
         ("RAFT_KV_ID", "1"),
         ("RAFT_KV_DATA_DIR", "/data"),
         ("RAFT_KV_CLUSTER", "1=a:1"),
     ];
-    for (name, value, says) in [
+    for (name, value, expected_text) in [
         ("RAFT_KV_ID", "one", "invalid digit"),
         ("RAFT_KV_ID", "0", "at least 1"),
         ("RAFT_KV_ID", "7", "does not list this node (7)"),
@@ -313,8 +328,11 @@ fn an_error_about_a_variable_names_it() {
     ] {
         let mut variables = good.to_vec();
         variables.push((name, value));
-        let said = with_variables(&variables).unwrap_err();
-        assert!(said.contains(name) && said.contains(says), "{name}: {said}");
+        let output_text = check_config_with_env(&variables).unwrap_err();
+        assert!(
+            output_text.contains(name) && output_text.contains(expected_text),
+            "{name}: {output_text}"
+        );
     }
     // An error in a flag is not attributed to a variable.
     let output = command()
@@ -322,18 +340,18 @@ fn an_error_about_a_variable_names_it() {
         .env("RAFT_KV_ID", "1")
         .output()
         .unwrap();
-    let said = error_of(&output);
+    let output_text = error_of(&output);
     assert!(
-        said.contains("--id") && !said.contains("RAFT_KV_ID"),
-        "{said}"
+        output_text.contains("--id") && !output_text.contains("RAFT_KV_ID"),
+        "{output_text}"
     );
 }
 
 /// An empty RUST_LOG counts as unset. It does not hide all messages.
 #[test]
-fn the_filter_of_log_lines_is_checked() {
+fn an_invalid_rust_log_is_rejected_and_an_empty_one_is_ignored() {
     let home = tempfile::tempdir().unwrap();
-    let arguments = alone(&home.path().join("n1"), port());
+    let arguments = single_node_arguments(&home.path().join("n1"), port());
     let output = finish(
         command()
             .args(&arguments)
@@ -346,25 +364,25 @@ fn the_filter_of_log_lines_is_checked() {
 
     let mut command = command();
     command.args(&arguments).env("RUST_LOG", "");
-    Node::spawn(&mut command).says("INFO");
+    Node::spawn(&mut command).wait_for_log_line("INFO");
 }
 
 #[test]
 fn a_log_level_for_raft_kv_covers_the_crates_of_the_node() {
     let home = tempfile::tempdir().unwrap();
     let mut command = command();
-    command.args(alone(&home.path().join("n1"), port()));
+    command.args(single_node_arguments(&home.path().join("n1"), port()));
     command.env("RUST_LOG", "off,raft_kv=info");
-    Node::spawn(&mut command).says("node started");
+    Node::spawn(&mut command).wait_for_log_line("node started");
 }
 
 #[test]
 fn a_log_level_for_one_module_keeps_the_default_for_the_others() {
     let home = tempfile::tempdir().unwrap();
     let mut command = command();
-    command.args(alone(&home.path().join("n1"), port()));
+    command.args(single_node_arguments(&home.path().join("n1"), port()));
     command.env("RUST_LOG", "raft_log=debug");
-    Node::spawn(&mut command).says("node started");
+    Node::spawn(&mut command).wait_for_log_line("node started");
 }
 
 #[test]
@@ -372,8 +390,8 @@ fn a_port_in_use_causes_exit_status_1() {
     let home = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    refused_with(
-        &alone(&home.path().join("n1"), port),
+    assert_fails_with(
+        &single_node_arguments(&home.path().join("n1"), port),
         1,
         &[&port.to_string(), "--listen"],
     );
@@ -384,12 +402,16 @@ fn a_port_in_use_causes_exit_status_1() {
 fn an_unusable_data_directory_causes_exit_status_3() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("n1");
-    let arguments = alone(&dir, port());
+    let arguments = single_node_arguments(&dir, port());
     let node = start(&arguments);
-    node.says("role=\"leader\"");
-    refused_with(&alone(&dir, port()), 3, &["in use by another process"]);
+    node.wait_for_log_line("role=\"leader\"");
+    assert_fails_with(
+        &single_node_arguments(&dir, port()),
+        3,
+        &["in use by another process"],
+    );
     node.signal(Signal::TERM);
-    assert_eq!(node.status(), Some(0));
+    assert_eq!(node.wait_for_exit(), Some(0));
 
     // The directory of another node.
     let other = arguments.iter().map(|argument| match argument.as_str() {
@@ -397,7 +419,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
         list if list.starts_with("1=") => list.replacen("1=", "2=", 1),
         other => other.to_owned(),
     });
-    refused_with(
+    assert_fails_with(
         &other.collect::<Vec<_>>(),
         3,
         &["belongs to node 1", "node 2"],
@@ -407,13 +429,21 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     let foreign = home.path().join("photos");
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("cat.jpg"), "cat").unwrap();
-    refused_with(&alone(&foreign, port()), 3, &["cat.jpg", "an empty one"]);
+    assert_fails_with(
+        &single_node_arguments(&foreign, port()),
+        3,
+        &["cat.jpg", "an empty one"],
+    );
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1, "left as it was");
     let file = foreign.join("cat.jpg");
-    refused_with(&alone(&file, port()), 3, &[file.to_str().unwrap()]);
+    assert_fails_with(
+        &single_node_arguments(&file, port()),
+        3,
+        &[file.to_str().unwrap()],
+    );
 
     // A corrupt log. It was closed cleanly, so every byte of it must be there.
-    let mut damaged = 0;
+    let mut corrupt = 0;
     let mut files = Vec::new();
     for file in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
         let mut bytes = fs::read(file.path()).unwrap();
@@ -425,13 +455,13 @@ fn an_unusable_data_directory_causes_exit_status_3() {
             .filter(|byte| **byte != 0)
             .for_each(|byte| {
                 *byte ^= 0x55;
-                damaged += 1;
+                corrupt += 1;
             });
         fs::write(file.path(), &bytes).unwrap();
         files.push((file.path(), bytes));
     }
-    assert!(damaged > 50);
-    refused_with(&arguments, 3, &["corrupt"]);
+    assert!(corrupt > 50);
+    assert_fails_with(&arguments, 3, &["corrupt"]);
     for (path, bytes) in files {
         assert!(fs::read(&path).unwrap() == bytes, "{path:?} was changed");
     }
@@ -440,13 +470,13 @@ fn an_unusable_data_directory_causes_exit_status_3() {
 #[test]
 fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
     let home = tempfile::tempdir().unwrap();
-    let mut arguments = alone(&home.path().join("n1"), port());
+    let mut arguments = single_node_arguments(&home.path().join("n1"), port());
     for signal in [Signal::TERM, Signal::INT] {
         let node = start(&arguments);
-        node.says("neither encrypted nor authenticated");
-        node.says("role=\"leader\"");
+        node.wait_for_log_line("neither encrypted nor authenticated");
+        node.wait_for_log_line("role=\"leader\"");
         node.signal(signal);
-        assert_eq!(node.status(), Some(0), "{signal:?}");
+        assert_eq!(node.wait_for_exit(), Some(0), "{signal:?}");
     }
     // The directory contains the membership now, so the list is not needed.
     let list = arguments
@@ -458,7 +488,7 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
     arguments.push("--exit-with-stdin".into());
     arguments.extend(["--log-format".into(), "json".into()]);
     let mut node = start(&arguments);
-    let line = node.says("\"leader\"");
+    let line = node.wait_for_log_line("\"leader\"");
     assert!(line.starts_with('{'), "{line}");
     node.process
         .stdin
@@ -467,7 +497,7 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
         .write_all(b"something\n")
         .unwrap();
     drop(node.process.stdin.take());
-    assert_eq!(node.status(), Some(0));
+    assert_eq!(node.wait_for_exit(), Some(0));
 }
 
 #[test]
@@ -475,11 +505,11 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
     let home = tempfile::tempdir().unwrap();
     let old = port();
     let new = port();
-    let node = start(&alone(home.path(), old));
-    node.says("role=\"leader\"");
+    let node = start(&single_node_arguments(home.path(), old));
+    node.wait_for_log_line("role=\"leader\"");
     drop(node);
-    let node = start(&alone(home.path(), new));
-    let line = node.says("`cluster` differs from the membership");
+    let node = start(&single_node_arguments(home.path(), new));
+    let line = node.wait_for_log_line("`cluster` differs from the membership");
     for list in [
         format!("membership=\"1=127.0.0.1:{old}\""),
         format!("cluster=\"1=127.0.0.1:{new}\""),
@@ -496,7 +526,7 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
 fn a_failed_sync_causes_exit_status_3() {
     let home = tempfile::tempdir().unwrap();
     for (failed, sync) in (1..40).enumerate() {
-        let mut arguments = alone(&home.path().join(sync.to_string()), port());
+        let mut arguments = single_node_arguments(&home.path().join(sync.to_string()), port());
         arguments.push("--exit-with-stdin".into());
         let inject = format!("inject=fsync,fdatasync:error=EIO:when={sync}");
         let strace = [
@@ -566,8 +596,8 @@ fn a_lost_data_directory_causes_exit_status_3() {
     ];
     let nodes = lose.iter().enumerate().map(|(number, lose)| {
         let dir = home.path().join(number.to_string());
-        let node = start(&alone(&dir, port()));
-        node.says("membership committed");
+        let node = start(&single_node_arguments(&dir, port()));
+        node.wait_for_log_line("membership committed");
         // This is the last file that a new node writes.
         while !dir.join("members").exists() {
             std::thread::sleep(std::time::Duration::from_millis(5));
@@ -576,12 +606,12 @@ fn a_lost_data_directory_causes_exit_status_3() {
         (node, dir)
     });
     for (node, dir) in nodes.collect::<Vec<_>>() {
-        let last = node.says("error: ");
+        let last = node.wait_for_log_line("error: ");
         assert!(
             last.contains(&format!("{} was deleted", dir.display())),
             "{last}"
         );
-        assert_eq!(node.status(), Some(3), "{last}");
+        assert_eq!(node.wait_for_exit(), Some(3), "{last}");
     }
 }
 
@@ -607,32 +637,32 @@ fn hang_the_disk(node: &Node) -> Process {
 fn a_hanging_disk_does_not_prevent_a_stop() {
     let home = tempfile::tempdir().unwrap();
     for (name, again) in [("patient", false), ("twice", true)] {
-        let node = start(&alone(&home.path().join(name), port()));
-        node.says("membership committed");
+        let node = start(&single_node_arguments(&home.path().join(name), port()));
+        node.wait_for_log_line("membership committed");
         let mut tracer = hang_the_disk(&node);
         let told = Instant::now();
         node.signal(Signal::TERM);
-        let (status, says) = if again {
+        let (status, expected_text) = if again {
             // Sent at once, so that the process ends before the node has begun to close its log.
             // Either signal may be handled first.
             node.signal(Signal::INT);
             (1, " again: stopped at once")
         } else {
-            node.says("SIGTERM: stopping");
+            node.wait_for_log_line("SIGTERM: stopping");
             (3, "the disk does not respond")
         };
-        let line = node.says(says);
+        let line = node.wait_for_log_line(expected_text);
         assert!(line.starts_with("error: "), "{line}");
         assert!(told.elapsed() < Duration::from_secs(30), "{line}");
         // A thread that a tracer stops cannot exit, unlike one that waits for a disk.
         tracer.kill().unwrap();
-        assert_eq!(node.status(), Some(status), "{line}");
+        assert_eq!(node.wait_for_exit(), Some(status), "{line}");
     }
 }
 
 /// The test acts as systemd, with a socket in a folder and with an abstract one.
 #[test]
-fn the_supervisor_is_notified_of_each_state() {
+fn systemd_gets_ready_status_watchdog_and_stopping_notifications() {
     let home = tempfile::tempdir().unwrap();
     let path = socket_path(home.path());
     let name = format!("raft-kv-test-{}", std::process::id());
@@ -644,7 +674,7 @@ fn the_supervisor_is_notified_of_each_state() {
         let socket = socket.unwrap();
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let errors = home.path().join("stderr");
-        let hears = || {
+        let next_notification = || {
             let mut message = [0; 256];
             let bytes = loop {
                 match socket.recv(&mut message) {
@@ -655,10 +685,10 @@ fn the_supervisor_is_notified_of_each_state() {
             };
             Some(String::from_utf8(message[..bytes].to_vec()).unwrap())
         };
-        let until = |wanted: &str| {
+        let wait_until = |wanted: &str| {
             let mut between = Vec::new();
             loop {
-                let message = hears().unwrap_or_else(|| {
+                let message = next_notification().unwrap_or_else(|| {
                     let errors = fs::read_to_string(&errors).unwrap_or_default();
                     panic!("no {wanted} after {between:?}:\n{errors}")
                 });
@@ -670,32 +700,32 @@ fn the_supervisor_is_notified_of_each_state() {
         };
         let mut command = command();
         command
-            .args(alone(&home.path().join("n1"), port()))
+            .args(single_node_arguments(&home.path().join("n1"), port()))
             .env("NOTIFY_SOCKET", variable)
             .env("WATCHDOG_USEC", "300000")
             .stderr(fs::File::create(&errors).unwrap());
         let node = Node::spawn(&mut command);
-        assert_eq!(until("READY=1"), [""; 0]);
-        until("STATUS=leader in term ");
-        until("WATCHDOG=1");
+        assert_eq!(wait_until("READY=1"), [""; 0]);
+        wait_until("STATUS=leader in term ");
+        wait_until("WATCHDOG=1");
         node.signal(Signal::STOP);
         // Discard the messages from before the pause. A paused process sends no more.
         socket
             .set_read_timeout(Some(Duration::from_secs(1)))
             .unwrap();
-        while hears().is_some() {}
+        while next_notification().is_some() {}
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let continued = Instant::now();
         node.signal(Signal::CONT);
-        until("WATCHDOG=1");
+        wait_until("WATCHDOG=1");
         node.signal(Signal::TERM);
-        let more = until("STOPPING=1");
+        let more = wait_until("STOPPING=1");
         // Watchdog resets come every 100 ms. The node does not send those that it missed during the
         // pause: they could fill the queue of the socket.
         let resets = more.iter().filter(|message| *message == "WATCHDOG=1");
         let resets_max = continued.elapsed().as_millis() / 100 + 1;
         assert!(resets.count() as u128 <= resets_max, "{more:?}");
-        let status = node.status();
+        let status = node.wait_for_exit();
         let errors = fs::read_to_string(&errors).unwrap();
         assert_eq!(status, Some(0), "{errors}");
     }

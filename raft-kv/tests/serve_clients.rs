@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::Exit;
-use raft_kv::client::{WriteError, WriteRefusal, raw};
+use raft_kv::client::{WriteError, WriteRejection, raw};
 use raft_kv_api::wire::{self, kind};
 use raft_kv_api::{
     Command, Freshness, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation,
@@ -16,14 +16,16 @@ use raft_net_tcp::{Dial, Link, Local, Role};
 use raft_node_replica::Backend;
 use raft_node_runtime::Handle;
 
-use crate::nodes::{Nodes, WAIT_TIMEOUT, client_of, configs, patient_network, soon, until};
+use crate::node_harness::{
+    Nodes, WAIT_TIMEOUT, client_of, configs, network_with_long_timeouts, wait_until, with_timeout,
+};
 
 /// Connects as a client with a limit on the size of received frames.
 pub(crate) async fn connect(address: &str, frame_bytes_max: u32) -> Link {
-    let mut config = patient_network();
+    let mut config = network_with_long_timeouts();
     config.client.frame_bytes_max = frame_bytes_max;
     let identity = raft_net_tcp::ProcessIdentity::default();
-    let local = move || Local::new(wire::PROTOCOL, identity);
+    let local = move || Local::new(wire::PROTOCOL_VERSIONS, identity);
     let dial = Dial::new(config, Role::Client, local);
     dial.connect(address).await.unwrap()
 }
@@ -38,7 +40,7 @@ pub(crate) fn send(link: &Link, number: u64, request: &Request) {
 /// Waits for the next response to a request, and drops the others.
 pub(crate) async fn response(link: &mut Link, number: u64) -> Response {
     loop {
-        let frame = soon(link.receiver.recv()).await.unwrap();
+        let frame = with_timeout(link.receiver.recv()).await.unwrap();
         if frame.request_id == number {
             return wire::decode_response(frame.body).unwrap();
         }
@@ -46,7 +48,7 @@ pub(crate) async fn response(link: &mut Link, number: u64) -> Response {
 }
 
 /// Retries a command that was applied before the state was full, because its reply was lost.
-async fn a_retry_gets_its_reply(address: &str) {
+async fn assert_retry_gets_cached_reply(address: &str) {
     let mut link = connect(address, 3 << 20).await;
     let mut ask = async |number, command: &Command| {
         send(&link, number, &Request::Write(command.clone()));
@@ -76,13 +78,13 @@ async fn a_retry_gets_its_reply(address: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
+async fn a_leader_at_its_data_limit_rejects_commands_that_add_data() {
     let mut nodes = Nodes::new(1);
     let mut config = nodes.config(1);
     config.state_max = 50_000;
-    let address = nodes.run(config).await;
+    let address = nodes.start_node_with(config).await;
     let client = nodes.client();
-    let full = WriteError::Refused(WriteRefusal::Request(RequestError::StateFull));
+    let full = WriteError::Rejected(WriteRejection::Request(RequestError::StateFull));
     let mut number = 0;
     let error = loop {
         assert!(number < 50, "{number} keys were accepted");
@@ -104,11 +106,11 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     assert!(status.state_bytes >= status.state_max, "{status:?}");
     assert!(status.problems_text().contains("--state-max"), "{status:?}");
 
-    a_retry_gets_its_reply(&address).await;
+    assert_retry_gets_cached_reply(&address).await;
     let _ = client.grant(Duration::from_secs(60)).await.unwrap();
     let all = KeyRange::Prefix("k".into());
     assert_eq!(client.delete(all).await.unwrap().count, number);
-    until(async || client.put("again", "1").await.is_ok()).await;
+    wait_until(async || client.put("again", "1").await.is_ok()).await;
     client.close().await;
     nodes.stop_all().await;
 }
@@ -116,8 +118,8 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
 /// The node has no capacity for all replies at the same time, so the client repeats some reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn more_large_values_than_there_is_room_for_arrive() {
-    let (mut nodes, client) = Nodes::working(1).await;
+async fn large_reads_beyond_the_reply_budget_all_succeed() {
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
     client.put("large", vec![7; 1_000_000]).await.unwrap();
     let reads = (0..300).map(|_| client.get("large").send());
     let reads: tokio::task::JoinSet<_> = reads.collect();
@@ -130,7 +132,7 @@ async fn more_large_values_than_there_is_room_for_arrive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
-    let (mut nodes, client) = Nodes::working(1).await;
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
     client.put("large", vec![0; 100_000]).await.unwrap();
 
     let mut link = connect(&nodes.cluster[&1], 10_000).await;
@@ -147,13 +149,13 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     };
     // Every client first receives the addresses of the members.
     let first = link.receiver.recv().await.unwrap();
-    assert_eq!(first.request_id, wire::NOT_ASKED);
+    assert_eq!(first.request_id, wire::UNSOLICITED_REQUEST_ID);
     ask(1, "small").unwrap();
     assert_eq!(link.receiver.recv().await.unwrap().request_id, 1);
     ask(2, "large").unwrap();
     // The connection may be closed already.
     let _ = ask(3, "small");
-    assert!(soon(link.receiver.recv()).await.is_err());
+    assert!(with_timeout(link.receiver.recv()).await.is_err());
     nodes.stop_all().await;
 }
 
@@ -164,7 +166,7 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
 async fn a_stopping_node_disconnects_its_clients_before_it_waits_for_http_requests() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    let (nodes, _client) = Nodes::working(1).await;
+    let (nodes, _client) = Nodes::start_with_key(1).await;
     let address = &nodes.cluster[&1];
     let mut link = connect(address, 1 << 20).await;
 
@@ -174,26 +176,28 @@ async fn a_stopping_node_disconnects_its_clients_before_it_waits_for_http_reques
                 Content-Length: 1\r\n\r\n";
     http.write_all(head.as_bytes()).await.unwrap();
     let mut interim = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
-    soon(http.read_exact(&mut interim)).await.unwrap();
+    with_timeout(http.read_exact(&mut interim)).await.unwrap();
 
     nodes.running[&1].stop();
-    while soon(link.receiver.recv()).await.is_ok() {}
+    while with_timeout(link.receiver.recv()).await.is_ok() {}
 
     http.write_all(b"?").await.unwrap();
     let mut response = String::new();
-    soon(http.read_to_string(&mut response)).await.unwrap();
+    with_timeout(http.read_to_string(&mut response))
+        .await
+        .unwrap();
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
-    assert_eq!(soon(nodes.running[&1].ended()).await, Exit::Stopped);
+    assert_eq!(with_timeout(nodes.running[&1].ended()).await, Exit::Stopped);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_notify_their_clients_of_a_new_leader() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     let mut links = Vec::new();
     for (&id, address) in &nodes.cluster {
         let mut link = connect(address, 1 << 20).await;
         // Every client first receives the addresses of the members.
-        let first = response(&mut link, wire::NOT_ASKED).await;
+        let first = response(&mut link, wire::UNSOLICITED_REQUEST_ID).await;
         links.push((id, link, first.header.term));
     }
 
@@ -202,7 +206,12 @@ async fn nodes_notify_their_clients_of_a_new_leader() {
 
     for (id, mut link, term) in links {
         if id != leader {
-            while response(&mut link, wire::NOT_ASKED).await.header.term <= term {}
+            while response(&mut link, wire::UNSOLICITED_REQUEST_ID)
+                .await
+                .header
+                .term
+                <= term
+            {}
         }
     }
     nodes.stop_all().await;
@@ -213,7 +222,7 @@ async fn nodes_notify_their_clients_of_a_new_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_its_watches() {
     // A node rejects watches before its cluster is formed.
-    let (mut nodes, _client) = Nodes::working(1).await;
+    let (mut nodes, _client) = Nodes::start_with_key(1).await;
     let mut link = connect(&nodes.cluster[&1], 1 << 20).await;
     let watch = Request::App(KvRequest::Watch(Watch {
         keys: KeyRange::Prefix(Bytes::new()),
@@ -232,7 +241,7 @@ async fn a_node_that_stops_ends_its_watches() {
 
 /// The leader has recorded a shorter time, so each of these renewals needs another record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewal_waits_until_the_state_contains_it() {
+async fn a_lease_renewal_is_acknowledged_only_after_it_is_recorded_in_the_state() {
     let home = tempfile::tempdir().unwrap();
     let mut config = configs(home.path(), 1).remove(0);
     // A renewal fails after two election timeouts.
@@ -259,7 +268,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
 
     // A new leader tracks leases from its next tick on. A record shows that it does.
     let before = ask(Request::Status).await.header.applied;
-    soon(async { while ask(Request::Status).await.header.applied == before {} }).await;
+    with_timeout(async { while ask(Request::Status).await.header.applied == before {} }).await;
 
     for _ in 0..10 {
         let renewed = ask(Request::App(KvRequest::Lease(LeaseRequest::KeepAlive {
@@ -272,7 +281,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
             Ok(Reply::App(KvReply::Lease(LeaseReply::KeptAlive { ttl_ms })))
         );
         // Nobody else writes, so the next command is a record.
-        soon(async {
+        with_timeout(async {
             while ask(Request::Status).await.header.applied == renewed.header.applied {}
         })
         .await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv::client::{Client, raw};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::Admin;
-use raft_kv_api::wire::PROTOCOL;
+use raft_kv_api::wire::PROTOCOL_VERSIONS;
 use raft_kv_api::{Advisor, CLUSTER_VERSION_MAX, KvStatus, NodeRole};
 use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_protocol::release::Release;
@@ -15,21 +15,22 @@ use raft_node_replica::bootstrap::BootstrapError;
 use raft_node_replica::wire::{NodeInfo, encode_node_info};
 use xtask_fixtures::free_ports::{addresses, port};
 
-use crate::nodes::{
-    Nodes, SHORT_TIMEOUT, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
+use crate::node_harness::{
+    Nodes, SHORT_TIMEOUT, admin_rejection, client_of, is_healthy, long_timeout_options,
+    network_with_long_timeouts, stop, wait_until, with_timeout,
 };
 
 /// Polls the status of the node at `address` until the text of its problems satisfies `what`.
-async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bool) {
-    until(async || what(&client.status(address).await.unwrap().problems_text())).await;
+async fn wait_for_problem(client: &Client, address: &str, what: impl Fn(&str) -> bool) {
+    wait_until(async || what(&client.status(address).await.unwrap().problems_text())).await;
 }
 
-async fn until_well(client: &Client, address: &str) {
-    until(async || is_well(&raw::status(client, address).await.unwrap())).await;
+async fn wait_until_healthy(client: &Client, address: &str) {
+    wait_until(async || is_healthy(&raw::status(client, address).await.unwrap())).await;
 }
 
 /// Settings for a node that has the membership in its directory, and so needs no list.
-fn without_list(mut config: ServerConfig) -> ServerConfig {
+fn without_member_list(mut config: ServerConfig) -> ServerConfig {
     config.node.cluster = BTreeMap::new();
     config
 }
@@ -46,7 +47,7 @@ fn add(id: u64, address: &str, voter: bool, force: bool) -> Admin {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_node_is_a_cluster() {
+async fn a_single_node_leads_and_serves_reads_and_writes() {
     let mut nodes = Nodes::start(1).await;
     let client = nodes.client();
     let written = client.put("hello", "world").await.unwrap();
@@ -57,10 +58,10 @@ async fn a_single_node_is_a_cluster() {
 
     // The node measures its directory in the background.
     let status = async || raw::status(&client, &nodes.cluster[&1]).await.unwrap();
-    until(async || status().await.disk_bytes > 0).await;
+    wait_until(async || status().await.disk_bytes > 0).await;
     let status = status().await;
     assert_eq!((status.role, status.keys()), (NodeRole::Leader, Some(1)));
-    assert!(is_well(&status), "{status:?}");
+    assert!(is_healthy(&status), "{status:?}");
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
     // The first log file exists from the start. The next one may not be prepared yet.
     assert!(
@@ -75,7 +76,7 @@ async fn a_single_node_is_a_cluster() {
 async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
-    let syncs_before = syncs(&client, &nodes.cluster).await;
+    let syncs_before = total_syncs(&client, &nodes.cluster).await;
     let mut writes = tokio::task::JoinSet::new();
     for i in 0..500 {
         let client = client.clone();
@@ -98,12 +99,12 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
         "each was applied once, and they were in some order"
     );
     // Group commit: commands that wait together are synced together.
-    let syncs = syncs(&client, &nodes.cluster).await - syncs_before;
+    let syncs = total_syncs(&client, &nodes.cluster).await - syncs_before;
     println!("{syncs} syncs on three nodes for 500 writes");
     assert!(syncs < 500, "{syncs} syncs for 500 writes on three nodes");
 
     let leader = &nodes.cluster[&nodes.leader(&client).await];
-    until(async || {
+    wait_until(async || {
         let members = raw::status(&client, leader).await.unwrap().members;
         let has_all = members
             .iter()
@@ -114,7 +115,7 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
     client.close().await;
 
     nodes.stop_all().await;
-    nodes.start_all(without_list).await;
+    nodes.start_all(without_member_list).await;
     let client = nodes.client();
     for i in [0, 250, 499] {
         let found = client.get(format!("key {i:03}")).await.unwrap();
@@ -125,7 +126,7 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
     nodes.stop_all().await;
 }
 
-async fn syncs(client: &Client, cluster: &BTreeMap<u64, String>) -> u64 {
+async fn total_syncs(client: &Client, cluster: &BTreeMap<u64, String>) -> u64 {
     let mut sum = 0;
     for address in cluster.values() {
         sum += raw::status(client, address).await.unwrap().syncs;
@@ -134,8 +135,8 @@ async fn syncs(client: &Client, cluster: &BTreeMap<u64, String>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_leader_answers_open_requests_and_another_takes_over() {
-    let (mut nodes, client) = Nodes::working(3).await;
+async fn no_write_fails_when_the_leader_stops_gracefully() {
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     let leader = nodes.leader(&client).await;
     let mut writes = tokio::task::JoinSet::new();
     for i in 0..200 {
@@ -160,7 +161,7 @@ async fn a_stopping_leader_answers_open_requests_and_another_takes_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_bootstraps_reports_which_nodes_it_waits_for() {
     let mut nodes = Nodes::new(3);
-    nodes.again(1).await;
+    nodes.start_node(1).await;
     let client = nodes.client();
     let status = client.status(&nodes.cluster[&1]).await.unwrap();
     assert_eq!(status.role, NodeRole::Forming);
@@ -180,11 +181,11 @@ async fn a_node_that_bootstraps_reports_which_nodes_it_waits_for() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_node_does_not_start_and_the_others_continue() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     nodes.stop(2).await;
     std::fs::remove_dir_all(nodes.config(2).node.data_dir).unwrap();
     let wiped = Server::start(nodes.config(2)).await.unwrap();
-    let exit = soon(wiped.ended()).await;
+    let exit = with_timeout(wiped.ended()).await;
     let Exit::Fatal(Fatal::CannotBootstrap(BootstrapError::OtherIncarnation { member, .. })) = exit
     else {
         panic!("{exit}");
@@ -195,7 +196,7 @@ async fn a_wiped_node_does_not_start_and_the_others_continue() {
 }
 
 /// Simulates node 2 with a new data directory, which completes handshakes and does nothing else.
-pub(crate) async fn new_node_2(address: &str) -> Listener {
+pub(crate) async fn fake_new_node_2(address: &str) -> Listener {
     let identity = ProcessIdentity {
         node: 2,
         incarnation: 1,
@@ -208,20 +209,20 @@ pub(crate) async fn new_node_2(address: &str) -> Listener {
             release: release.clone(),
             ..NodeInfo::default()
         }),
-        ..Local::new(PROTOCOL, identity)
+        ..Local::new(PROTOCOL_VERSIONS, identity)
     };
-    let listener = Listener::bind(address, patient_network(), local, AdmitAll);
+    let listener = Listener::bind(address, network_with_long_timeouts(), local, AdmitAll);
     listener.await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_replaced_member_is_not_reported_as_wiped() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     nodes.stop(2).await;
-    let mut listener = new_node_2("127.0.0.1:0").await;
+    let mut listener = fake_new_node_2("127.0.0.1:0").await;
     let add = add(2, &listener.local_addr().to_string(), false, false);
-    let _answers = tokio::spawn(async move {
+    let _accept_task = tokio::spawn(async move {
         let mut links = Vec::new();
         loop {
             links.push(listener.accept().await);
@@ -246,13 +247,13 @@ async fn a_replaced_member_is_not_reported_as_wiped() {
 /// The process goes on, so the system does not close the connections of the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_members_notice_that_a_node_has_stopped() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     // Only the leader sends messages to a follower. The other follower has to notice the stop too.
     let leader = nodes.leader(&client).await;
     let stopped = 1 + leader % 3;
     nodes.stop(stopped).await;
     for id in nodes.running.keys() {
-        until_it_says(&client, &nodes.cluster[id], |error| {
+        wait_for_problem(&client, &nodes.cluster[id], |error| {
             error.contains(&format!("cannot reach node {stopped}"))
         })
         .await;
@@ -264,13 +265,13 @@ async fn all_members_notice_that_a_node_has_stopped() {
 /// stop before it has connected to any other node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_node_that_stops_at_once_is_reported() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     nodes.stop(2).await;
-    let mut listener = new_node_2(&nodes.cluster[&2]).await;
+    let mut listener = fake_new_node_2(&nodes.cluster[&2]).await;
     while listener.accept().await.hello.identity.node != 1 {}
     drop(listener);
     let expected = "node 2 has a new data directory";
-    until_it_says(&client, &nodes.cluster[&1], |error| {
+    wait_for_problem(&client, &nodes.cluster[&1], |error| {
         error.contains("cannot reach node 2") && error.contains(expected)
     })
     .await;
@@ -280,12 +281,12 @@ async fn a_wiped_node_that_stops_at_once_is_reported() {
 /// The advice for a wiped voter would add the standby again as an ordinary learner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
-    let (mut nodes, client) = Nodes::working(1).await;
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
     let address = format!("127.0.0.1:{}", port());
     nodes.cluster.insert(2, address.clone());
-    let mut joining = without_list(nodes.config(2));
+    let mut joining = without_member_list(nodes.config(2));
     joining.node.join = true;
-    nodes.run(joining.clone()).await;
+    nodes.start_node_with(joining.clone()).await;
     raw::admin(&client, add(2, &address, false, false))
         .await
         .unwrap();
@@ -295,8 +296,8 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     raw::admin(&client, flag).await.unwrap();
     nodes.stop(2).await;
     std::fs::remove_dir_all(&joining.node.data_dir).unwrap();
-    nodes.run(joining).await;
-    until_it_says(&client, &nodes.cluster[&1], |error| {
+    nodes.start_node_with(joining).await;
+    wait_for_problem(&client, &nodes.cluster[&1], |error| {
         assert!(!error.contains("member add"), "{error}");
         error.contains("standby 2 has a new data directory")
     })
@@ -308,7 +309,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
-    let (mut nodes, client) = Nodes::steady(3).await;
+    let (mut nodes, client) = Nodes::start_with_stable_leader(3).await;
     let mut second = nodes.config(2);
     second.node.listen = "127.0.0.1:0".to_owned();
     second.node.data_dir = nodes.home.path().join("second");
@@ -316,11 +317,11 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     let address = second.local_addr().to_string();
     let expected = "another process already runs as node 2";
     // The node learns of the duplicate when it has connected to one of the others.
-    until_it_says(&client, &address, |error| error.contains(expected)).await;
+    wait_for_problem(&client, &address, |error| error.contains(expected)).await;
     // The members must not consider the real member lost.
     for address in nodes.cluster.values() {
         let status = raw::status(&client, address).await.unwrap();
-        assert!(is_well(&status), "{status:?}");
+        assert!(is_healthy(&status), "{status:?}");
     }
     client.put("k", "w").await.unwrap();
     stop(&second).await;
@@ -330,8 +331,8 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
 /// An operator has given a new node the id of a running member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_member_that_answers_is_not_replaced_by_mistake() {
-    let (mut nodes, client) = Nodes::steady(3).await;
+async fn a_running_member_is_replaced_only_with_force() {
+    let (mut nodes, client) = Nodes::start_with_stable_leader(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
     let mut other = nodes.config(id);
     other.node.data_dir = nodes.home.path().join("other");
@@ -341,12 +342,12 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let other = Server::start(other).await.unwrap();
     let address = other.local_addr().to_string();
     let add = |force| add(id, &address, false, force);
-    let refused = refusal(&client, add(false)).await;
-    assert!(refused.contains("still answers"), "{refused}");
+    let rejected = admin_rejection(&client, add(false)).await;
+    assert!(rejected.contains("still answers"), "{rejected}");
     // The status has a row for both, and says which one to stop.
     let impostor = async |address: &str| {
         let all = nodes.cluster.values().cloned().chain([address.to_owned()]);
-        let overview = raw::overview(&Client::connect(all, patient()).unwrap()).await;
+        let overview = raw::overview(&Client::connect(all, long_timeout_options()).unwrap()).await;
         assert_eq!(overview.members.len(), 4, "{overview:?}");
         let name = format!("{address}: it has the id of member {id}, but is not a member");
         overview
@@ -357,7 +358,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     assert!(impostor(&address).await);
     raw::admin(&client, add(true)).await.unwrap();
     // Now the old node is the impostor.
-    until(async || impostor(&nodes.cluster[&id]).await).await;
+    wait_until(async || impostor(&nodes.cluster[&id]).await).await;
     stop(&other).await;
     nodes.stop_all().await;
 }
@@ -365,22 +366,22 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn an_unreachable_node_reports_how_to_set_its_address() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
     let mut moved = nodes.config(3);
     moved.node.listen = "127.0.0.1:0".to_owned();
-    let address = nodes.run(moved).await;
+    let address = nodes.start_node_with(moved).await;
     let expected = format!(
         "no member can reach this node at {}, its address in the membership",
         nodes.cluster[&3]
     );
-    until_it_says(&client, &address, |error| error.contains(&expected)).await;
+    wait_for_problem(&client, &address, |error| error.contains(&expected)).await;
     raw::admin(&client, update(3, &address)).await.unwrap();
-    until_well(&client, &address).await;
+    wait_until_healthy(&client, &address).await;
     nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_cluster_is_not_added_and_the_error_explains_how() {
+async fn adding_a_node_of_another_cluster_is_rejected_with_a_hint_to_join() {
     let mut nodes = Nodes::new(2);
     let alone = |mut config: ServerConfig| {
         config.node.cluster.retain(|id, _| *id == config.node.id);
@@ -390,9 +391,9 @@ async fn a_node_of_another_cluster_is_not_added_and_the_error_explains_how() {
     client_of(&nodes.cluster[&2]).put("k", "v").await.unwrap();
     let client = client_of(&nodes.cluster[&1]);
     let add = add(2, &nodes.cluster[&2], true, false);
-    let refused = refusal(&client, add).await;
-    assert!(refused.contains("belongs to cluster"), "{refused}");
-    assert!(refused.contains("start it with --join"), "{refused}");
+    let rejected = admin_rejection(&client, add).await;
+    assert!(rejected.contains("belongs to cluster"), "{rejected}");
+    assert!(rejected.contains("start it with --join"), "{rejected}");
     nodes.stop_all().await;
 }
 
@@ -406,9 +407,9 @@ fn update(id: u64, address: &str) -> Admin {
 
 /// Waits until the node at `address` reports how to correct the address of another node, and does
 /// so.
-async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
+async fn correct_member_address(client: &Client, address: &str, moved: u64, to: &str) {
     let command = format!("`raft-cli member update {moved} {to}`");
-    until_it_says(client, address, |error| error.contains(&command)).await;
+    wait_for_problem(client, address, |error| error.contains(&command)).await;
     raw::admin(client, update(moved, to)).await.unwrap();
 }
 
@@ -416,11 +417,11 @@ async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
-    let (mut nodes, client) = Nodes::working(2).await;
+    let (mut nodes, client) = Nodes::start_with_key(2).await;
     let wrong = addresses(1)[&1].clone();
-    let refused = refusal(&client, update(2, &wrong)).await;
-    assert!(refused.contains("--force"), "{refused}");
-    let other = refusal(&client, update(2, &nodes.cluster[&1])).await;
+    let rejected = admin_rejection(&client, update(2, &wrong)).await;
+    assert!(rejected.contains("--force"), "{rejected}");
+    let other = admin_rejection(&client, update(2, &nodes.cluster[&1])).await;
     assert!(other.contains("address of node 1"), "{other}");
 
     let forced = Admin::UpdateMember {
@@ -429,7 +430,7 @@ async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
         force: true,
     };
     // The change cuts node 2 off, so it may never be committed.
-    until(async || {
+    wait_until(async || {
         let _ = raw::admin(&client.timeout(SHORT_TIMEOUT), forced.clone()).await;
         let status = raw::status(&client, &nodes.cluster[&1]).await.unwrap();
         status.members[1].address != nodes.cluster[&2]
@@ -438,42 +439,42 @@ async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
 
     let mut config = nodes.config(1);
     config.node.dial_override = nodes.cluster.clone();
-    nodes.run(config).await;
+    nodes.start_node_with(config).await;
     raw::admin(&client, update(2, &nodes.cluster[&2]))
         .await
         .unwrap();
-    nodes.again(1).await;
+    nodes.start_node(1).await;
     client.put("k", "w").await.unwrap();
-    until_well(&client, &nodes.cluster[&1]).await;
+    wait_until_healthy(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
 /// With two voters, there is no leader until one is given the new address of the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_the_member_list_gives_the_address_of_a_moved_node() {
-    let (mut nodes, client) = Nodes::working(2).await;
+    let (mut nodes, client) = Nodes::start_with_key(2).await;
     let elsewhere = addresses(1).remove(&1).unwrap();
     let address = elsewhere.replace("127.0.0.1", "localhost");
-    let mut moved = without_list(nodes.config(2));
+    let mut moved = without_member_list(nodes.config(2));
     moved.node.listen = elsewhere;
     moved.node.advertise = Some(address.clone());
-    nodes.run(moved).await;
+    nodes.start_node_with(moved).await;
     let ignored = format!("ignoring a process at {address} that claims to be node 2");
-    until_it_says(&client, &nodes.cluster[&1], |error| {
+    wait_for_problem(&client, &nodes.cluster[&1], |error| {
         error.contains(&ignored)
     })
     .await;
 
     nodes.cluster.insert(2, address.clone());
-    nodes.again(1).await;
-    correct(&client, &nodes.cluster[&1], 2, &address).await;
-    until_well(&client, &nodes.cluster[&1]).await;
+    nodes.start_node(1).await;
+    correct_member_address(&client, &nodes.cluster[&1], 2, &address).await;
+    wait_until_healthy(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_all_new_addresses_continues_with_a_new_member_list() {
-    let (mut nodes, _) = Nodes::working(3).await;
+    let (mut nodes, _) = Nodes::start_with_key(3).await;
     nodes.stop_all().await;
 
     let new = addresses(3);
@@ -485,43 +486,43 @@ async fn a_cluster_with_all_new_addresses_continues_with_a_new_member_list() {
     assert_eq!(found.kv.unwrap().value, "v");
     for (&id, address) in &new {
         let neighbour = &new[&(id % 3 + 1)];
-        correct(&client, neighbour, id, address).await;
+        correct_member_address(&client, neighbour, id, address).await;
     }
     nodes.stop_all().await;
 
     // The membership contains the new addresses, so no list is needed.
-    nodes.start_all(without_list).await;
+    nodes.start_all(without_member_list).await;
     client.put("k", "w").await.unwrap();
-    until_well(&client, &new[&1]).await;
+    wait_until_healthy(&client, &new[&1]).await;
     nodes.stop_all().await;
 }
 
 /// Node 1 was bootstrapped on localhost, and restarted at an address that others can reach. Node 2
 /// is being added.
-struct FoundedOnLocalhost {
+struct BootstrappedOnLocalhost {
     nodes: Nodes,
     client: Client,
     one: String,
     two: String,
 }
 
-impl FoundedOnLocalhost {
+impl BootstrappedOnLocalhost {
     async fn start(advertise: Option<String>) -> Self {
         let one = port();
         let two = port();
         let mut nodes = Nodes::new(0);
         nodes.cluster.insert(1, format!("localhost:{one}"));
-        nodes.again(1).await;
+        nodes.start_node(1).await;
         let one = format!("127.0.0.2:{one}");
         let two = format!("127.0.0.2:{two}");
         let mut first = nodes.config(1);
         first.node.listen = one.clone();
         first.node.advertise = advertise;
-        let mut second = without_list(nodes.config(2));
+        let mut second = without_member_list(nodes.config(2));
         second.node.listen = two.clone();
         second.node.join = true;
-        nodes.run(first).await;
-        nodes.run(second).await;
+        nodes.start_node_with(first).await;
+        nodes.start_node_with(second).await;
         let client = client_of(&one);
         raw::admin(&client, add(2, &two, true, false))
             .await
@@ -534,32 +535,32 @@ impl FoundedOnLocalhost {
         }
     }
 
-    async fn until_both_vote(&self) {
-        until(async || raw::overview(&self.client).await.voters() == Some((2, 2))).await;
+    async fn wait_until_both_vote(&self) {
+        wait_until(async || raw::overview(&self.client).await.voter_counts() == Some((2, 2))).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_bootstrapped_on_localhost_can_add_a_second_node() {
-    let mut cluster = FoundedOnLocalhost::start(None).await;
-    correct(&cluster.client, &cluster.two, 1, &cluster.one).await;
-    cluster.until_both_vote().await;
-    until_well(&cluster.client, &cluster.two).await;
+    let mut cluster = BootstrappedOnLocalhost::start(None).await;
+    correct_member_address(&cluster.client, &cluster.two, 1, &cluster.one).await;
+    cluster.wait_until_both_vote().await;
+    wait_until_healthy(&cluster.client, &cluster.two).await;
     cluster.nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     let nowhere = Some("127.0.0.1:1".to_owned());
-    let mut cluster = FoundedOnLocalhost::start(nowhere).await;
+    let mut cluster = BootstrappedOnLocalhost::start(nowhere).await;
     let client = &cluster.client;
     let one = &cluster.one;
     let two = &cluster.two;
     let command = "`raft-cli member update 1 HOST:PORT`";
-    until_it_says(client, one, |error| error.contains(command)).await;
-    until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;
+    wait_for_problem(client, one, |error| error.contains(command)).await;
+    wait_for_problem(client, two, |error| error.contains("cannot reach node 1")).await;
     raw::admin(client, update(1, one)).await.unwrap();
-    cluster.until_both_vote().await;
-    until_well(client, one).await;
+    cluster.wait_until_both_vote().await;
+    wait_until_healthy(client, one).await;
     cluster.nodes.stop_all().await;
 }

@@ -8,8 +8,8 @@ use xtask_fixtures::free_ports::port;
 use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::Signal;
 
-use crate::binary::{Node, alone, command};
-use crate::nodes::client_of;
+use crate::binary_harness::{Node, command, single_node_arguments};
+use crate::node_harness::client_of;
 
 fn start(arguments: &[String], stderr: PipeWriter) -> Node {
     let mut command = command();
@@ -34,10 +34,13 @@ fn a_node_works_and_stops_when_its_log_output_is_not_read() {
         let (reader, stderr) = full_pipe();
         let reader = reader_is_there.then_some(reader);
         let name = format!("reader-{reader_is_there}");
-        let node = start(&alone(&home.path().join(name), port), stderr);
+        let node = start(
+            &single_node_arguments(&home.path().join(name), port),
+            stderr,
+        );
         write(port);
         node.signal(Signal::TERM);
-        assert_eq!(node.status(), Some(0));
+        assert_eq!(node.wait_for_exit(), Some(0));
         drop(reader);
     }
 }
@@ -45,12 +48,12 @@ fn a_node_works_and_stops_when_its_log_output_is_not_read() {
 /// The HTTP/2 library warns of each frame that it does not expect.
 #[cfg(feature = "etcd")]
 #[test]
-fn clients_cannot_fill_the_log() {
+fn unexpected_http2_frames_do_not_flood_the_log_output() {
     use std::io::Read;
 
     let home = tempfile::tempdir().unwrap();
     let port = port();
-    let node = crate::binary::start(&alone(&home.path().join("n1"), port));
+    let node = crate::binary_harness::start(&single_node_arguments(&home.path().join("n1"), port));
     write(port);
     // A ping has 8 bytes of data. The flag says whether it is a response.
     let ping = |flag| [&[0, 0, 8, 6, flag, 0, 0, 0, 0][..], b"whatever"].concat();
@@ -59,14 +62,14 @@ fn clients_cannot_fill_the_log() {
     frames.extend(ping(0));
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(&frames).unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(&ping(1)) {
+    let mut response = Vec::new();
+    while !response.ends_with(&ping(1)) {
         let mut byte = [0];
         stream.read_exact(&mut byte).unwrap();
-        answer.extend(byte);
+        response.extend(byte);
     }
     node.signal(Signal::TERM);
-    let lines = node.log().len();
+    let lines = node.remaining_log_lines().len();
     assert!(lines < 50, "{lines} lines");
 }
 
@@ -76,8 +79,11 @@ fn a_node_exits_with_its_error_when_its_log_output_is_not_read() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let (_reader, stderr) = full_pipe();
-    let node = start(&alone(&home.path().join("n1"), port), stderr);
-    assert_eq!(node.status(), Some(1));
+    let node = start(
+        &single_node_arguments(&home.path().join("n1"), port),
+        stderr,
+    );
+    assert_eq!(node.wait_for_exit(), Some(1));
 }
 
 #[test]
@@ -86,23 +92,26 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
     let home = tempfile::tempdir().unwrap();
     let port = port();
     let (reader, stderr) = full_pipe();
-    let node = start(&alone(&home.path().join("n1"), port), stderr);
+    let node = start(
+        &single_node_arguments(&home.path().join("n1"), port),
+        stderr,
+    );
     write(port);
     // Each of these connections causes a log line.
     for _ in 0..5000 {
-        let mut stranger = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let _ = stranger.write_all(&[b'?'; 64]);
+        let mut unknown_user = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let _ = unknown_user.write_all(&[b'?'; 64]);
     }
     let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
-    let says_so = lines
+    let drop_notice = lines
         .find(|line| line.contains("log lines were dropped"))
         .unwrap();
     assert!(
-        says_so.contains("dropped=") && says_so.contains("ERROR"),
-        "{says_so}"
+        drop_notice.contains("dropped=") && drop_notice.contains("ERROR"),
+        "{drop_notice}"
     );
     node.signal(Signal::TERM);
     let last = lines.last().unwrap();
     assert!(last.ends_with("stopped"), "{last}");
-    assert_eq!(node.status(), Some(0));
+    assert_eq!(node.wait_for_exit(), Some(0));
 }

@@ -22,11 +22,12 @@ use xtask_fixtures::free_ports;
 use xtask_http::Http;
 use xtask_process::{Process, Signal, hermetic_command, usage};
 
-use crate::binary;
-use crate::nodes::{
-    SHORT_TIMEOUT, config, is_well, patient, patient_network, refusal, soon, steady, stop, until,
+use crate::binary_harness;
+use crate::node_harness::{
+    SHORT_TIMEOUT, admin_rejection, config, is_healthy, long_timeout_options,
+    network_with_long_timeouts, stop, wait_until, with_stable_leader, with_timeout,
 };
-use crate::processes::Processes;
+use crate::process_harness::Processes;
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {
@@ -47,7 +48,7 @@ impl Nodes {
         };
         for id in 1..=3 {
             nodes.ca.node(id);
-            nodes.again(id, change(nodes.config(id))).await;
+            nodes.start_node_with(id, change(nodes.config(id))).await;
         }
         nodes
     }
@@ -58,7 +59,7 @@ impl Nodes {
 
     /// The settings of a node with TLS.
     pub(crate) fn config(&self, id: u64) -> ServerConfig {
-        let mut config = steady(config(self.home.path(), id, &self.cluster).into());
+        let mut config = with_stable_leader(config(self.home.path(), id, &self.cluster).into());
         // A handshake may take two heartbeats, and is slow without optimization.
         config.node.heartbeat = Duration::from_millis(500);
         config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
@@ -66,7 +67,7 @@ impl Nodes {
     }
 
     /// Starts a node for the first time or again.
-    pub(crate) async fn again(&mut self, id: u64, config: ServerConfig) {
+    pub(crate) async fn start_node_with(&mut self, id: u64, config: ServerConfig) {
         self.stop(id).await;
         let server = Server::start(config).await.unwrap();
         self.running.insert(id, server);
@@ -80,40 +81,40 @@ impl Nodes {
     }
 
     /// Restarts one node after the other. Each has to know a leader before the next one stops.
-    async fn restart(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
+    async fn rolling_restart(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
         for id in 1..=3 {
-            self.again(id, change(self.config(id))).await;
-            soon(self.running[&id].ready()).await.unwrap();
+            self.start_node_with(id, change(self.config(id))).await;
+            with_timeout(self.running[&id].ready()).await.unwrap();
         }
     }
 
     /// Makes all running nodes reload their certificates at once.
-    async fn reload(&self) {
+    async fn reload_certificates(&self) {
         for server in self.running.values() {
             server.reload_certificates().await;
         }
     }
 
     pub(crate) fn client(&self, certificates: Option<PathBuf>) -> Client {
-        let mut options = patient();
+        let mut options = long_timeout_options();
         options.tls_dir = certificates;
         Client::connect(self.cluster.values().cloned(), options).unwrap()
     }
 }
 
 /// Changes settings for a test that waits for several election timeouts.
-pub(crate) fn hasty(mut config: ServerConfig) -> ServerConfig {
+pub(crate) fn with_short_election_timeout(mut config: ServerConfig) -> ServerConfig {
     config.node.election_timeout = Duration::from_millis(500);
     config.node.heartbeat = Duration::from_millis(50);
     config
 }
 
-pub(crate) fn plain(mut config: ServerConfig) -> ServerConfig {
+pub(crate) fn without_tls(mut config: ServerConfig) -> ServerConfig {
     config.node.tls_dir = None;
     config
 }
 
-pub(crate) fn migrating(mut config: ServerConfig) -> ServerConfig {
+pub(crate) fn with_tls_migration(mut config: ServerConfig) -> ServerConfig {
     config.node.tls_migrate = true;
     config
 }
@@ -148,20 +149,20 @@ impl Counter {
 
     async fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        soon(self.task).await.unwrap()
+        with_timeout(self.task).await.unwrap()
     }
 }
 
 /// No step interrupts the clients, and each change is applied once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca() {
-    let mut nodes = Nodes::start(plain).await;
+async fn a_running_cluster_migrates_to_tls_and_rotates_its_certificates_and_ca() {
+    let mut nodes = Nodes::start(without_tls).await;
     let client = nodes.client(None);
     client.put("count", "0").await.unwrap();
     let counters = [Counter::start(client.clone()), Counter::start(client)];
 
-    nodes.restart(migrating).await;
+    nodes.rolling_restart(with_tls_migration).await;
     let web = nodes.ca.user("web");
     let secure = nodes.client(Some(web.clone()));
     let status = secure.status(&nodes.cluster[&1]).await.unwrap();
@@ -180,7 +181,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     }
     for address in nodes.cluster.values() {
         let done = "no connection without TLS is open";
-        until(async || {
+        wait_until(async || {
             secure
                 .status(address)
                 .await
@@ -190,14 +191,14 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
         })
         .await;
     }
-    nodes.restart(|config| config).await;
+    nodes.rolling_restart(|config| config).await;
 
     // New certificates of the same CA.
     for id in 1..=3 {
         nodes.ca.node(id);
     }
     nodes.ca.user("web");
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     // A new CA: trust it, use it, and then forget the old one. It replaces files in the same
     // directories.
     let new = Authority::new(&nodes.certificates(""));
@@ -206,25 +207,25 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     for dir in dirs.iter().chain([&web]) {
         replace(&dir.join("ca.crt"), &both);
     }
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     for id in 1..=3 {
         new.node(id);
     }
     new.user("web");
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     for dir in dirs.iter().chain([&web]) {
         replace(&dir.join("ca.crt"), &new.pem());
     }
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     // New connections, also between the nodes.
-    nodes.restart(|config| config).await;
+    nodes.rolling_restart(|config| config).await;
     for counter in more {
         total += counter.finish().await;
     }
     let secure = nodes.client(Some(web));
     let count = secure.get("count").await.unwrap().kv.unwrap().value;
     assert_eq!(count, total.to_string());
-    until(async || is_well(&raw::status(&secure, &nodes.cluster[&1]).await.unwrap())).await;
+    wait_until(async || is_healthy(&raw::status(&secure, &nodes.cluster[&1]).await.unwrap())).await;
 }
 
 /// The leader requires the certificate of the new node's id, whichever process listens at the
@@ -261,14 +262,18 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
         force: false,
     };
     // The leader rejects admin requests until it has caught up after its start.
-    soon(raw::admin(&admin, Admin::HashState)).await.unwrap();
-    let why = refusal(&admin, add(4, &other)).await;
+    with_timeout(raw::admin(&admin, Admin::HashState))
+        .await
+        .unwrap();
+    let why = admin_rejection(&admin, add(4, &other)).await;
     assert!(
         why.contains("5.node.raft-kv.internal") && why.contains("4.node.raft-kv.internal"),
         "{why}"
     );
-    soon(raw::admin(&admin, add(5, &other))).await.unwrap();
-    soon(other.ready()).await.unwrap();
+    with_timeout(raw::admin(&admin, add(5, &other)))
+        .await
+        .unwrap();
+    with_timeout(other.ready()).await.unwrap();
     // Embedded nodes make the same check as the binary.
     let mut open = join(6, PathBuf::new());
     open.node.listen = "0.0.0.0:0".into();
@@ -284,10 +289,12 @@ async fn clients_need_a_certificate() {
     let nodes = Nodes::start(|config| config).await;
     let known = nodes.client(Some(nodes.ca.user("web")));
     known.put("a", "1").await.unwrap();
-    let stranger = nodes.certificates("stranger");
-    std::fs::create_dir(&stranger).unwrap();
-    replace(&stranger.join("ca.crt"), &nodes.ca.pem());
-    let client = nodes.client(Some(stranger.clone())).timeout(SHORT_TIMEOUT);
+    let unknown_user = nodes.certificates("stranger");
+    std::fs::create_dir(&unknown_user).unwrap();
+    replace(&unknown_user.join("ca.crt"), &nodes.ca.pem());
+    let client = nodes
+        .client(Some(unknown_user.clone()))
+        .timeout(SHORT_TIMEOUT);
     let error = client.get("a").await.unwrap_err().to_string();
     assert!(
         error.contains("log in with a certificate or a token"),
@@ -297,11 +304,16 @@ async fn clients_need_a_certificate() {
     // A claim in the hello does not help.
     let claims = || Local {
         application: "x".into(),
-        ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
+        ..Local::new(
+            raft_kv_api::wire::PROTOCOL_VERSIONS,
+            ProcessIdentity::default(),
+        )
     };
-    let tls = Arc::new(Tls::for_client(&stranger).unwrap());
-    let dial = Dial::new(patient_network(), Role::Client, claims).transport(tls);
-    let error = soon(dial.connect(&nodes.cluster[&1])).await.unwrap_err();
+    let tls = Arc::new(Tls::for_client(&unknown_user).unwrap());
+    let dial = Dial::new(network_with_long_timeouts(), Role::Client, claims).transport(tls);
+    let error = with_timeout(dial.connect(&nodes.cluster[&1]))
+        .await
+        .unwrap_err();
     assert!(
         error
             .to_string()
@@ -314,7 +326,7 @@ async fn clients_need_a_certificate() {
 /// Unauthenticated clients get a response, and do not keep the slots of authorized users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs openssl"]
-async fn strangers_do_not_block_the_pages() {
+async fn unauthenticated_clients_do_not_block_the_metrics_page() {
     use std::io::Write;
     use std::process::Stdio;
 
@@ -322,7 +334,7 @@ async fn strangers_do_not_block_the_pages() {
     let certificate = nodes.ca.user("web");
     let address = nodes.cluster[&1].clone();
     let asked = tokio::task::spawn_blocking(move || {
-        let strangers = (0..70).map(|_| {
+        let unauthenticated_clients = (0..70).map(|_| {
             let mut openssl = hermetic_command("openssl")
                 .args(["s_client", "-quiet", "-connect", &address])
                 .stdin(Stdio::piped())
@@ -334,10 +346,10 @@ async fn strangers_do_not_block_the_pages() {
             openssl.stdin.as_mut().unwrap().write_all(request).unwrap();
             Process::from(openssl)
         });
-        let strangers: Vec<_> = strangers.collect();
+        let unauthenticated_clients: Vec<_> = unauthenticated_clients.collect();
         std::thread::sleep(Duration::from_secs(1));
         let status = metrics_status(&certificate, &address);
-        drop(strangers);
+        drop(unauthenticated_clients);
         status
     });
     assert_eq!(asked.await.unwrap(), 200);
@@ -352,30 +364,30 @@ pub(crate) fn metrics_status(certificate: &Path, address: &str) -> u16 {
 /// etcd CVE-2020-15136: some connections did not verify the other side. The same code follows a
 /// hint to the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_refuse_an_impostor_at_every_address() {
+async fn clients_refuse_an_untrusted_certificate_at_every_address() {
     let nodes = Nodes::start(|config| config).await;
     let address = &nodes.cluster[&1];
     let port = address.rsplit_once(':').unwrap().1;
     let other = Authority::new(&nodes.certificates("other"));
     // A client that no node accepts does not wait until its time is over.
-    let mut options = patient();
+    let mut options = long_timeout_options();
     options.timeout = Duration::from_secs(3600);
     options.tls_dir = Some(other.user("web"));
-    let says = "no CA in ca.crt has signed";
+    let expected_text = "no CA in ca.crt has signed";
     for endpoint in [address.clone(), format!("localhost:{port}")] {
         let client = Client::connect([endpoint], options.clone()).unwrap();
-        let error = soon(client.get("a")).await.unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        let error = with_timeout(client.get("a")).await.unwrap_err().to_string();
+        assert!(error.contains(expected_text), "{error}");
     }
     let plain = nodes.client(None).timeout(Duration::from_secs(3600));
-    let error = soon(plain.put("a", "1")).await.unwrap_err();
+    let error = with_timeout(plain.put("a", "1")).await.unwrap_err();
     assert!(matches!(error, WriteError::NotApplied(_)), "{error}");
     assert!(error.to_string().contains("takes TLS only"), "{error}");
     let removal = Admin::RemoveMember {
         id: 3,
         force: false,
     };
-    let error = soon(raw::admin(&plain, removal))
+    let error = with_timeout(raw::admin(&plain, removal))
         .await
         .unwrap_err()
         .to_string();
@@ -383,21 +395,24 @@ async fn clients_refuse_an_impostor_at_every_address() {
     // An address that the client learned later.
     let client = Client::connect(["127.0.0.1:1"], options).unwrap();
     let error = client.status(address).await.unwrap_err().to_string();
-    assert!(error.contains(says), "{error}");
+    assert!(error.contains(expected_text), "{error}");
 }
 
 fn dial(certificates: &Path) -> Dial {
     let local = || Local {
         application: encode_hello("web", None),
-        ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
+        ..Local::new(
+            raft_kv_api::wire::PROTOCOL_VERSIONS,
+            ProcessIdentity::default(),
+        )
     };
     let tls = Tls::for_client(certificates).unwrap();
-    Dial::new(patient_network(), Role::Client, local).transport(Arc::new(tls))
+    Dial::new(network_with_long_timeouts(), Role::Client, local).transport(Arc::new(tls))
 }
 
 /// Connects to a node again and again with the certificate of node 5 and made-up incarnations.
 /// Waits until most connections have ended, and returns all of them.
-async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
+async fn flood_with_peer_connections(certificates: &Path, address: &str) -> Vec<Link> {
     let client = dial(certificates).connect(address).await.unwrap();
     let cluster = client.hello.identity.cluster;
     let mut open = Vec::new();
@@ -409,53 +424,56 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
             incarnation,
             boot: 1,
         };
-        let local = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
-        let dial = Dial::new(patient_network(), Role::Peer, local).transport(tls.clone());
-        open.extend(soon(dial.connect(address)).await);
+        let local = move || Local::new(raft_kv_api::wire::PROTOCOL_VERSIONS, identity);
+        let dial =
+            Dial::new(network_with_long_timeouts(), Role::Peer, local).transport(tls.clone());
+        open.extend(with_timeout(dial.connect(address)).await);
     }
     // A node has one slot, and one more for an earlier data directory.
-    until(async || open.iter().filter(|link| !link.sender.is_closed()).count() <= 2).await;
+    wait_until(async || open.iter().filter(|link| !link.sender.is_closed()).count() <= 2).await;
     open
 }
 
 /// If there were users, the node could have missed that one was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
+async fn a_restarted_node_without_users_serves_stale_reads_without_a_leader() {
     let mut nodes = Nodes::start(|config| config).await;
     let certificate = nodes.ca.user("web");
     let client = nodes.client(Some(certificate.clone()));
-    soon(client.put("a", "1")).await.unwrap();
+    with_timeout(client.put("a", "1")).await.unwrap();
     // This write records that the first one is committed.
-    soon(client.put("b", "2")).await.unwrap();
-    let alone = soon(client.leader()).await.unwrap().node;
+    with_timeout(client.put("b", "2")).await.unwrap();
+    let alone = with_timeout(client.leader()).await.unwrap().node;
     for id in 1..=3 {
         nodes.stop(id).await;
     }
 
-    nodes.again(alone, hasty(nodes.config(alone))).await;
+    nodes
+        .start_node_with(alone, with_short_election_timeout(nodes.config(alone)))
+        .await;
     let client = nodes.client(Some(certificate));
-    let found = soon(client.get("a").stale()).await.unwrap();
+    let found = with_timeout(client.get("a").stale()).await.unwrap();
     assert_eq!(found.kv.unwrap().value, "1");
 }
 
 /// An attacker may have the private key of a removed node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_node_that_is_no_member_keeps_no_member_out() {
+async fn connections_of_a_non_member_do_not_keep_members_out() {
     let mut nodes = Nodes::start(|config| config).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
-    soon(client.put("a", "1")).await.unwrap();
+    with_timeout(client.put("a", "1")).await.unwrap();
     let stolen = nodes.ca.node(5);
     for id in 1..=3 {
         nodes.stop(id).await;
     }
     let mut open = Vec::new();
     for id in 1..=3 {
-        nodes.again(id, nodes.config(id)).await;
-        open.extend(occupy(&stolen, &nodes.cluster[&id]).await);
+        nodes.start_node_with(id, nodes.config(id)).await;
+        open.extend(flood_with_peer_connections(&stolen, &nodes.cluster[&id]).await);
     }
-    soon(client.put("a", "2")).await.unwrap();
+    with_timeout(client.put("a", "2")).await.unwrap();
     drop(open);
 }
 
@@ -474,7 +492,7 @@ async fn connect_all(count: usize, dial: &Dial, address: &str) -> Vec<Link> {
             }
         });
     }
-    soon(connecting.join_all()).await
+    with_timeout(connecting.join_all()).await
 }
 
 /// The connections end over the course of a minute. The first of 60 is enough here.
@@ -485,12 +503,12 @@ async fn connections_end_after_their_ca_was_removed() {
     let old = Authority::new(&nodes.certificates("old"));
     let dir = nodes.certificates("node-1");
     replace(&dir.join("ca.crt"), &(nodes.ca.pem() + &old.pem()));
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     let web = old.user("web");
     replace(&web.join("ca.crt"), &(nodes.ca.pem() + &old.pem()));
     let links = connect_all(60, &dial(&web), &nodes.cluster[&1]).await;
     replace(&dir.join("ca.crt"), &nodes.ca.pem());
-    nodes.reload().await;
+    nodes.reload_certificates().await;
     let mut open = JoinSet::new();
     for mut link in links {
         open.spawn(async move {
@@ -501,12 +519,12 @@ async fn connections_end_after_their_ca_was_removed() {
             }
         });
     }
-    let first = soon(open.join_next()).await.unwrap().unwrap();
+    let first = with_timeout(open.join_next()).await.unwrap().unwrap();
     assert_eq!(first, CloseReason::Remote(Refusal::Finished));
 }
 
 #[test]
-fn an_open_address_needs_certificates_or_consent() {
+fn a_public_listen_address_needs_tls_or_the_insecure_flag() {
     let home = tempfile::tempdir().unwrap();
     let data = home.path().join("data");
     let certificates = Authority::new(home.path()).node(1);
@@ -515,42 +533,43 @@ fn an_open_address_needs_certificates_or_consent() {
     let serve = ["serve", "--id", "1", "--join", "--data-dir", data_dir];
     let with = |more: &[&'static str]| [&serve[..], more].concat();
     let open = with(&["--listen", "0.0.0.0:0"]);
-    let says = [
+    let expected_text = [
         "0.0.0.0:",
         "can be reached by others",
         "--tls-dir",
         "--insecure",
     ];
-    binary::refused(&open, 2, &says);
+    binary_harness::assert_fails(&open, 2, &expected_text);
     assert!(!data.exists());
-    binary::refused(
+    binary_harness::assert_fails(
         &with(&["--listen", "127.0.0.1:0", "--tls-migrate"]),
         2,
         &["needs --tls-dir"],
     );
     let secure = [&open[..], &["--tls-dir", tls_dir]].concat();
-    binary::refused(&[&secure[..], &["--insecure"]].concat(), 2, &["either"]);
+    binary_harness::assert_fails(&[&secure[..], &["--insecure"]].concat(), 2, &["either"]);
 
-    binary::Node::start(&[&open[..], &["--insecure"]].concat()).says("neither encrypted");
+    binary_harness::Node::start(&[&open[..], &["--insecure"]].concat())
+        .wait_for_log_line("neither encrypted");
     // etcd CVE-2021-28235 and GHSA-528j-9r78-wffx: secrets in logs.
     let key_pem = std::fs::read_to_string(certificates.join("tls.key")).unwrap();
     let key = key_pem.lines().nth(1).unwrap();
     // Its standard input is closed from the start.
-    let mut traced = binary::command();
+    let mut traced = binary_harness::command();
     traced.args(&secure).arg("--exit-with-stdin");
-    let traced = binary::finish(traced.env("RUST_LOG", "trace").spawn().unwrap());
+    let traced = binary_harness::finish(traced.env("RUST_LOG", "trace").spawn().unwrap());
     let log = String::from_utf8(traced.stderr).unwrap();
     assert!(
         log.contains("every connection uses TLS") && !log.contains(key),
         "{log}"
     );
 
-    let node = binary::Node::start(&secure);
-    node.says("every connection uses TLS");
+    let node = binary_harness::Node::start(&secure);
+    node.wait_for_log_line("every connection uses TLS");
     // With certificates, this signal does not end the node.
     replace(&certificates.join("ca.crt"), "damaged");
     node.signal(Signal::HUP);
-    node.says("the new certificates are not used");
+    node.wait_for_log_line("the new certificates are not used");
 }
 
 /// Starts three processes with certificates. Also returns the TLS directory of a user.
@@ -567,13 +586,17 @@ fn start_processes() -> (Processes, PathBuf) {
 }
 
 fn client_of(processes: &Processes, tls_dir: &Path) -> Client {
-    Client::connect(processes.local.endpoints(), patient().tls_dir(tls_dir)).unwrap()
+    Client::connect(
+        processes.local.endpoints(),
+        long_timeout_options().tls_dir(tls_dir),
+    )
+    .unwrap()
 }
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn two_thousand_unfinished_handshakes_disturb_nobody() {
+async fn two_thousand_unfinished_handshakes_cost_little_memory_and_cause_no_election() {
     use std::io::Write;
 
     let (processes, web) = start_processes();
@@ -588,7 +611,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     for number in 0..2000 {
         let address = address.clone();
         let connect = tokio::task::spawn_blocking(move || TcpStream::connect(address));
-        let mut stream = soon(connect).await.unwrap().unwrap();
+        let mut stream = with_timeout(connect).await.unwrap().unwrap();
         if number % 2 == 0 {
             // The start of a ClientHello.
             stream.write_all(b"\x16\x03\x01\x02\x00\x01\x00").unwrap();
@@ -653,7 +676,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
             }
         });
     }
-    soon(floods.join_all()).await;
+    with_timeout(floods.join_all()).await;
     let most = usage::peak_resident_kib(pid).unwrap();
     let grown = most.saturating_sub(before);
     assert!(grown < 32 << 10, "{grown} KiB");
@@ -664,7 +687,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
 /// Without optimization, 300 handshakes take as long as thousands in a release build.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn many_clients_return_to_a_node_and_cause_no_election() {
+async fn many_clients_reconnecting_to_a_node_cause_no_election() {
     let (mut processes, web) = start_processes();
     let client = client_of(&processes, &web);
     client.put("a", "1").await.unwrap();
@@ -679,7 +702,7 @@ async fn many_clients_return_to_a_node_and_cause_no_election() {
     for mut link in links {
         open.spawn(async move { while link.receiver.recv().await.is_ok() {} });
     }
-    soon(open.join_all()).await;
+    with_timeout(open.join_all()).await;
     processes.local.start(follower).unwrap();
     let started = std::time::Instant::now();
     let links = connect_all(300, &dial, &address).await;

@@ -15,8 +15,8 @@ use raft_node_replica::bootstrap::{Bootstrap, Formed, Verdict};
 use tokio::net::TcpStream;
 use xtask_fixtures::free_ports::port;
 
-use crate::nodes::{Nodes, client_of, found, soon, stop, until};
-use crate::serve_cluster::new_node_2;
+use crate::node_harness::{Nodes, client_of, stop, wait_for_some, wait_until, with_timeout};
+use crate::serve_cluster::fake_new_node_2;
 
 fn add(id: u64, address: &str, voter: bool) -> Admin {
     Admin::AddMember {
@@ -29,7 +29,7 @@ fn add(id: u64, address: &str, voter: bool) -> Admin {
 }
 
 /// Sends an admin request, and returns whether the membership has changed.
-async fn change(client: &Client, admin: Admin) -> bool {
+async fn change_membership(client: &Client, admin: Admin) -> bool {
     match raw::admin(client, admin).await.unwrap() {
         AdminReply::Members { changed, .. } => changed,
         other => panic!("{other:?}"),
@@ -37,8 +37,12 @@ async fn change(client: &Client, admin: Admin) -> bool {
 }
 
 /// Waits until the leader has a member that fulfils a condition.
-async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool) -> MemberStatus {
-    found(async || {
+async fn wait_for_member(
+    client: &Client,
+    id: u64,
+    holds: fn(&MemberStatus) -> bool,
+) -> MemberStatus {
+    wait_for_some(async || {
         let overview = raw::overview(client).await;
         let mut members = overview.leader()?.members.iter();
         members
@@ -49,7 +53,7 @@ async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool)
 }
 
 /// Chooses the address of a further node.
-fn plan_node(nodes: &mut Nodes, id: u64) -> String {
+fn reserve_address(nodes: &mut Nodes, id: u64) -> String {
     let address = format!("127.0.0.1:{}", port());
     nodes.cluster.insert(id, address.clone());
     address
@@ -65,16 +69,16 @@ fn joining(nodes: &Nodes, id: u64) -> ServerConfig {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
-    let (mut nodes, client) = Nodes::working(3).await;
-    let address = plan_node(&mut nodes, 4);
-    assert!(change(&client, add(4, &address, true)).await);
-    assert!(!change(&client, add(4, &address, true)).await);
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
+    let address = reserve_address(&mut nodes, 4);
+    assert!(change_membership(&client, add(4, &address, true)).await);
+    assert!(!change_membership(&client, add(4, &address, true)).await);
 
     // Two of four voters would be no majority.
     let leader = nodes.leader(&client).await;
     nodes.stop(leader).await;
     client.put("k", "w").await.unwrap();
-    member_when(&client, 4, MemberStatus::is_unstarted).await;
+    wait_for_member(&client, 4, MemberStatus::is_unstarted).await;
     let notes = raw::overview(&client).await.notes(advice::STORE).join("\n");
     let command = format!("raft-kv serve --id 4 --listen {address} --data-dir DIR --join");
     for part in ["not a voter yet", &command, "raft-cli member promote 4"] {
@@ -82,22 +86,22 @@ async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
     }
 
     // The next leader binds the member to its node.
-    nodes.run(joining(&nodes, 4)).await;
-    member_when(&client, 4, |member| member.voter).await;
-    assert!(!change(&client, add(4, &address, true)).await);
+    nodes.start_node_with(joining(&nodes, 4)).await;
+    wait_for_member(&client, 4, |member| member.voter).await;
+    assert!(!change_membership(&client, add(4, &address, true)).await);
     client.put("k", "x").await.unwrap();
     nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_bound_to_one_data_directory() {
-    let (mut nodes, client) = Nodes::working(1).await;
-    let address = plan_node(&mut nodes, 2);
-    change(&client, add(2, &address, false)).await;
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
+    let address = reserve_address(&mut nodes, 2);
+    change_membership(&client, add(2, &address, false)).await;
 
     // As in etcd, the node may be started with the list of all members.
-    nodes.again(2).await;
-    let bound = member_when(&client, 2, |member| member.match_index > 0).await;
+    nodes.start_node(2).await;
+    let bound = wait_for_member(&client, 2, |member| member.match_index > 0).await;
     assert!(!bound.voter && !bound.promotable, "{bound:?}");
 
     // The member is not unstarted again because its node is away.
@@ -108,8 +112,8 @@ async fn a_member_is_bound_to_one_data_directory() {
         .unwrap_err();
 
     std::fs::remove_dir_all(nodes.config(2).node.data_dir).unwrap();
-    nodes.run(joining(&nodes, 2)).await;
-    until(async || {
+    nodes.start_node_with(joining(&nodes, 2)).await;
+    wait_until(async || {
         let status = client.status(&nodes.cluster[&1]).await.unwrap();
         status
             .problems_text()
@@ -118,7 +122,7 @@ async fn a_member_is_bound_to_one_data_directory() {
     .await;
     // The leader looks for nodes to bind at every tick.
     for _ in 0..20 {
-        let member = member_when(&client, 2, |_| true).await;
+        let member = wait_for_member(&client, 2, |_| true).await;
         assert_eq!(member.incarnation, bound.incarnation);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -128,25 +132,25 @@ async fn a_member_is_bound_to_one_data_directory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
-    let (mut nodes, client) = Nodes::steady(3).await;
+    let (mut nodes, client) = Nodes::start_with_stable_leader(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
-    let old = member_when(&client, id, |_| true).await;
+    let old = wait_for_member(&client, id, |_| true).await;
     let removed = nodes.running.remove(&id).unwrap();
-    change(&client, Admin::RemoveMember { id, force: false }).await;
+    change_membership(&client, Admin::RemoveMember { id, force: false }).await;
 
     // The others still have the old address in `--cluster`.
-    let address = plan_node(&mut nodes, id);
-    change(&client, add(id, &address, true)).await;
+    let address = reserve_address(&mut nodes, id);
+    change_membership(&client, add(id, &address, true)).await;
     // The leader looks for nodes to bind at every tick.
     for _ in 0..20 {
-        assert!(member_when(&client, id, |_| true).await.is_unstarted());
+        assert!(wait_for_member(&client, id, |_| true).await.is_unstarted());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
     let mut config = joining(&nodes, id);
     config.node.data_dir = nodes.home.path().join("new");
-    nodes.run(config).await;
-    let new = member_when(&client, id, |member| member.voter).await;
+    nodes.start_node_with(config).await;
+    let new = wait_for_member(&client, id, |member| member.voter).await;
     assert_ne!(new.incarnation, old.incarnation);
     stop(&removed).await;
     nodes.stop_all().await;
@@ -155,13 +159,13 @@ async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
 /// A machine that loses power does not close its connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_not_bound_over_a_connection_to_a_removed_node() {
-    let (mut nodes, client) = Nodes::working(1).await;
-    let address = plan_node(&mut nodes, 2);
-    let mut listener = new_node_2(&address).await;
-    change(&client, add(2, &address, false)).await;
-    let mut link = soon(listener.accept()).await;
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
+    let address = reserve_address(&mut nodes, 2);
+    let mut listener = fake_new_node_2(&address).await;
+    change_membership(&client, add(2, &address, false)).await;
+    let mut link = with_timeout(listener.accept()).await;
     while link.hello.role != Role::Peer {
-        link = soon(listener.accept()).await;
+        link = with_timeout(listener.accept()).await;
     }
     // The old connection stays open as long as the leader wants.
     let old = tokio::spawn(async move {
@@ -170,30 +174,30 @@ async fn a_member_is_not_bound_over_a_connection_to_a_removed_node() {
     });
 
     drop(listener);
-    until(async || TcpStream::connect(&address).await.is_err()).await;
+    wait_until(async || TcpStream::connect(&address).await.is_err()).await;
     let id = 2;
     let force = false;
-    change(&client, Admin::RemoveMember { id, force }).await;
-    change(&client, add(2, &address, false)).await;
+    change_membership(&client, Admin::RemoveMember { id, force }).await;
+    change_membership(&client, add(2, &address, false)).await;
 
-    soon(old).await.unwrap();
-    assert!(member_when(&client, 2, |_| true).await.is_unstarted());
+    with_timeout(old).await.unwrap();
+    assert!(wait_for_member(&client, 2, |_| true).await.is_unstarted());
 
-    nodes.run(joining(&nodes, 2)).await;
-    member_when(&client, 2, |member| member.match_index > 0).await;
+    nodes.start_node_with(joining(&nodes, 2)).await;
+    wait_for_member(&client, 2, |member| member.match_index > 0).await;
     nodes.stop_all().await;
 }
 
 /// Simulates a growing `StatefulSet`. The member refuses the connections of the new nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
-    let (mut nodes, client) = Nodes::working(1).await;
-    let addresses = [2, 3].map(|id| (id, plan_node(&mut nodes, id)));
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
+    let addresses = [2, 3].map(|id| (id, reserve_address(&mut nodes, id)));
     for (id, address) in &addresses {
-        nodes.again(*id).await;
+        nodes.start_node(*id).await;
         let command = format!("waiting to be added; `raft-cli member add {id} {address} --voter`");
         let node = client_of(address);
-        until(async || {
+        wait_until(async || {
             node.status(address)
                 .await
                 .unwrap()
@@ -204,15 +208,15 @@ async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
     }
 
     for (id, address) in &addresses {
-        change(&client, add(*id, address, true)).await;
-        member_when(&client, *id, |member| member.voter).await;
+        change_membership(&client, add(*id, address, true)).await;
+        wait_for_member(&client, *id, |member| member.voter).await;
     }
     nodes.stop_all().await;
 }
 
 /// A lagging member reports a cluster without the new node, even after `member add`.
 #[test]
-fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
+fn a_node_that_an_existing_cluster_does_not_list_waits_to_be_added() {
     let member = |node| MemberId {
         node: NodeId(node),
         incarnation: Incarnation(node),
@@ -221,20 +225,20 @@ fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
     let formed = Formed {
         cluster: cluster_id(&existing),
         initial_membership: existing.clone(),
-        current: existing,
-        current_at: LogId::new(1, 1),
+        current_membership: existing,
+        current_membership_at: LogId::new(1, 1),
     };
 
     let list = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())];
     let bootstrap = Bootstrap::new(member(2), list.into(), None, 1).unwrap();
-    assert_eq!(bootstrap.on_formed(&formed), Ok(Verdict::Join));
+    assert_eq!(bootstrap.on_existing_cluster(&formed), Ok(Verdict::Join));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_commands_change_nothing() {
-    let (mut nodes, client) = Nodes::working(1).await;
-    let first = plan_node(&mut nodes, 2);
-    let second = plan_node(&mut nodes, 3);
+async fn repeated_membership_commands_are_idempotent() {
+    let (mut nodes, client) = Nodes::start_with_key(1).await;
+    let first = reserve_address(&mut nodes, 2);
+    let second = reserve_address(&mut nodes, 3);
     let id = 2;
     let update = Admin::UpdateMember {
         id,
@@ -249,8 +253,14 @@ async fn repeated_commands_change_nothing() {
         Admin::PromoteMember { id },
         Admin::RemoveMember { id, force: false },
     ] {
-        assert!(change(&client, command.clone()).await, "{command:?}");
-        assert!(!change(&client, command.clone()).await, "{command:?}");
+        assert!(
+            change_membership(&client, command.clone()).await,
+            "{command:?}"
+        );
+        assert!(
+            !change_membership(&client, command.clone()).await,
+            "{command:?}"
+        );
     }
 
     let before = client.status(&nodes.cluster[&1]).await.unwrap();
@@ -263,10 +273,10 @@ async fn repeated_commands_change_nothing() {
 
 #[tokio::test]
 async fn a_running_member_is_not_called_unreachable_because_of_a_wrong_address() {
-    let (nodes, client) = Nodes::working(1).await;
+    let (nodes, client) = Nodes::start_with_key(1).await;
     let wrong = format!("127.0.0.1:{}", port());
 
-    let why = crate::nodes::refusal(&client, add(1, &wrong, false)).await;
+    let why = crate::node_harness::admin_rejection(&client, add(1, &wrong, false)).await;
 
     assert!(
         why.contains(&format!("runs at {}", nodes.cluster[&1])),

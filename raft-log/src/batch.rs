@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::error::{InvalidBatch, Oversized};
-use crate::format::{Content, MARK_KEEPS, MARK_REPLACES, RecordType, record_bytes};
+use crate::format::{MARK_KEEPS_LOG, MARK_REPLACES_LOG, RecordContent, RecordType, record_bytes};
 use crate::options::{FALLBACK_BYTES_MAX, METADATA_BYTES_MAX};
 use crate::snapshot::FinishedSnapshot;
 
@@ -52,13 +52,13 @@ impl OwnedRecord {
 /// Changes that become durable together or not at all. They take effect in the order of the calls.
 #[derive(Clone, Debug, Default)]
 pub struct Batch<'a> {
-    ops: Vec<Content<'a>>,
+    ops: Vec<RecordContent<'a>>,
     snapshots: Vec<&'a FinishedSnapshot>,
     bytes: u64,
     records: u64,
     use_reserve: bool,
     pub(crate) fallback: Option<&'a [u8]>,
-    pub(crate) removes_damaged_files: bool,
+    pub(crate) removes_corrupt_files: bool,
 }
 
 /// How much of a segment's reserve a batch may use on a full disk.
@@ -67,7 +67,7 @@ pub(crate) enum ReserveUse {
     /// The batch may not use the reserve, because it has records.
     None,
     /// The batch may use three quarters of the reserve.
-    Most,
+    ThreeQuarters,
     /// The batch may use the whole reserve, because it frees space or opens the log.
     All,
 }
@@ -92,7 +92,7 @@ impl<'a> Batch<'a> {
     /// Replaces the metadata, at most [`METADATA_BYTES_MAX`] bytes.
     #[doc(alias = "hard_state")]
     pub fn metadata(&mut self, metadata: &'a [u8]) -> &mut Self {
-        self.push(Content {
+        self.push(RecordContent {
             record_type: RecordType::Metadata,
             kind: 0,
             index: 0,
@@ -117,8 +117,8 @@ impl<'a> Batch<'a> {
     /// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after
     /// this batch is durable. Use it when the lost records have been restored. Without such files,
     /// it costs nothing.
-    pub fn remove_damaged_files(&mut self) -> &mut Self {
-        self.removes_damaged_files = true;
+    pub fn remove_corrupt_files(&mut self) -> &mut Self {
+        self.removes_corrupt_files = true;
         self
     }
 
@@ -132,32 +132,36 @@ impl<'a> Batch<'a> {
     ///
     /// [`Log::compact`]: crate::Log::compact
     pub fn snapshot(&mut self, finished: &'a FinishedSnapshot) -> &mut Self {
-        self.mark(finished, MARK_KEEPS)
+        self.push_snapshot_mark(finished, MARK_KEEPS_LOG)
     }
 
     /// Marks a snapshot that comes from another node. If the log contains its last record, this is
     /// the same as [`Batch::snapshot`]. Otherwise **all records are removed**, and the log
     /// continues with the index after the snapshot.
     pub fn install_snapshot(&mut self, finished: &'a FinishedSnapshot) -> &mut Self {
-        self.mark(finished, MARK_REPLACES)
+        self.push_snapshot_mark(finished, MARK_REPLACES_LOG)
     }
 
-    fn mark(&mut self, finished: &'a FinishedSnapshot, kind: u8) -> &mut Self {
+    fn push_snapshot_mark(&mut self, finished: &'a FinishedSnapshot, kind: u8) -> &mut Self {
         let id = finished.id();
         self.snapshots.push(finished);
-        self.push(Content {
+        self.push(RecordContent {
             record_type: RecordType::Snapshot,
             kind,
             index: id.index,
             term: id.term,
-            payload: finished.mark(),
+            payload: finished.mark_payload(),
         })
     }
 
     /// Removes all records from `index` on. `index` may be one more than the last index, which
     /// removes nothing. Records that the newest snapshot covers cannot be removed.
     pub fn truncate_from(&mut self, index: u64) -> &mut Self {
-        self.push(Content::plain(RecordType::Truncate, index, 0))
+        self.push(RecordContent::without_payload(
+            RecordType::Truncate,
+            index,
+            0,
+        ))
     }
 
     /// Appends a record.
@@ -169,7 +173,7 @@ impl<'a> Batch<'a> {
             payload,
         } = record;
         self.records += 1;
-        self.push(Content {
+        self.push(RecordContent {
             record_type: RecordType::Entry,
             kind,
             index,
@@ -193,7 +197,7 @@ impl<'a> Batch<'a> {
     /// How much of a segment's reserve the batch may use. `replaces_log` says whether a snapshot in
     /// it replaces the log.
     pub(crate) fn reserve_use(&self, replaces_log: bool) -> ReserveUse {
-        let frees = |op: &Content<'_>| {
+        let frees_space = |op: &RecordContent<'_>| {
             matches!(
                 op.record_type,
                 // These records free space, or open the log so that it can be compacted.
@@ -204,10 +208,10 @@ impl<'a> Batch<'a> {
         if replaces_log {
             // The snapshot frees all segments, so even a batch with records may use everything.
             ReserveUse::All
-        } else if self.records == 0 && self.ops.iter().any(frees) {
+        } else if self.records == 0 && self.ops.iter().any(frees_space) {
             ReserveUse::All
         } else if self.records == 0 || self.use_reserve {
-            ReserveUse::Most
+            ReserveUse::ThreeQuarters
         } else {
             ReserveUse::None
         }
@@ -231,19 +235,19 @@ impl<'a> Batch<'a> {
         self.bytes
     }
 
-    pub(crate) fn of(content: Content<'a>) -> Self {
+    pub(crate) fn with_record(content: RecordContent<'a>) -> Self {
         let mut batch = Batch::default();
         batch.push(content);
         batch
     }
 
-    fn push(&mut self, content: Content<'a>) -> &mut Self {
+    fn push(&mut self, content: RecordContent<'a>) -> &mut Self {
         self.bytes += record_bytes(content.payload.len());
         self.ops.push(content);
         self
     }
 
-    pub(crate) fn ops(&self) -> &[Content<'a>] {
+    pub(crate) fn ops(&self) -> &[RecordContent<'a>] {
         &self.ops
     }
 

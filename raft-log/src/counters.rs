@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The number of buckets in the histogram of sync latencies.
-const SYNC_TIMES: usize = 15;
+const SYNC_TIME_BUCKETS: usize = 15;
 
 /// Counts of commits, syncs and rotations since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Counters {
     pub syncs: u64,
     /// Histogram of the sync latency of batches. The first bucket ends at 1 ms, and each further
     /// bucket at twice the previous bound. The last bucket is unbounded.
-    pub sync_times: [u64; SYNC_TIMES],
+    pub sync_times: [u64; SYNC_TIME_BUCKETS],
     /// Total time spent syncing batches.
     pub sync_time: Duration,
     /// Switches to a new segment.
@@ -34,23 +34,23 @@ pub(crate) struct AtomicCounters {
     pub(crate) records: AtomicU64,
     pub(crate) bytes: AtomicU64,
     pub(crate) syncs: AtomicU64,
-    sync_times: [AtomicU64; SYNC_TIMES],
+    sync_times: [AtomicU64; SYNC_TIME_BUCKETS],
     sync_micros: AtomicU64,
     pub(crate) rotations: AtomicU64,
 }
 
 impl AtomicCounters {
     /// Counts one sync of a batch, and adds its latency to the histogram.
-    pub(crate) fn batch_synced(&self, took: Duration) {
+    pub(crate) fn record_batch_sync(&self, latency: Duration) {
         // The counters guard no other data, so relaxed ordering is enough.
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
 
         // The bucket is the number of times that 1 ms must be doubled to reach the latency.
-        let doubled = u64::BITS - (micros.saturating_sub(1) / 1000).leading_zeros();
-        let range = (doubled as usize).min(SYNC_TIMES - 1);
-        if let Some(count) = self.sync_times.get(range) {
+        let doublings = u64::BITS - (micros.saturating_sub(1) / 1000).leading_zeros();
+        let bucket = (doublings as usize).min(SYNC_TIME_BUCKETS - 1);
+        if let Some(count) = self.sync_times.get(bucket) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syncs_are_counted_by_their_time() {
+    fn sync_latencies_fall_into_doubling_histogram_buckets() {
         let counters = AtomicCounters::default();
         for micros in [
             0,
@@ -87,10 +87,10 @@ mod tests {
             8_192_001,
             u64::MAX >> 1,
         ] {
-            counters.batch_synced(Duration::from_micros(micros));
+            counters.record_batch_sync(Duration::from_micros(micros));
         }
         let counters = counters.load();
-        let mut expected = [0; SYNC_TIMES];
+        let mut expected = [0; SYNC_TIME_BUCKETS];
         expected[0] = 2;
         expected[1] = 2;
         expected[3] = 1;

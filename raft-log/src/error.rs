@@ -1,7 +1,7 @@
 //! The errors of the log, with one enum for each operation. A message says what happened, where,
 //! and what to do.
 
-mod batch;
+mod invalid_batch;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use batch::{InvalidBatch, Oversized};
+pub use invalid_batch::{InvalidBatch, Oversized};
 
 use crate::options::OptionsError;
 use crate::position::Position;
-use crate::snapshot::{SnapshotDamage, SnapshotReadError};
+use crate::snapshot::{SnapshotCorruption, SnapshotReadError};
 use crate::system;
 
 /// Why a log could not be opened. Nothing was changed on the disk, unless it is [`OpenError::Io`].
@@ -28,7 +28,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::salvage::Salvage).
-    #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
+    #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = CorruptionLocation(what, *offset), at = FirstLostIndex(*index))]
     Corrupt {
         /// The corrupt or missing file.
         file: PathBuf,
@@ -38,11 +38,11 @@ pub enum OpenError {
         /// The first index that is lost, if known.
         index: Option<u64>,
         /// The kind of corruption.
-        what: Damage,
+        what: Corruption,
     },
     /// The log in the directory has another identity.
     #[error("{} belongs to another log (its identity is {}, not {}); choose the right directory", dir.display(),
-            Identity(stored), Identity(given))]
+            DisplayIdentity(stored), DisplayIdentity(given))]
     ForeignIdentity {
         /// The directory that was to be opened.
         dir: PathBuf,
@@ -91,11 +91,15 @@ impl OpenError {
             return self.to_string();
         };
 
-        let location = Location(what, *offset);
-        format!("{}: {location}{}: {what}", file.display(), AtIndex(*index))
+        let location = CorruptionLocation(what, *offset);
+        format!(
+            "{}: {location}{}: {what}",
+            file.display(),
+            FirstLostIndex(*index)
+        )
     }
 
-    pub(crate) fn corrupt(file: &Path, offset: u64, index: Option<u64>, what: Damage) -> Self {
+    pub(crate) fn corrupt(file: &Path, offset: u64, index: Option<u64>, what: Corruption) -> Self {
         OpenError::Corrupt {
             file: file.to_path_buf(),
             offset,
@@ -110,10 +114,10 @@ impl From<SnapshotReadError> for OpenError {
         match error {
             // Only a marked snapshot is opened here, and the log cannot do without it.
             SnapshotReadError::Missing { file } => {
-                OpenError::corrupt(&file, 0, None, Damage::SnapshotMissing)
+                OpenError::corrupt(&file, 0, None, Corruption::SnapshotMissing)
             }
             SnapshotReadError::Corrupt { file, offset, what } => {
-                OpenError::corrupt(&file, offset, None, Damage::Snapshot(what))
+                OpenError::corrupt(&file, offset, None, Corruption::Snapshot(what))
             }
             SnapshotReadError::UnknownVersion { file, found, known } => {
                 OpenError::UnknownVersion { file, found, known }
@@ -126,7 +130,7 @@ impl From<SnapshotReadError> for OpenError {
 /// The kind of corruption found in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum Corruption {
     /// There are segments or snapshots, but no superblock.
     #[error("there is no superblock, though there are segments or snapshots")]
     SuperblockMissing,
@@ -184,7 +188,7 @@ pub enum Damage {
     SnapshotMissing,
     /// The newest marked snapshot is corrupt.
     #[error("the snapshot that the log continues from is corrupt: {0}")]
-    Snapshot(SnapshotDamage),
+    Snapshot(SnapshotCorruption),
     /// A snapshot file is valid, but is not the one that the log has marked for its index.
     #[error("this record marks another snapshot than the file in the directory")]
     SnapshotForeign,
@@ -200,37 +204,39 @@ pub enum Damage {
     Counter,
 }
 
-impl Damage {
+impl Corruption {
     /// Whether the corruption has no offset, because the file is missing, or is not the expected
     /// one.
     #[must_use]
     pub fn affects_whole_file(&self) -> bool {
         match self {
-            Damage::SuperblockMissing
-            | Damage::SuperblockUnreadable
-            | Damage::SuperblockCopy
-            | Damage::SuperblockOld
-            | Damage::SegmentMissing
-            | Damage::SegmentForeign
-            | Damage::EntriesMissing { .. }
-            | Damage::RepairInterrupted
-            | Damage::Counter
-            | Damage::SnapshotMissing => true,
-            Damage::SegmentHeader
-            | Damage::SegmentLength { .. }
-            | Damage::Checkpoint
-            | Damage::Record { .. }
-            | Damage::Order
-            | Damage::LastBatch
-            | Damage::SnapshotForeign
-            | Damage::Snapshot(_) => false,
+            Corruption::SuperblockMissing
+            | Corruption::SuperblockUnreadable
+            | Corruption::SuperblockCopy
+            | Corruption::SuperblockOld
+            | Corruption::SegmentMissing
+            | Corruption::SegmentForeign
+            | Corruption::EntriesMissing { .. }
+            | Corruption::RepairInterrupted
+            | Corruption::Counter
+            | Corruption::SnapshotMissing => true,
+            Corruption::SegmentHeader
+            | Corruption::SegmentLength { .. }
+            | Corruption::Checkpoint
+            | Corruption::Record { .. }
+            | Corruption::Order
+            | Corruption::LastBatch
+            | Corruption::SnapshotForeign
+            | Corruption::Snapshot(_) => false,
         }
     }
 
     fn is_missing_file(&self) -> bool {
         matches!(
             self,
-            Damage::SuperblockMissing | Damage::SegmentMissing | Damage::SnapshotMissing
+            Corruption::SuperblockMissing
+                | Corruption::SegmentMissing
+                | Corruption::SnapshotMissing
         )
     }
 }
@@ -299,7 +305,7 @@ impl Failure {
     /// if the process has too many open files.
     pub(crate) fn is_temporary(&self) -> bool {
         let code = self.source.raw_os_error();
-        self.is_full() || code.is_some_and(|code| system::TOO_MANY_FILES.contains(&code))
+        self.is_full() || code.is_some_and(|code| system::TOO_MANY_FILES_ERRORS.contains(&code))
     }
 
     /// Whether the failure leaves the content of the disk unknown.
@@ -340,7 +346,7 @@ impl Failure {
 
 pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
     let code = error.raw_os_error();
-    code.is_some_and(|code| system::BAD_SECTOR.contains(&code))
+    code.is_some_and(|code| system::BAD_SECTOR_ERRORS.contains(&code))
 }
 
 /// Why a batch was not written.
@@ -437,9 +443,9 @@ pub enum ReadError {
 }
 
 /// Displays an identity as text if it is printable, otherwise as hex.
-struct Identity<'a>(&'a [u8]);
+struct DisplayIdentity<'a>(&'a [u8]);
 
-impl std::fmt::Display for Identity<'_> {
+impl std::fmt::Display for DisplayIdentity<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.0.is_empty() {
             return f.write_str("empty");
@@ -457,22 +463,22 @@ impl std::fmt::Display for Identity<'_> {
 }
 
 /// Displays the kind and offset of corruption in a file, such as "corrupt at byte 96".
-struct Location<'a>(&'a Damage, u64);
+struct CorruptionLocation<'a>(&'a Corruption, u64);
 
-impl std::fmt::Display for Location<'_> {
+impl std::fmt::Display for CorruptionLocation<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Location(what, _) if what.is_missing_file() => f.write_str("missing"),
-            Location(what, _) if what.affects_whole_file() => f.write_str("corrupt"),
-            Location(_, offset) => write!(f, "corrupt at byte {offset}"),
+            CorruptionLocation(what, _) if what.is_missing_file() => f.write_str("missing"),
+            CorruptionLocation(what, _) if what.affects_whole_file() => f.write_str("corrupt"),
+            CorruptionLocation(_, offset) => write!(f, "corrupt at byte {offset}"),
         }
     }
 }
 
 /// Displays the first lost index, if it is known.
-struct AtIndex(Option<u64>);
+struct FirstLostIndex(Option<u64>);
 
-impl std::fmt::Display for AtIndex {
+impl std::fmt::Display for FirstLostIndex {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Some(index) => write!(f, ", from index {index} on"),

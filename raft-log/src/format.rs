@@ -9,14 +9,14 @@ use crate::snapshot::SnapshotId;
 use crate::snapshot::format::{MARK_BYTES, decode_mark, encode_mark};
 
 /// The format version of segments and superblock.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 /// The size of the segment header, which fills one sector. The first record follows it.
-pub(crate) const HEADER_BYTES: u32 = 512;
+pub(crate) const SEGMENT_HEADER_BYTES: u32 = 512;
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 pub(crate) const CHECKPOINT_FIXED_BYTES: usize = 80;
 const SEGMENT_MAGIC: &[u8; 8] = b"RLOG-SEG";
 /// The record flag that marks the last record of a batch.
-const FLAG_END: u8 = 1;
+const FLAG_END_OF_BATCH: u8 = 1;
 /// The record flag that marks the first entry of a term. Such an entry stores the previous entry's
 /// term in the field for the watermark's segment, which is then the entry's own segment.
 const FLAG_NEW_TERM: u8 = 2;
@@ -49,9 +49,9 @@ pub(crate) fn terminator_end(end: u32, size: u32) -> u32 {
 
 /// Reads little-endian fields from a byte slice, by offset. A field beyond the end is `None`.
 #[derive(Clone, Copy)]
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+pub(crate) struct FieldReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     pub(crate) fn bytes(self, at: usize, len: usize) -> Option<&'a [u8]> {
         self.0.get(at..at.checked_add(len)?)
     }
@@ -87,67 +87,67 @@ pub(crate) struct SegmentHeader {
     /// The size of the file in bytes.
     pub(crate) size: u32,
     /// The maximum payload of a record in bytes.
-    pub(crate) payload_max: u32,
+    pub(crate) payload_bytes_max: u32,
     /// The checksum of the log's identity.
     pub(crate) identity_crc: u32,
     /// Whether the file was another segment before. It then contains old bytes after the end of the
     /// log, otherwise zeros.
-    pub(crate) recycled: bool,
+    pub(crate) is_recycled: bool,
 }
 
 /// Why a header block is not valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum BadBlock {
-    Damaged,
-    Version(u32),
+pub(crate) enum BlockError {
+    Corrupt,
+    UnknownVersion(u32),
 }
 
 impl SegmentHeader {
     /// Encodes the header block. It includes the log's identity, in case the superblock is lost.
     pub(crate) fn encode(&self, identity: &[u8]) -> Vec<u8> {
-        let mut block = Vec::with_capacity(HEADER_BYTES as usize);
+        let mut block = Vec::with_capacity(SEGMENT_HEADER_BYTES as usize);
         block.extend_from_slice(SEGMENT_MAGIC);
-        block.extend_from_slice(&VERSION.to_le_bytes());
+        block.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         // A placeholder for the checksum, which is computed last.
         block.extend_from_slice(&[0; 4]);
         block.extend_from_slice(&self.number.to_le_bytes());
         block.extend_from_slice(&self.epoch.to_le_bytes());
         block.extend_from_slice(&self.size.to_le_bytes());
-        block.extend_from_slice(&self.payload_max.to_le_bytes());
+        block.extend_from_slice(&self.payload_bytes_max.to_le_bytes());
         block.extend_from_slice(&self.identity_crc.to_le_bytes());
-        block.extend_from_slice(&[self.recycled.into(), 0, 0, 0]);
+        block.extend_from_slice(&[self.is_recycled.into(), 0, 0, 0]);
         block.extend_from_slice(&(identity.len() as u32).to_le_bytes());
         block.extend_from_slice(identity);
-        block.resize(HEADER_BYTES as usize, 0);
+        block.resize(SEGMENT_HEADER_BYTES as usize, 0);
 
-        set_checksum(&mut block);
+        set_block_checksum(&mut block);
         block
     }
 
-    pub(crate) fn decode(block: &[u8]) -> Result<SegmentHeader, BadBlock> {
-        let fields = checked_block(block, SEGMENT_MAGIC, VERSION)?;
+    pub(crate) fn decode(block: &[u8]) -> Result<SegmentHeader, BlockError> {
+        let fields = verify_block(block, SEGMENT_MAGIC, FORMAT_VERSION)?;
         let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
         let decode = || {
             Some(SegmentHeader {
                 number: number(16)?,
                 epoch: number(24)?,
                 size: fields.u32(32)?,
-                payload_max: fields.u32(36)?,
+                payload_bytes_max: fields.u32(36)?,
                 identity_crc: fields.u32(40)?,
-                recycled: match fields.u8(44)? {
+                is_recycled: match fields.u8(44)? {
                     0 => false,
                     1 => true,
                     _ => return None,
                 },
             })
         };
-        decode().ok_or(BadBlock::Damaged)
+        decode().ok_or(BlockError::Corrupt)
     }
 
     /// The identity of the log in a header block, if the block is valid.
     pub(crate) fn identity(block: &[u8]) -> Option<Vec<u8>> {
         let header = Self::decode(block).ok()?;
-        let fields = Fields(block);
+        let fields = FieldReader(block);
         let identity = fields.bytes(52, fields.u32(48)? as usize)?;
         (identity_crc(identity) == header.identity_crc).then(|| identity.to_vec())
     }
@@ -169,40 +169,40 @@ pub(crate) fn identity_crc(identity: &[u8]) -> u32 {
 }
 
 /// Writes the CRC of a 512-byte block.
-pub(crate) fn set_checksum(block: &mut [u8]) {
+pub(crate) fn set_block_checksum(block: &mut [u8]) {
     if let Some(crc) = block_crc(block)
-        && let Some(place) = block.get_mut(12..16)
+        && let Some(slot) = block.get_mut(12..16)
     {
-        place.copy_from_slice(&crc.to_le_bytes());
+        slot.copy_from_slice(&crc.to_le_bytes());
     }
 }
 
 /// Verifies magic, CRC and version of a 512-byte block.
-pub(crate) fn checked_block<'a>(
+pub(crate) fn verify_block<'a>(
     block: &'a [u8],
     magic: &[u8; 8],
-    known: u32,
-) -> Result<Fields<'a>, BadBlock> {
-    let fields = Fields(block);
-    let crc = block_crc(block).ok_or(BadBlock::Damaged)?;
+    known_version: u32,
+) -> Result<FieldReader<'a>, BlockError> {
+    let fields = FieldReader(block);
+    let crc = block_crc(block).ok_or(BlockError::Corrupt)?;
     if fields.bytes(0, 8) != Some(magic.as_slice()) || fields.u32(12) != Some(crc) {
-        return Err(BadBlock::Damaged);
+        return Err(BlockError::Corrupt);
     }
 
     // The checksum is correct, so an unknown version is not corruption.
     match fields.u32(8) {
-        Some(version) if version == known => Ok(fields),
-        Some(other) => Err(BadBlock::Version(other)),
-        None => Err(BadBlock::Damaged),
+        Some(version) if version == known_version => Ok(fields),
+        Some(other) => Err(BlockError::UnknownVersion(other)),
+        None => Err(BlockError::Corrupt),
     }
 }
 
 /// The kind of a snapshot mark that keeps the log, because the log contains the last entry of the
 /// snapshot.
-pub(crate) const MARK_KEEPS: u8 = 0;
+pub(crate) const MARK_KEEPS_LOG: u8 = 0;
 /// The kind of a snapshot mark that discards all earlier records. The log resumes after the
 /// snapshot.
-pub(crate) const MARK_REPLACES: u8 = 1;
+pub(crate) const MARK_REPLACES_LOG: u8 = 1;
 
 /// The type of a record. It decides what `index` and `term` mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,8 +217,8 @@ pub(crate) enum RecordType {
     Boot = 5,
     /// `index` and `term` are those of the last compacted entry.
     Compact = 6,
-    /// `index` and `term` are those of the last entry in the snapshot. `kind` is [`MARK_KEEPS`] or
-    /// [`MARK_REPLACES`].
+    /// `index` and `term` are those of the last entry in the snapshot. `kind` is [`MARK_KEEPS_LOG`] or
+    /// [`MARK_REPLACES_LOG`].
     Snapshot = 7,
 }
 
@@ -244,13 +244,13 @@ pub(crate) struct RecordHeader {
     /// The CRC of the payload, which continues `crc`, so that a payload is valid only with its own
     /// header.
     pub(crate) body_crc: u32,
-    pub(crate) length: u32,
+    pub(crate) payload_bytes: u32,
     /// The `crc` of the previous record.
-    pub(crate) chain: u32,
+    pub(crate) previous_crc: u32,
     pub(crate) record_type: RecordType,
     pub(crate) kind: u8,
     /// Whether this is the last record of its batch. Without it, the batch is incomplete.
-    pub(crate) end: bool,
+    pub(crate) ends_batch: bool,
     /// Everything before this position was durable when the record was written.
     pub(crate) watermark: Position,
     pub(crate) index: u64,
@@ -267,15 +267,15 @@ pub(crate) fn record_seed(salt: u32, offset: u32) -> u32 {
 }
 
 /// The bytes of a record header that its CRC covers.
-const COVERED: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
+const CRC_COVERED_BYTES: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
 
 impl RecordHeader {
     /// Whether `bytes` look like the header of a record after the checkpoint of `segment`. This
     /// quick test needs no salt, and has few false positives.
-    pub(crate) fn is_likely(bytes: &[u8], segment: u64) -> bool {
-        let fields = Fields(bytes);
+    pub(crate) fn looks_like_record(bytes: &[u8], segment: u64) -> bool {
+        let fields = FieldReader(bytes);
         let starts_term = matches!(fields.bytes(16, 4), Some(&[record_type, _, flags, 0])
-            if record_type == RecordType::Entry as u8 && flags & !FLAG_END == FLAG_NEW_TERM);
+            if record_type == RecordType::Entry as u8 && flags & !FLAG_END_OF_BATCH == FLAG_NEW_TERM);
         let Some(stored) = fields.u64(24) else {
             return false;
         };
@@ -291,15 +291,15 @@ impl RecordHeader {
     /// Decodes a header with a valid CRC, in the segment with this number. Does not check the
     /// payload.
     pub(crate) fn decode(bytes: &[u8], seed: u32, segment: u64) -> Option<RecordHeader> {
-        let fields = Fields(bytes);
+        let fields = FieldReader(bytes);
         // Cheap checks first, because recovery calls this for every eighth byte after the end of
         // the log.
         let record_type = RecordType::decode(fields.u8(16)?)?;
         let flags = fields.u8(18)?;
         let crc = fields.u32(0)?;
-        if flags & !(FLAG_END | FLAG_NEW_TERM) != 0
+        if flags & !(FLAG_END_OF_BATCH | FLAG_NEW_TERM) != 0
             || fields.u8(19)? != 0
-            || crc32c::crc32c_append(seed, bytes.get(COVERED)?) != crc
+            || crc32c::crc32c_append(seed, bytes.get(CRC_COVERED_BYTES)?) != crc
             || fields.u64(32)? > NUMBER_MAX
         {
             return None;
@@ -317,11 +317,11 @@ impl RecordHeader {
         Some(RecordHeader {
             crc,
             body_crc: fields.u32(4)?,
-            length: fields.u32(8)?,
-            chain: fields.u32(12)?,
+            payload_bytes: fields.u32(8)?,
+            previous_crc: fields.u32(12)?,
             record_type,
             kind: fields.u8(17)?,
-            end: flags & FLAG_END != 0,
+            ends_batch: flags & FLAG_END_OF_BATCH != 0,
             watermark: Position {
                 offset: fields.u32(20)?,
                 segment,
@@ -333,14 +333,14 @@ impl RecordHeader {
     }
 
     /// The size of the record on the disk, with its header and padding.
-    pub(crate) fn span(&self) -> u64 {
-        record_bytes(self.length as usize)
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        record_bytes(self.payload_bytes as usize)
     }
 }
 
 /// The content of a record, without the checksums and the watermark that depend on its position.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Content<'a> {
+pub(crate) struct RecordContent<'a> {
     pub(crate) record_type: RecordType,
     pub(crate) kind: u8,
     pub(crate) index: u64,
@@ -348,9 +348,9 @@ pub(crate) struct Content<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-impl Content<'_> {
-    pub(crate) fn plain(record_type: RecordType, index: u64, term: u64) -> Self {
-        Content {
+impl RecordContent<'_> {
+    pub(crate) fn without_payload(record_type: RecordType, index: u64, term: u64) -> Self {
+        RecordContent {
             record_type,
             kind: 0,
             index,
@@ -361,50 +361,56 @@ impl Content<'_> {
 }
 
 /// Encodes the records of one batch into a buffer, for a single write at `start`.
-pub(crate) struct Encoder<'a> {
+pub(crate) struct BatchEncoder<'a> {
     pub(crate) buf: &'a mut Vec<u8>,
     pub(crate) salt: u32,
     /// The position of the first byte of `buf`.
     pub(crate) start: Position,
     /// The watermark that each record gets: everything before it is already durable.
     pub(crate) watermark: Position,
-    pub(crate) chain: u32,
+    pub(crate) last_crc: u32,
 }
 
-impl Encoder<'_> {
+impl BatchEncoder<'_> {
     /// Encodes a record at the end of the buffer. `last` marks the end of the batch. For
     /// `term_before`, see [`RecordHeader::term_before`].
-    pub(crate) fn push(&mut self, content: &Content<'_>, term_before: Option<u64>, last: bool) {
-        let at = self.buf.len();
+    pub(crate) fn push(
+        &mut self,
+        content: &RecordContent<'_>,
+        term_before: Option<u64>,
+        last: bool,
+    ) {
+        let record_start = self.buf.len();
         // The caller has checked that the batch fits into a segment, so 32 bits are enough.
-        let seed = record_seed(self.salt, self.start.offset + at as u32);
-        let mut flags = if last { FLAG_END } else { 0 };
+        let seed = record_seed(self.salt, self.start.offset + record_start as u32);
+        let mut flags = if last { FLAG_END_OF_BATCH } else { 0 };
         if term_before.is_some() {
             flags |= FLAG_NEW_TERM;
         }
 
-        let what = u32::from_le_bytes([content.record_type as u8, content.kind, flags, 0]);
+        let type_and_flags =
+            u32::from_le_bytes([content.record_type as u8, content.kind, flags, 0]);
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         // Writing whole words is faster, because the CRC reads whole words: a CPU has to wait
         // before it reads a word that was written in parts.
         let words = [
-            pair(content.payload.len() as u32, self.chain),
-            pair(what, self.watermark.offset),
+            pair(content.payload.len() as u32, self.last_crc),
+            pair(type_and_flags, self.watermark.offset),
             term_before.unwrap_or(self.watermark.segment),
             content.index,
             content.term,
         ];
 
         let mut header = [0u8; RECORD_HEADER_BYTES];
-        let (crcs, covered) = header.split_at_mut(COVERED.start);
-        for (place, word) in covered.chunks_exact_mut(8).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        let (crcs, covered) = header.split_at_mut(CRC_COVERED_BYTES.start);
+        for (slot, word) in covered.chunks_exact_mut(8).zip(words) {
+            slot.copy_from_slice(&word.to_le_bytes());
         }
 
         // The header contains the checksum of the previous record, so this one covers it too.
-        self.chain = crc32c::crc32c_append(seed, covered);
-        let body_crc = crc32c::crc32c_append(self.chain, content.payload);
-        crcs.copy_from_slice(&pair(self.chain, body_crc).to_le_bytes());
+        self.last_crc = crc32c::crc32c_append(seed, covered);
+        let body_crc = crc32c::crc32c_append(self.last_crc, content.payload);
+        crcs.copy_from_slice(&pair(self.last_crc, body_crc).to_le_bytes());
 
         self.buf.extend_from_slice(&header);
         self.buf.extend_from_slice(content.payload);
@@ -459,7 +465,7 @@ impl Checkpoint {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Checkpoint> {
-        let fields = Fields(bytes);
+        let fields = FieldReader(bytes);
         let metadata = bytes.get(CHECKPOINT_FIXED_BYTES..)?;
         if fields.u32(76)? as usize != metadata.len() {
             return None;
@@ -523,15 +529,15 @@ mod tests {
             number: 7,
             epoch: 3,
             size: 4096,
-            payload_max: 1024,
+            payload_bytes_max: 1024,
             identity_crc: identity_crc(b"me"),
-            recycled: false,
+            is_recycled: false,
         }
     }
 
     /// Pins the encoding of format version 2, as `log_format.rs` specifies it.
     #[test]
-    fn golden_segment_header() {
+    fn segment_header_encoding_matches_golden_bytes() {
         let block = header().encode(b"me");
         assert_eq!(block.len(), 512);
         assert_eq!(hex(&block[..54]), GOLDEN_SEGMENT_HEADER);
@@ -540,7 +546,7 @@ mod tests {
         assert_eq!(SegmentHeader::decode(&block), Ok(header()));
 
         let recycled = SegmentHeader {
-            recycled: true,
+            is_recycled: true,
             ..header()
         };
         let block = recycled.encode(b"me");
@@ -549,12 +555,12 @@ mod tests {
 
         let mut unknown = block;
         unknown[44] = 2;
-        set_checksum(&mut unknown);
-        assert_eq!(SegmentHeader::decode(&unknown), Err(BadBlock::Damaged));
+        set_block_checksum(&mut unknown);
+        assert_eq!(SegmentHeader::decode(&unknown), Err(BlockError::Corrupt));
     }
 
     #[test]
-    fn zeros_go_to_the_end_of_a_page_and_over_a_sector() {
+    fn terminator_covers_a_sector_and_ends_at_a_page_boundary() {
         let ends = [
             (512, 4096),
             (3584, 4096),
@@ -576,21 +582,21 @@ mod tests {
         020000006d65";
 
     #[test]
-    fn golden_batch() {
+    fn batch_encoding_matches_golden_bytes() {
         let header = header();
         let mut buf = Vec::new();
         let start = Position {
             segment: 7,
             offset: 512,
         };
-        let mut encoder = Encoder {
+        let mut encoder = BatchEncoder {
             buf: &mut buf,
             salt: header.salt(),
             start,
             watermark: start,
-            chain: 0xaabb_ccdd,
+            last_crc: 0xaabb_ccdd,
         };
-        let content = Content {
+        let content = RecordContent {
             record_type: RecordType::Entry,
             kind: 9,
             index: 5,
@@ -598,7 +604,7 @@ mod tests {
             payload: b"hello",
         };
         encoder.push(
-            &Content {
+            &RecordContent {
                 record_type: RecordType::Metadata,
                 kind: 0,
                 index: 0,
@@ -613,12 +619,12 @@ mod tests {
 
         let seed = record_seed(header.salt(), 512);
         let first = RecordHeader::decode(&buf, seed, 7).unwrap();
-        assert!(!first.end && first.chain == 0xaabb_ccdd && first.span() == 56);
+        assert!(!first.ends_batch && first.previous_crc == 0xaabb_ccdd && first.disk_bytes() == 56);
         let seed = record_seed(header.salt(), 512 + 56);
         let second = RecordHeader::decode(&buf[56..], seed, 7).unwrap();
         assert!(
-            second.end
-                && second.chain == first.crc
+            second.ends_batch
+                && second.previous_crc == first.crc
                 && (second.index, second.term, second.kind) == (5, 2, 9)
         );
         assert_eq!(second.body_crc, crc32c::crc32c_append(second.crc, b"hello"));
@@ -632,32 +638,36 @@ mod tests {
     ];
 
     #[test]
-    fn golden_first_entry_of_a_term() {
+    fn first_entry_of_a_term_matches_golden_bytes() {
         let salt = header().salt();
         let start = Position {
             segment: 7,
             offset: 512,
         };
         let mut buf = Vec::new();
-        let mut encoder = Encoder {
+        let mut encoder = BatchEncoder {
             buf: &mut buf,
             salt,
             start,
             watermark: start,
-            chain: 0xaabb_ccdd,
+            last_crc: 0xaabb_ccdd,
         };
-        encoder.push(&Content::plain(RecordType::Entry, 5, 4), Some(2), true);
+        encoder.push(
+            &RecordContent::without_payload(RecordType::Entry, 5, 4),
+            Some(2),
+            true,
+        );
         assert_eq!(hex(&buf), GOLDEN_FIRST_ENTRY);
 
         let entry = RecordHeader::decode(&buf, record_seed(salt, 512), 7).unwrap();
         assert_eq!((entry.term_before, entry.watermark), (Some(2), start));
-        assert!(entry.end);
+        assert!(entry.ends_batch);
     }
 
     const GOLDEN_FIRST_ENTRY: &str = "cb9fcb96cb9fcb9600000000ddccbbaa0100030000020000020000000000000005000000000000000400000000000000";
 
     #[test]
-    fn golden_checkpoint() {
+    fn checkpoint_encoding_matches_golden_bytes() {
         let checkpoint = Checkpoint {
             base: RecordId { index: 1, term: 2 },
             last: RecordId { index: 3, term: 4 },
@@ -679,23 +689,27 @@ mod tests {
 
     /// A record is valid only at its own offset, in its own segment, log and epoch.
     #[test]
-    fn a_record_verifies_in_its_place_only() {
+    fn record_verifies_only_at_its_own_offset_segment_log_and_epoch() {
         let mut buf = Vec::new();
         let start = Position {
             segment: 7,
             offset: 512,
         };
         let salt = header().salt();
-        Encoder {
+        BatchEncoder {
             buf: &mut buf,
             salt,
             start,
             watermark: start,
-            chain: 0,
+            last_crc: 0,
         }
-        .push(&Content::plain(RecordType::Boot, 1, 0), None, true);
+        .push(
+            &RecordContent::without_payload(RecordType::Boot, 1, 0),
+            None,
+            true,
+        );
         assert!(RecordHeader::decode(&buf, record_seed(salt, 512), 7).is_some());
-        let other_places = [
+        let other_seeds = [
             record_seed(salt, 520),
             record_seed(
                 SegmentHeader {
@@ -722,7 +736,7 @@ mod tests {
                 512,
             ),
         ];
-        for seed in other_places {
+        for seed in other_seeds {
             assert_eq!(RecordHeader::decode(&buf, seed, 7), None);
         }
         for bit in 0..buf.len() * 8 {
@@ -736,11 +750,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_not_damage() {
+    fn unknown_segment_version_is_not_reported_as_corruption() {
         let mut block = header().encode(b"me");
         block[8] = 3;
-        assert_eq!(SegmentHeader::decode(&block), Err(BadBlock::Damaged));
-        set_checksum(&mut block);
-        assert_eq!(SegmentHeader::decode(&block), Err(BadBlock::Version(3)));
+        assert_eq!(SegmentHeader::decode(&block), Err(BlockError::Corrupt));
+        set_block_checksum(&mut block);
+        assert_eq!(
+            SegmentHeader::decode(&block),
+            Err(BlockError::UnknownVersion(3))
+        );
     }
 }

@@ -28,14 +28,14 @@ impl Log {
     ) -> Result<(Log, Recovery, u64), OpenError> {
         let dir = dir.as_ref();
         let incarnation = match peek_identity(dir)? {
-            None => draw(),
-            Some(stored) => {
-                parse(&stored, &options.identity).ok_or_else(|| OpenError::ForeignIdentity {
+            None => random_incarnation(),
+            Some(stored) => parse_incarnation(&stored, &options.identity).ok_or_else(|| {
+                OpenError::ForeignIdentity {
                     dir: dir.to_path_buf(),
                     stored,
                     given: [&options.identity, b"#<incarnation>".as_slice()].concat(),
-                })?
-            }
+                }
+            })?,
         };
 
         // If another process has created the log meanwhile, `Log::open` fails with
@@ -47,13 +47,13 @@ impl Log {
     }
 }
 
-fn draw() -> u64 {
+fn random_incarnation() -> u64 {
     // The keys of a `RandomState` come from the operating system.
     RandomState::new().build_hasher().finish().max(1)
 }
 
 /// Parses the incarnation from an identity that starts with `name`.
-fn parse(identity: &[u8], name: &[u8]) -> Option<u64> {
+fn parse_incarnation(identity: &[u8], name: &[u8]) -> Option<u64> {
     let digits = identity.strip_prefix(name)?.strip_prefix(b"#")?;
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }

@@ -7,34 +7,34 @@
 use std::collections::VecDeque;
 
 use crate::error::InvalidBatch;
-use crate::format::{Content, MARK_KEEPS, MARK_REPLACES, NUMBER_MAX, RecordType};
+use crate::format::{MARK_KEEPS_LOG, MARK_REPLACES_LOG, NUMBER_MAX, RecordContent, RecordType};
 use crate::position::RecordId;
 use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
 
 /// The distance between seek points within a segment, in bytes. A read may have to skip this much
 /// before its first entry.
-pub(crate) const POINT_BYTES: u32 = 16 * 1024;
+pub(crate) const SEEK_POINT_BYTES: u32 = 16 * 1024;
 
 /// The number of seek points that memory is reserved for. They take 1.5 MiB, and cover 1 GiB of
 /// log. When they are used up, every second one is removed where possible.
-const POINTS_MAX: usize = 64 * 1024;
+const SEEK_POINTS_MAX: usize = 64 * 1024;
 
 /// A seek point: a position on the disk at which a read can start. The entries from `index` up to
 /// the next point follow each other on the disk, possibly with other records between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Point {
+pub(crate) struct SeekPoint {
     pub(crate) index: u64,
     pub(crate) segment: u64,
     pub(crate) offset: u32,
     /// Whether this point's entries directly follow those of the previous point, so that both
     /// points can be merged.
-    pub(crate) mergeable: bool,
+    pub(crate) is_mergeable: bool,
 }
 
 /// The in-memory index of a log: its bounds, its terms, and sparse seek points.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct LogIndex {
     /// The last compacted entry, which precedes the first one. During recovery, term 0 means
     /// unknown.
     pub(crate) base: RecordId,
@@ -43,7 +43,7 @@ pub(crate) struct Index {
     pub(crate) snapshot: Option<SnapshotId>,
     /// Index and term of the first entry of each term.
     pub(crate) term_starts: VecDeque<(u64, u64)>,
-    pub(crate) points: VecDeque<Point>,
+    pub(crate) seek_points: VecDeque<SeekPoint>,
     /// Index and kind of all entries whose kind is not 0. Only recovery fills this list.
     pub(crate) kinds: Vec<(u64, u8)>,
     /// Whether the last change was a truncation. The next entry then does not follow the last one
@@ -51,7 +51,7 @@ pub(crate) struct Index {
     pub(crate) after_truncation: bool,
 }
 
-impl Index {
+impl LogIndex {
     pub(crate) fn first(&self) -> u64 {
         self.base.index + 1
     }
@@ -82,26 +82,28 @@ impl Index {
     }
 
     /// The position in `points` of the seek point that covers the entry `index`.
-    pub(crate) fn point_of(&self, index: u64) -> Option<usize> {
-        self.points
+    pub(crate) fn seek_point_position(&self, index: u64) -> Option<usize> {
+        self.seek_points
             .partition_point(|point| point.index <= index)
             .checked_sub(1)
     }
 
     /// Applies a durable batch that begins at `start` in `segment`.
-    pub(crate) fn apply(&mut self, staged: Staged, segment: u64, start: u32) {
+    pub(crate) fn apply(&mut self, staged: StagedChanges, segment: u64, start: u32) {
         // First remove the entries that the batch truncated, because its new entries reuse the
         // indexes.
-        if staged.keep_to < self.last {
-            let keep = staged.keep_to;
+        if staged.last_kept_index < self.last {
+            let last_kept = staged.last_kept_index;
             self.term_starts.truncate(
                 self.term_starts
-                    .partition_point(|&(first, _)| first <= keep),
+                    .partition_point(|&(first, _)| first <= last_kept),
             );
-            self.points
-                .truncate(self.points.partition_point(|point| point.index <= keep));
+            self.seek_points.truncate(
+                self.seek_points
+                    .partition_point(|point| point.index <= last_kept),
+            );
             self.kinds
-                .truncate(self.kinds.partition_point(|&(index, _)| index <= keep));
+                .truncate(self.kinds.partition_point(|&(index, _)| index <= last_kept));
         }
 
         if staged.replaces_log() || staged.base.index != self.base.index || self.base.term == 0 {
@@ -113,24 +115,27 @@ impl Index {
         self.term_starts.extend(staged.term_starts);
         self.kinds.extend(staged.kinds);
 
-        for (nth, mut point) in staged.points.into_iter().enumerate() {
+        for (nth, mut point) in staged.seek_points.into_iter().enumerate() {
             point.segment = segment;
             point.offset += start;
-            let previous = self.points.back().filter(|last| last.segment == segment);
+            let previous = self
+                .seek_points
+                .back()
+                .filter(|last| last.segment == segment);
             // Each batch comes with a seek point for its first entry, needed or not.
             if nth == 0
-                && staged.continues
+                && staged.is_contiguous
                 && let Some(previous) = previous
             {
                 // Small batches share a seek point.
-                if point.offset - previous.offset < POINT_BYTES {
+                if point.offset - previous.offset < SEEK_POINT_BYTES {
                     continue;
                 }
-                point.mergeable = true;
+                point.is_mergeable = true;
             }
 
-            self.make_room_for_point();
-            self.points.push_back(point);
+            self.ensure_seek_point_capacity();
+            self.seek_points.push_back(point);
         }
 
         if let Some(base) = staged.compact {
@@ -140,17 +145,17 @@ impl Index {
 
     /// Removes every second mergeable seek point if all reserved memory is used. Only a log with
     /// very many segments or truncations needs more memory.
-    fn make_room_for_point(&mut self) {
+    fn ensure_seek_point_capacity(&mut self) {
         // Reserve everything at once, so that memory does not depend on the length of the log.
-        if self.points.capacity() == 0 {
-            self.points.reserve_exact(POINTS_MAX);
+        if self.seek_points.capacity() == 0 {
+            self.seek_points.reserve_exact(SEEK_POINTS_MAX);
         }
 
-        if self.points.len() == self.points.capacity() {
+        if self.seek_points.len() == self.seek_points.capacity() {
             let mut kept = false;
             // A point is removed only if the one before it stays. A read can start there instead.
-            self.points.retain(|point| {
-                kept = !(point.mergeable && kept);
+            self.seek_points.retain(|point| {
+                kept = !(point.is_mergeable && kept);
                 kept
             });
         }
@@ -181,37 +186,37 @@ impl Index {
 
         self.kinds.retain(|&(index, _)| index > base.index);
         if base.index >= self.last {
-            self.points.clear();
+            self.seek_points.clear();
         }
         // The point that covers the first entry stays, even if it begins earlier.
         while self
-            .points
+            .seek_points
             .get(1)
             .is_some_and(|next| next.index <= base.index + 1)
         {
-            self.points.pop_front();
+            self.seek_points.pop_front();
         }
     }
 }
 
 /// The changes of one batch to the index. They are applied once the batch is durable.
 #[derive(Clone, Debug)]
-pub(crate) struct Staged {
+pub(crate) struct StagedChanges {
     base: RecordId,
     last: u64,
     last_term: u64,
     /// The last existing entry that the batch keeps. Later entries are removed.
-    keep_to: u64,
+    last_kept_index: u64,
     /// Whether the first new entry directly follows the last entry of the index on the disk.
-    continues: bool,
+    is_contiguous: bool,
     term_starts: Vec<(u64, u64)>,
-    points: Vec<Point>,
+    seek_points: Vec<SeekPoint>,
     kinds: Vec<(u64, u8)>,
-    /// See [`Index::after_truncation`].
+    /// See [`LogIndex::after_truncation`].
     after_truncation: bool,
     snapshot: Option<SnapshotId>,
     /// The offsets of the snapshot marks that replace the log.
-    replacements: Vec<u32>,
+    replacing_mark_offsets: Vec<u32>,
     /// The offsets of the entries that begin a term, each with the term of the entry before it.
     terms_before: Vec<(u32, u64)>,
     compact: Option<RecordId>,
@@ -220,31 +225,31 @@ pub(crate) struct Staged {
     in_recovery: bool,
 }
 
-impl Staged {
-    pub(crate) fn new(index: &Index, in_recovery: bool) -> Staged {
-        Staged {
+impl StagedChanges {
+    pub(crate) fn new(index: &LogIndex, in_recovery: bool) -> StagedChanges {
+        StagedChanges {
             base: index.base,
             last: index.last,
             last_term: index.last_id().term,
-            keep_to: index.last,
-            continues: !index.after_truncation,
+            last_kept_index: index.last,
+            is_contiguous: !index.after_truncation,
             term_starts: Vec::new(),
-            points: Vec::new(),
+            seek_points: Vec::new(),
             kinds: Vec::new(),
             after_truncation: index.after_truncation,
             snapshot: index.snapshot,
-            replacements: Vec::new(),
+            replacing_mark_offsets: Vec::new(),
             terms_before: Vec::new(),
             compact: None,
             in_recovery,
         }
     }
 
-    /// Checks and adds one record. `offset` is relative to the `start` of [`Index::apply`].
-    pub(crate) fn record(
+    /// Checks and adds one record. `offset` is relative to the `start` of [`LogIndex::apply`].
+    pub(crate) fn add_record(
         &mut self,
-        index: &Index,
-        content: &Content<'_>,
+        index: &LogIndex,
+        content: &RecordContent<'_>,
         offset: u32,
     ) -> Result<(), InvalidBatch> {
         match content.record_type {
@@ -254,7 +259,7 @@ impl Staged {
                 index: content.index,
                 term: content.term,
             }),
-            RecordType::Snapshot => self.mark(index, content, offset),
+            RecordType::Snapshot => self.mark_snapshot(index, content, offset),
             RecordType::Metadata | RecordType::Checkpoint | RecordType::Boot => Ok(()),
         }?;
 
@@ -280,25 +285,29 @@ impl Staged {
 
     /// Whether a snapshot replaces the log.
     pub(crate) fn replaces_log(&self) -> bool {
-        !self.replacements.is_empty()
+        !self.replacing_mark_offsets.is_empty()
     }
 
     /// Whether the snapshot mark at this offset replaces everything before it.
     fn replaces_log_at(&self, offset: u32) -> bool {
-        self.replacements.contains(&offset)
+        self.replacing_mark_offsets.contains(&offset)
     }
 
     /// Returns the record as it is written at `offset`: the kind of a snapshot mark says whether it
     /// replaces the log.
-    pub(crate) fn as_written<'a>(&self, content: &Content<'a>, offset: usize) -> Content<'a> {
+    pub(crate) fn as_written<'a>(
+        &self,
+        content: &RecordContent<'a>,
+        offset: usize,
+    ) -> RecordContent<'a> {
         let mut content = *content;
         // The caller only allows a replacement. `mark_snapshot` has decided whether it is
         // necessary.
         if content.record_type == RecordType::Snapshot {
             content.kind = if self.replaces_log_at(offset as u32) {
-                MARK_REPLACES
+                MARK_REPLACES_LOG
             } else {
-                MARK_KEEPS
+                MARK_KEEPS_LOG
             };
         }
         content
@@ -312,8 +321,8 @@ impl Staged {
         self.terms_before.get(found.ok()?).map(|&(_, term)| term)
     }
 
-    fn append(&mut self, content: &Content<'_>, offset: u32) -> Result<(), InvalidBatch> {
-        let Content {
+    fn append(&mut self, content: &RecordContent<'_>, offset: u32) -> Result<(), InvalidBatch> {
+        let RecordContent {
             index, term, kind, ..
         } = *content;
         if Some(index) != self.last.checked_add(1) {
@@ -342,19 +351,19 @@ impl Staged {
             self.terms_before.push((offset, self.last_term));
         }
 
-        let far = self
-            .points
+        let is_far_from_last_point = self
+            .seek_points
             .last()
-            .is_none_or(|point| offset - point.offset >= POINT_BYTES);
+            .is_none_or(|point| offset - point.offset >= SEEK_POINT_BYTES);
         // After a truncation, removed entries are between the last entry and this one on the disk.
-        if far || self.after_truncation {
-            self.points.push(Point {
+        if is_far_from_last_point || self.after_truncation {
+            self.seek_points.push(SeekPoint {
                 index,
                 segment: 0,
                 offset,
                 // For the first point of a batch, `apply` decides, because it knows the previous
                 // point.
-                mergeable: !self.after_truncation && !self.points.is_empty(),
+                is_mergeable: !self.after_truncation && !self.seek_points.is_empty(),
             });
             self.after_truncation = false;
         }
@@ -368,7 +377,7 @@ impl Staged {
         Ok(())
     }
 
-    fn truncate(&mut self, index: &Index, from: u64) -> Result<(), InvalidBatch> {
+    fn truncate(&mut self, index: &LogIndex, from: u64) -> Result<(), InvalidBatch> {
         let lowest = if self.in_recovery { 0 } else { self.base.index };
         // The records of a snapshot are final: without them, the log would contradict it.
         let lowest = lowest.max(self.snapshot.map_or(0, |id| id.index)) + 1;
@@ -385,33 +394,33 @@ impl Staged {
             return Ok(());
         }
 
-        let keep = from - 1;
+        let last_kept = from - 1;
         // Only in recovery: the last remaining entry was in a segment that is released now, so its
         // term is unknown.
-        if keep < self.base.index {
+        if last_kept < self.base.index {
             self.base = RecordId {
-                index: keep,
+                index: last_kept,
                 term: 0,
             };
         }
 
-        self.term_starts.retain(|&(first, _)| first <= keep);
-        self.points.retain(|point| point.index <= keep);
-        self.kinds.retain(|&(index, _)| index <= keep);
-        self.keep_to = self.keep_to.min(keep);
+        self.term_starts.retain(|&(first, _)| first <= last_kept);
+        self.seek_points.retain(|point| point.index <= last_kept);
+        self.kinds.retain(|&(index, _)| index <= last_kept);
+        self.last_kept_index = self.last_kept_index.min(last_kept);
 
         // The next point will be the first of this batch. On the disk, it does not follow the
         // entries that are durable now.
-        if self.points.is_empty() {
-            self.continues = false;
+        if self.seek_points.is_empty() {
+            self.is_contiguous = false;
         }
 
-        self.last = keep;
+        self.last = last_kept;
         self.last_term = match self.term_starts.last() {
             Some(&(_, term)) => term,
-            None if keep == self.base.index => self.base.term,
+            None if last_kept == self.base.index => self.base.term,
             // The batch started no term, so its entries have the last term of the index.
-            None => index.term(keep.min(self.keep_to)).unwrap_or(0),
+            None => index.term(last_kept.min(self.last_kept_index)).unwrap_or(0),
         };
         self.after_truncation = true;
         Ok(())
@@ -445,22 +454,27 @@ impl Staged {
     /// When a mark is written, the log decides whether the snapshot replaces it: only if the log
     /// does not contain the last entry of the snapshot. Recovery takes the decision from the mark,
     /// because that entry may be gone.
-    fn mark(
+    fn mark_snapshot(
         &mut self,
-        index: &Index,
-        content: &Content<'_>,
+        index: &LogIndex,
+        content: &RecordContent<'_>,
         offset: u32,
     ) -> Result<(), InvalidBatch> {
-        let at = content.index;
+        let snapshot_index = content.index;
         let term = content.term;
-        let id = decode_mark(at, term, content.payload)
-            .ok_or(InvalidBatch::SnapshotForeign { index: at })?;
+        let id = decode_mark(snapshot_index, term, content.payload).ok_or(
+            InvalidBatch::SnapshotForeign {
+                index: snapshot_index,
+            },
+        )?;
 
         // Reject an older mark, because the files of older snapshots are removed when a newer one
         // is marked.
-        let floor = match self.snapshot {
-            Some(newest) if at == newest.index && id != newest => {
-                return Err(InvalidBatch::SnapshotDiffers { index: at });
+        let oldest_allowed = match self.snapshot {
+            Some(newest) if snapshot_index == newest.index && id != newest => {
+                return Err(InvalidBatch::SnapshotDiffers {
+                    index: snapshot_index,
+                });
             }
             Some(newest) => newest.last(),
             // The base is that of the first segment in use. An old mark may be before it.
@@ -468,39 +482,45 @@ impl Staged {
             None => self.base,
         };
 
-        if at < floor.index {
+        if snapshot_index < oldest_allowed.index {
             return Err(InvalidBatch::SnapshotOld {
-                index: at,
-                newest: floor.index,
+                index: snapshot_index,
+                newest: oldest_allowed.index,
             });
         }
         // Terms never decrease along a log, so this snapshot belongs to another history.
-        if term < floor.term || (at == floor.index && term != floor.term) {
+        if term < oldest_allowed.term
+            || (snapshot_index == oldest_allowed.index && term != oldest_allowed.term)
+        {
             return Err(InvalidBatch::SnapshotTerm {
-                index: at,
+                index: snapshot_index,
                 term,
-                newest: floor,
+                newest: oldest_allowed,
             });
         }
 
-        let contained = self.contains(index, at, term);
+        let contained = self.contains_entry(index, snapshot_index, term);
         let replaces = if self.in_recovery {
             // Where the log still knows the entry, the mark must agree with it.
             match (content.kind, contained) {
-                (MARK_KEEPS, Some(true) | None) => false,
-                (MARK_REPLACES, Some(false) | None) => true,
-                _ => return Err(InvalidBatch::SnapshotForeign { index: at }),
+                (MARK_KEEPS_LOG, Some(true) | None) => false,
+                (MARK_REPLACES_LOG, Some(false) | None) => true,
+                _ => {
+                    return Err(InvalidBatch::SnapshotForeign {
+                        index: snapshot_index,
+                    });
+                }
             }
         } else if contained == Some(true) {
             // The records after the snapshot may be committed, so they stay even if the caller
             // allows a replacement (Raft paper, fig. 13).
             false
-        } else if content.kind == MARK_REPLACES {
+        } else if content.kind == MARK_REPLACES_LOG {
             true
         } else {
             // The caller expects its own records. Replacing the log would lose them.
             return Err(InvalidBatch::SnapshotNotHeld {
-                index: at,
+                index: snapshot_index,
                 term,
                 last: RecordId {
                     index: self.last,
@@ -510,8 +530,11 @@ impl Staged {
         };
 
         if replaces {
-            self.replace_log(RecordId { index: at, term });
-            self.replacements.push(offset);
+            self.replace_log(RecordId {
+                index: snapshot_index,
+                term,
+            });
+            self.replacing_mark_offsets.push(offset);
         }
         self.snapshot = Some(id);
         Ok(())
@@ -519,7 +542,7 @@ impl Staged {
 
     /// Whether the log has an entry with index `at` and this term, counting the last compacted
     /// entry. `None` if recovery no longer knows the entry's term.
-    fn contains(&self, index: &Index, at: u64, term: u64) -> Option<bool> {
+    fn contains_entry(&self, index: &LogIndex, at: u64, term: u64) -> Option<bool> {
         if at > self.last {
             return Some(false);
         }
@@ -533,7 +556,7 @@ impl Staged {
             _ if at <= self.base.index => (at == self.base.index).then_some(self.base.term),
             Some(&(_, term)) => Some(term),
             // The batch starts no term up to `at`, so the index knows the entry's term.
-            None => index.term(at.min(self.keep_to)),
+            None => index.term(at.min(self.last_kept_index)),
         };
 
         // Term 0 means that a truncation in recovery has made the term unknown.
@@ -544,10 +567,10 @@ impl Staged {
         self.base = base;
         self.last = base.index;
         self.last_term = base.term;
-        self.keep_to = 0;
-        self.continues = false;
+        self.last_kept_index = 0;
+        self.is_contiguous = false;
         self.term_starts.clear();
-        self.points.clear();
+        self.seek_points.clear();
         self.kinds.clear();
     }
 }
@@ -560,39 +583,40 @@ mod tests {
     /// between the two. This holds with many more entries than points, and after truncations and
     /// rotations.
     #[test]
-    fn points_are_bounded_and_cover_every_entry() {
-        let mut index = Index::default();
+    fn seek_points_are_bounded_and_cover_every_entry() {
+        let mut index = LogIndex::default();
         // Segment and offset of each entry, and the number of truncations before it.
         let mut entries: Vec<(u64, u32, u32)> = Vec::new();
         let mut segment = 1;
         let mut offset = 512;
         let mut truncations = 0;
-        for nth in 0..5 * POINTS_MAX as u32 {
+        for nth in 0..5 * SEEK_POINTS_MAX as u32 {
             if offset > 1 << 29 {
                 segment += 1;
                 offset = 512;
             }
-            let mut staged = Staged::new(&index, false);
+            let mut staged = StagedChanges::new(&index, false);
             if nth % 100 == 99 {
                 let from = entries.len() as u64 - 3;
-                let truncation = Content::plain(RecordType::Truncate, from, 0);
-                staged.record(&index, &truncation, 0).unwrap();
+                let truncation = RecordContent::without_payload(RecordType::Truncate, from, 0);
+                staged.add_record(&index, &truncation, 0).unwrap();
                 entries.truncate(from as usize - 1);
                 truncations += 1;
             }
             for at in [0, 40_000] {
-                let entry = Content::plain(RecordType::Entry, entries.len() as u64 + 1, 1);
-                staged.record(&index, &entry, at).unwrap();
+                let entry =
+                    RecordContent::without_payload(RecordType::Entry, entries.len() as u64 + 1, 1);
+                staged.add_record(&index, &entry, at).unwrap();
                 entries.push((segment, offset + at, truncations));
             }
             index.apply(staged, segment, offset);
             offset += 80_000;
         }
-        assert!(entries.len() > 8 * POINTS_MAX);
-        assert_eq!(index.points.capacity(), POINTS_MAX);
-        assert!(index.points.len() > POINTS_MAX / 2);
+        assert!(entries.len() > 8 * SEEK_POINTS_MAX);
+        assert_eq!(index.seek_points.capacity(), SEEK_POINTS_MAX);
+        assert!(index.seek_points.len() > SEEK_POINTS_MAX / 2);
         for (entry, nth) in entries.iter().zip(1..) {
-            let point = index.points[index.point_of(nth).unwrap()];
+            let point = index.seek_points[index.seek_point_position(nth).unwrap()];
             let first = entries[point.index as usize - 1];
             assert_eq!((point.segment, point.offset), (first.0, first.1));
             assert_eq!((first.0, first.2), (entry.0, entry.2), "{nth}: {point:?}");

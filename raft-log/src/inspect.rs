@@ -5,7 +5,7 @@
 //! An inspection needs no write permission. But it locks the directory, so a log cannot be open and
 //! inspected at the same time.
 
-mod damage;
+mod corrupt_files;
 mod read_only;
 mod verify;
 
@@ -19,7 +19,7 @@ pub use verify::Verified;
 
 use crate::error::OpenError;
 use crate::files::{Files, OsFiles};
-use crate::open::{Survey, absolute, lock, survey};
+use crate::open::{DirectoryContent, absolute_path, classify_directory, lock_log_dir};
 
 /// Why there is nothing to inspect.
 #[derive(Debug, Error)]
@@ -65,7 +65,7 @@ impl Inspection<OsFiles> {
     /// [`InspectError::Missing`], [`InspectError::Empty`], [`OpenError::NotALog`],
     /// [`OpenError::Locked`] or [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, InspectError> {
-        Inspection::open_with(OsFiles, &absolute(dir.as_ref())?)
+        Inspection::open_with(OsFiles, &absolute_path(dir.as_ref())?)
     }
 }
 
@@ -76,8 +76,8 @@ impl<F: Files> Inspection<F> {
     /// See [`Inspection::open`].
     pub fn open_with(files: F, dir: &Path) -> Result<Self, InspectError> {
         let files = ReadOnly::new(files);
-        match survey(&files, dir) {
-            Ok(Survey::Empty) => {
+        match classify_directory(&files, dir) {
+            Ok(DirectoryContent::Empty) => {
                 // `Log::open` treats a missing and an empty directory alike. For an inspection, a
                 // missing directory is probably a typing error.
                 let listed = files.list(dir);
@@ -88,12 +88,12 @@ impl<F: Files> Inspection<F> {
                 return Err(InspectError::Empty { dir });
             }
             // A corrupt log can be inspected.
-            Ok(Survey::Log(_)) | Err(OpenError::Corrupt { .. }) => {}
+            Ok(DirectoryContent::Log(_)) | Err(OpenError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
 
         Ok(Inspection {
-            _lock: lock(&files, dir)?,
+            _lock: lock_log_dir(&files, dir)?,
             files,
             dir: dir.to_path_buf(),
         })

@@ -14,7 +14,7 @@
 //! - [`Recovery`] describes what [`Log::open`] found. [`Log::open_with_incarnation`] also returns a
 //!   random number that identifies the directory.
 //! - [`Reader`] reads durable records from any thread.
-//! - [`writer::Writer`] is a thread that commits batches from a bounded queue. All waiting batches
+//! - [`writer::GuardedWriter`] is a thread that commits batches from a bounded queue. All waiting batches
 //!   share one sync (group commit), and a callback receives the highest durable job number.
 //! - [`inspect::Inspection`] verifies and reads a log that is not open, without changing it. So do
 //!   the commands `raft-kv log verify` and `raft-kv log dump`.
@@ -87,48 +87,48 @@ mod threads;
 pub mod writer;
 
 mod batch;
-mod check;
 mod counters;
 mod error;
+mod file_kind;
 mod format;
 mod incarnation;
 mod index;
 mod log;
-mod log_file;
 mod open;
-mod open_files;
 mod options;
 mod position;
-mod prepare;
+mod prepare_segment;
 mod read_ahead;
 mod reader;
 mod recovery;
-mod recycle;
+mod scrub;
 mod segment;
-mod shared;
+mod segment_cache;
+mod shared_state;
 mod snapshot;
+mod spare_segments;
 mod superblock;
 mod system;
-mod tail;
+mod tail_repair;
 
 pub use batch::{Batch, OwnedRecord, Record};
-pub use check::check_superblock;
 pub use counters::Counters;
-pub use error::{Damage, Failure, InvalidBatch, OpenError, Oversized, ReadError, WriteError};
+pub use error::{Corruption, Failure, InvalidBatch, OpenError, Oversized, ReadError, WriteError};
+pub use file_kind::LogFile;
 pub use files::{FileHandle, Files, OsFiles, OsLock};
 pub use log::Log;
-pub use log_file::LogFile;
 pub use open::{Recovery, peek_identity, peek_identity_with};
 pub use options::{
     FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX, METADATA_BYTES_MAX, Options, OptionsError,
     SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_METADATA_BYTES_MAX,
 };
 pub use position::{Position, RecordId};
-pub use prepare::Space;
+pub use prepare_segment::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
+pub use scrub::check_superblock;
 pub use snapshot::{
-    FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,
+    FinishedSnapshot, SnapshotCorruption, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,
     Snapshots,
 };

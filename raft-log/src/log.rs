@@ -10,24 +10,24 @@ use crate::counters::Counters;
 use crate::error::{Failure, InvalidBatch, WriteError};
 use crate::files::{FileHandle, Files, OsFiles};
 use crate::format::{
-    CHECKPOINT_FIXED_BYTES, Checkpoint, Content, Encoder, HEADER_BYTES, PAGE_BYTES, RecordType,
-    record_bytes, terminator_end,
+    BatchEncoder, CHECKPOINT_FIXED_BYTES, Checkpoint, PAGE_BYTES, RecordContent, RecordType,
+    SEGMENT_HEADER_BYTES, record_bytes, terminator_end,
 };
-use crate::index::Staged;
-use crate::open::Leftovers;
-use crate::open_files::SegmentInfo;
+use crate::index::StagedChanges;
+use crate::open::ObsoleteFiles;
 use crate::options::{Options, SEGMENT_BYTES_MAX};
 use crate::position::Position;
-use crate::prepare::{Preparer, Space};
+use crate::prepare_segment::{SegmentPreparer, Space};
 use crate::reader::Reader;
-use crate::salvage::remove_damaged_files;
+use crate::salvage::remove_corrupt_files;
 use crate::segment::Segment;
-use crate::shared::Shared;
-use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
+use crate::segment_cache::SegmentInfo;
+use crate::shared_state::SharedState;
+use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
 use crate::superblock::Superblock;
 
 /// The largest write buffer that is kept between commits. A larger one is freed.
-const BUFFER_KEPT_BYTES: usize = 8 * 1024 * 1024;
+const BUFFER_KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An open write-ahead log (WAL).
 ///
@@ -37,25 +37,25 @@ const BUFFER_KEPT_BYTES: usize = 8 * 1024 * 1024;
 pub struct Log<F: Files = OsFiles> {
     // Declared before `_lock`, so that the preparer's thread has ended before the directory is
     // unlocked.
-    pub(crate) preparer: Preparer<F>,
+    pub(crate) preparer: SegmentPreparer<F>,
     pub(crate) files: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) superblock: Superblock<F>,
-    pub(crate) shared: Arc<Shared<F>>,
+    pub(crate) shared: Arc<SharedState<F>>,
     /// The active segment: the last one, to which batches are appended.
     pub(crate) active: Arc<Segment<F>>,
     /// The end of the durable log.
     pub(crate) end: Position,
     /// The checksum of the last record before `end`.
-    pub(crate) chain: u32,
+    pub(crate) last_crc: u32,
     /// Whether the watermark in the superblock equals `end`.
     pub(crate) is_watermark_current: bool,
     pub(crate) metadata: Option<Vec<u8>>,
     /// The obsolete files that `Log::open` has found, but not removed yet.
-    pub(crate) leftovers: Leftovers,
+    pub(crate) obsolete_files: ObsoleteFiles,
     /// Whether the directory may contain corrupt files that a repair has kept.
-    pub(crate) has_damaged_files: bool,
+    pub(crate) has_corrupt_files: bool,
     /// Segments with a lower number may be corrupt, so their files are not recycled.
     pub(crate) retired_below: u64,
     /// The encoded batch. Kept between commits to avoid allocations.
@@ -63,7 +63,7 @@ pub struct Log<F: Files = OsFiles> {
     /// The I/O failure that has poisoned the log. All later writes are rejected.
     pub(crate) poison: Option<Arc<Failure>>,
     pub(crate) snapshots: Snapshots<F>,
-    pub(crate) registry: Arc<Registry>,
+    pub(crate) snapshot_registry: Arc<SnapshotRegistry>,
     pub(crate) _lock: Arc<F::Lock>,
 }
 
@@ -78,7 +78,7 @@ impl<F: Files> std::fmt::Debug for Log<F> {
 
 /// Why the watermark is written to the superblock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum WatermarkReason {
     /// The log is idle, and more batches may follow.
     Idle,
     /// The log is being closed, so no batch follows until it is reopened.
@@ -109,14 +109,14 @@ impl<F: Files> Log<F> {
             self.write_fallback(fallback)?;
         }
         if !batch.is_empty() {
-            self.commit_records(batch)?;
+            self.commit_with_pinned_snapshots(batch)?;
         }
 
-        if batch.removes_damaged_files && self.has_damaged_files {
-            self.has_damaged_files = false;
-            let below = self.superblock.facts.damaged_below;
+        if batch.removes_corrupt_files && self.has_corrupt_files {
+            self.has_corrupt_files = false;
+            let corrupt_below = self.superblock.content.corrupt_below;
             // A failed removal only wastes disk space.
-            if let Err(error) = remove_damaged_files(&self.files, &self.dir, below) {
+            if let Err(error) = remove_corrupt_files(&self.files, &self.dir, corrupt_below) {
                 tracing::warn!(%error, "cannot remove the corrupt files before the next start");
             }
         }
@@ -125,7 +125,7 @@ impl<F: Files> Log<F> {
 
     /// Stores the fallback in both copies of the superblock, unless it is unchanged.
     fn write_fallback(&mut self, fallback: &[u8]) -> Result<(), WriteError> {
-        if self.superblock.facts.fallback == fallback {
+        if self.superblock.content.fallback == fallback {
             return Ok(());
         }
 
@@ -134,7 +134,7 @@ impl<F: Files> Log<F> {
         for _ in 0..2 {
             let written = self
                 .superblock
-                .write(|facts| facts.fallback = fallback.to_vec());
+                .write(|content| content.fallback = fallback.to_vec());
             self.poison_on_error(written)?;
         }
         self.shared.counters.syncs.fetch_add(2, Ordering::Relaxed);
@@ -142,22 +142,22 @@ impl<F: Files> Log<F> {
     }
 
     /// Commits a batch, and keeps the snapshot files that it marks pinned meanwhile.
-    fn commit_records(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+    fn commit_with_pinned_snapshots(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         if batch.snapshots().is_empty() {
-            return self.commit_checked(batch);
+            return self.stage_and_commit(batch);
         }
 
         let committed = self
             .pin_snapshots(batch)
             .map_err(WriteError::from)
-            .and_then(|()| self.commit_checked(batch));
+            .and_then(|()| self.stage_and_commit(batch));
 
         match &committed {
             Ok(()) => self.remove_old_snapshots(),
             // Nothing was written, so the snapshots are not marked.
             Err(WriteError::Invalid(_) | WriteError::Full { .. }) => {
                 for finished in batch.snapshots() {
-                    self.registry.unpin(&finished.id());
+                    self.snapshot_registry.unpin(&finished.id());
                 }
             }
             // The mark may be on the disk, so the snapshot file must stay pinned.
@@ -168,11 +168,11 @@ impl<F: Files> Log<F> {
     }
 
     /// Validates a batch against the index, writes it durably, and then updates the index.
-    fn commit_checked(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+    fn stage_and_commit(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         // Stage the batch first, so that an invalid batch does not start a new segment.
-        let staged = self.stage(batch)?;
+        let staged = self.stage_batch(batch)?;
         let replaces_log = staged.replaces_log();
-        self.make_room(batch, replaces_log)?;
+        self.rotate_if_needed(batch, replaces_log)?;
 
         // Read the end after `rotate_if_needed`, which may have started a new segment.
         let start = self.end.offset;
@@ -195,7 +195,7 @@ impl<F: Files> Log<F> {
         }
 
         // One large batch should not take memory forever.
-        if self.buf.capacity() > BUFFER_KEPT_BYTES {
+        if self.buf.capacity() > BUFFER_KEPT_BYTES_MAX {
             self.buf = Vec::new();
         }
 
@@ -219,7 +219,7 @@ impl<F: Files> Log<F> {
     fn pin_snapshots(&self, batch: &Batch<'_>) -> Result<(), InvalidBatch> {
         for finished in batch.snapshots() {
             let id = finished.id();
-            if !finished.belongs_to(&self.registry) || !self.registry.pin(&id) {
+            if !finished.belongs_to(&self.snapshot_registry) || !self.snapshot_registry.pin(&id) {
                 return Err(InvalidBatch::SnapshotForeign { index: id.index });
             }
         }
@@ -232,7 +232,7 @@ impl<F: Files> Log<F> {
             return;
         };
 
-        let names = self.registry.marked(newest);
+        let names = self.snapshot_registry.record_durable_mark(newest);
         // A failed removal only wastes disk space.
         if let Err(failure) = snapshot::remove(&self.files, &self.dir, &names) {
             tracing::warn!(%failure, "cannot remove an old snapshot now; the next start removes it");
@@ -245,7 +245,7 @@ impl<F: Files> Log<F> {
     /// Each batch records the durability only of the batches before it. So corruption of the last
     /// batch alone looks like a torn write, and the next opening would remove it without an error.
     /// Call this when no more writes are expected for a while; the
-    /// [`Writer`](crate::writer::Writer) does.
+    /// [`Writer`](crate::writer::GuardedWriter) does.
     ///
     /// It costs a small write and a sync, and needs no free space. [`Log::close`] writes both
     /// copies of the superblock, this function only one.
@@ -258,7 +258,7 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        self.write_watermark(Ending::Idle)?;
+        self.write_watermark(WatermarkReason::Idle)?;
         self.is_watermark_current = true;
         Ok(())
     }
@@ -292,7 +292,11 @@ impl<F: Files> Log<F> {
             first,
             last,
         })?;
-        self.commit(&Batch::of(Content::plain(RecordType::Compact, up_to, term)))?;
+        self.commit(&Batch::with_record(RecordContent::without_payload(
+            RecordType::Compact,
+            up_to,
+            term,
+        )))?;
         self.release_segments()
     }
 
@@ -307,11 +311,11 @@ impl<F: Files> Log<F> {
 
         // If the newer copy of the superblock is the corrupt one, the next write would risk the
         // only valid copy.
-        let confirmed = self.superblock.confirm();
+        let confirmed = self.superblock.rewrite_current_copy();
         self.poison_on_error(confirmed)?;
-        self.write_watermark(Ending::Idle)?;
+        self.write_watermark(WatermarkReason::Idle)?;
 
-        self.rotate(0)?;
+        self.rotate_segment(0)?;
         self.retired_below = self.active.header.number;
         self.is_watermark_current = false;
 
@@ -346,8 +350,8 @@ impl<F: Files> Log<F> {
         self.check_poison()?;
         // Each call writes one copy of the superblock. Write both, so that the watermark survives
         // the loss of either.
-        self.write_watermark(Ending::Closed)?;
-        self.write_watermark(Ending::Closed)
+        self.write_watermark(WatermarkReason::Closed)?;
+        self.write_watermark(WatermarkReason::Closed)
     }
 
     /// The first index. One more than [`Log::last_index`] if the log is empty.
@@ -377,7 +381,7 @@ impl<F: Files> Log<F> {
     /// The boot number, which rises each time the log is opened, even after a crash.
     #[must_use]
     pub fn boot(&self) -> u64 {
-        self.superblock.facts.boot
+        self.superblock.content.boot
     }
 
     /// The newest metadata.
@@ -407,7 +411,7 @@ impl<F: Files> Log<F> {
     pub fn retry_space(&mut self) {
         // After a failure, nothing is written any more, not even zeros.
         if self.poison.is_none() && self.preparer.space() == Space::Full {
-            self.preparer.order(self.active.header.number + 1);
+            self.preparer.start_preparing(self.active.header.number + 1);
         }
     }
 
@@ -442,13 +446,13 @@ impl<F: Files> Log<F> {
 
     /// Writes the end of the log to the older copy of the superblock. The last batch must be
     /// durable.
-    fn write_watermark(&mut self, ending: Ending) -> Result<(), WriteError> {
+    fn write_watermark(&mut self, reason: WatermarkReason) -> Result<(), WriteError> {
         let last = self.shared.view().index.last_id();
 
-        let written = self.superblock.write(|facts| {
-            facts.watermark = self.end;
-            facts.last_at_watermark = last;
-            facts.is_closed = ending == Ending::Closed;
+        let written = self.superblock.write(|content| {
+            content.watermark = self.end;
+            content.last_at_watermark = last;
+            content.is_closed = reason == WatermarkReason::Closed;
         });
         self.poison_on_error(written)?;
         self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
@@ -457,12 +461,12 @@ impl<F: Files> Log<F> {
 
     /// Checks that the batch continues the log, and computes its changes to the index. Offsets are
     /// relative to the start of the batch.
-    fn stage(&self, batch: &Batch<'_>) -> Result<Staged, InvalidBatch> {
+    fn stage_batch(&self, batch: &Batch<'_>) -> Result<StagedChanges, InvalidBatch> {
         let view = self.shared.view();
-        let mut staged = Staged::new(&view.index, false);
+        let mut staged = StagedChanges::new(&view.index, false);
         let mut offset = 0;
         for op in batch.ops() {
-            staged.record(&view.index, op, offset)?;
+            staged.add_record(&view.index, op, offset)?;
             offset += record_bytes(op.payload.len()) as u32;
         }
         Ok(staged)
@@ -474,7 +478,11 @@ impl<F: Files> Log<F> {
     /// votes, may use three quarters of it, so that a node can take part in elections. The last
     /// quarter is for batches that free space, and for openings. A batch that begins a new segment
     /// may fill it completely.
-    fn make_room(&mut self, batch: &Batch<'_>, replaces_log: bool) -> Result<(), WriteError> {
+    fn rotate_if_needed(
+        &mut self,
+        batch: &Batch<'_>,
+        replaces_log: bool,
+    ) -> Result<(), WriteError> {
         let size = u64::from(self.active.header.size);
         let end = u64::from(self.end.offset) + batch.bytes();
         let reserve = reserve_bytes(size);
@@ -482,12 +490,12 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        let kept = match batch.reserve_use(replaces_log) {
+        let kept_free_bytes = match batch.reserve_use(replaces_log) {
             ReserveUse::None => reserve,
-            ReserveUse::Most => reserve / 4,
+            ReserveUse::ThreeQuarters => reserve / 4,
             ReserveUse::All => 0,
         };
-        let fits = end <= size - kept;
+        let fits = end <= size - kept_free_bytes;
 
         // If the disk is known to be full, don't try again for each vote: every attempt would fill
         // the remaining space with zeros.
@@ -495,7 +503,7 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        match self.rotate(batch.bytes()) {
+        match self.rotate_segment(batch.bytes()) {
             // There is no space for a new segment, but the batch may use the reserve of the current
             // one.
             Err(WriteError::Full { .. }) if fits => Ok(()),
@@ -504,36 +512,36 @@ impl<F: Files> Log<F> {
     }
 
     /// Switches to the next segment, which must have space for the batch.
-    fn rotate(&mut self, batch_bytes: u64) -> Result<(), WriteError> {
+    fn rotate_segment(&mut self, batch_bytes: u64) -> Result<(), WriteError> {
         let number = self.active.header.number + 1;
         let metadata_bytes = self.metadata.as_ref().map_or(0, Vec::len);
         let checkpoint_bytes = record_bytes(CHECKPOINT_FIXED_BYTES + metadata_bytes);
-        let needed = u64::from(HEADER_BYTES) + checkpoint_bytes + batch_bytes;
+        let needed_bytes = u64::from(SEGMENT_HEADER_BYTES) + checkpoint_bytes + batch_bytes;
 
         // The boot record may cause a rotation while the compacted segments must still be kept.
         if self.options.defers_cleanup {
             self.preparer.prefer_new_file(number);
         }
 
-        let segment = match self.preparer.take(number, needed) {
+        let segment = match self.preparer.take_segment(number, needed_bytes) {
             Ok(segment) => Arc::new(segment),
             // The current segment is unchanged, so the log stays usable.
             Err(failure) if failure.is_full() => {
                 return Err(WriteError::Full {
                     dir: self.dir.clone(),
                     // A new segment has at least the configured size, however small the batch is.
-                    bytes: needed.max(self.preparer.size_of(number).into()),
+                    bytes: needed_bytes.max(self.preparer.size_of(number).into()),
                 });
             }
             Err(failure) => return self.poison_on_error(Err(failure)),
         };
 
-        self.activate(segment)
+        self.activate_segment(segment)
     }
 
     /// Makes `segment` the active one: writes its checkpoint, and then records it in the
     /// superblock. After a crash between the two steps, recovery ignores the segment.
-    fn activate(&mut self, segment: Arc<Segment<F>>) -> Result<(), WriteError> {
+    fn activate_segment(&mut self, segment: Arc<Segment<F>>) -> Result<(), WriteError> {
         let number = segment.header.number;
 
         // Encode the checkpoint under the lock, but write it afterwards, so that readers do not
@@ -553,13 +561,15 @@ impl<F: Files> Log<F> {
 
         // The checkpoint contains the end of the previous segment and its last checksum. Recovery
         // can therefore detect that records are missing there.
-        let written = write_checkpoint(&segment, &body, self.end, self.chain);
+        let written = write_checkpoint(&segment, &body, self.end, self.last_crc);
         let (end, chain) = self.poison_on_error(written)?;
 
         // Write both copies of the superblock, so that either one tells a repair where the log
         // ends.
         for _ in 0..2 {
-            let written = self.superblock.write(|facts| facts.segment_last = number);
+            let written = self
+                .superblock
+                .write(|content| content.segment_last = number);
             self.poison_on_error(written)?;
         }
         self.shared.counters.syncs.fetch_add(3, Ordering::Relaxed);
@@ -568,7 +578,7 @@ impl<F: Files> Log<F> {
             .rotations
             .fetch_add(1, Ordering::Relaxed);
 
-        self.shared.files.keep(Arc::clone(&segment));
+        self.shared.segment_cache.insert(Arc::clone(&segment));
         // Register the segment before it receives an entry, because a reader looks up the segment
         // of each entry here.
         {
@@ -579,12 +589,12 @@ impl<F: Files> Log<F> {
 
         self.active = segment;
         self.end = end;
-        self.chain = chain;
+        self.last_crc = chain;
 
         // Start preparing the next segment now, so that the next rotation does not wait. Skip this
         // while cleanup is deferred, because it would overwrite a compacted segment.
         if !self.options.defers_cleanup {
-            self.preparer.order(number + 1);
+            self.preparer.start_preparing(number + 1);
         }
         Ok(())
     }
@@ -594,7 +604,11 @@ impl<F: Files> Log<F> {
     /// All payloads are copied into one buffer, so that a batch is a single write at a single
     /// offset. The recovery rules for torn writes rely on this. The copy costs little compared with
     /// the checksum and the sync.
-    fn encode_and_write(&mut self, batch: &Batch<'_>, staged: &Staged) -> Result<(), WriteError> {
+    fn encode_and_write(
+        &mut self,
+        batch: &Batch<'_>,
+        staged: &StagedChanges,
+    ) -> Result<(), WriteError> {
         self.buf.clear();
         // Also reserve space for the zeros after the batch, which take less than two pages.
         self.buf
@@ -603,12 +617,12 @@ impl<F: Files> Log<F> {
         let salt = self.active.salt;
         let start = self.end;
         // The watermark says that everything before this batch is durable.
-        let mut encoder = Encoder {
+        let mut encoder = BatchEncoder {
             buf: &mut self.buf,
             salt,
             start,
             watermark: start,
-            chain: self.chain,
+            last_crc: self.last_crc,
         };
 
         let ops = batch.ops();
@@ -622,7 +636,7 @@ impl<F: Files> Log<F> {
                 is_last,
             );
         }
-        let chain = encoder.chain;
+        let chain = encoder.last_crc;
         assert_eq!(
             self.buf.len() as u64,
             batch.bytes(),
@@ -632,8 +646,8 @@ impl<F: Files> Log<F> {
         let end = start.offset + self.buf.len() as u32;
         // A recycled file has old bytes here. The zeros let recovery distinguish them from a torn
         // write.
-        let zeros_to = terminator_end(end, self.active.header.size);
-        self.buf.resize((zeros_to - start.offset) as usize, 0);
+        let zeros_end = terminator_end(end, self.active.header.size);
+        self.buf.resize((zeros_end - start.offset) as usize, 0);
 
         let file = &self.active.file;
         let written = file.write_all_at(&self.buf, start.offset.into());
@@ -641,17 +655,17 @@ impl<F: Files> Log<F> {
             written.map_err(|source| Failure::new("write the segment", &self.active.path, source));
         self.poison_on_error(written)?;
 
-        let begun = Instant::now();
+        let sync_start = Instant::now();
         // A failed sync is never retried: see `Log::commit`.
         let synced = self.active.file.sync_data();
         let synced =
             synced.map_err(|source| Failure::new("sync the segment", &self.active.path, source));
         self.poison_on_error(synced)?;
-        self.shared.counters.batch_synced(begun.elapsed());
+        self.shared.counters.record_batch_sync(sync_start.elapsed());
 
         // Update these fields only after the sync, because they describe the durable log.
         self.end.offset = end;
-        self.chain = chain;
+        self.last_crc = chain;
         self.is_watermark_current = false;
         Ok(())
     }
@@ -662,25 +676,27 @@ impl<F: Files> Log<F> {
     /// The superblock changes first, so a crash can leave unneeded files but never lose a needed
     /// one.
     pub(crate) fn release_segments(&mut self) -> Result<(), WriteError> {
-        let old = self.superblock.facts.segment_first;
+        let old_first = self.superblock.content.segment_first;
         // The view must not stay locked during the superblock write below.
-        let new = {
+        let new_first = {
             let view = self.shared.view();
             view.index
-                .points
+                .seek_points
                 .front()
                 // Without entries, only the current segment is needed.
                 .map_or(self.active.header.number, |point| point.segment)
         };
 
-        if new <= old {
+        if new_first <= old_first {
             return Ok(());
         }
 
         // Write both copies of the superblock. If one of them is corrupted later, the other must
         // not list removed segments.
         for _ in 0..2 {
-            let written = self.superblock.write(|facts| facts.segment_first = new);
+            let written = self
+                .superblock
+                .write(|content| content.segment_first = new_first);
             self.poison_on_error(written)?;
             self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
         }
@@ -688,16 +704,16 @@ impl<F: Files> Log<F> {
         // Split off the released segments in one step, so that readers never miss a segment in use.
         let released = {
             let mut view = self.shared.view_mut();
-            let kept = view.segments.split_off(&new);
+            let kept = view.segments.split_off(&new_first);
             std::mem::replace(&mut view.segments, kept)
         };
-        self.shared.files.close_below(new);
+        self.shared.segment_cache.close_below(new_first);
 
         // A file that a reader still uses must not be overwritten. It is removed, and the reader
         // keeps its open handle. No new reader can find the other files.
         let released = released.into_iter().map(|(number, info)| {
             let size = match Arc::into_inner(info) {
-                Some(unread) if number >= self.retired_below => Some(unread.header.size),
+                Some(unshared) if number >= self.retired_below => Some(unshared.header.size),
                 _ => None,
             };
             (number, size)
@@ -705,7 +721,7 @@ impl<F: Files> Log<F> {
         let recycled = self.preparer.recycle_or_remove(released);
         self.poison_on_error(recycled)?;
 
-        let removed = self.remove_leftover_segments();
+        let removed = self.remove_obsolete_segments();
         self.poison_on_error(removed)
     }
 }
@@ -721,38 +737,38 @@ pub(crate) fn write_checkpoint<F: Files>(
     segment: &Segment<F>,
     body: &[u8],
     watermark: Position,
-    chain: u32,
+    last_crc: u32,
 ) -> Result<(Position, u32), Failure> {
     let mut buf = Vec::new();
     let start = Position {
         segment: segment.header.number,
-        offset: HEADER_BYTES,
+        offset: SEGMENT_HEADER_BYTES,
     };
-    let mut encoder = Encoder {
+    let mut encoder = BatchEncoder {
         buf: &mut buf,
         salt: segment.salt,
         start,
         watermark,
-        chain,
+        last_crc,
     };
 
     // The checkpoint is a batch of its own, so it is valid without the records after it.
-    let checkpoint = Content {
+    let checkpoint = RecordContent {
         payload: body,
-        ..Content::plain(RecordType::Checkpoint, 0, 0)
+        ..RecordContent::without_payload(RecordType::Checkpoint, 0, 0)
     };
     encoder.push(&checkpoint, None, true);
-    let chain = encoder.chain;
+    let last_crc = encoder.last_crc;
 
-    let end = HEADER_BYTES + buf.len() as u32;
-    let zeros_to = terminator_end(end, segment.header.size);
-    buf.resize((zeros_to - HEADER_BYTES) as usize, 0);
+    let end = SEGMENT_HEADER_BYTES + buf.len() as u32;
+    let zeros_end = terminator_end(end, segment.header.size);
+    buf.resize((zeros_end - SEGMENT_HEADER_BYTES) as usize, 0);
 
     // Sync the checkpoint before the superblock lists the segment. A segment in use without a valid
     // checkpoint counts as corrupt.
     segment
         .file
-        .write_all_at(&buf, HEADER_BYTES.into())
+        .write_all_at(&buf, SEGMENT_HEADER_BYTES.into())
         .and_then(|()| segment.file.sync_data())
         .map_err(|source| {
             Failure::new("write the checkpoint of the segment", &segment.path, source)
@@ -762,5 +778,5 @@ pub(crate) fn write_checkpoint<F: Files>(
         offset: end,
         ..start
     };
-    Ok((end, chain))
+    Ok((end, last_crc))
 }

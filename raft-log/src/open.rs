@@ -7,24 +7,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::batch::Batch;
-use crate::error::{Damage, Failure, OpenError, WriteError};
+use crate::error::{Corruption, Failure, OpenError, WriteError};
 use crate::files::{FileHandle, Files, LOCK_FILE, OsFiles};
-use crate::format::{Checkpoint, Content, HEADER_BYTES, NUMBER_MAX, RecordType};
-use crate::index::Index;
+use crate::format::{Checkpoint, NUMBER_MAX, RecordContent, RecordType, SEGMENT_HEADER_BYTES};
+use crate::index::LogIndex;
 use crate::log::{Log, write_checkpoint};
-use crate::open_files::{OpenFiles, SegmentInfo};
 use crate::options::Options;
 use crate::position::{Position, RecordId};
-use crate::prepare::{Preparer, SegmentSizes};
+use crate::prepare_segment::{SegmentPreparer, SegmentSizes};
 use crate::read_ahead::ReadAhead;
-use crate::recovery::{Recovered, TrimmedTail, check_base, read_checkpoint, recover};
-use crate::recycle;
+use crate::recovery::{
+    RecoveredLog, TrimmedTail, check_compaction_point, read_checkpoint, recover,
+};
 use crate::salvage::interrupted_repair;
 use crate::segment::{SegmentDir, segment_name, segment_number};
-use crate::shared::Shared;
-use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
-use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockFacts};
-use crate::tail::repair_tail;
+use crate::segment_cache::{SegmentCache, SegmentInfo};
+use crate::shared_state::SharedState;
+use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
+use crate::spare_segments;
+use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockContent};
+use crate::tail_repair::repair_tail;
 
 /// The state that [`Log::open`] has recovered from the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,14 +92,14 @@ pub fn peek_identity(dir: impl AsRef<Path>) -> Result<Option<Vec<u8>>, OpenError
 /// # Errors
 /// See [`peek_identity`].
 pub fn peek_identity_with<F: Files>(files: &F, dir: &Path) -> Result<Option<Vec<u8>>, OpenError> {
-    match survey(files, dir)? {
-        Survey::Empty => Ok(None),
-        Survey::Log(_) => Ok(Some(Superblock::open(files, dir)?.facts.identity)),
+    match classify_directory(files, dir)? {
+        DirectoryContent::Empty => Ok(None),
+        DirectoryContent::Log(_) => Ok(Some(Superblock::open(files, dir)?.content.identity)),
     }
 }
 
 /// Resolves a relative path now, because the process may change its working directory later.
-pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, OpenError> {
+pub(crate) fn absolute_path(dir: &Path) -> Result<PathBuf, OpenError> {
     std::path::absolute(dir).map_err(|source| Failure::new("resolve the path", dir, source).into())
 }
 
@@ -110,7 +112,7 @@ impl Log<OsFiles> {
     /// # Errors
     /// See [`OpenError`]. No acknowledged record is lost by a failed attempt.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<(Log, Recovery), OpenError> {
-        Log::open_with(OsFiles, &absolute(dir.as_ref())?, options)
+        Log::open_with(OsFiles, &absolute_path(dir.as_ref())?, options)
     }
 }
 
@@ -131,9 +133,14 @@ impl<F: Files> Log<F> {
             .map_err(|source| Failure::new("make the directory", dir, source))?;
 
         // Lock the directory before reading it, because another process could change it.
-        let lock = lock(&files, dir)?;
-        let (mut superblock, Names { numbers, snapshots }) =
-            open_superblock(&files, dir, &options.identity)?;
+        let lock = lock_log_dir(&files, dir)?;
+        let (
+            mut superblock,
+            LogFileNames {
+                segment_numbers,
+                snapshots,
+            },
+        ) = open_superblock(&files, dir, &options.identity)?;
 
         let mut segment_dir = SegmentDir {
             files: files.clone(),
@@ -141,58 +148,64 @@ impl<F: Files> Log<F> {
             identity: options.identity.as_slice().into(),
             // The epoch is set after recovery. No segment is created before that.
             epoch: 0,
-            payload_max: options.record_bytes_max,
+            payload_bytes_max: options.record_bytes_max,
             salvage_boot: None,
         };
 
-        let first = superblock.facts.segment_first;
-        let read_ahead = (options.background && superblock.facts.segment_last > 0)
+        let first = superblock.content.segment_first;
+        let read_ahead = (options.background && superblock.content.segment_last > 0)
             .then(|| ReadAhead::start(&segment_dir, first));
-        let recovered = examine(&segment_dir, &superblock, &numbers, read_ahead.as_ref())?;
+        let recovered = recover_and_check(
+            &segment_dir,
+            &superblock,
+            &segment_numbers,
+            read_ahead.as_ref(),
+        )?;
         drop(read_ahead);
 
-        let facts = &superblock.facts;
-        let plan = snapshot::examine(&files, dir, &snapshots, recovered.as_ref())?;
+        let content = &superblock.content;
+        let plan = snapshot::plan_recovery(&files, dir, &snapshots, recovered.as_ref())?;
 
         // Everything is verified. The disk is changed only from here on.
-        snapshot::remove(&files, dir, &plan.temporaries)?;
+        snapshot::remove(&files, dir, &plan.temporary_files)?;
 
-        let boot = next_boot(facts, recovered.as_ref());
+        let boot = next_boot_number(content, recovered.as_ref());
         segment_dir.epoch = boot;
         let sizes = SegmentSizes::new(&options);
-        let (spares, mut removed) = recycle::choose_spares(&segment_dir, &numbers, facts, sizes);
+        let (spares, mut removed) =
+            spare_segments::choose_spares(&segment_dir, &segment_numbers, content, sizes);
 
         if let Some(recovered) = &recovered {
-            repair_tail(recovered, superblock.facts.watermark)?;
+            repair_tail(recovered, superblock.content.watermark)?;
         }
         // An earlier process may have created or removed files without syncing the directory. The
         // directory listing that recovery has used must survive a power failure.
         sync_dir(&files, dir)?;
 
-        let clean = is_clean(&superblock.facts, recovered.as_ref());
-        superblock.confirm()?;
+        let clean = is_clean(&superblock.content, recovered.as_ref());
+        superblock.rewrite_current_copy()?;
         // Store the boot number before any record of this boot, so that it is never used twice.
-        superblock.write(|facts| facts.boot = boot)?;
+        superblock.write(|content| content.boot = boot)?;
 
         // Remove segments only after the superblock is durable. Until then, a power failure could
         // bring back an older superblock that still needs them.
         let is_deferred = |number: &mut u64| options.defers_cleanup && *number < first;
-        let leftovers = Leftovers {
+        let leftovers = ObsoleteFiles {
             segments: removed.extract_if(.., is_deferred).collect(),
-            snapshots: plan.stale,
+            snapshots: plan.stale_files,
         };
         segment_dir.remove(removed)?;
 
-        let mut preparer = Preparer::new(segment_dir, sizes, spares);
+        let mut preparer = SegmentPreparer::new(segment_dir, sizes, spares);
         let recovered = match recovered {
             Some(recovered) => recovered,
-            None => first_segment(&mut preparer, &mut superblock)?,
+            None => create_first_segment(&mut preparer, &mut superblock)?,
         };
-        let mut recovery = describe(&recovered, boot, clean);
+        let mut recovery = describe_recovery(&recovered, boot, clean);
         // A snapshot is adopted only if it is newer than the marked one.
-        recovery.snapshot = plan.adopt.or(recovery.snapshot);
+        recovery.snapshot = plan.to_adopt.or(recovery.snapshot);
 
-        let mut log = assemble(
+        let mut log = assemble_log(
             preparer,
             options,
             superblock,
@@ -201,10 +214,10 @@ impl<F: Files> Log<F> {
             dir,
             Arc::new(lock),
         );
-        log.begin_boot(boot, plan.adopt)
+        log.commit_boot_record(boot, plan.to_adopt)
             .map_err(WriteError::into_open_error)?;
 
-        log.leftovers = leftovers;
+        log.obsolete_files = leftovers;
         if !log.options.defers_cleanup {
             log.clean_up()?;
         }
@@ -223,9 +236,9 @@ impl<F: Files> Log<F> {
             self.preparer.prefer_new_file(next);
             self.options.defers_cleanup = false;
         }
-        self.preparer.order(next);
+        self.preparer.start_preparing(next);
 
-        let snapshots = std::mem::take(&mut self.leftovers.snapshots);
+        let snapshots = std::mem::take(&mut self.obsolete_files.snapshots);
         if !snapshots.is_empty() {
             snapshot::remove(&self.files, &self.dir, &snapshots)?;
             // If a removed snapshot came back, a later opening could mark it.
@@ -241,21 +254,21 @@ impl<F: Files> Log<F> {
     /// [`OpenError::Io`].
     pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
         // The size of an obsolete segment may differ from that of new segments.
-        let mut leftover_bytes = 0;
-        for &number in &self.leftovers.segments {
+        let mut obsolete_bytes = 0;
+        for &number in &self.obsolete_files.segments {
             let file = self.files.open_read(&self.dir.join(segment_name(number)));
             let bytes = file.and_then(|file| file.len());
-            leftover_bytes += bytes.unwrap_or(self.options.segment_bytes);
+            obsolete_bytes += bytes.unwrap_or(self.options.segment_bytes);
         }
 
-        if free_bytes < leftover_bytes {
-            self.remove_leftover_segments()?;
+        if free_bytes < obsolete_bytes {
+            self.remove_obsolete_segments()?;
         }
         Ok(self.preparer.return_space(free_bytes)?)
     }
 
-    pub(crate) fn remove_leftover_segments(&mut self) -> Result<(), Failure> {
-        let segments = std::mem::take(&mut self.leftovers.segments);
+    pub(crate) fn remove_obsolete_segments(&mut self) -> Result<(), Failure> {
+        let segments = std::mem::take(&mut self.obsolete_files.segments);
         self.preparer.segment_dir().remove(segments)
     }
 
@@ -263,13 +276,18 @@ impl<F: Files> Log<F> {
     /// but not marked.
     ///
     /// Once the boot record is in the checksum chain, no trimmed record can ever continue the log.
-    fn begin_boot(&mut self, boot: u64, adopt: Option<SnapshotId>) -> Result<(), WriteError> {
+    fn commit_boot_record(
+        &mut self,
+        boot: u64,
+        adopt: Option<SnapshotId>,
+    ) -> Result<(), WriteError> {
         // A crash may have come after a compaction, and before its segments were released. On a
         // full disk they may be the only free space, so release them first.
         self.release_segments()?;
 
-        let adopted = adopt.map(|id| self.registry.adopt(id));
-        let mut batch = Batch::of(Content::plain(RecordType::Boot, boot, 0));
+        let adopted = adopt.map(|id| self.snapshot_registry.adopt(id));
+        let mut batch =
+            Batch::with_record(RecordContent::without_payload(RecordType::Boot, boot, 0));
         if let Some(finished) = &adopted {
             batch.snapshot(finished);
         }
@@ -284,7 +302,7 @@ impl<F: Files> Log<F> {
 
 /// The obsolete files that [`Log::open`] has found, and that are removed later.
 #[derive(Default)]
-pub(crate) struct Leftovers {
+pub(crate) struct ObsoleteFiles {
     /// Compacted segments that cannot be reused. They stay until the next compaction.
     segments: Vec<u64>,
     /// Old snapshots. They stay until [`Log::clean_up`].
@@ -292,10 +310,12 @@ pub(crate) struct Leftovers {
 }
 
 /// Locks the directory of a log.
-pub(crate) fn lock<F: Files>(files: &F, dir: &Path) -> Result<F::Lock, OpenError> {
+pub(crate) fn lock_log_dir<F: Files>(files: &F, dir: &Path) -> Result<F::Lock, OpenError> {
     // Check the content first: locking creates a file, and a directory of another application must
     // stay unchanged.
-    if let Err(error @ (OpenError::NotALog { .. } | OpenError::Io(_))) = survey(files, dir) {
+    if let Err(error @ (OpenError::NotALog { .. } | OpenError::Io(_))) =
+        classify_directory(files, dir)
+    {
         return Err(error);
     }
 
@@ -312,24 +332,27 @@ fn open_superblock<F: Files>(
     files: &F,
     dir: &Path,
     identity: &[u8],
-) -> Result<(Superblock<F>, Names), OpenError> {
+) -> Result<(Superblock<F>, LogFileNames), OpenError> {
     // A crash may have interrupted the creation of the superblock. Such a directory counts as
     // empty.
-    let Survey::Log(names) = survey(files, dir)? else {
-        let facts = SuperblockFacts {
+    let DirectoryContent::Log(names) = classify_directory(files, dir)? else {
+        let content = SuperblockContent {
             segment_first: 1,
             identity: identity.to_vec(),
-            ..SuperblockFacts::default()
+            ..SuperblockContent::default()
         };
-        return Ok((Superblock::create(files, dir, facts)?, Names::default()));
+        return Ok((
+            Superblock::create(files, dir, content)?,
+            LogFileNames::default(),
+        ));
     };
 
     let superblock = Superblock::open(files, dir)?;
     // Without this check, a wrong identity would make every segment look corrupt.
-    if superblock.facts.identity != identity {
+    if superblock.content.identity != identity {
         return Err(OpenError::ForeignIdentity {
             dir: dir.to_path_buf(),
-            stored: superblock.facts.identity,
+            stored: superblock.content.identity,
             given: identity.to_vec(),
         });
     }
@@ -344,18 +367,18 @@ pub(crate) fn sync_dir<F: Files>(files: &F, dir: &Path) -> Result<(), Failure> {
 
 /// Recovers and checks the content of a directory without changing it. `None` if it has no segment
 /// yet. [`Log::open`] and [inspection](crate::inspect) share this function.
-pub(crate) fn examine<F: Files>(
+pub(crate) fn recover_and_check<F: Files>(
     segment_dir: &SegmentDir<F>,
     superblock: &Superblock<F>,
-    numbers: &[u64],
+    segment_numbers: &[u64],
     read_ahead: Option<&ReadAhead>,
-) -> Result<Option<Recovered<F>>, OpenError> {
-    let examined = examine_segments(segment_dir, superblock, numbers, read_ahead)?;
+) -> Result<Option<RecoveredLog<F>>, OpenError> {
+    let examined = recover_segments(segment_dir, superblock, segment_numbers, read_ahead)?;
     let Some((mut recovered, base)) = examined else {
         return Ok(None);
     };
 
-    check_base(segment_dir, &superblock.facts, &recovered.index, base)?;
+    check_compaction_point(segment_dir, &superblock.content, &recovered.index, base)?;
     // Both ids agree, but a truncation may have made the term in the index unknown.
     recovered.index.base = base;
     Ok(Some(recovered))
@@ -363,32 +386,32 @@ pub(crate) fn examine<F: Files>(
 
 /// Like [`recover_and_check`], but does not check that all entries before the first segment are
 /// compacted. Also returns the last compacted entry as the records state it.
-pub(crate) fn examine_segments<F: Files>(
+pub(crate) fn recover_segments<F: Files>(
     segment_dir: &SegmentDir<F>,
     superblock: &Superblock<F>,
-    numbers: &[u64],
+    segment_numbers: &[u64],
     read_ahead: Option<&ReadAhead>,
-) -> Result<Option<(Recovered<F>, RecordId)>, OpenError> {
-    let facts = &superblock.facts;
-    let counters = [facts.boot, facts.sequence, facts.segment_last];
+) -> Result<Option<(RecoveredLog<F>, RecordId)>, OpenError> {
+    let content = &superblock.content;
+    let counters = [content.boot, content.sequence, content.segment_last];
     check_counters(&segment_dir.dir, &counters)?;
 
     // Check the superblock before recovery, because an outdated one lists the wrong segments.
-    check_unused(segment_dir, numbers, facts)?;
-    if facts.segment_last == 0 {
+    check_superblock_is_current(segment_dir, segment_numbers, content)?;
+    if content.segment_last == 0 {
         return Ok(None);
     }
 
-    let (recovered, base) = recover(segment_dir, facts, read_ahead)?;
+    let (recovered, base) = recover(segment_dir, content, read_ahead)?;
     check_counters(&segment_dir.dir, &[recovered.boot])?;
-    check_boot(&segment_dir.dir, superblock, &recovered)?;
+    check_boot_number(&segment_dir.dir, superblock, &recovered)?;
 
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
     // copy of the superblock. The end of the log is corrupt, and the lost copy may have had the
     // watermark that proves it.
     if recovered.trimmed.is_some()
-        && superblock.one_copy
-        && let Some(error) = recovered.last_batch_as_damage()
+        && superblock.has_one_valid_copy
+        && let Some(error) = recovered.last_batch_corruption()
     {
         return Err(error);
     }
@@ -397,12 +420,12 @@ pub(crate) fn examine_segments<F: Files>(
 }
 
 /// The boot number that the log gets when it is opened next.
-pub(crate) fn next_boot<F: Files>(
-    facts: &SuperblockFacts,
-    recovered: Option<&Recovered<F>>,
+pub(crate) fn next_boot_number<F: Files>(
+    content: &SuperblockContent,
+    recovered: Option<&RecoveredLog<F>>,
 ) -> u64 {
     // If the newer copy of the superblock is corrupt, only the segments have the last boot number.
-    let last = facts
+    let last = content
         .boot
         .max(recovered.map_or(0, |recovered| recovered.boot));
     last + 1
@@ -410,69 +433,82 @@ pub(crate) fn next_boot<F: Files>(
 
 /// Whether the log ends at the superblock's watermark, or is new. See [`Recovery::clean`].
 pub(crate) fn is_clean<F: Files>(
-    facts: &SuperblockFacts,
-    recovered: Option<&Recovered<F>>,
+    content: &SuperblockContent,
+    recovered: Option<&RecoveredLog<F>>,
 ) -> bool {
-    recovered.is_none_or(|recovered| recovered.is_clean(facts.watermark))
+    recovered.is_none_or(|recovered| recovered.is_clean(content.watermark))
 }
 
 /// Whether a directory is empty or contains a log, judged by the names of its files.
-pub(crate) enum Survey {
+pub(crate) enum DirectoryContent {
     Empty,
-    Log(Names),
+    Log(LogFileNames),
 }
 
 /// The segment and snapshot files in the directory of a log.
 #[derive(Default)]
-pub(crate) struct Names {
+pub(crate) struct LogFileNames {
     /// The numbers of all segments, ascending.
-    pub(crate) numbers: Vec<u64>,
+    pub(crate) segment_numbers: Vec<u64>,
     /// The names of all snapshots, finished or not.
     pub(crate) snapshots: Vec<String>,
 }
 
-impl Names {
-    pub(crate) fn of(names: &[String]) -> Self {
-        let mut numbers: Vec<u64> = names
+impl LogFileNames {
+    pub(crate) fn from_listing(names: &[String]) -> Self {
+        let mut segment_numbers: Vec<u64> = names
             .iter()
             .filter_map(|name| segment_number(name))
             .collect();
-        numbers.sort_unstable();
+        segment_numbers.sort_unstable();
         let snapshots: Vec<String> = names
             .iter()
-            .filter(|name| snapshot::is_name(name))
+            .filter(|name| snapshot::is_snapshot_name(name))
             .cloned()
             .collect();
-        Names { numbers, snapshots }
+        LogFileNames {
+            segment_numbers,
+            snapshots,
+        }
     }
 }
 
 /// Lists a directory, and decides by the file names whether it is empty or contains a log.
-pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenError> {
+pub(crate) fn classify_directory<F: Files>(
+    files: &F,
+    dir: &Path,
+) -> Result<DirectoryContent, OpenError> {
     let names = match files.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Survey::Empty),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(DirectoryContent::Empty);
+        }
         result => result.map_err(|source| Failure::new("list the directory", dir, source))?,
     };
 
     // After an interrupted repair, the directory has segments of two logs. Only another repair can
     // separate them.
     if interrupted_repair(&names).is_some() {
-        return Err(OpenError::corrupt(dir, 0, None, Damage::RepairInterrupted));
+        return Err(OpenError::corrupt(
+            dir,
+            0,
+            None,
+            Corruption::RepairInterrupted,
+        ));
     }
 
-    let of_log = Names::of(&names);
+    let log_files = LogFileNames::from_listing(&names);
     if names.iter().any(|name| name == SUPERBLOCK) {
-        return Ok(Survey::Log(of_log));
+        return Ok(DirectoryContent::Log(log_files));
     }
 
     // The superblock is missing. Without an error, the caller would create a new log among the
     // files of the old one.
-    if !of_log.numbers.is_empty() || !of_log.snapshots.is_empty() {
+    if !log_files.segment_numbers.is_empty() || !log_files.snapshots.is_empty() {
         return Err(OpenError::corrupt(
             &dir.join(SUPERBLOCK),
             0,
             None,
-            Damage::SuperblockMissing,
+            Corruption::SuperblockMissing,
         ));
     }
 
@@ -487,7 +523,7 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
             dir: dir.to_path_buf(),
             found,
         }),
-        None => Ok(Survey::Empty),
+        None => Ok(DirectoryContent::Empty),
     }
 }
 
@@ -496,34 +532,34 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
 /// A segment after those in use can contain a checkpoint, if a crash interrupted its activation. It
 /// never contains another record, because those are written only after the superblock lists the
 /// segment.
-fn check_unused<F: Files>(
+fn check_superblock_is_current<F: Files>(
     segment_dir: &SegmentDir<F>,
-    numbers: &[u64],
-    facts: &SuperblockFacts,
+    segment_numbers: &[u64],
+    content: &SuperblockContent,
 ) -> Result<(), OpenError> {
-    for &number in numbers
+    for &number in segment_numbers
         .iter()
-        .filter(|&&number| number > facts.segment_last)
+        .filter(|&&number| number > content.segment_last)
     {
         // A file that does not open was never in use.
         let Ok(segment) = segment_dir.open(number) else {
             continue;
         };
 
-        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
         let mut window = segment.window();
-        let Some((checkpoint, _)) = read_checkpoint(&mut window).map_err(failed)? else {
+        let Some((checkpoint, _)) = read_checkpoint(&mut window).map_err(read_error)? else {
             continue;
         };
 
-        let next = HEADER_BYTES + checkpoint.span() as u32;
-        let record = window.record(next).map_err(failed)?;
-        if record.is_some_and(|record| record.chain == checkpoint.crc) {
+        let next = SEGMENT_HEADER_BYTES + checkpoint.disk_bytes() as u32;
+        let record = window.record(next).map_err(read_error)?;
+        if record.is_some_and(|record| record.previous_crc == checkpoint.crc) {
             return Err(OpenError::corrupt(
                 &segment_dir.dir.join(SUPERBLOCK),
                 0,
                 None,
-                Damage::SuperblockOld,
+                Corruption::SuperblockOld,
             ));
         }
     }
@@ -534,63 +570,67 @@ fn check_unused<F: Files>(
 /// the log could write a number that recovery rejects.
 pub(crate) fn check_counters(dir: &Path, counters: &[u64]) -> Result<(), OpenError> {
     if counters.iter().any(|&counter| counter > NUMBER_MAX / 2) {
-        return Err(OpenError::corrupt(dir, 0, None, Damage::Counter));
+        return Err(OpenError::corrupt(dir, 0, None, Corruption::Counter));
     }
     Ok(())
 }
 
 /// Checks that the boot number in the superblock is not lower than in the log. It is written to the
 /// superblock first, so it can be lower only if the newer copy of the superblock is corrupt.
-fn check_boot<F: Files>(
+fn check_boot_number<F: Files>(
     dir: &Path,
     superblock: &Superblock<F>,
-    recovered: &Recovered<F>,
+    recovered: &RecoveredLog<F>,
 ) -> Result<(), OpenError> {
-    if recovered.boot > superblock.facts.boot && !superblock.one_copy {
+    if recovered.boot > superblock.content.boot && !superblock.has_one_valid_copy {
         return Err(OpenError::corrupt(
             &dir.join(SUPERBLOCK),
             0,
             None,
-            Damage::SuperblockOld,
+            Corruption::SuperblockOld,
         ));
     }
     Ok(())
 }
 
 /// Creates the first segment of a new log.
-pub(crate) fn first_segment<F: Files>(
-    preparer: &mut Preparer<F>,
+pub(crate) fn create_first_segment<F: Files>(
+    preparer: &mut SegmentPreparer<F>,
     superblock: &mut Superblock<F>,
-) -> Result<Recovered<F>, Failure> {
-    let number = superblock.facts.segment_first;
+) -> Result<RecoveredLog<F>, Failure> {
+    let number = superblock.content.segment_first;
     // Any size is enough for the first checkpoint.
-    let segment = preparer.take(number, 0)?;
+    let segment = preparer.take_segment(number, 0)?;
 
     let checkpoint = Checkpoint {
-        boot: superblock.facts.boot,
+        boot: superblock.content.boot,
         ..Checkpoint::default()
     }
     .encode();
 
     // Write the checkpoint before the superblock, as in `Log::activate_segment`.
-    let (end, chain) = write_checkpoint(&segment, &checkpoint, Position::default(), 0)?;
-    superblock.write(|facts| facts.segment_last = number)?;
+    let (end, last_crc) = write_checkpoint(&segment, &checkpoint, Position::default(), 0)?;
+    superblock.write(|content| content.segment_last = number)?;
 
-    Ok(Recovered {
-        index: Index::default(),
+    Ok(RecoveredLog {
+        index: LogIndex::default(),
         metadata: None,
         boot: 0,
         segments: BTreeMap::from([(number, SegmentInfo::of(&segment))]),
         active: Some(Arc::new(segment)),
         end,
-        chain,
+        last_crc,
         durable: end,
         trimmed: None,
     })
 }
 
 /// Builds the public [`Recovery`] from the recovered state.
-pub(crate) fn describe<F: Files>(recovered: &Recovered<F>, boot: u64, clean: bool) -> Recovery {
+pub(crate) fn describe_recovery<F: Files>(
+    recovered: &RecoveredLog<F>,
+    boot: u64,
+    clean: bool,
+) -> Recovery {
     let index = &recovered.index;
     Recovery {
         boot,
@@ -607,11 +647,11 @@ pub(crate) fn describe<F: Files>(recovered: &Recovered<F>, boot: u64, clean: boo
 }
 
 /// Builds an open [`Log`] from the recovered state.
-pub(crate) fn assemble<F: Files>(
-    preparer: Preparer<F>,
+pub(crate) fn assemble_log<F: Files>(
+    preparer: SegmentPreparer<F>,
     options: Options,
     superblock: Superblock<F>,
-    mut recovered: Recovered<F>,
+    mut recovered: RecoveredLog<F>,
     files: F,
     dir: &Path,
     lock: Arc<F::Lock>,
@@ -624,18 +664,18 @@ pub(crate) fn assemble<F: Files>(
         "the log ends in its last segment"
     );
 
-    let open_files = OpenFiles::new(preparer.segment_dir().clone());
+    let open_files = SegmentCache::new(preparer.segment_dir().clone());
     // Let readers share the open file of the active segment.
-    open_files.keep(Arc::clone(&active));
+    open_files.insert(Arc::clone(&active));
 
     // Only `Recovery` needs the kinds. An open log does not keep them up to date.
     recovered.index.kinds = Vec::new();
-    let registry = Arc::new(Registry::new(recovered.index.snapshot));
+    let snapshot_registry = Arc::new(SnapshotRegistry::new(recovered.index.snapshot));
     let snapshots = Snapshots::new(
         files.clone(),
         dir.to_path_buf(),
         &lock,
-        Arc::clone(&registry),
+        Arc::clone(&snapshot_registry),
     );
 
     Log {
@@ -644,16 +684,16 @@ pub(crate) fn assemble<F: Files>(
         preparer,
         options,
         retired_below: 0,
-        leftovers: Leftovers::default(),
-        has_damaged_files: superblock.facts.damaged_below > 0,
+        obsolete_files: ObsoleteFiles::default(),
+        has_corrupt_files: superblock.content.corrupt_below > 0,
         superblock,
         active,
         end: recovered.end,
-        chain: recovered.chain,
+        last_crc: recovered.last_crc,
         // The boot record follows, so the watermark would be outdated at once.
         is_watermark_current: false,
         metadata: recovered.metadata.take(),
-        shared: Arc::new(Shared::new(
+        shared: Arc::new(SharedState::new(
             open_files,
             dir.to_path_buf(),
             recovered.into_view(),
@@ -661,7 +701,7 @@ pub(crate) fn assemble<F: Files>(
         buf: Vec::new(),
         poison: None,
         snapshots,
-        registry,
+        snapshot_registry,
         _lock: lock,
     }
 }

@@ -15,7 +15,7 @@ const READ_BYTES: usize = 256 * 1024;
 
 /// A thread that reads the current segment of recovery and the next one.
 pub(crate) struct ReadAhead {
-    numbers: Option<Sender<u64>>,
+    segment_sender: Option<Sender<u64>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -33,21 +33,21 @@ impl ReadAhead {
         let work = move || {
             let mut buf = vec![0; READ_BYTES];
             for number in inbox {
-                read_through(&segment_dir, number, &mut buf, &stopped);
+                read_into_page_cache(&segment_dir, number, &mut buf, &stopped);
             }
         };
 
         let thread = std::thread::Builder::new().name("raft-log-ahead".into());
         ReadAhead {
-            numbers: Some(numbers),
+            segment_sender: Some(numbers),
             stop,
             thread: thread.spawn(work).ok(),
         }
     }
 
     /// Reports that recovery has reached segment `number`, so that the thread reads the next one.
-    pub(crate) fn reached(&self, number: u64) {
-        if let Some(numbers) = &self.numbers {
+    pub(crate) fn on_segment_reached(&self, number: u64) {
+        if let Some(numbers) = &self.segment_sender {
             let _ = numbers.send(number + 1);
         }
     }
@@ -57,14 +57,14 @@ impl Drop for ReadAhead {
     /// Waits for the thread, so that it touches no file after the directory is unlocked.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.numbers = None;
+        self.segment_sender = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn read_through<F: Files>(
+fn read_into_page_cache<F: Files>(
     segment_dir: &SegmentDir<F>,
     number: u64,
     buf: &mut [u8],

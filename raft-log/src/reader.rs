@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 use crate::batch::OwnedRecord;
 use crate::counters::Counters;
-use crate::error::{Damage, Failure, OpenError, ReadError};
+use crate::error::{Corruption, Failure, OpenError, ReadError};
 use crate::files::{Files, OsFiles};
 use crate::format::RecordType;
-use crate::index::{POINT_BYTES, Point};
-use crate::open_files::SegmentInfo;
-use crate::segment::Window;
-use crate::shared::Shared;
+use crate::index::{SEEK_POINT_BYTES, SeekPoint};
+use crate::segment::SegmentWindow;
+use crate::segment_cache::SegmentInfo;
+use crate::shared_state::SharedState;
 use crate::snapshot::SnapshotId;
 
 /// The number of extents that one read visits at most.
@@ -30,7 +30,7 @@ const EXTENTS_MAX: usize = 1024;
 /// If the log is opened again and compacted, the compacted records are [`ReadError::Compacted`]
 /// here too. Records of the later log are never returned.
 pub struct Reader<F: Files = OsFiles> {
-    pub(crate) shared: Arc<Shared<F>>,
+    pub(crate) shared: Arc<SharedState<F>>,
 }
 
 impl<F: Files> Clone for Reader<F> {
@@ -57,23 +57,23 @@ struct Extent {
 }
 
 /// The result of one attempt to read.
-enum Attempt {
+enum ReadAttempt {
     Done,
     /// The log was compacted meanwhile, and has the records in another segment now.
-    Again,
+    Retry,
 }
 
 /// The records that a read has collected so far.
-struct Found {
+struct CollectedRecords {
     /// The index of the next record.
-    next: u64,
+    next_index: u64,
     /// The limit on the total size of the payloads. The first record may exceed it.
     bytes_max: usize,
-    records: Vec<FoundRecord>,
+    records: Vec<CollectedRecord>,
     payloads: Vec<u8>,
 }
 
-struct FoundRecord {
+struct CollectedRecord {
     index: u64,
     term: u64,
     kind: u8,
@@ -81,7 +81,7 @@ struct FoundRecord {
     payload: Range<usize>,
 }
 
-impl Found {
+impl CollectedRecords {
     /// Whether the size limit allows another record with a payload of `payload_bytes`.
     fn has_capacity(&self, payload_bytes: usize) -> bool {
         self.records.is_empty() || self.payloads.len() + payload_bytes <= self.bytes_max
@@ -89,13 +89,13 @@ impl Found {
 
     /// Adds the next record. Its payload is in `payloads` from `start` on.
     fn push(&mut self, term: u64, kind: u8, start: usize) {
-        self.records.push(FoundRecord {
-            index: self.next,
+        self.records.push(CollectedRecord {
+            index: self.next_index,
             term,
             kind,
             payload: start..self.payloads.len(),
         });
-        self.next += 1;
+        self.next_index += 1;
     }
 
     fn into_records(self) -> Vec<OwnedRecord> {
@@ -105,7 +105,7 @@ impl Found {
         payloads.shrink_to_fit();
         let payloads = Bytes::from(payloads);
 
-        let owned = |record: FoundRecord| OwnedRecord {
+        let owned = |record: CollectedRecord| OwnedRecord {
             index: record.index,
             term: record.term,
             kind: record.kind,
@@ -116,7 +116,7 @@ impl Found {
 }
 
 impl<F: Files> Reader<F> {
-    pub(crate) fn new(shared: Arc<Shared<F>>) -> Self {
+    pub(crate) fn new(shared: Arc<SharedState<F>>) -> Self {
         Reader { shared }
     }
 
@@ -167,26 +167,26 @@ impl<F: Files> Reader<F> {
     ///
     /// To follow a growing log, read while `from` is not higher than [`Reader::last_index`], and
     /// then wait for the next commit. Records are readable before the
-    /// [`Writer`](crate::writer::Writer) reports them as
+    /// [`Writer`](crate::writer::GuardedWriter) reports them as
     /// [`Completion::Durable`](crate::writer::Completion::Durable).
     ///
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::BeyondEnd`] if `from` is not in the log.
     /// [`ReadError::Corrupt`] if a record is corrupt. [`ReadError::Io`] if a file cannot be read.
     pub fn read(&self, from: u64, bytes_max: usize) -> Result<Vec<OwnedRecord>, ReadError> {
-        let mut found = Found {
-            next: from,
+        let mut collected = CollectedRecords {
+            next_index: from,
             bytes_max,
             records: Vec::new(),
             payloads: Vec::new(),
         };
-        while let Attempt::Again = self.attempt(&mut found)? {}
-        Ok(found.into_records())
+        while let ReadAttempt::Retry = self.try_read(&mut collected)? {}
+        Ok(collected.into_records())
     }
 
     /// Locates the records from `from` on, all at one moment, so that a concurrent truncation
     /// cannot mix old and new records.
-    fn locate(&self, from: u64, bytes_max: usize) -> Result<Vec<Extent>, ReadError> {
+    fn locate_extents(&self, from: u64, bytes_max: usize) -> Result<Vec<Extent>, ReadError> {
         let view = self.shared.view();
         let first = view.index.first();
         let last = view.index.last;
@@ -199,12 +199,12 @@ impl<F: Files> Reader<F> {
 
         // Take two more extents than `bytes_max` fills: the first extent may begin long before
         // `from`, and the last one may be needed in part.
-        let count = (bytes_max / POINT_BYTES as usize + 2).min(EXTENTS_MAX);
+        let count = (bytes_max / SEEK_POINT_BYTES as usize + 2).min(EXTENTS_MAX);
         let points = view
             .index
-            .points
+            .seek_points
             .iter()
-            .skip(view.index.point_of(from).unwrap_or(0))
+            .skip(view.index.seek_point_position(from).unwrap_or(0))
             // Take one more point, because each extent ends where the next one begins.
             .take(count + 1);
         let ends = points
@@ -213,7 +213,7 @@ impl<F: Files> Reader<F> {
             .map(|next| next.index)
             .chain(std::iter::once(last + 1));
 
-        let extent = |(point, end): (&Point, u64)| {
+        let extent = |(point, end): (&SeekPoint, u64)| {
             // As long as this reference exists, a compaction does not overwrite the file.
             let segment = Arc::clone(view.segments.get(&point.segment)?);
             Some(Extent {
@@ -225,55 +225,61 @@ impl<F: Files> Reader<F> {
         Ok(points.zip(ends).take(count).filter_map(extent).collect())
     }
 
-    fn attempt(&self, found: &mut Found) -> Result<Attempt, ReadError> {
-        let extents = self.locate(found.next, found.bytes_max)?;
+    fn try_read(&self, collected: &mut CollectedRecords) -> Result<ReadAttempt, ReadError> {
+        let extents = self.locate_extents(collected.next_index, collected.bytes_max)?;
         // Extents in one segment share a buffer.
-        for same in extents.chunk_by(|one, other| Arc::ptr_eq(&one.segment, &other.segment)) {
-            let Extent { segment, .. } = same.first().expect("`chunk_by` yields no empty chunk");
+        for same_segment in extents.chunk_by(|one, other| Arc::ptr_eq(&one.segment, &other.segment))
+        {
+            let Extent { segment, .. } = same_segment
+                .first()
+                .expect("`chunk_by` yields no empty chunk");
 
-            let opened = self.shared.files.get(segment);
+            let opened = self.shared.segment_cache.get(segment);
             let read = opened
-                .map_err(|error| unreadable(error, found.next))
+                .map_err(|error| to_read_error(error, collected.next_index))
                 .and_then(|open| {
-                    let mut window = open.window_with(found.bytes_max);
-                    same.iter().try_fold(true, |more, extent| {
-                        Ok(more && extent.read(&mut window, found)?)
+                    let mut window = open.window_with_read_size(collected.bytes_max);
+                    same_segment.iter().try_fold(true, |more, extent| {
+                        Ok(more && extent.read(&mut window, collected)?)
                     })
                 });
 
             match read {
                 Ok(true) => {}
-                Ok(false) => return Ok(Attempt::Done),
+                Ok(false) => return Ok(ReadAttempt::Done),
                 // The file was recycled or removed because the segment was compacted meanwhile.
                 // This is not corruption.
                 Err(_) if self.is_compacted(segment) => {
                     // The records found so far are valid. The caller continues after them.
-                    if !found.records.is_empty() {
-                        return Ok(Attempt::Done);
+                    if !collected.records.is_empty() {
+                        return Ok(ReadAttempt::Done);
                     }
 
                     // The buffer may contain a part of the record that failed.
-                    found.payloads.clear();
-                    return match self.compacted(segment, found.next) {
+                    collected.payloads.clear();
+                    return match self.compacted_error(segment, collected.next_index) {
                         Some(error) => Err(error),
-                        None => Ok(Attempt::Again),
+                        None => Ok(ReadAttempt::Retry),
                     };
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(Attempt::Done)
+        Ok(ReadAttempt::Done)
     }
 
     /// Whether the segment has been compacted, by this log or a later opening of it. Returns
     /// `false` if the superblock cannot be read, so that the caller reports its original error.
     fn is_compacted(&self, segment: &SegmentInfo) -> bool {
-        self.shared.files.is_compacted(segment).unwrap_or(false)
+        self.shared
+            .segment_cache
+            .is_compacted(segment)
+            .unwrap_or(false)
     }
 
     /// The error for a record in a compacted segment. `None` if this log has the record in another
     /// segment now.
-    fn compacted(&self, segment: &SegmentInfo, index: u64) -> Option<ReadError> {
+    fn compacted_error(&self, segment: &SegmentInfo, index: u64) -> Option<ReadError> {
         let view = self.shared.view();
         let first = view.index.first();
         let number = segment.header.number;
@@ -291,7 +297,7 @@ impl<F: Files> Reader<F> {
         // not known here, but it is not before the next segment.
         let later = view
             .index
-            .points
+            .seek_points
             .iter()
             .find(|point| point.segment > number);
         let first = later.map_or(view.index.last + 1, |point| point.index);
@@ -300,13 +306,13 @@ impl<F: Files> Reader<F> {
 }
 
 /// Converts the error from opening a segment into a [`ReadError`].
-fn unreadable(error: OpenError, index: u64) -> ReadError {
+fn to_read_error(error: OpenError, index: u64) -> ReadError {
     match error {
         OpenError::Io(failure) => failure.into(),
         // There is no corrupt byte to report, only a missing file.
         OpenError::Corrupt {
             file,
-            what: Damage::SegmentMissing,
+            what: Corruption::SegmentMissing,
             ..
         } => Failure::of_read("read the segment", &file, io::ErrorKind::NotFound.into()).into(),
         OpenError::Corrupt { file, offset, .. } => ReadError::Corrupt {
@@ -329,21 +335,25 @@ impl Extent {
     /// limit is reached.
     fn read<F: Files>(
         &self,
-        window: &mut Window<'_, F>,
-        found: &mut Found,
+        window: &mut SegmentWindow<'_, F>,
+        collected: &mut CollectedRecords,
     ) -> Result<bool, ReadError> {
         let mut offset = self.offset;
         let mut index = self.entries.start;
         while index < self.entries.end {
-            let failed = |source| Failure::of_read("read the segment", &self.segment.path, source);
-            let wanted = index.max(found.next);
+            let read_error =
+                |source| Failure::of_read("read the segment", &self.segment.path, source);
+            let wanted = index.max(collected.next_index);
             let corrupt = || ReadError::Corrupt {
                 file: self.segment.path.clone(),
                 offset: offset.into(),
                 index: wanted,
             };
 
-            let header = window.header(offset).map_err(failed)?.ok_or_else(corrupt)?;
+            let header = window
+                .header(offset)
+                .map_err(read_error)?
+                .ok_or_else(corrupt)?;
             // Other records, such as metadata, can be between the entries.
             if header.record_type == RecordType::Entry {
                 // The record is valid, but the in-memory index expects another entry here.
@@ -351,22 +361,22 @@ impl Extent {
                     return Err(corrupt());
                 }
                 // An extent can begin before the wanted record.
-                if index >= found.next {
-                    if !found.has_capacity(header.length as usize) {
+                if index >= collected.next_index {
+                    if !collected.has_capacity(header.payload_bytes as usize) {
                         return Ok(false);
                     }
 
-                    let start = found.payloads.len();
-                    let is_valid = window.read_body(offset, &header, &mut found.payloads);
-                    if !is_valid.map_err(failed)? {
+                    let start = collected.payloads.len();
+                    let is_valid = window.read_body(offset, &header, &mut collected.payloads);
+                    if !is_valid.map_err(read_error)? {
                         return Err(corrupt());
                     }
-                    found.push(header.term, header.kind, start);
+                    collected.push(header.term, header.kind, start);
                 }
                 index += 1;
             }
 
-            offset += header.span() as u32;
+            offset += header.disk_bytes() as u32;
         }
         Ok(true)
     }

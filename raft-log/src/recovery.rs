@@ -12,19 +12,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::error::{Damage, Failure, OpenError};
+use crate::error::{Corruption, Failure, OpenError};
 use crate::files::Files;
 use crate::format::{
-    Checkpoint, Content, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType,
+    Checkpoint, RECORD_HEADER_BYTES, RecordContent, RecordHeader, RecordType, SEGMENT_HEADER_BYTES,
     SegmentHeader, are_valid_bounds, terminator_end,
 };
-use crate::index::{Index, Staged};
-use crate::open_files::SegmentInfo;
+use crate::index::{LogIndex, StagedChanges};
 use crate::position::{Position, RecordId};
 use crate::read_ahead::ReadAhead;
-use crate::segment::{Segment, SegmentDir, Window};
-use crate::shared::View;
-use crate::superblock::SuperblockFacts;
+use crate::segment::{Segment, SegmentDir, SegmentWindow};
+use crate::segment_cache::SegmentInfo;
+use crate::shared_state::DurableView;
+use crate::superblock::SuperblockContent;
 
 /// A torn write at the end of the log, which was removed when the log was opened. Usually it was in
 /// progress when the process or the machine stopped. But corruption of the last acknowledged writes
@@ -48,8 +48,8 @@ pub struct TrimmedTail {
 }
 
 /// The state of a log, as recovery has read it from the segments.
-pub(crate) struct Recovered<F: Files> {
-    pub(crate) index: Index,
+pub(crate) struct RecoveredLog<F: Files> {
+    pub(crate) index: LogIndex,
     pub(crate) metadata: Option<Vec<u8>>,
     /// The highest boot number in the log. The superblock may contain a higher one.
     pub(crate) boot: u64,
@@ -59,13 +59,13 @@ pub(crate) struct Recovered<F: Files> {
     /// The end of the last complete batch.
     pub(crate) end: Position,
     /// The checksum of the last record before `end`.
-    pub(crate) chain: u32,
+    pub(crate) last_crc: u32,
     /// The highest watermark: everything before it was durable.
     pub(crate) durable: Position,
     pub(crate) trimmed: Option<TrimmedTail>,
 }
 
-impl<F: Files> Recovered<F> {
+impl<F: Files> RecoveredLog<F> {
     /// Whether the log ends exactly at the watermark of the superblock.
     pub(crate) fn is_clean(&self, watermark: Position) -> bool {
         self.end == watermark && self.trimmed.is_none()
@@ -73,19 +73,19 @@ impl<F: Files> Recovered<F> {
 
     /// Returns the corruption error for a lost last batch, for cases that no crash explains.
     /// Returns `None` if the log has no segment.
-    pub(crate) fn last_batch_as_damage(&self) -> Option<OpenError> {
+    pub(crate) fn last_batch_corruption(&self) -> Option<OpenError> {
         let file = &self.active.as_ref()?.path;
         let next = Some(self.index.last.saturating_add(1));
         Some(OpenError::corrupt(
             file,
             self.end.offset.into(),
             next,
-            Damage::LastBatch,
+            Corruption::LastBatch,
         ))
     }
 
     /// The total size of the segments in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         self.segments
             .values()
             .map(|segment| u64::from(segment.header.size))
@@ -93,8 +93,8 @@ impl<F: Files> Recovered<F> {
     }
 
     /// Converts the recovered state into the view that readers use.
-    pub(crate) fn into_view(self) -> View {
-        View {
+    pub(crate) fn into_view(self) -> DurableView {
+        DurableView {
             index: self.index,
             segments: self.segments,
             end: self.end,
@@ -102,14 +102,14 @@ impl<F: Files> Recovered<F> {
     }
 
     pub(crate) fn empty() -> Self {
-        Recovered {
-            index: Index::default(),
+        RecoveredLog {
+            index: LogIndex::default(),
             metadata: None,
             boot: 0,
             segments: BTreeMap::new(),
             active: None,
             end: Position::default(),
-            chain: 0,
+            last_crc: 0,
             durable: Position::default(),
             trimmed: None,
         }
@@ -117,10 +117,10 @@ impl<F: Files> Recovered<F> {
 }
 
 /// The state of recovery while it reads the segments in order.
-struct Scan<F: Files> {
-    state: Recovered<F>,
+struct RecoveryScan<F: Files> {
+    state: RecoveredLog<F>,
     /// The changes of the current batch, which take effect when its last record is found.
-    staged: Staged,
+    staged: StagedChanges,
     staged_metadata: Option<Vec<u8>>,
     staged_base: Option<RecordId>,
     staged_records: u64,
@@ -130,7 +130,7 @@ struct Scan<F: Files> {
 }
 
 /// A summary of the bytes after the last record of the checksum chain.
-pub(crate) struct Tail {
+pub(crate) struct TailSummary {
     /// The highest watermark in valid records.
     watermark: Position,
     /// The number of valid records.
@@ -141,39 +141,39 @@ pub(crate) struct Tail {
 
 /// Reads all segments in use. There is at least one.
 ///
-/// Also returns the last compacted entry as the records state it, for [`check_base`].
+/// Also returns the last compacted entry as the records state it, for [`check_compaction_point`].
 pub(crate) fn recover<F: Files>(
     segment_dir: &SegmentDir<F>,
-    facts: &SuperblockFacts,
+    superblock: &SuperblockContent,
     read_ahead: Option<&ReadAhead>,
-) -> Result<(Recovered<F>, RecordId), OpenError> {
-    let mut scan = Scan {
-        staged: Staged::new(&Index::default(), true),
+) -> Result<(RecoveredLog<F>, RecordId), OpenError> {
+    let mut scan = RecoveryScan {
+        staged: StagedChanges::new(&LogIndex::default(), true),
         staged_metadata: None,
         staged_base: None,
         staged_records: 0,
         base: RecordId::default(),
-        state: Recovered {
-            durable: facts.watermark,
-            ..Recovered::empty()
+        state: RecoveredLog {
+            durable: superblock.watermark,
+            ..RecoveredLog::empty()
         },
     };
 
-    for number in facts.segment_first..=facts.segment_last {
+    for number in superblock.segment_first..=superblock.segment_last {
         if let Some(read_ahead) = read_ahead
-            && number < facts.segment_last
+            && number < superblock.segment_last
         {
-            read_ahead.reached(number);
+            read_ahead.on_segment_reached(number);
         }
 
         let segment = Arc::new(segment_dir.open(number)?);
         let mut window = segment.window();
-        scan.checkpoint(&segment, &mut window, number == facts.segment_first)?;
-        let stopped = scan.follow_chain(&segment, &mut window)?;
+        scan.apply_checkpoint(&segment, &mut window, number == superblock.segment_first)?;
+        let chain_end = scan.follow_chain(&segment, &mut window)?;
 
         // In earlier segments, the checkpoint of the next one verifies the end.
-        if number == facts.segment_last {
-            scan.check_end(&segment, &mut window, stopped)?;
+        if number == superblock.segment_last {
+            scan.check_end(&segment, &mut window, chain_end)?;
         }
 
         scan.state
@@ -190,32 +190,32 @@ pub(crate) fn recover<F: Files>(
 ///
 /// That entry's term must also fit the next entry. Otherwise, the log could write an invalid
 /// checkpoint.
-pub(crate) fn check_base<F: Files>(
+pub(crate) fn check_compaction_point<F: Files>(
     segment_dir: &SegmentDir<F>,
-    facts: &SuperblockFacts,
-    index: &Index,
+    superblock: &SuperblockContent,
+    index: &LogIndex,
     stated: RecordId,
 ) -> Result<(), OpenError> {
     let found = index.base;
     let file = segment_dir
         .dir
-        .join(crate::segment::segment_name(facts.segment_first));
+        .join(crate::segment::segment_name(superblock.segment_first));
     let from = stated.index + 1;
     let to = found.index;
 
     if found.index != stated.index {
-        let damage = Damage::EntriesMissing { from, to };
-        return Err(OpenError::corrupt(&file, 0, Some(from), damage));
+        let corruption = Corruption::EntriesMissing { from, to };
+        return Err(OpenError::corrupt(&file, 0, Some(from), corruption));
     }
 
     let next = index.term(from).map(|term| RecordId { index: from, term });
-    if !agrees(found, stated) || !are_valid_bounds(stated, next.unwrap_or(stated)) {
-        let offset = HEADER_BYTES.into();
+    if !ids_match(found, stated) || !are_valid_bounds(stated, next.unwrap_or(stated)) {
+        let offset = SEGMENT_HEADER_BYTES.into();
         return Err(OpenError::corrupt(
             &file,
             offset,
             Some(from),
-            Damage::Checkpoint,
+            Corruption::Checkpoint,
         ));
     }
     Ok(())
@@ -223,33 +223,33 @@ pub(crate) fn check_base<F: Files>(
 
 /// Whether two record ids match. In `found`, term 0 means that a truncation has made the term
 /// unknown, and matches any term.
-fn agrees(found: RecordId, stated: RecordId) -> bool {
+fn ids_match(found: RecordId, stated: RecordId) -> bool {
     found.index == stated.index && (found.term == stated.term || found.term == 0)
 }
 
-impl<F: Files> Scan<F> {
+impl<F: Files> RecoveryScan<F> {
     /// Reads the checkpoint at the start of a segment. In the first segment it is the initial
     /// state. In the others it must agree with the state so far.
-    fn checkpoint(
+    fn apply_checkpoint(
         &mut self,
         segment: &Segment<F>,
-        window: &mut Window<'_, F>,
-        first: bool,
+        window: &mut SegmentWindow<'_, F>,
+        is_first_segment: bool,
     ) -> Result<(), OpenError> {
-        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
         let next = self.state.index.last + 1;
-        let damaged_checkpoint = || {
-            let offset = HEADER_BYTES.into();
-            OpenError::corrupt(&segment.path, offset, Some(next), Damage::Checkpoint)
+        let corrupt_checkpoint = || {
+            let offset = SEGMENT_HEADER_BYTES.into();
+            OpenError::corrupt(&segment.path, offset, Some(next), Corruption::Checkpoint)
         };
 
-        let Some((header, checkpoint)) = read_checkpoint(window).map_err(failed)? else {
-            return Err(damaged_checkpoint());
+        let Some((header, checkpoint)) = read_checkpoint(window).map_err(read_error)? else {
+            return Err(corrupt_checkpoint());
         };
 
-        if first {
+        if is_first_segment {
             // The records before this checkpoint are in no segment any more. At the end,
-            // `check_base` verifies that all of them were compacted.
+            // `check_compaction_point` verifies that all of them were compacted.
             self.state.index.base = checkpoint.last;
             self.state.index.last = checkpoint.last.index;
             self.state.index.snapshot = checkpoint.snapshot;
@@ -258,7 +258,7 @@ impl<F: Files> Scan<F> {
         } else if header.watermark > self.state.end {
             // When this segment was started, more of the previous one was durable than is valid
             // now.
-            let damage = Damage::Record {
+            let corruption = Corruption::Record {
                 durable: header.watermark,
             };
             let file = self
@@ -270,27 +270,27 @@ impl<F: Files> Scan<F> {
                 file,
                 self.state.end.offset.into(),
                 Some(next),
-                damage,
+                corruption,
             ));
         } else if header.watermark != self.state.end
-            || header.chain != self.state.chain
-            || !agrees(self.state.index.last_id(), checkpoint.last)
+            || header.previous_crc != self.state.last_crc
+            || !ids_match(self.state.index.last_id(), checkpoint.last)
             || checkpoint.base != self.base
             || checkpoint.snapshot != self.state.index.snapshot
             || checkpoint.metadata != self.state.metadata
         {
             // The checkpoint repeats the state that results from the records before it. If the two
             // differ, records are missing or corrupt.
-            return Err(damaged_checkpoint());
+            return Err(corrupt_checkpoint());
         }
 
         // Use every checkpoint field that would take effect if this segment were the first one.
         self.state.boot = self.state.boot.max(checkpoint.boot);
         self.state.durable = self.state.durable.max(header.watermark);
-        self.state.chain = header.crc;
+        self.state.last_crc = header.crc;
         self.state.end = Position {
             segment: segment.header.number,
-            offset: HEADER_BYTES + header.span() as u32,
+            offset: SEGMENT_HEADER_BYTES + header.disk_bytes() as u32,
         };
         Ok(())
     }
@@ -299,31 +299,31 @@ impl<F: Files> Scan<F> {
     fn follow_chain(
         &mut self,
         segment: &Segment<F>,
-        window: &mut Window<'_, F>,
+        window: &mut SegmentWindow<'_, F>,
     ) -> Result<u32, OpenError> {
-        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
         let mut offset = self.state.end.offset;
-        let mut chain = self.state.chain;
+        let mut chain = self.state.last_crc;
 
         // The checkpoint may have changed the state. An incomplete batch at the end of the previous
         // segment does not count.
-        self.restage();
+        self.reset_staged_batch();
 
-        while let Some(header) = window.record(offset).map_err(failed)? {
+        while let Some(header) = window.record(offset).map_err(read_error)? {
             // The record is valid, but is left over from an earlier torn write.
-            if header.chain != chain {
+            if header.previous_crc != chain {
                 break;
             }
 
-            self.record(&header, offset, segment, window)?;
+            self.stage_record(&header, offset, segment, window)?;
             chain = header.crc;
             self.staged_records += 1;
-            offset += header.span() as u32;
+            offset += header.disk_bytes() as u32;
 
             // The watermark counts even in an incomplete batch, because it was true when it was
             // written.
             self.state.durable = self.state.durable.max(header.watermark);
-            if header.end {
+            if header.ends_batch {
                 let end = Position {
                     segment: segment.header.number,
                     offset,
@@ -334,12 +334,12 @@ impl<F: Files> Scan<F> {
         Ok(offset)
     }
 
-    fn record(
+    fn stage_record(
         &mut self,
         header: &RecordHeader,
         offset: u32,
         segment: &Segment<F>,
-        window: &mut Window<'_, F>,
+        window: &mut SegmentWindow<'_, F>,
     ) -> Result<(), OpenError> {
         let RecordHeader {
             record_type,
@@ -352,13 +352,13 @@ impl<F: Files> Scan<F> {
         let mut body = Vec::new();
         // The payloads of entries are verified, but not kept: a log can be larger than the memory.
         if matches!(record_type, RecordType::Metadata | RecordType::Snapshot) {
-            let failed = |source| Failure::of_read("read the segment", &segment.path, source);
+            let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
             window
                 .read_body(offset, header, &mut body)
-                .map_err(failed)?;
+                .map_err(read_error)?;
         }
 
-        let content = Content {
+        let content = RecordContent {
             record_type,
             kind,
             index,
@@ -367,10 +367,11 @@ impl<F: Files> Scan<F> {
         };
 
         let next = Some(self.staged.last() + 1);
-        let out_of_order = || OpenError::corrupt(&segment.path, offset.into(), next, Damage::Order);
+        let out_of_order =
+            || OpenError::corrupt(&segment.path, offset.into(), next, Corruption::Order);
         // The log never writes such a record, so it is corruption, even if the checksum is correct.
         self.staged
-            .record(&self.state.index, &content, offset)
+            .add_record(&self.state.index, &content, offset)
             .map_err(|_| out_of_order())?;
 
         match record_type {
@@ -388,7 +389,7 @@ impl<F: Files> Scan<F> {
     }
 
     fn complete_batch(&mut self, end: Position, chain: u32) {
-        let fresh = Staged::new(&Index::default(), true);
+        let fresh = StagedChanges::new(&LogIndex::default(), true);
         let staged = std::mem::replace(&mut self.staged, fresh);
 
         // Replacing the log also compacts everything before the snapshot.
@@ -405,12 +406,12 @@ impl<F: Files> Scan<F> {
         }
 
         self.state.end = end;
-        self.state.chain = chain;
-        self.restage();
+        self.state.last_crc = chain;
+        self.reset_staged_batch();
     }
 
-    fn restage(&mut self) {
-        self.staged = Staged::new(&self.state.index, true);
+    fn reset_staged_batch(&mut self) {
+        self.staged = StagedChanges::new(&self.state.index, true);
         self.staged_metadata = None;
         self.staged_base = None;
         self.staged_records = 0;
@@ -420,22 +421,22 @@ impl<F: Files> Scan<F> {
     fn check_end(
         &mut self,
         segment: &Segment<F>,
-        window: &mut Window<'_, F>,
-        stopped: u32,
+        window: &mut SegmentWindow<'_, F>,
+        chain_end: u32,
     ) -> Result<(), OpenError> {
-        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
         let end = self.state.end.offset;
 
-        let tail = read_tail(window, end, stopped, &segment.header).map_err(failed)?;
-        self.judge_tail(segment, stopped, &tail)
+        let tail = read_tail(window, end, chain_end, &segment.header).map_err(read_error)?;
+        self.classify_tail(segment, chain_end, &tail)
     }
 
     /// Decides whether the log ends in corruption or in a torn write.
-    fn judge_tail(
+    fn classify_tail(
         &mut self,
         segment: &Segment<F>,
-        stopped: u32,
-        tail: &Tail,
+        chain_end: u32,
+        tail: &TailSummary,
     ) -> Result<(), OpenError> {
         let end = self.state.end;
         let durable = self.state.durable.max(tail.watermark);
@@ -444,9 +445,9 @@ impl<F: Files> Scan<F> {
             let next = Some(self.state.index.last + 1);
             return Err(OpenError::corrupt(
                 &segment.path,
-                stopped.into(),
+                chain_end.into(),
                 next,
-                Damage::Record { durable },
+                Corruption::Record { durable },
             ));
         }
 
@@ -467,19 +468,19 @@ impl<F: Files> Scan<F> {
 
 /// Reads the checkpoint at the start of a segment. `None` if it is invalid.
 pub(crate) fn read_checkpoint<F: Files>(
-    window: &mut Window<'_, F>,
+    window: &mut SegmentWindow<'_, F>,
 ) -> std::io::Result<Option<(RecordHeader, Checkpoint)>> {
-    let Some(header) = window.header(HEADER_BYTES)? else {
+    let Some(header) = window.header(SEGMENT_HEADER_BYTES)? else {
         return Ok(None);
     };
 
     // A checkpoint is always a batch of its own.
-    if header.record_type != RecordType::Checkpoint || !header.end {
+    if header.record_type != RecordType::Checkpoint || !header.ends_batch {
         return Ok(None);
     }
 
     let mut body = Vec::new();
-    if !window.read_body(HEADER_BYTES, &header, &mut body)? {
+    if !window.read_body(SEGMENT_HEADER_BYTES, &header, &mut body)? {
         return Ok(None);
     }
     Ok(Checkpoint::decode(&body).map(|checkpoint| (header, checkpoint)))
@@ -493,32 +494,32 @@ pub(crate) fn read_checkpoint<F: Files>(
 /// bytes. No old record is valid there, because every checksum depends on the segment's number and
 /// epoch.
 pub(crate) fn read_tail<F: Files>(
-    window: &mut Window<'_, F>,
+    window: &mut SegmentWindow<'_, F>,
     end: u32,
-    stopped: u32,
+    chain_end: u32,
     header: &SegmentHeader,
-) -> std::io::Result<Tail> {
+) -> std::io::Result<TailSummary> {
     let size = header.size;
-    let cleared_to = cleared_to(end, header);
-    let mut tail = Tail {
+    let zeroed_end = zeroed_range_end(end, header);
+    let mut tail = TailSummary {
         watermark: Position::default(),
         records: 0,
-        written_end: stopped,
+        written_end: chain_end,
     };
 
-    let mut offset = stopped;
+    let mut offset = chain_end;
     // Search up to the end of the segment, because valid records may follow corruption anywhere.
     while offset < size {
         let raw = window.raw_at(offset)?;
         if raw.bytes == 0 {
             break;
         }
-        if raw.nonzero == 0 {
+        if raw.nonzero_count == 0 {
             offset += raw.bytes;
             continue;
         }
 
-        if offset < cleared_to {
+        if offset < zeroed_end {
             tail.written_end = tail.written_end.max(offset + raw.nonzero_end);
         }
 
@@ -528,9 +529,9 @@ pub(crate) fn read_tail<F: Files>(
                 // corrupt now.
                 tail.watermark = tail.watermark.max(header.watermark);
                 tail.records += 1;
-                let end = offset + RECORD_HEADER_BYTES as u32 + header.length;
+                let end = offset + RECORD_HEADER_BYTES as u32 + header.payload_bytes;
                 tail.written_end = tail.written_end.max(end);
-                offset += header.span() as u32;
+                offset += header.disk_bytes() as u32;
             }
             None => offset += raw.bytes,
         }
@@ -540,8 +541,8 @@ pub(crate) fn read_tail<F: Files>(
 
 /// The end of the range that was all zeros after the batch that ends at `end`, before the next
 /// batch was written.
-fn cleared_to(end: u32, header: &SegmentHeader) -> u32 {
-    if header.recycled {
+fn zeroed_range_end(end: u32, header: &SegmentHeader) -> u32 {
+    if header.is_recycled {
         terminator_end(end, header.size)
     } else {
         header.size

@@ -11,30 +11,33 @@
 mod flipped_bits;
 mod remains;
 mod repair;
-mod scan;
+mod scan_records;
 mod snapshot_copies;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Damage, Failure, OpenError};
+use crate::error::{Corruption, Failure, OpenError};
 use crate::files::{Files, OsFiles};
-use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
+use crate::format::{BlockError, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::{Names, Recovery, absolute, check_counters, describe, examine_segments, lock};
-use crate::open_files::OpenFiles;
+use crate::open::{
+    LogFileNames, Recovery, absolute_path, check_counters, describe_recovery, lock_log_dir,
+    recover_segments,
+};
 use crate::position::RecordId;
 use crate::reader::Reader;
-use crate::recovery::Recovered;
+use crate::recovery::RecoveredLog;
 use crate::segment::{SegmentDir, segment_name, unknown_version};
-use crate::shared::Shared;
+use crate::segment_cache::SegmentCache;
+use crate::shared_state::SharedState;
 use crate::snapshot::{self, SnapshotId, SnapshotReader, snapshot_name};
-use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
+use crate::superblock::{SUPERBLOCK, Superblock, SuperblockContent, read_full};
 pub use flipped_bits::{FlippedBit, find_flipped_bit};
 pub use remains::{Remains, Run, SnapshotCopies};
-pub(crate) use repair::{interrupted_repair, remove_damaged_files};
-use scan::Scan;
-pub(crate) use scan::next_record;
+pub(crate) use repair::{interrupted_repair, remove_corrupt_files};
+use scan_records::SalvageScan;
+pub(crate) use scan_records::next_record;
 pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 
 /// How much is known about the last record and metadata of a corrupt log.
@@ -116,7 +119,7 @@ impl Salvage<OsFiles> {
     /// with [`Corruption::Counter`].
     /// Also [`OpenError::Locked`], [`OpenError::UnknownVersion`] and [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, OpenError> {
-        Salvage::open_with(OsFiles, &absolute(dir.as_ref())?)
+        Salvage::open_with(OsFiles, &absolute_path(dir.as_ref())?)
     }
 }
 
@@ -140,32 +143,40 @@ impl<F: Files> Salvage<F> {
 
     fn read(files: F, dir: &Path, uses_snapshot: bool) -> Result<Self, OpenError> {
         let read_only = ReadOnly::for_salvage(files.clone());
-        let lock = Arc::new(lock(&read_only, dir)?);
+        let lock = Arc::new(lock_log_dir(&read_only, dir)?);
 
         let names = files
             .list(dir)
             .map_err(|source| Failure::new("list the directory", dir, source))?;
         let superblock = read_superblock(&read_only, dir, &names)?;
-        let Names {
-            mut numbers,
+        let LogFileNames {
+            mut segment_numbers,
             snapshots,
-        } = Names::of(&names);
+        } = LogFileNames::from_listing(&names);
 
         // The segments of an interrupted repair are only a part of a copy.
         let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
-            let in_use = superblock.as_ref().map(|found| found.facts.segment_last);
-            let highest = in_use.into_iter().chain(numbers.last().copied()).max();
+            let in_use = superblock.as_ref().map(|found| found.content.segment_last);
+            let highest = in_use
+                .into_iter()
+                .chain(segment_numbers.last().copied())
+                .max();
             highest.map_or(1, |highest| highest + 1)
         });
-        numbers.retain(|&number| number < segment_first);
+        segment_numbers.retain(|&number| number < segment_first);
 
         let origin = match &superblock {
-            Some(superblock) => Some(Origin::of(&superblock.facts)),
-            None => Origin::in_segments(&read_only, dir, &numbers)?,
+            Some(superblock) => Some(ChecksumInputs::from_superblock(&superblock.content)),
+            None => ChecksumInputs::from_segments(&read_only, dir, &segment_numbers)?,
         };
-        let Some(Origin { identity, boot }) = origin else {
-            let damage = Damage::SuperblockUnreadable;
-            return Err(OpenError::corrupt(&dir.join(SUPERBLOCK), 0, None, damage));
+        let Some(ChecksumInputs { identity, boot }) = origin else {
+            let corruption = Corruption::SuperblockUnreadable;
+            return Err(OpenError::corrupt(
+                &dir.join(SUPERBLOCK),
+                0,
+                None,
+                corruption,
+            ));
         };
 
         let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
@@ -178,16 +189,17 @@ impl<F: Files> Salvage<F> {
             .and_then(|(superblock, newest)| {
                 let segment_dir = SegmentDir::for_reading(read_only.clone(), dir, &identity);
                 let (log, base) =
-                    examine_segments(&segment_dir, superblock, &numbers, None).ok()??;
+                    recover_segments(&segment_dir, superblock, &segment_numbers, None).ok()??;
                 end_before_lost_write(log, base, newest, snapshots)
             });
 
-        let mut scan = Scan::new(id, superblock);
-        scan.segments(&segment_dir, &numbers)?;
-        let (end, has_lost_last_write) = match (scan.end(&segment_dir, &numbers)?, trimmed_end) {
-            (End::Unknown, Some(end)) => (end, true),
-            (end, _) => (end, false),
-        };
+        let mut scan = SalvageScan::new(id, superblock);
+        scan.scan_segments(&segment_dir, &segment_numbers)?;
+        let (end, has_lost_last_write) =
+            match (scan.log_end(&segment_dir, &segment_numbers)?, trimmed_end) {
+                (End::Unknown, Some(end)) => (end, true),
+                (end, _) => (end, false),
+            };
         let fallback = scan.fallback();
         let recovered = scan.into_recovered();
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
@@ -195,10 +207,10 @@ impl<F: Files> Salvage<F> {
         check_counters(dir, &[boot, segment_first])?;
 
         let kept = recovered.index.last_id();
-        let recovery = describe(&recovered, boot, false);
-        let bytes = recovered.bytes();
+        let recovery = describe_recovery(&recovered, boot, false);
+        let bytes = recovered.segment_bytes();
         let view = recovered.into_view();
-        let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);
+        let shared = SharedState::new(SegmentCache::new(segment_dir), dir.to_path_buf(), view);
         let snapshot = id.map(|id| snapshot::open(&read_only, dir, &id));
 
         Ok(Salvage {
@@ -224,7 +236,7 @@ impl<F: Files> Salvage<F> {
 /// lost last write, so a repair trims this one too. `base` is the last compacted entry before that
 /// write.
 fn end_before_lost_write<F: Files>(
-    log: Recovered<F>,
+    log: RecoveredLog<F>,
     base: RecordId,
     newest: SnapshotId,
     snapshots: &[String],
@@ -258,30 +270,30 @@ fn read_superblock<F: Files>(
 
 /// The values that the checksums of a log's records depend on: its identity and a boot number.
 #[derive(Default)]
-pub(crate) struct Origin {
+pub(crate) struct ChecksumInputs {
     pub(crate) identity: Vec<u8>,
     /// A recent boot number. Segments may be older or newer.
     boot: u64,
 }
 
-impl Origin {
-    fn of(facts: &SuperblockFacts) -> Origin {
-        Origin {
-            identity: facts.identity.clone(),
-            boot: facts.boot,
+impl ChecksumInputs {
+    fn from_superblock(superblock: &SuperblockContent) -> ChecksumInputs {
+        ChecksumInputs {
+            identity: superblock.identity.clone(),
+            boot: superblock.boot,
         }
     }
 
     /// Reads the identity and the boot number from the newest valid segment header. `None` if there
     /// is none.
-    pub(crate) fn in_segments<F: Files>(
+    pub(crate) fn from_segments<F: Files>(
         files: &F,
         dir: &Path,
         numbers: &[u64],
-    ) -> Result<Option<Origin>, OpenError> {
+    ) -> Result<Option<ChecksumInputs>, OpenError> {
         for &number in numbers.iter().rev() {
             let path = dir.join(segment_name(number));
-            let mut block = vec![0; HEADER_BYTES as usize];
+            let mut block = vec![0; SEGMENT_HEADER_BYTES as usize];
             files
                 .open_read(&path)
                 .and_then(|file| read_full(&file, &mut block, 0))
@@ -289,11 +301,11 @@ impl Origin {
 
             let boot = match SegmentHeader::decode(&block) {
                 Ok(header) => header.epoch,
-                Err(BadBlock::Damaged) => continue,
-                Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
+                Err(BlockError::Corrupt) => continue,
+                Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
             };
             if let Some(identity) = SegmentHeader::identity(&block) {
-                return Ok(Some(Origin { identity, boot }));
+                return Ok(Some(ChecksumInputs { identity, boot }));
             }
         }
         Ok(None)

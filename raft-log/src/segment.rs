@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::error::{Damage, Failure, OpenError};
+use crate::error::{Corruption, Failure, OpenError};
 use crate::files::{FileHandle, Files};
 use crate::format::{
-    BadBlock, CHECKPOINT_FIXED_BYTES, HEADER_BYTES, NUMBER_MAX, RECORD_HEADER_BYTES, RecordHeader,
-    SegmentHeader, VERSION, identity_crc, record_seed, terminator_end,
+    BlockError, CHECKPOINT_FIXED_BYTES, FORMAT_VERSION, NUMBER_MAX, RECORD_HEADER_BYTES,
+    RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, identity_crc, record_seed, terminator_end,
 };
 use crate::options::METADATA_BYTES_MAX;
 use crate::superblock::read_full;
 
-const SUFFIX: &str = ".seg";
+const SEGMENT_SUFFIX: &str = ".seg";
 /// The size of each write that fills a new segment with zeros. Linux caches a write as one unit,
 /// and on ext4, each commit then visits all blocks of the unit that it changes.
-const ZERO_BYTES: usize = 64 * 1024;
+const ZERO_WRITE_BYTES: usize = 64 * 1024;
 /// The number of zero bytes between two syncs while a segment is filled. It is small enough that a
 /// concurrent commit does not wait long for its own sync.
 const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
@@ -27,17 +27,17 @@ const WINDOW_BYTES_MIN: usize = 8 * 1024;
 /// How far the epoch of a lost header may be from the known boot number, in either direction.
 const EPOCH_DISTANCE_MAX: u64 = 1024;
 /// The maximum number of offsets at which epochs are tried to rebuild a corrupt segment header.
-const POSITIONS_MAX: usize = 1024;
+const REBUILD_OFFSETS_MAX: usize = 1024;
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
 pub(crate) fn segment_name(number: u64) -> String {
-    format!("{number:020}{SUFFIX}")
+    format!("{number:020}{SEGMENT_SUFFIX}")
 }
 
 /// The number in the name of a segment file. `None` for other names.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(SUFFIX)?;
+    let digits = name.strip_suffix(SEGMENT_SUFFIX)?;
     // Accept only the exact form: unused segments are overwritten or removed, and other files do
     // not belong to the log.
     if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -62,7 +62,7 @@ pub(crate) struct SegmentDir<F: Files> {
     pub(crate) dir: PathBuf,
     pub(crate) identity: Arc<[u8]>,
     pub(crate) epoch: u64,
-    pub(crate) payload_max: u32,
+    pub(crate) payload_bytes_max: u32,
     /// The boot number for a salvage. If it is set, wrong file lengths are ignored, and corrupt
     /// headers are rebuilt with an epoch near this number.
     pub(crate) salvage_boot: Option<u64>,
@@ -77,7 +77,7 @@ impl<F: Files> SegmentDir<F> {
             dir: dir.to_path_buf(),
             identity: identity.into(),
             epoch: 0,
-            payload_max: 0,
+            payload_bytes_max: 0,
             salvage_boot: None,
         }
     }
@@ -99,8 +99,10 @@ impl<F: Files> SegmentDir<F> {
         size: u32,
         stop: &AtomicBool,
     ) -> Result<Segment<F>, Failure> {
-        let header = self.header(number, size, false);
-        self.finish(header, |path, header| self.fill(path, header, stop))
+        let header = self.new_header(number, size, false);
+        self.write_durably(header, |path, header| {
+            self.create_zeroed_file(path, header, stop)
+        })
     }
 
     /// Creates a segment of `size` bytes from the spare file with this size and the number `spare`.
@@ -114,10 +116,10 @@ impl<F: Files> SegmentDir<F> {
         size: u32,
         spare: u64,
     ) -> Result<Segment<F>, Failure> {
-        let header = self.header(number, size, true);
+        let header = self.new_header(number, size, true);
         let from = self.dir.join(segment_name(spare));
 
-        self.finish(header, |path, header| {
+        self.write_durably(header, |path, header| {
             if spare != number {
                 self.files.rename(&from, path)?;
             }
@@ -126,26 +128,29 @@ impl<F: Files> SegmentDir<F> {
             // Like every write, this one is followed by zeros, so there is no old record where the
             // checkpoint will be.
             let mut head = header.encode(&self.identity);
-            head.resize(terminator_end(HEADER_BYTES, header.size) as usize, 0);
+            head.resize(
+                terminator_end(SEGMENT_HEADER_BYTES, header.size) as usize,
+                0,
+            );
             file.write_all_at(&head, 0)?;
             file.sync_all()?;
             Ok(file)
         })
     }
 
-    fn header(&self, number: u64, size: u32, recycled: bool) -> SegmentHeader {
+    fn new_header(&self, number: u64, size: u32, is_recycled: bool) -> SegmentHeader {
         SegmentHeader {
             number,
             epoch: self.epoch,
             size,
-            payload_max: self.payload_max,
+            payload_bytes_max: self.payload_bytes_max,
             identity_crc: identity_crc(&self.identity),
-            recycled,
+            is_recycled,
         }
     }
 
     /// Writes a segment file with `write`, and makes its name durable.
-    fn finish(
+    fn write_durably(
         &self,
         header: SegmentHeader,
         write: impl FnOnce(&Path, &SegmentHeader) -> io::Result<F::Handle>,
@@ -172,7 +177,7 @@ impl<F: Files> SegmentDir<F> {
         }
     }
 
-    fn fill(
+    fn create_zeroed_file(
         &self,
         path: &Path,
         header: &SegmentHeader,
@@ -182,7 +187,7 @@ impl<F: Files> SegmentDir<F> {
 
         // Writing zeros allocates the blocks. Commits then change no file metadata, so `fdatasync`
         // is fast and cannot fail for lack of space.
-        let zeros = vec![0; ZERO_BYTES.min(header.size as usize)];
+        let zeros = vec![0; ZERO_WRITE_BYTES.min(header.size as usize)];
         let mut offset = 0;
         while offset < header.size {
             if stop.load(Ordering::Relaxed) {
@@ -219,7 +224,7 @@ impl<F: Files> SegmentDir<F> {
 
     /// Removes segment files, durably. Missing files are not an error.
     pub(crate) fn remove(&self, numbers: impl IntoIterator<Item = u64>) -> Result<(), Failure> {
-        let mut any = false;
+        let mut has_removed = false;
         for number in numbers {
             let path = self.dir.join(segment_name(number));
             match self.files.remove(&path) {
@@ -228,11 +233,11 @@ impl<F: Files> SegmentDir<F> {
                     result.map_err(|source| Failure::new("remove the segment", &path, source))?;
                 }
             }
-            any = true;
+            has_removed = true;
         }
 
         // A sync is expensive, and without a removal there is nothing to make durable.
-        if any {
+        if has_removed {
             self.files
                 .sync_dir(&self.dir)
                 .map_err(|source| Failure::new("sync the directory", &self.dir, source))?;
@@ -244,8 +249,8 @@ impl<F: Files> SegmentDir<F> {
     pub(crate) fn open(&self, number: u64) -> Result<Segment<F>, OpenError> {
         let segment = self.open_file(number)?;
         if segment.header.number != number {
-            let damage = Damage::SegmentForeign;
-            return Err(OpenError::corrupt(&segment.path, 0, None, damage));
+            let corruption = Corruption::SegmentForeign;
+            return Err(OpenError::corrupt(&segment.path, 0, None, corruption));
         }
         Ok(segment)
     }
@@ -254,8 +259,8 @@ impl<F: Files> SegmentDir<F> {
     pub(crate) fn reopen(&self, header: &SegmentHeader) -> Result<Segment<F>, OpenError> {
         let segment = self.open(header.number)?;
         if segment.header != *header {
-            let damage = Damage::SegmentForeign;
-            return Err(OpenError::corrupt(&segment.path, 0, None, damage));
+            let corruption = Corruption::SegmentForeign;
+            return Err(OpenError::corrupt(&segment.path, 0, None, corruption));
         }
         Ok(segment)
     }
@@ -264,34 +269,54 @@ impl<F: Files> SegmentDir<F> {
     /// but its header may contain another number. See also [`for_salvage`](Self::for_salvage).
     pub(crate) fn open_file(&self, number: u64) -> Result<Segment<F>, OpenError> {
         let path = self.dir.join(segment_name(number));
-        let failed = |source| Failure::of_read("read the segment", &path, source);
+        let read_error = |source| Failure::of_read("read the segment", &path, source);
         let file = match self.files.open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentMissing));
+                return Err(OpenError::corrupt(
+                    &path,
+                    0,
+                    None,
+                    Corruption::SegmentMissing,
+                ));
             }
-            result => result.map_err(failed)?,
+            result => result.map_err(read_error)?,
         };
 
-        let stored = match read_header(&file).map_err(failed)? {
+        let stored = match read_header(&file).map_err(read_error)? {
             Ok(header) => Some(header),
-            Err(BadBlock::Damaged) => None,
-            Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
+            Err(BlockError::Corrupt) => None,
+            Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
         };
         // All logs name their segments alike, so a file can come from another directory.
-        if stored.as_ref().is_some_and(|header| !self.owns(header)) {
-            return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentForeign));
+        if stored
+            .as_ref()
+            .is_some_and(|header| !self.belongs_to_log(header))
+        {
+            return Err(OpenError::corrupt(
+                &path,
+                0,
+                None,
+                Corruption::SegmentForeign,
+            ));
         }
 
-        let header = self.best_header(&file, number, stored).map_err(failed)?;
+        let header = self
+            .stored_or_rebuilt_header(&file, number, stored)
+            .map_err(read_error)?;
         let header =
-            header.ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?;
+            header.ok_or_else(|| OpenError::corrupt(&path, 0, None, Corruption::SegmentHeader))?;
 
         let expected = u64::from(header.size);
-        let found = file.len().map_err(failed)?;
+        let found = file.len().map_err(read_error)?;
         // The header of an incomplete copy is valid, but the end of the file is missing.
         if expected != found && self.salvage_boot.is_none() {
-            let damage = Damage::SegmentLength { expected, found };
-            return Err(OpenError::corrupt(&path, expected.min(found), None, damage));
+            let corruption = Corruption::SegmentLength { expected, found };
+            return Err(OpenError::corrupt(
+                &path,
+                expected.min(found),
+                None,
+                corruption,
+            ));
         }
 
         Ok(Segment {
@@ -307,20 +332,20 @@ impl<F: Files> SegmentDir<F> {
     pub(crate) fn find_header(&self, number: u64) -> io::Result<Option<SegmentHeader>> {
         let file = self.files.open_read(&self.dir.join(segment_name(number)))?;
         let stored = match read_header(&file)? {
-            Ok(header) => self.owns(&header).then_some(header),
-            Err(BadBlock::Damaged) => None,
-            Err(BadBlock::Version(_)) => return Ok(None),
+            Ok(header) => self.belongs_to_log(&header).then_some(header),
+            Err(BlockError::Corrupt) => None,
+            Err(BlockError::UnknownVersion(_)) => return Ok(None),
         };
-        self.best_header(&file, number, stored)
+        self.stored_or_rebuilt_header(&file, number, stored)
     }
 
-    fn owns(&self, header: &SegmentHeader) -> bool {
+    fn belongs_to_log(&self, header: &SegmentHeader) -> bool {
         header.identity_crc == identity_crc(&self.identity)
     }
 
     /// Returns the stored header of a segment file if it has the right number. Otherwise tries to
     /// rebuild the header from the records.
-    fn best_header(
+    fn stored_or_rebuilt_header(
         &self,
         file: &F::Handle,
         number: u64,
@@ -357,10 +382,10 @@ impl<F: Files> SegmentDir<F> {
 
         // A shortened file may end before the padding of its last record.
         let size = length.saturating_add(7) & !7;
-        let template = self.header(number, size, true);
+        let template = self.new_header(number, size, true);
         let guess = |epoch| SegmentHeader {
             epoch,
-            payload_max: size,
+            payload_bytes_max: size,
             ..template
         };
 
@@ -370,24 +395,25 @@ impl<F: Files> SegmentDir<F> {
         let guesses = earlier.chain(later).map(guess);
 
         let mut bytes = vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES];
-        let mut tried = 0;
-        for start in (HEADER_BYTES..size).step_by(WINDOW_BYTES) {
+        let mut tried_count = 0;
+        for start in (SEGMENT_HEADER_BYTES..size).step_by(WINDOW_BYTES) {
             let filled = read_full(file, &mut bytes, start.into())?;
 
-            let places = bytes
+            let candidates = bytes
                 .get(..filled)
                 .unwrap_or_default()
                 .windows(RECORD_HEADER_BYTES);
-            for (at, place) in (start..size).zip(places).step_by(8) {
-                if !RecordHeader::is_likely(place, number) {
+            for (at, candidate) in (start..size).zip(candidates).step_by(8) {
+                if !RecordHeader::looks_like_record(candidate, number) {
                     continue;
                 }
 
                 let found = guesses.clone().find(|header| {
-                    RecordHeader::decode(place, record_seed(header.salt(), at), number).is_some()
+                    RecordHeader::decode(candidate, record_seed(header.salt(), at), number)
+                        .is_some()
                 });
-                tried += 1;
-                if found.is_some() || tried == POSITIONS_MAX {
+                tried_count += 1;
+                if found.is_some() || tried_count == REBUILD_OFFSETS_MAX {
                     return Ok(found);
                 }
             }
@@ -397,8 +423,8 @@ impl<F: Files> SegmentDir<F> {
 }
 
 /// Reads the first block of a segment. A file that is too short for it counts as corrupt.
-fn read_header(file: &impl FileHandle) -> io::Result<Result<SegmentHeader, BadBlock>> {
-    let mut block = vec![0; HEADER_BYTES as usize];
+fn read_header(file: &impl FileHandle) -> io::Result<Result<SegmentHeader, BlockError>> {
+    let mut block = vec![0; SEGMENT_HEADER_BYTES as usize];
     let filled = read_full(file, &mut block, 0)?;
     block.truncate(filled);
     Ok(SegmentHeader::decode(&block))
@@ -408,13 +434,13 @@ pub(crate) fn unknown_version(file: PathBuf, found: u32) -> OpenError {
     OpenError::UnknownVersion {
         file,
         found,
-        known: VERSION,
+        known: FORMAT_VERSION,
     }
 }
 
 impl<F: Files> Segment<F> {
     /// Whether the file is long enough for all the zeros that follow a write up to `end`.
-    pub(crate) fn reaches_terminator(&self, end: u32) -> io::Result<bool> {
+    pub(crate) fn has_complete_terminator(&self, end: u32) -> io::Result<bool> {
         // The size in a rebuilt header is only what is left of the file.
         let is_stored = read_header(&self.file)?.is_ok_and(|stored| stored == self.header);
         let size = if is_stored {
@@ -426,13 +452,13 @@ impl<F: Files> Segment<F> {
         Ok(self.file.len()? >= terminator_end(end, size).into())
     }
 
-    pub(crate) fn window(&self) -> Window<'_, F> {
-        self.window_with(WINDOW_BYTES)
+    pub(crate) fn window(&self) -> SegmentWindow<'_, F> {
+        self.window_with_read_size(WINDOW_BYTES)
     }
 
     /// Creates a buffered reader that reads about `bytes` at a time, for short reads.
-    pub(crate) fn window_with(&self, bytes: usize) -> Window<'_, F> {
-        Window {
+    pub(crate) fn window_with_read_size(&self, bytes: usize) -> SegmentWindow<'_, F> {
+        SegmentWindow {
             segment: self,
             buf: Vec::new(),
             start: 0,
@@ -447,13 +473,13 @@ pub(crate) struct RawBytes {
     /// The number of bytes. 0 at the end of the segment.
     pub(crate) bytes: u32,
     /// The number of bytes that are not zero.
-    pub(crate) nonzero: u32,
+    pub(crate) nonzero_count: u32,
     /// One more than the offset of the last nonzero byte.
     pub(crate) nonzero_end: u32,
 }
 
 /// Reads a segment through a buffer of at most [`WINDOW_BYTES`].
-pub(crate) struct Window<'a, F: Files> {
+pub(crate) struct SegmentWindow<'a, F: Files> {
     segment: &'a Segment<F>,
     buf: Vec<u8>,
     /// The offset of `buf` in the segment.
@@ -462,26 +488,26 @@ pub(crate) struct Window<'a, F: Files> {
     read_bytes: usize,
 }
 
-impl<F: Files> Window<'_, F> {
-    fn size(&self) -> u32 {
+impl<F: Files> SegmentWindow<'_, F> {
+    fn segment_bytes(&self) -> u32 {
         self.segment.header.size
     }
 
     /// Returns at least one and at most `len` bytes at `offset`. Empty at the end of the segment.
     pub(crate) fn bytes_at(&mut self, offset: u32, len: usize) -> io::Result<&[u8]> {
         let len = len
-            .min(self.size().saturating_sub(offset) as usize)
+            .min(self.segment_bytes().saturating_sub(offset) as usize)
             .min(WINDOW_BYTES);
-        let inside = |window: &Self| {
+        let offset_in_buffer = |window: &Self| {
             let at = offset.checked_sub(window.start)? as usize;
             (at < window.buf.len()).then_some(at)
         };
 
-        let at = match inside(self) {
+        let at = match offset_in_buffer(self) {
             Some(at) if at + len <= self.buf.len() => at,
             // Read more than is needed now, because records are mostly read in order.
             _ => {
-                self.fill(offset, len.max(self.read_bytes))?;
+                self.fill_buffer(offset, len.max(self.read_bytes))?;
                 0
             }
         };
@@ -507,13 +533,13 @@ impl<F: Files> Window<'_, F> {
         let last = word.iter().rposition(|&byte| byte != 0);
         Ok(RawBytes {
             bytes: word.len() as u32,
-            nonzero: word.iter().filter(|&&byte| byte != 0).count() as u32,
+            nonzero_count: word.iter().filter(|&&byte| byte != 0).count() as u32,
             nonzero_end: last.map_or(0, |at| at as u32 + 1),
         })
     }
 
-    fn fill(&mut self, offset: u32, len: usize) -> io::Result<()> {
-        let len = len.min(self.size().saturating_sub(offset) as usize);
+    fn fill_buffer(&mut self, offset: u32, len: usize) -> io::Result<()> {
+        let len = len.min(self.segment_bytes().saturating_sub(offset) as usize);
         self.buf.resize(len, 0);
         self.start = offset;
         match read_full(&self.segment.file, &mut self.buf, u64::from(offset)) {
@@ -540,10 +566,10 @@ impl<F: Files> Window<'_, F> {
         };
 
         // Metadata and checkpoints may be larger than the largest entry.
-        let max = (self.segment.header.payload_max as usize)
+        let max = (self.segment.header.payload_bytes_max as usize)
             .max(METADATA_BYTES_MAX + CHECKPOINT_FIXED_BYTES);
-        let fits = header.length as usize <= max
-            && u64::from(offset) + header.span() <= u64::from(self.size());
+        let fits = header.payload_bytes as usize <= max
+            && u64::from(offset) + header.disk_bytes() <= u64::from(self.segment_bytes());
         Ok(fits.then_some(header))
     }
 
@@ -554,7 +580,7 @@ impl<F: Files> Window<'_, F> {
             return Ok(None);
         };
         let mut crc = header.crc;
-        self.body(offset, &header, |bytes| {
+        self.for_each_payload_chunk(offset, &header, |bytes| {
             crc = crc32c::crc32c_append(crc, bytes);
         })?;
         Ok((crc == header.body_crc).then_some(header))
@@ -569,28 +595,28 @@ impl<F: Files> Window<'_, F> {
         out: &mut Vec<u8>,
     ) -> io::Result<bool> {
         let mut crc = header.crc;
-        self.body(offset, header, |bytes| {
+        self.for_each_payload_chunk(offset, header, |bytes| {
             crc = crc32c::crc32c_append(crc, bytes);
             out.extend_from_slice(bytes);
         })?;
         Ok(crc == header.body_crc)
     }
 
-    fn body(
+    fn for_each_payload_chunk(
         &mut self,
         offset: u32,
         header: &RecordHeader,
-        mut each: impl FnMut(&[u8]),
+        mut on_chunk: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         let mut at = offset + RECORD_HEADER_BYTES as u32;
-        let end = at + header.length;
+        let end = at + header.payload_bytes;
         while at < end {
             let bytes = self.bytes_at(at, (end - at) as usize)?;
             if bytes.is_empty() {
                 // The file has become shorter since it was opened. The checksum will not match.
                 break;
             }
-            each(bytes);
+            on_chunk(bytes);
             at += bytes.len() as u32;
         }
         Ok(())

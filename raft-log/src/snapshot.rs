@@ -11,7 +11,7 @@ pub(crate) mod format;
 mod read;
 mod recover;
 mod registry;
-mod temporary;
+mod temporary_file;
 mod verify;
 mod write;
 
@@ -23,15 +23,15 @@ use crate::files::{Files, OsFiles};
 use crate::format::NUMBER_MAX;
 use crate::position::RecordId;
 use format::{Layout, MARK_BYTES, encode_mark};
-pub(crate) use recover::{examine, newest_valid, open, remove, verify};
-pub(crate) use registry::Registry;
+pub(crate) use recover::{newest_valid, open, plan_recovery, remove, verify};
+pub(crate) use registry::SnapshotRegistry;
 
 pub use encode::SnapshotEncoder;
-pub use error::{SnapshotDamage, SnapshotReadError, SnapshotReceiveError, SnapshotWriteError};
+pub use error::{SnapshotCorruption, SnapshotReadError, SnapshotReceiveError, SnapshotWriteError};
 pub use read::SnapshotReader;
 pub use write::{SnapshotReceiver, SnapshotWriter};
 
-const SUFFIX: &str = ".snap";
+const SNAPSHOT_SUFFIX: &str = ".snap";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// Identifies a snapshot. On all nodes, snapshots with the same id are identical files.
@@ -54,7 +54,7 @@ impl SnapshotId {
     pub fn parts(self) -> impl Iterator<Item = Range<u64>> {
         let layout = Layout::of_file(self.bytes);
         let part_at = move |start: u64| {
-            let length = layout?.unit_bytes(start) as u64;
+            let length = layout?.part_bytes_at(start) as u64;
             (length > 0).then_some(start..start + length)
         };
         std::iter::successors(part_at(0), move |part| part_at(part.end))
@@ -69,7 +69,7 @@ impl SnapshotId {
     }
 
     /// Whether the index, the term and the file length are valid for a snapshot.
-    pub(crate) fn is_possible(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         is_valid_id(self.index, self.term) && Layout::of_file(self.bytes).is_some()
     }
 }
@@ -95,7 +95,7 @@ pub struct Snapshots<F: Files = OsFiles> {
     files: F,
     dir: PathBuf,
     lock: Weak<F::Lock>,
-    registry: Arc<Registry>,
+    registry: Arc<SnapshotRegistry>,
 }
 
 impl<F: Files> Snapshots<F> {
@@ -103,7 +103,7 @@ impl<F: Files> Snapshots<F> {
         files: F,
         dir: PathBuf,
         lock: &Arc<F::Lock>,
-        registry: Arc<Registry>,
+        registry: Arc<SnapshotRegistry>,
     ) -> Self {
         Snapshots {
             files,
@@ -141,18 +141,18 @@ impl<F: Files> std::fmt::Debug for Snapshots<F> {
 /// A durable snapshot of this log, which can be marked. [`SnapshotWriter::finish`] and
 /// [`SnapshotReceiver::finish`] return it, and [`Snapshots::find`] returns it again.
 #[derive(Clone, Debug)]
-pub struct FinishedSnapshot(Arc<Finished>);
+pub struct FinishedSnapshot(Arc<FinishedSnapshotInner>);
 
 #[derive(Debug)]
-struct Finished {
+struct FinishedSnapshotInner {
     id: SnapshotId,
     mark: [u8; MARK_BYTES],
-    registry: Arc<Registry>,
+    registry: Arc<SnapshotRegistry>,
 }
 
 impl FinishedSnapshot {
-    fn new(id: SnapshotId, registry: &Arc<Registry>) -> Self {
-        FinishedSnapshot(Arc::new(Finished {
+    fn new(id: SnapshotId, registry: &Arc<SnapshotRegistry>) -> Self {
+        FinishedSnapshot(Arc::new(FinishedSnapshotInner {
             id,
             mark: encode_mark(&id),
             registry: Arc::clone(registry),
@@ -166,13 +166,13 @@ impl FinishedSnapshot {
     }
 
     /// The payload of the log record that marks this snapshot.
-    pub(crate) fn mark(&self) -> &[u8] {
+    pub(crate) fn mark_payload(&self) -> &[u8] {
         &self.0.mark
     }
 
     /// Whether the snapshot was finished in the log that owns `registry`, since that log was
     /// opened.
-    pub(crate) fn belongs_to(&self, registry: &Arc<Registry>) -> bool {
+    pub(crate) fn belongs_to(&self, registry: &Arc<SnapshotRegistry>) -> bool {
         Arc::ptr_eq(&self.0.registry, registry)
     }
 }
@@ -200,7 +200,7 @@ impl SnapshotId {
 }
 
 pub(crate) fn snapshot_name(index: u64, term: u64) -> String {
-    format!("{index:020}-{term:020}{SUFFIX}")
+    format!("{index:020}-{term:020}{SNAPSHOT_SUFFIX}")
 }
 
 pub(crate) fn name_of(id: &SnapshotId) -> String {
@@ -212,8 +212,8 @@ fn temporary_name(index: u64, term: u64, nth: u64) -> String {
 }
 
 /// Parses the index and the term from the file name of a finished snapshot.
-pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
+pub(crate) fn parse_snapshot_name(name: &str) -> Option<(u64, u64)> {
+    let (index, term) = name.strip_suffix(SNAPSHOT_SUFFIX)?.split_once('-')?;
     let number = |digits: &str| {
         // Require exactly 20 digits. Otherwise a snapshot could have several names, with and
         // without leading zeros.
@@ -224,17 +224,17 @@ pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
 }
 
 /// Whether `name` is the file name of a snapshot, finished or not.
-pub(crate) fn is_name(name: &str) -> bool {
-    parse_name(name).is_some() || is_temporary(name)
+pub(crate) fn is_snapshot_name(name: &str) -> bool {
+    parse_snapshot_name(name).is_some() || is_temporary_name(name)
 }
 
 /// Whether `name` is the file name of an unfinished snapshot.
-pub(crate) fn is_temporary(name: &str) -> bool {
+pub(crate) fn is_temporary_name(name: &str) -> bool {
     let parts = name
         .strip_suffix(TEMPORARY_SUFFIX)
         .and_then(|rest| rest.rsplit_once('.'));
     parts.is_some_and(|(snapshot, nth)| {
-        parse_name(snapshot).is_some()
+        parse_snapshot_name(snapshot).is_some()
             && !nth.is_empty()
             && nth.bytes().all(|byte| byte.is_ascii_digit())
     })

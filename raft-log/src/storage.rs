@@ -51,7 +51,7 @@ type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 /// The prefix of the log's metadata, which identifies this format and its version.
 const MAGIC: &[u8] = b"RCS1";
-const ENCODABLE: &str = "postcard can encode all types of raft-core";
+const ALWAYS_ENCODABLE: &str = "postcard can encode all types of raft-core";
 /// The number of bytes that `load` reads from the log at a time.
 const LOAD_BYTES: usize = 1 << 20;
 
@@ -137,7 +137,7 @@ impl LogStorage {
     }
 
     fn metadata(&self) -> Bytes {
-        let encoded = to_stdvec(&(self.identity, self.hard_state)).expect(ENCODABLE);
+        let encoded = to_stdvec(&(self.identity, self.hard_state)).expect(ALWAYS_ENCODABLE);
         [MAGIC, &encoded].concat().into()
     }
 
@@ -219,7 +219,7 @@ impl Storage for LogStorage {
                 index: entry.id.index.0,
                 term: entry.id.term.0,
                 kind: 0,
-                payload: to_stdvec(entry).expect(ENCODABLE).into(),
+                payload: to_stdvec(entry).expect(ALWAYS_ENCODABLE).into(),
             });
         }
         Ok(self.log.commit(&batch.as_batch())?)
@@ -237,7 +237,7 @@ impl Storage for LogStorage {
 
     fn save_snapshot(&mut self, snapshot: &Snapshot, state: &[u8]) -> Result<()> {
         let LogId { index, term } = snapshot.last;
-        let metadata = to_stdvec(snapshot).expect(ENCODABLE);
+        let metadata = to_stdvec(snapshot).expect(ALWAYS_ENCODABLE);
         match self.log.snapshots().save(index.0, term.0, &metadata, state) {
             // A snapshot of the leader may arrive after a newer one.
             Ok(_) | Err(SnapshotWriteError::Superseded { .. }) => Ok(()),

@@ -7,9 +7,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Damage, Failure, OpenError};
+use crate::error::{Corruption, Failure, OpenError};
 use crate::files::{FileHandle, Files};
-use crate::format::{BadBlock, NUMBER_MAX, VERSION, checked_block, set_checksum};
+use crate::format::{BlockError, FORMAT_VERSION, NUMBER_MAX, set_block_checksum, verify_block};
 use crate::options::{FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX};
 use crate::position::{Position, RecordId};
 use crate::segment::unknown_version;
@@ -26,7 +26,7 @@ pub(crate) const COPY_DISTANCE: u64 = 4096;
 
 /// The content of a superblock copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SuperblockFacts {
+pub(crate) struct SuperblockContent {
     /// The sequence number, which each write increments. The copy with the higher number is the
     /// current one.
     pub(crate) sequence: u64,
@@ -45,16 +45,16 @@ pub(crate) struct SuperblockFacts {
     /// The identity of the log.
     pub(crate) identity: Vec<u8>,
     /// The first segment after the last repair. Files with lower numbers belong to the corrupt log.
-    pub(crate) damaged_below: u64,
+    pub(crate) corrupt_below: u64,
     /// See [`Batch::fallback`](crate::Batch::fallback). Empty if there is none.
     pub(crate) fallback: Vec<u8>,
 }
 
-impl SuperblockFacts {
+impl SuperblockContent {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut block = Vec::with_capacity(COPY_BYTES);
         block.extend_from_slice(MAGIC);
-        block.extend_from_slice(&VERSION.to_le_bytes());
+        block.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         // A placeholder for the checksum, which is computed last.
         block.extend_from_slice(&[0; 4]);
 
@@ -73,7 +73,7 @@ impl SuperblockFacts {
         block.extend_from_slice(&self.identity);
         block.resize(64 + IDENTITY_BYTES_MAX, 0);
 
-        block.extend_from_slice(&self.damaged_below.to_le_bytes());
+        block.extend_from_slice(&self.corrupt_below.to_le_bytes());
         block.extend_from_slice(&(self.fallback.len() as u32).to_le_bytes());
         block.extend_from_slice(&self.fallback);
         block.resize(332 + FALLBACK_BYTES_MAX, 0);
@@ -83,12 +83,12 @@ impl SuperblockFacts {
         block.extend_from_slice(&self.last_at_watermark.term.to_le_bytes());
 
         block.resize(COPY_BYTES, 0);
-        set_checksum(&mut block);
+        set_block_checksum(&mut block);
         block
     }
 
-    pub(crate) fn decode(block: &[u8]) -> Result<SuperblockFacts, BadBlock> {
-        let fields = checked_block(block, MAGIC, VERSION)?;
+    pub(crate) fn decode(block: &[u8]) -> Result<SuperblockContent, BlockError> {
+        let fields = verify_block(block, MAGIC, FORMAT_VERSION)?;
         let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
         let decode = || {
             let identity_bytes = fields.u32(60)? as usize;
@@ -108,7 +108,7 @@ impl SuperblockFacts {
                 return None;
             }
 
-            Some(SuperblockFacts {
+            Some(SuperblockContent {
                 sequence: number(16)?,
                 boot: number(24)?,
                 segment_first: first,
@@ -121,11 +121,11 @@ impl SuperblockFacts {
                 is_closed: fields.u32(460)? == 1,
                 identity: fields.bytes(64, identity_bytes)?.to_vec(),
                 // With a higher number, segments in use would be removed as corrupt.
-                damaged_below: number(320).filter(|&below| below <= first)?,
+                corrupt_below: number(320).filter(|&below| below <= first)?,
                 fallback: fields.bytes(332, fallback_bytes)?.to_vec(),
             })
         };
-        decode().ok_or(BadBlock::Damaged)
+        decode().ok_or(BlockError::Corrupt)
     }
 }
 
@@ -133,18 +133,22 @@ impl SuperblockFacts {
 pub(crate) struct Superblock<F: Files> {
     file: F::Handle,
     path: PathBuf,
-    pub(crate) facts: SuperblockFacts,
+    pub(crate) content: SuperblockContent,
     /// Whether only one copy was valid when the superblock was read. That copy may be the older
     /// one.
-    pub(crate) one_copy: bool,
+    pub(crate) has_one_valid_copy: bool,
 }
 
 impl<F: Files> Superblock<F> {
     /// Creates the superblock of a new log. The file and its name are durable on return.
-    pub(crate) fn create(files: &F, dir: &Path, facts: SuperblockFacts) -> Result<Self, Failure> {
+    pub(crate) fn create(
+        files: &F,
+        dir: &Path,
+        content: SuperblockContent,
+    ) -> Result<Self, Failure> {
         let temporary = dir.join(SUPERBLOCK_NEW);
         let path = dir.join(SUPERBLOCK);
-        let superblock = Self::create_as(files, &temporary, facts)?;
+        let superblock = Self::create_at(files, &temporary, content)?;
 
         // Rename the file only when its content is durable, so a file with this name is always
         // complete.
@@ -156,116 +160,117 @@ impl<F: Files> Superblock<F> {
     }
 
     /// Creates a superblock at `path`. Its content is durable on return, but not its name.
-    pub(crate) fn create_as(
+    pub(crate) fn create_at(
         files: &F,
         path: &Path,
-        facts: SuperblockFacts,
+        content: SuperblockContent,
     ) -> Result<Self, Failure> {
         // Both copies are valid from the start, because a missing one would look like corruption.
         // The higher sequence number is odd, so its copy belongs in the first slot (see
         // `write_copy`).
-        let mut bytes = SuperblockFacts {
-            sequence: facts.sequence + 1,
-            ..facts.clone()
+        let mut bytes = SuperblockContent {
+            sequence: content.sequence + 1,
+            ..content.clone()
         }
         .encode();
         bytes.resize(COPY_DISTANCE as usize, 0);
-        bytes.extend_from_slice(&facts.encode());
+        bytes.extend_from_slice(&content.encode());
         bytes.resize(2 * COPY_DISTANCE as usize, 0);
 
-        let make = || -> io::Result<F::Handle> {
+        let create_file = || -> io::Result<F::Handle> {
             let file = files.create(path)?;
             file.write_all_at(&bytes, 0)?;
             file.sync_all()?;
             Ok(file)
         };
-        let file = make().map_err(|source| Failure::new("create the superblock", path, source))?;
+        let file =
+            create_file().map_err(|source| Failure::new("create the superblock", path, source))?;
 
         Ok(Superblock {
             file,
             path: path.to_path_buf(),
-            facts: SuperblockFacts {
-                sequence: facts.sequence + 1,
-                ..facts
+            content: SuperblockContent {
+                sequence: content.sequence + 1,
+                ..content
             },
-            one_copy: false,
+            has_one_valid_copy: false,
         })
     }
 
     /// Opens the superblock, and reads its newer valid copy.
     pub(crate) fn open(files: &F, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(SUPERBLOCK);
-        let failed = |source| Failure::of_read("read the superblock", &path, source);
-        let file = files.open(&path).map_err(failed)?;
+        let read_error = |source| Failure::of_read("read the superblock", &path, source);
+        let file = files.open(&path).map_err(read_error)?;
 
-        let mut newest: Option<SuperblockFacts> = None;
-        let mut bad = 0;
+        let mut newest: Option<SuperblockContent> = None;
+        let mut corrupt_copies = 0;
         for copy in 0..2 {
             let mut block = vec![0; COPY_BYTES];
-            let filled = read_full(&file, &mut block, copy * COPY_DISTANCE).map_err(failed)?;
-            match SuperblockFacts::decode(block.get(..filled).unwrap_or_default()) {
+            let filled = read_full(&file, &mut block, copy * COPY_DISTANCE).map_err(read_error)?;
+            match SuperblockContent::decode(block.get(..filled).unwrap_or_default()) {
                 // The older copy only counts if the newer one is corrupt.
-                Ok(facts) => {
+                Ok(content) => {
                     if newest
                         .as_ref()
-                        .is_none_or(|other| other.sequence < facts.sequence)
+                        .is_none_or(|other| other.sequence < content.sequence)
                     {
-                        newest = Some(facts);
+                        newest = Some(content);
                     }
                 }
                 // Fail even if the other copy is valid, because the copy with the unknown version
                 // may be newer.
-                Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
+                Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
                 // A crash may have interrupted the write of this copy. One valid copy is enough.
-                Err(BadBlock::Damaged) => bad += 1,
+                Err(BlockError::Corrupt) => corrupt_copies += 1,
             }
         }
 
-        let facts = newest
-            .ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SuperblockUnreadable))?;
+        let content = newest
+            .ok_or_else(|| OpenError::corrupt(&path, 0, None, Corruption::SuperblockUnreadable))?;
         Ok(Superblock {
             file,
             path,
-            facts,
-            one_copy: bad > 0,
+            content,
+            has_one_valid_copy: corrupt_copies > 0,
         })
     }
 
     /// Applies `change` to the content, and durably overwrites the older copy with the result.
     pub(crate) fn write(
         &mut self,
-        change: impl FnOnce(&mut SuperblockFacts),
+        change: impl FnOnce(&mut SuperblockContent),
     ) -> Result<(), Failure> {
         // Change a clone, so that a failed write changes nothing in memory.
-        let mut facts = self.facts.clone();
-        facts.is_closed = false;
-        change(&mut facts);
-        facts.sequence += 1;
+        let mut content = self.content.clone();
+        content.is_closed = false;
+        change(&mut content);
+        content.sequence += 1;
 
-        self.put(&facts)?;
-        self.facts = facts;
+        self.write_copy(&content)?;
+        self.content = content;
         Ok(())
     }
 
     /// Rewrites and syncs the current copy. An earlier process may have failed to sync it. Then it
     /// can be read but is not durable, and a crash during the next write could lose both copies.
-    pub(crate) fn confirm(&self) -> Result<(), Failure> {
-        self.put(&self.facts)
+    pub(crate) fn rewrite_current_copy(&self) -> Result<(), Failure> {
+        self.write_copy(&self.content)
     }
 
-    fn put(&self, facts: &SuperblockFacts) -> Result<(), Failure> {
+    fn write_copy(&self, content: &SuperblockContent) -> Result<(), Failure> {
         // The sequence number decides the slot: odd first, even second. This way, a write never
         // overwrites the newest copy.
-        let offset = if facts.sequence % 2 == 1 {
+        let offset = if content.sequence % 2 == 1 {
             0
         } else {
             COPY_DISTANCE
         };
 
         self.file
-            .write_all_at(&facts.encode(), offset)
+            .write_all_at(&content.encode(), offset)
             .and_then(|()| {
-                if self.one_copy {
+                if self.has_one_valid_copy {
                     // Corruption may have shortened the file. Then its new length must be durable
                     // too.
                     self.file.sync_all()
@@ -301,8 +306,8 @@ mod tests {
 
     /// Pins the encoding of format version 2, as `log_format.rs` specifies it.
     #[test]
-    fn golden_superblock() {
-        let facts = SuperblockFacts {
+    fn superblock_encoding_matches_golden_bytes() {
+        let content = SuperblockContent {
             sequence: 9,
             boot: 4,
             segment_first: 2,
@@ -312,28 +317,28 @@ mod tests {
                 offset: 1024,
             },
             identity: b"me".to_vec(),
-            ..SuperblockFacts::default()
+            ..SuperblockContent::default()
         };
-        let block = facts.encode();
+        let block = content.encode();
         let hex: String = block[..72]
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
         assert_eq!(hex, GOLDEN);
         assert!(block.len() == 512 && block[66..].iter().all(|&byte| byte == 0));
-        assert_eq!(SuperblockFacts::decode(&block), Ok(facts.clone()));
+        assert_eq!(SuperblockContent::decode(&block), Ok(content.clone()));
 
-        let repaired = SuperblockFacts {
-            damaged_below: 2,
+        let repaired = SuperblockContent {
+            corrupt_below: 2,
             fallback: b"far".to_vec(),
             is_closed: true,
             last_at_watermark: RecordId { index: 7, term: 5 },
-            ..facts
+            ..content
         };
         let block = repaired.encode();
         assert_eq!(block[460..473], *b"\x01\0\0\0\x07\0\0\0\0\0\0\0\x05");
         assert_eq!(block[320..336], *b"\x02\0\0\0\0\0\0\0\x03\0\0\0far\0");
-        assert_eq!(SuperblockFacts::decode(&block), Ok(repaired));
+        assert_eq!(SuperblockContent::decode(&block), Ok(repaired));
     }
 
     const GOLDEN: &str = "524c4f472d53555002000000fe97d72c0900000000000000040000000000000002000000000000000300000000000000\
@@ -341,8 +346,8 @@ mod tests {
 
     /// A copy with impossible numbers is corrupt, even if its checksum is correct.
     #[test]
-    fn a_copy_with_impossible_numbers_is_damaged() {
-        let sound = SuperblockFacts {
+    fn superblock_copy_with_impossible_numbers_decodes_as_corrupt() {
+        let valid = SuperblockContent {
             sequence: 9,
             boot: 4,
             segment_first: 2,
@@ -351,27 +356,30 @@ mod tests {
                 segment: 3,
                 offset: 1024,
             },
-            ..SuperblockFacts::default()
+            ..SuperblockContent::default()
         };
-        assert_eq!(SuperblockFacts::decode(&sound.encode()), Ok(sound.clone()));
-        let changes: [fn(&mut SuperblockFacts); 9] = [
-            |facts| facts.damaged_below = 3,
-            |facts| facts.fallback = vec![1; FALLBACK_BYTES_MAX + 1],
-            |facts| facts.sequence = u64::MAX,
-            |facts| facts.boot = NUMBER_MAX + 1,
-            |facts| facts.segment_last = u64::MAX,
-            |facts| facts.segment_first = 0,
-            |facts| facts.segment_first = 4,
-            |facts| facts.segment_last = 0,
-            |facts| facts.watermark.segment = 4,
+        assert_eq!(
+            SuperblockContent::decode(&valid.encode()),
+            Ok(valid.clone())
+        );
+        let changes: [fn(&mut SuperblockContent); 9] = [
+            |content| content.corrupt_below = 3,
+            |content| content.fallback = vec![1; FALLBACK_BYTES_MAX + 1],
+            |content| content.sequence = u64::MAX,
+            |content| content.boot = NUMBER_MAX + 1,
+            |content| content.segment_last = u64::MAX,
+            |content| content.segment_first = 0,
+            |content| content.segment_first = 4,
+            |content| content.segment_last = 0,
+            |content| content.watermark.segment = 4,
         ];
         for change in changes {
-            let mut facts = sound.clone();
-            change(&mut facts);
+            let mut content = valid.clone();
+            change(&mut content);
             assert_eq!(
-                SuperblockFacts::decode(&facts.encode()),
-                Err(BadBlock::Damaged),
-                "{facts:?}"
+                SuperblockContent::decode(&content.encode()),
+                Err(BlockError::Corrupt),
+                "{content:?}"
             );
         }
     }

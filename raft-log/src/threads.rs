@@ -5,7 +5,7 @@ use std::io;
 use std::thread::{Builder, JoinHandle};
 
 thread_local! {
-    static WRITES_LOG: Cell<bool> = const { Cell::new(false) };
+    static IS_LOG_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether this crate has started the current thread, to write batches or to prepare a segment. An
@@ -13,15 +13,15 @@ thread_local! {
 /// I/O.
 #[must_use]
 pub fn is_log_thread() -> bool {
-    WRITES_LOG.get()
+    IS_LOG_THREAD.get()
 }
 
-pub(crate) fn spawn<T: Send + 'static>(
+pub(crate) fn spawn_log_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     Builder::new().name(name.into()).spawn(|| {
-        WRITES_LOG.set(true);
+        IS_LOG_THREAD.set(true);
         work()
     })
 }

@@ -33,10 +33,10 @@ use crate::batch::{Batch, OwnedRecord};
 use crate::error::{Failure, WriteError};
 use crate::files::{Files, OsFiles};
 use crate::log::Log;
-use crate::prepare::Space;
+use crate::prepare_segment::Space;
 use crate::reader::Reader;
 use crate::snapshot::{FinishedSnapshot, Snapshots};
-use queue::{Event, Queue, Refused};
+use queue::{BatchQueue, Rejected, WriterTask};
 
 /// A [`Batch`] that owns its data. Its operations take effect in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct OwnedBatch {
     /// See [`Batch::use_reserve`]. Batches before this one in the queue must fit as well.
     pub use_reserve: bool,
     /// See [`Batch::remove_corrupt_files`].
-    pub remove_damaged_files: bool,
+    pub remove_corrupt_files: bool,
 }
 
 /// How to mark a snapshot.
@@ -100,8 +100,8 @@ impl OwnedBatch {
         if let Some(fallback) = &self.fallback {
             batch.fallback(fallback);
         }
-        if self.remove_damaged_files {
-            batch.remove_damaged_files();
+        if self.remove_corrupt_files {
+            batch.remove_corrupt_files();
         }
         if let Some(metadata) = &self.metadata {
             batch.metadata(metadata);
@@ -247,7 +247,7 @@ pub enum CloseError {
 #[doc(alias = "group_commit")]
 #[must_use = "the writer stops as soon as it is dropped"]
 pub struct Writer<F: Files = OsFiles> {
-    queue: Arc<Queue>,
+    queue: Arc<BatchQueue>,
     reader: Reader<F>,
     snapshots: Snapshots<F>,
     thread: Option<JoinHandle<Result<(), CloseError>>>,
@@ -275,7 +275,7 @@ impl<F: Files> Writer<F> {
         options: WriterOptions,
         callback: impl FnMut(Completion) + Send + 'static,
     ) -> io::Result<Writer<F>> {
-        let queue = Arc::new(Queue::new(
+        let queue = Arc::new(BatchQueue::new(
             options.queue_batches_max.max(1),
             options.queue_bytes_max,
         ));
@@ -283,16 +283,16 @@ impl<F: Files> Writer<F> {
         // Create the handles now, because the thread will own the log.
         let reader = log.reader();
         let snapshots = log.snapshots();
-        let worker = Worker {
+        let worker = WriterThread {
             log,
             queue: Arc::clone(&queue),
             options,
             callback: Box::new(callback),
             reported_space: Space::Ready,
-            in_progress: None,
+            job_in_progress: None,
         };
 
-        let thread = crate::threads::spawn("raft-log-write", || worker.run())?;
+        let thread = crate::threads::spawn_log_thread("raft-log-write", || worker.run())?;
         Ok(Writer {
             queue,
             reader,
@@ -324,13 +324,13 @@ impl<F: Files> Writer<F> {
     ///
     /// Returns `false` if the writer has stopped.
     pub fn compact(&self, up_to: u64) -> bool {
-        self.queue.compact(up_to)
+        self.queue.request_compaction(up_to)
     }
 
     /// Calls [`Log::retire_segments`], and reports [`Completion::Retired`]. On a full disk, nothing
     /// is reported: scrub the log again later.
     pub fn retire_segments(&self) {
-        self.queue.retire();
+        self.queue.request_retire_segments();
     }
 
     /// Returns a handle that reads records from any thread.
@@ -361,16 +361,16 @@ impl<F: Files> Writer<F> {
             .expect("only `close` and `drop` take the thread");
         match thread.join() {
             Ok(result) => result,
-            Err(panic) => Err(panicked(self.reader.dir(), panic.as_ref()).into()),
+            Err(panic) => Err(panic_to_error(self.reader.dir(), panic.as_ref()).into()),
         }
     }
 
     fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), SubmitError> {
         self.queue
             .push(batch, wait)
-            .map_err(|refused| match refused {
-                Refused::Full(batch) => SubmitError::QueueFull(batch),
-                Refused::Closed(batch) => SubmitError::Closed(batch),
+            .map_err(|rejected| match rejected {
+                Rejected::Full(batch) => SubmitError::QueueFull(batch),
+                Rejected::Closed(batch) => SubmitError::Closed(batch),
             })
     }
 }
@@ -385,7 +385,7 @@ impl<F: Files> Drop for Writer<F> {
 }
 
 /// Why the writer's thread stops before everything is written.
-enum Stop {
+enum StopReason {
     /// The writer was closed while this batch waited for space.
     Full {
         job: u64,
@@ -394,16 +394,16 @@ enum Stop {
     Failed(WriteError),
 }
 
-impl From<WriteError> for Stop {
-    fn from(error: WriteError) -> Stop {
-        Stop::Failed(error)
+impl From<WriteError> for StopReason {
+    fn from(error: WriteError) -> StopReason {
+        StopReason::Failed(error)
     }
 }
 
 /// The state of the writer's thread.
-struct Worker<F: Files> {
+struct WriterThread<F: Files> {
     log: Log<F>,
-    queue: Arc<Queue>,
+    queue: Arc<BatchQueue>,
     options: WriterOptions,
     /// The callback for completions. It is boxed, so that the writer's code is compiled once and
     /// not for each callback.
@@ -411,20 +411,20 @@ struct Worker<F: Files> {
     /// The disk space state that was last reported to the callback.
     reported_space: Space,
     /// The job number of the first batch in the current commit.
-    in_progress: Option<u64>,
+    job_in_progress: Option<u64>,
 }
 
 /// Closes the queue when the thread ends for any reason, so that no caller waits for it.
-struct CloseQueue(Arc<Queue>);
+struct CloseQueueOnDrop(Arc<BatchQueue>);
 
-impl Drop for CloseQueue {
+impl Drop for CloseQueueOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 /// Converts a panic of the thread into a failure of the log.
-fn panicked(dir: &Path, panic: &(dyn Any + Send)) -> WriteError {
+fn panic_to_error(dir: &Path, panic: &(dyn Any + Send)) -> WriteError {
     // A panic with a fixed text contains a `&str`, and one with arguments a `String`.
     let message = panic
         .downcast_ref::<&str>()
@@ -437,16 +437,16 @@ fn panicked(dir: &Path, panic: &(dyn Any + Send)) -> WriteError {
     WriteError::Failed(Arc::new(failure))
 }
 
-impl<F: Files> Worker<F> {
+impl<F: Files> WriterThread<F> {
     fn run(mut self) -> Result<(), CloseError> {
-        let _close = CloseQueue(Arc::clone(&self.queue));
+        let _close = CloseQueueOnDrop(Arc::clone(&self.queue));
         // After a panic nothing is written any more, so an inconsistent state does no harm.
-        let result = catch_unwind(AssertUnwindSafe(|| self.serve()))
-            .unwrap_or_else(|panic| Err(panicked(&self.log.dir, panic.as_ref()).into()));
+        let result = catch_unwind(AssertUnwindSafe(|| self.write_until_closed()))
+            .unwrap_or_else(|panic| Err(panic_to_error(&self.log.dir, panic.as_ref()).into()));
 
         match result {
             Ok(()) => Ok(self.log.close()?),
-            Err(Stop::Full { job, dir }) => {
+            Err(StopReason::Full { job, dir }) => {
                 tracing::warn!(
                     job,
                     "no space for the last writes of the log; they were not written"
@@ -455,12 +455,12 @@ impl<F: Files> Worker<F> {
                 self.log.close()?;
                 Err(CloseError::Full { dir, job })
             }
-            Err(Stop::Failed(error)) => {
+            Err(StopReason::Failed(error)) => {
                 // Close the queue before reporting the failure, so that no batch is accepted
                 // afterwards.
                 self.queue.close();
                 let failed = Completion::Failed {
-                    job: self.in_progress,
+                    job: self.job_in_progress,
                     error: error.clone(),
                 };
 
@@ -475,7 +475,7 @@ impl<F: Files> Worker<F> {
         }
     }
 
-    fn serve(&mut self) -> Result<(), Stop> {
+    fn write_until_closed(&mut self) -> Result<(), StopReason> {
         let mut batches = Vec::new();
         let mut last_retry = Instant::now();
         loop {
@@ -494,7 +494,7 @@ impl<F: Files> Worker<F> {
             self.report_space(space);
 
             let update_watermark = !self.log.is_watermark_current();
-            let has_idle_work = update_watermark || self.log.preparer.is_ordered();
+            let has_idle_work = update_watermark || self.log.preparer.is_preparing();
             // Sleep until there is a batch, or until idle work is due.
             let timeout = if has_idle_work {
                 Some(self.options.update_watermark_after)
@@ -506,17 +506,17 @@ impl<F: Files> Worker<F> {
 
             let bytes_max = self.options.commit_bytes_max;
             match self.queue.take(&mut batches, bytes_max, timeout) {
-                Event::Closed => return Ok(()),
-                Event::Batches => self.write(&batches)?,
-                Event::Compact(up_to) => self.compact(up_to)?,
-                Event::Retire => match self.log.retire_segments() {
+                WriterTask::Closed => return Ok(()),
+                WriterTask::Batches => self.write(&batches)?,
+                WriterTask::Compact(up_to) => self.compact(up_to)?,
+                WriterTask::RetireSegments => match self.log.retire_segments() {
                     Ok(last) => (self.callback)(Completion::Retired { last }),
                     // A full disk must not stop the writer. The owner scrubs the log again later.
                     Err(WriteError::Full { .. }) => {}
                     Err(error) => return Err(error.into()),
                 },
-                Event::TimedOut if update_watermark => self.log.update_watermark()?,
-                Event::TimedOut => {}
+                WriterTask::TimedOut if update_watermark => self.log.update_watermark()?,
+                WriterTask::TimedOut => {}
             }
             batches.clear();
         }
@@ -527,7 +527,7 @@ impl<F: Files> Worker<F> {
     /// The order never changes: a batch may depend on the ones before it, and a reported job number
     /// covers all lower ones. So a vote waits after a record that finds no space. And when a batch
     /// is invalid, those before it become durable first.
-    fn write(&mut self, batches: &[OwnedBatch]) -> Result<(), Stop> {
+    fn write(&mut self, batches: &[OwnedBatch]) -> Result<(), StopReason> {
         match self.commit(batches) {
             // There is no space for all batches, but perhaps for some.
             Err(WriteError::Full { .. }) => {}
@@ -537,7 +537,7 @@ impl<F: Files> Worker<F> {
         }
 
         for batch in batches {
-            let written = self.commit_when_space(batch);
+            let written = self.commit_waiting_for_space(batch);
             // Written or failed, the batch no longer waits for space.
             self.queue.set_disk_full(false);
             written?;
@@ -559,8 +559,8 @@ impl<F: Files> Worker<F> {
     }
 
     /// Commits a batch. While there is no space, waits for a compaction or for the next attempt.
-    fn commit_when_space(&mut self, batch: &OwnedBatch) -> Result<(), Stop> {
-        let mut reported = false;
+    fn commit_waiting_for_space(&mut self, batch: &OwnedBatch) -> Result<(), StopReason> {
+        let mut has_reported_full = false;
         loop {
             let dir = match self.commit(std::slice::from_ref(batch)) {
                 Err(WriteError::Full { dir, .. }) => dir,
@@ -572,22 +572,22 @@ impl<F: Files> Worker<F> {
             // look like a torn write.
             self.log.update_watermark()?;
 
-            if !reported {
+            if !has_reported_full {
                 self.reported_space = Space::Full;
                 (self.callback)(Completion::Full { job: batch.job });
-                reported = true;
+                has_reported_full = true;
             }
 
             match self.queue.take_compaction(self.options.retry_full_after) {
-                Event::Compact(up_to) => self.compact(up_to)?,
-                Event::Closed => {
-                    return Err(Stop::Full {
+                WriterTask::Compact(up_to) => self.compact(up_to)?,
+                WriterTask::Closed => {
+                    return Err(StopReason::Full {
                         job: batch.job,
                         dir,
                     });
                 }
                 // Try again: other processes may have freed space.
-                Event::TimedOut | Event::Batches | Event::Retire => {}
+                WriterTask::TimedOut | WriterTask::Batches | WriterTask::RetireSegments => {}
             }
         }
     }
@@ -600,11 +600,11 @@ impl<F: Files> Worker<F> {
     }
 
     fn commit(&mut self, batches: &[OwnedBatch]) -> Result<(), WriteError> {
-        self.in_progress = batches.first().map(|batch| batch.job);
+        self.job_in_progress = batches.first().map(|batch| batch.job);
 
         // Each batch can also have metadata and a truncation. Snapshots are rare.
-        let parts = batches.iter().map(|batch| batch.records.len() + 2).sum();
-        let mut combined = Batch::with_capacity(parts);
+        let operation_count = batches.iter().map(|batch| batch.records.len() + 2).sum();
+        let mut combined = Batch::with_capacity(operation_count);
         for batch in batches {
             batch.add_to(&mut combined);
         }
@@ -617,7 +617,7 @@ impl<F: Files> Worker<F> {
             combined.use_reserve();
         }
 
-        let begun = Instant::now();
+        let commit_start = Instant::now();
         self.log.commit(&combined)?;
         let commit = Commit {
             // Job numbers rise, so the last one covers all.
@@ -625,7 +625,7 @@ impl<F: Files> Worker<F> {
             batches: batches.len() as u64,
             records: combined.records(),
             bytes: combined.bytes(),
-            took: begun.elapsed(),
+            took: commit_start.elapsed(),
             space: self.log.space(),
         };
 
@@ -633,7 +633,7 @@ impl<F: Files> Worker<F> {
         (self.callback)(Completion::Durable(commit));
         // Keep the job number until the callback returns. If it panics, the owner may not know of
         // this commit.
-        self.in_progress = None;
+        self.job_in_progress = None;
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
 //! All tests of the log are one binary, so that the harness is compiled and linked once.
-//! `cargo test --test raft-log damage_cases::` runs the tests of one file. Only the tests
+//! `cargo test --test raft-log corruption_cases::` runs the tests of one file. Only the tests
 //! that measure or change their whole process are binaries of their own.
 #![allow(
     clippy::unwrap_used,
@@ -12,35 +12,35 @@ mod common;
 mod harness;
 mod hostile;
 
-mod basic;
-mod concurrent;
-mod corpus;
+mod concurrent_readers;
+mod corruption;
+mod corruption_cases;
 mod crash;
-mod crash_careless;
-mod crash_full;
-mod damage;
-mod damage_cases;
-mod faults;
-mod files;
+mod crash_on_full_disk;
+mod crash_with_skipped_syncs;
+mod end_of_log_zeros;
+mod files_trait_contract;
 mod full_disk;
+mod fuzz_corpus;
 mod highest_index;
 mod inspect;
+mod io_faults;
 mod lying_disk;
-mod model;
-mod old_content;
 mod open_files;
-mod reader_outlives;
+mod reader_outlives_log;
+mod real_file_system;
 mod recycle;
+mod reference_model;
 mod reopen;
 mod salvage;
 mod snapshot;
-mod snapshot_damage;
+mod snapshot_corruption;
 mod snapshot_metadata;
+mod stale_data_detection;
 mod storage;
 mod strace;
-mod terminator;
 mod watermark;
 mod writer;
 mod writer_crash;
-mod writer_full;
+mod writer_out_of_space;
 mod writer_panic;

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use raft_log::writer::{Completion, OwnedBatch, Writer, WriterOptions};
 use raft_log::{
-    Batch, Damage, Files, FinishedSnapshot, Log, OpenError, Options, OwnedRecord, Record, Recovery,
-    WriteError,
+    Batch, Corruption, Files, FinishedSnapshot, Log, OpenError, Options, OwnedRecord, Record,
+    Recovery, WriteError,
 };
 use raft_log_sim::{Keep, SimDisk};
 
@@ -42,7 +42,7 @@ pub(crate) fn open_with(disk: &SimDisk, options: Options) -> Log<SimDisk> {
 }
 
 /// Opens a copy of the disk. Returns the last index, or the corruption with its file.
-pub(crate) fn last_or_damage(disk: &SimDisk) -> Result<u64, (PathBuf, Damage)> {
+pub(crate) fn last_index_or_corruption(disk: &SimDisk) -> Result<u64, (PathBuf, Corruption)> {
     let disk = disk.fork();
     disk.kill();
     match try_open(&disk) {
@@ -130,7 +130,7 @@ pub(crate) fn foreign_segment() -> Vec<u8> {
 }
 
 /// Corrects the CRC of a header or of a copy of the superblock, at the start of `bytes`.
-pub(crate) fn seal(bytes: &mut [u8]) {
+pub(crate) fn fix_header_crc(bytes: &mut [u8]) {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..512]);
     bytes[12..16].copy_from_slice(&crc.to_le_bytes());
 }
@@ -152,7 +152,7 @@ pub(crate) fn content(disk: &SimDisk, file: &Path) -> Vec<u8> {
 }
 
 /// The length without the zeros at the end.
-pub(crate) fn used(bytes: &[u8]) -> usize {
+pub(crate) fn used_len(bytes: &[u8]) -> usize {
     let last = bytes.iter().rposition(|&byte| byte != 0);
     last.map_or(0, |last| last + 1)
 }

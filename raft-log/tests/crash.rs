@@ -1,12 +1,12 @@
-//! Power failures at every file operation, on the simulated disk. See `harness/sweep.rs`.
+//! Power failures at every file operation, on the simulated disk. See `harness/crash_sweep.rs`.
 
 use std::collections::HashSet;
 
 use crate::common::{after_power_losses, recover, segment};
-use crate::harness::sweep::{REPLAY, Sweep, Tally};
+use crate::harness::crash_sweep::{REPLAY, Sweep, SweepCoverage};
 use crate::harness::{
-    Active, History, Op, Step, append, append_in_new_term, build, dir, growing, options,
-    random_steps, read_model, run_from, two_pages,
+    ActiveSegment, History, Op, Step, append, append_in_new_term, build, dir, growing_segments,
+    options, random_steps, read_model, run_from, two_page_segments,
 };
 use raft_log_sim::{Fault, SimDisk};
 
@@ -152,18 +152,18 @@ fn workload(name: &str) -> Sweep<'_, SimDisk> {
         ("scripted", _) => (options(), scripted()),
         ("snapshots", _) => (options(), snapshots()),
         ("resets", _) => (options(), resets()),
-        ("vote-recycled", _) => (two_pages(), vote_recycled()),
-        ("reopened-recycled", _) => (two_pages(), reopened_recycled()),
-        ("growing", _) => (growing(), reopened_recycled()),
-        ("resets-recycled", _) => (two_pages(), resets_recycled()),
-        (_, Some(("recycling", seed))) => (two_pages(), recycling(seed.parse().unwrap())),
+        ("vote-recycled", _) => (two_page_segments(), vote_recycled()),
+        ("reopened-recycled", _) => (two_page_segments(), reopened_recycled()),
+        ("growing", _) => (growing_segments(), reopened_recycled()),
+        ("resets-recycled", _) => (two_page_segments(), resets_recycled()),
+        (_, Some(("recycling", seed))) => (two_page_segments(), recycling(seed.parse().unwrap())),
         (_, Some(("random", seed))) => (options(), random_steps(seed.parse().unwrap(), STEPS)),
         _ => panic!("no workload is called {name:?}"),
     };
     Sweep::new(name, options, steps, &|disk| disk)
 }
 
-fn swept(name: &str) -> Tally {
+fn run_sweep(name: &str) -> SweepCoverage {
     let tally = workload(name)
         .run()
         .unwrap_or_else(|error| panic!("{error}"));
@@ -173,7 +173,7 @@ fn swept(name: &str) -> Tally {
 
 fn sweep_random_workloads(seeds: std::ops::Range<u64>) {
     for seed in xtask_testing::seeds(seeds) {
-        let cases = swept(&format!("random-{seed}")).cases;
+        let cases = run_sweep(&format!("random-{seed}")).cases;
         assert!(cases > 1000, "only {cases} cases");
     }
 }
@@ -181,8 +181,8 @@ fn sweep_random_workloads(seeds: std::ops::Range<u64>) {
 /// After a crash at any moment, also during recovery, all acknowledged batches are there, and any
 /// other batch is there completely or not at all. F-L1.
 #[test]
-fn scripted_workload() {
-    let tally = swept("scripted");
+fn acknowledged_batches_survive_a_power_loss_at_every_operation() {
+    let tally = run_sweep("scripted");
     assert!(tally.cases > 700 && tally.in_recovery > 500 && tally.trims > 50);
     tally.assert_reached(&[
         "CreateDir directory",
@@ -201,21 +201,21 @@ fn scripted_workload() {
 /// The file of the vote's segment is used again, and still contains its old bytes. F-L13.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_vote_outlives_its_segment() {
-    let tally = swept("vote-recycled");
+fn vote_survives_the_recycling_of_its_segment() {
+    let tally = run_sweep("vote-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 1);
-    assert!(tally.stale > 100 && tally.stale_trims > 20);
+    assert!(tally.stale_cases > 100 && tally.stale_trims > 20);
     let steps = vote_recycled();
     let active_after = |steps: &[Step]| {
-        let (disk, history) = build(&two_pages(), steps, false);
+        let (disk, history) = build(&two_page_segments(), steps, false);
         let vote = history.acknowledged.metadata;
         assert_eq!(vote, Some(vec![7; 8]), "the vote");
-        Active::of(&disk).unwrap()
+        ActiveSegment::of(&disk).unwrap()
     };
     let first = segment(1);
     let full = active_after(&steps[..3]);
     assert_eq!(full.file, first);
-    let held = |active: &Active| {
+    let held = |active: &ActiveSegment| {
         let old = &full.bytes[5000..5500];
         active.is_recycled() && active.file != first && active.bytes[5000..5500] == *old
     };
@@ -228,32 +228,32 @@ fn a_vote_outlives_its_segment() {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn files_of_a_replaced_log_are_recycled() {
-    let tally = swept("resets-recycled");
+    let tally = run_sweep("resets-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 3);
-    assert!(tally.stale > 100 && tally.stale_trims > 20);
+    assert!(tally.stale_cases > 100 && tally.stale_trims > 20);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn files_of_an_earlier_opening_are_recycled() {
-    let tally = swept("reopened-recycled");
-    assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale > 50);
+    let tally = run_sweep("reopened-recycled");
+    assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale_cases > 50);
 }
 
 /// Batches are larger than the first segments, and openings find a small next segment.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn segments_grow() {
-    assert!(swept("growing").cases > 500);
+fn log_with_growing_segments_survives_power_loss() {
+    assert!(run_sweep("growing").cases > 500);
 }
 
 /// A recycled file never brings back old records.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_recycling_workload() {
-    let tally = swept("recycling-0");
+fn recycled_segments_never_bring_back_old_records() {
+    let tally = run_sweep("recycling-0");
     assert!(tally.cases > 4000 && tally.recyclings > 5);
-    assert!(tally.stale > 300 && tally.stale_trims > 100);
+    assert!(tally.stale_cases > 300 && tally.stale_trims > 100);
 }
 
 const SNAPSHOT_OPERATIONS: [&str; 7] = [
@@ -270,8 +270,8 @@ const SNAPSHOT_OPERATIONS: [&str; 7] = [
 /// compaction. F-L17, F-L23, F-L27.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn snapshots_survive() {
-    let tally = swept("snapshots");
+fn newest_snapshot_survives_power_loss() {
+    let tally = run_sweep("snapshots");
     assert!(tally.cases > 900 && tally.in_recovery > 500);
     tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
@@ -279,8 +279,8 @@ fn snapshots_survive() {
 /// A log that a snapshot replaces is either the old one or the new one. F-L23.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn installed_snapshots_survive() {
-    let tally = swept("resets");
+fn snapshot_install_is_atomic_under_power_loss() {
+    let tally = run_sweep("resets");
     assert!(tally.cases > 1500 && tally.in_recovery > 1000);
     tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
@@ -288,14 +288,14 @@ fn installed_snapshots_survive() {
 /// Known faults F-L7, F-L12.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn random_workloads_0_and_1() {
+fn random_workloads_0_and_1_survive_power_loss() {
     sweep_random_workloads(0..2);
 }
 
 /// Known fault F-L19.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn random_workloads_4_and_5() {
+fn random_workloads_4_and_5_survive_power_loss() {
     sweep_random_workloads(4..6);
 }
 
@@ -303,7 +303,7 @@ fn random_workloads_4_and_5() {
 /// record is written again with the same bytes, followed by another one. The old second record must
 /// never follow it.
 #[test]
-fn a_torn_record_rewritten_byte_for_byte() {
+fn rewriting_a_torn_record_does_not_revive_its_successor() {
     let two = |second| vec![Step::Commit(vec![append(700), append(second)])];
     let mut torn = 0;
     let mut cases = 0;
@@ -332,7 +332,7 @@ fn a_torn_record_rewritten_byte_for_byte() {
                     boot: history.boot,
                     ..History::default()
                 },
-                recoveries: false,
+                crashes_during_recovery: false,
                 ..Sweep::new("byte-for-byte", options(), two(690), &|disk| disk)
             };
             let tally = sweep
@@ -347,7 +347,7 @@ fn a_torn_record_rewritten_byte_for_byte() {
 
 /// Replays one case: the one in `RAFT_LOG_CRASH`, as the message of a failure names it, or any.
 #[test]
-fn replay() {
+fn replay_runs_a_single_crash_case() {
     let case = std::env::var(REPLAY).unwrap_or_else(|_| "scripted/20/0".into());
     let (name, numbers) = case.split_once('/').unwrap();
     let numbers: Vec<u64> = numbers

@@ -112,7 +112,7 @@ fn append_until_full(log: &mut Log, mut index: u64) -> u64 {
 /// With and without the thread that prepares segments. F-L10.
 #[test]
 #[ignore = "needs mounts"]
-fn a_log_on_a_full_disk_goes_on() {
+fn log_on_a_full_file_system_resumes_when_space_is_freed() {
     for background in [false, true] {
         let disk = Tmpfs::mount();
         let (mut log, _) = Log::open(disk.log(), options(background)).unwrap();
@@ -156,9 +156,13 @@ fn a_log_on_a_full_disk_goes_on() {
 }
 
 /// Waits for a completion that `wanted` accepts. Updates the highest durable job.
-fn wait_for(told: &Receiver<Completion>, durable: &mut u64, wanted: impl Fn(&Completion) -> bool) {
+fn wait_for(
+    completions: &Receiver<Completion>,
+    durable: &mut u64,
+    wanted: impl Fn(&Completion) -> bool,
+) {
     loop {
-        let completion = told.recv_timeout(Duration::from_secs(60)).unwrap();
+        let completion = completions.recv_timeout(Duration::from_secs(60)).unwrap();
         match &completion {
             Completion::Durable(commit) => {
                 assert!(commit.job > *durable);
@@ -176,19 +180,19 @@ fn wait_for(told: &Receiver<Completion>, durable: &mut u64, wanted: impl Fn(&Com
 /// The writer reports a full disk, keeps its batches, and writes them when there is space. F-L10.
 #[test]
 #[ignore = "needs mounts"]
-fn a_writer_on_a_full_disk_goes_on() {
+fn writer_on_a_full_file_system_resumes_when_space_is_freed() {
     let disk = Tmpfs::mount();
     let (log, _) = Log::open(disk.log(), options(true)).unwrap();
     let ballast = disk.fill_up(SEGMENT_BYTES);
     let mut limits = WriterOptions::default();
     limits.retry_full_after = Duration::from_millis(5);
-    let (writer, told) = spawn_writer(log, limits);
+    let (writer, completions) = spawn_writer(log, limits);
     let jobs = 300;
     for nth in 1..=jobs {
         writer.submit(job(nth, payload(nth))).unwrap();
     }
     let mut durable = 0;
-    wait_for(&told, &mut durable, |done| {
+    wait_for(&completions, &mut durable, |done| {
         matches!(done, Completion::Full { .. })
     });
     assert!(durable < jobs, "{durable}");
@@ -196,7 +200,7 @@ fn a_writer_on_a_full_disk_goes_on() {
     let full_at = durable;
     std::fs::remove_file(ballast).unwrap();
     wait_for(
-        &told,
+        &completions,
         &mut durable,
         |done| matches!(done, Completion::Durable(commit) if commit.job == jobs),
     );
@@ -206,17 +210,17 @@ fn a_writer_on_a_full_disk_goes_on() {
     for nth in jobs + 1..=2 * jobs {
         writer.submit(job(nth, payload(nth))).unwrap();
     }
-    wait_for(&told, &mut durable, |done| {
+    wait_for(&completions, &mut durable, |done| {
         matches!(done, Completion::Full { .. })
     });
     assert!(writer.compact(durable - 5));
     let first = durable - 4;
-    wait_for(&told, &mut durable, |done| {
+    wait_for(&completions, &mut durable, |done| {
         matches!(done, Completion::Durable(_))
     });
     std::fs::remove_file(ballast).unwrap();
     wait_for(
-        &told,
+        &completions,
         &mut durable,
         |done| matches!(done, Completion::Durable(commit) if commit.job == 2 * jobs),
     );

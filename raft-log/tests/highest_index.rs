@@ -15,7 +15,7 @@ fn open(disk: &SimDisk) -> Log<SimDisk> {
 
 /// The log accepts records up to the highest index. It rejects the next one and stays usable.
 #[test]
-fn the_highest_index_is_kept_and_the_next_refused() {
+fn highest_index_is_accepted_and_the_next_is_rejected() {
     for index in [HIGHEST - 2, HIGHEST - 1] {
         let disk = SimDisk::new();
         let mut log = open(&disk);
@@ -52,7 +52,7 @@ fn the_highest_index_is_kept_and_the_next_refused() {
 
 /// A snapshot ends at a possible record, and another record must be able to follow it.
 #[test]
-fn impossible_snapshots_are_refused_before_a_file_is_created() {
+fn snapshot_with_an_invalid_index_or_term_is_rejected_before_any_write() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let before = disk.operations();

@@ -1,4 +1,4 @@
-//! Inspection of a log: it changes nothing, and `verify` agrees with opening. `damage.rs` compares
+//! Inspection of a log: it changes nothing, and `verify` agrees with opening. `corruption.rs` compares
 //! the two for every corruption.
 
 use std::io::Write;
@@ -101,7 +101,7 @@ fn verify_reads_and_describes_a_sound_log() {
 }
 
 /// A log with one segment: a boot record, a batch of two records, a truncation and a compaction.
-fn small() -> SimDisk {
+fn small_log() -> SimDisk {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     log.commit(
@@ -120,8 +120,8 @@ fn small() -> SimDisk {
 
 /// The inspection verifies whole snapshots. Opening checks only length, header and footer.
 #[test]
-fn snapshots_are_verified_wholly() {
-    let disk = small();
+fn inspection_verifies_the_whole_snapshot_file() {
+    let disk = small_log();
     let mut log = open(&disk);
     let snapshot = write_snapshot(&log, 2, 1, &[7; 10_000]);
     log.commit(Batch::new().snapshot(&snapshot)).unwrap();
@@ -144,7 +144,7 @@ fn snapshots_are_verified_wholly() {
 
 /// Bytes that are not records are read in large parts, and not again for each offset.
 #[test]
-fn invalid_bytes_are_read_once() {
+fn scanning_garbage_does_not_reread_it_for_each_offset() {
     let disk = SimDisk::new();
     let _ = open_with(&disk, segments_of(1024 * 1024));
     disk.kill();
@@ -161,7 +161,7 @@ fn invalid_bytes_are_read_once() {
 
 #[test]
 fn a_log_is_inspected_or_open_but_not_both() {
-    let disk = small();
+    let disk = small_log();
     let log = open(&disk);
     let error = Inspection::open_with(disk.clone(), &dir()).unwrap_err();
     assert_matches!(error, InspectError::Open(OpenError::Locked { .. }));
@@ -174,7 +174,7 @@ fn a_log_is_inspected_or_open_but_not_both() {
 }
 
 #[test]
-fn there_must_be_a_log() {
+fn inspection_rejects_a_directory_without_a_log() {
     let scratch = tempfile::tempdir().unwrap();
     let missing = scratch.path().join("missing");
     let error = Inspection::open(&missing).unwrap_err();

@@ -53,7 +53,7 @@ fn open(disk: &SimDisk) -> Result<Log<SimDisk>, OpenError> {
 /// Reads every record. Returns how many are corrupt, and fails if one is wrong.
 fn read_all(log: &Log<SimDisk>) -> u64 {
     let reader = log.reader();
-    let mut damaged = 0;
+    let mut corrupt = 0;
     for index in log.first_index()..=log.last_index() {
         match reader.read(index, 0) {
             Ok(records) => {
@@ -63,15 +63,15 @@ fn read_all(log: &Log<SimDisk>) -> u64 {
                 assert_eq!((record.index, record.term), (index, 1));
                 assert_eq!(record.payload, payload(index));
             }
-            Err(ReadError::Corrupt { .. }) => damaged += 1,
+            Err(ReadError::Corrupt { .. }) => corrupt += 1,
             Err(error) => panic!("{error}"),
         }
     }
-    damaged
+    corrupt
 }
 
 /// Whether opening reports corruption. Otherwise the whole log must be there.
-fn found_or_whole(disk: &SimDisk, what: &str) -> bool {
+fn is_corruption_detected(disk: &SimDisk, what: &str) -> bool {
     match open(disk) {
         Err(OpenError::Corrupt { .. }) => true,
         Err(error) => panic!("{what}: {error}"),
@@ -89,7 +89,7 @@ fn found_or_whole(disk: &SimDisk, what: &str) -> bool {
 }
 
 /// Where a misdirected operation goes: the header of each file, its first records, and its middle.
-fn places(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
+fn misdirection_targets(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
     let files = disk.files().into_iter();
     files
         .flat_map(|file| [0, 512, 640, 1536, 4096 - 512].map(|offset| (file.clone(), offset)))
@@ -99,7 +99,7 @@ fn places(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
 /// Every write of a workload goes to each of the misdirection targets. F-L6.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_misdirected_write_is_found_or_harmless() {
+fn misdirected_write_is_detected_or_harmless() {
     let dry = SimDisk::new();
     dry.record();
     workload(&dry).unwrap();
@@ -110,7 +110,7 @@ fn a_misdirected_write_is_found_or_harmless() {
             continue;
         };
         let operation = moment.operations();
-        for (file, offset) in places(&dry) {
+        for (file, offset) in misdirection_targets(&dry) {
             let what = format!(
                 "operation {operation} went to {offset} of {}",
                 file.display()
@@ -124,7 +124,7 @@ fn a_misdirected_write_is_found_or_harmless() {
                 Ok(()) => {
                     disk.kill();
                     disk.evict();
-                    found += u64::from(found_or_whole(&disk, &what));
+                    found += u64::from(is_corruption_detected(&disk, &what));
                 }
             }
         }
@@ -149,7 +149,7 @@ fn a_misdirected_read_returns_no_wrong_record() {
     let mut cases = 0;
     let mut found = 0;
     for read in 1..=reads {
-        for (file, offset) in places(&disk) {
+        for (file, offset) in misdirection_targets(&disk) {
             let what = format!(
                 "read {read} of {opening} + {} came from {offset} of {}",
                 reads - opening,
@@ -230,7 +230,7 @@ fn commit_until_error(disk: &SimDisk) -> u64 {
 
 /// A hanging sync does not delay readers of durable records.
 #[test]
-fn a_stalled_sync_holds_up_no_reader() {
+fn stalled_sync_does_not_block_readers() {
     let disk = SimDisk::new();
     let mut log = open(&disk).unwrap();
     commit(&mut log, 1).unwrap();
@@ -251,7 +251,7 @@ fn a_stalled_sync_holds_up_no_reader() {
 
 /// Watermarks in the superblock or a later segment reveal a disk that did not sync. F-L5.
 #[test]
-fn a_lying_disk_is_detected() {
+fn watermarks_reveal_a_disk_that_skips_syncs() {
     let disk = SimDisk::new();
     let mut log = open(&disk).unwrap();
     disk.set_lying(true);

@@ -18,8 +18,8 @@ static PEAK: PeakAlloc = PeakAlloc;
 const ENTRY_BYTES: usize = 256;
 const BATCH_RECORDS: u64 = 1024;
 /// 16 MiB of payload, and ten times as much.
-const SMALL: u64 = (16 << 20) / ENTRY_BYTES as u64;
-const LARGE: u64 = 10 * SMALL;
+const SMALL_LOG_RECORDS: u64 = (16 << 20) / ENTRY_BYTES as u64;
+const LARGE_LOG_RECORDS: u64 = 10 * SMALL_LOG_RECORDS;
 
 fn options() -> Options {
     let mut options = Options::new("memory");
@@ -28,7 +28,7 @@ fn options() -> Options {
 }
 
 /// The peak of the additional memory that the closure uses.
-fn peak(what: impl FnOnce()) -> usize {
+fn peak_memory_of(what: impl FnOnce()) -> usize {
     let before = PEAK.current_usage();
     PEAK.reset_peak_usage();
     what();
@@ -65,9 +65,9 @@ fn write_through_the_writer(dir: &Path, records: u64) {
     // Some batches are in memory in addition to the cache. With small ones, it hardly matters
     // when the queue is full.
     limits.commit_bytes_max = 256 << 10;
-    let (tell, told) = sync_channel(1);
+    let (sender, receiver) = sync_channel(1);
     let writer = Writer::spawn_with(open(dir), limits, move |done| match done {
-        Completion::Durable(commit) if commit.job == records => tell.send(()).unwrap(),
+        Completion::Durable(commit) if commit.job == records => sender.send(()).unwrap(),
         Completion::Failed { error, .. } => panic!("{error}"),
         _ => {}
     })
@@ -86,7 +86,7 @@ fn write_through_the_writer(dir: &Path, records: u64) {
         batch.records = vec![record];
         writer.submit(batch).unwrap();
     }
-    told.recv().unwrap();
+    receiver.recv().unwrap();
     writer.close().unwrap();
 }
 
@@ -105,12 +105,13 @@ fn read_all(log: &Log) {
 #[ignore = "slow; use cargo xtask test"]
 fn the_peak_does_not_grow_with_the_log() {
     let root = tempfile::tempdir().unwrap();
-    let dirs = [SMALL, LARGE].map(|records| (root.path().join(records.to_string()), records));
+    let dirs = [SMALL_LOG_RECORDS, LARGE_LOG_RECORDS]
+        .map(|records| (root.path().join(records.to_string()), records));
     let mut grown = Vec::new();
     let mut compare = |what: &str, act: &dyn Fn(&Path, u64)| {
         let [small, large] = [0, 1].map(|nth| {
             let (dir, records) = &dirs[nth];
-            peak(|| act(dir, *records))
+            peak_memory_of(|| act(dir, *records))
         });
         println!(
             "{what}: {} KiB with 16 MiB, {} KiB with 160 MiB",

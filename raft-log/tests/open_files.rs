@@ -14,7 +14,7 @@ use raft_log_sim::SimDisk;
 /// being opened.
 const OPEN_MAX: usize = 64 + 5;
 
-fn open_in(dir: &Path) -> usize {
+fn count_open_files_in(dir: &Path) -> usize {
     let links = fs::read_dir("/proc/self/fd").unwrap();
     let target = |link: std::io::Result<fs::DirEntry>| fs::read_link(link.ok()?.path()).ok();
     links
@@ -36,23 +36,34 @@ fn the_number_of_open_files_is_bounded() {
     let segments = 100;
     append_many(&mut log, segments);
     assert!(log.counters().rotations + 2 > segments);
-    assert!(open_in(&dir) > 0, "the test does not see open files");
+    assert!(
+        count_open_files_in(&dir) > 0,
+        "the test does not see open files"
+    );
 
     let reader = log.reader();
     let read_all = |from: u64| {
         for index in from..=segments {
             let records = reader.read(index, 0).unwrap();
             assert_eq!(records[0].payload, vec![index as u8; 2500]);
-            assert!(open_in(&dir) <= OPEN_MAX, "{} open", open_in(&dir));
+            assert!(
+                count_open_files_in(&dir) <= OPEN_MAX,
+                "{} open",
+                count_open_files_in(&dir)
+            );
         }
     };
     read_all(1);
     let one_read = reader.read(1, usize::MAX).unwrap();
-    assert!(one_read.len() > 70 && open_in(&dir) <= OPEN_MAX);
+    assert!(one_read.len() > 70 && count_open_files_in(&dir) <= OPEN_MAX);
     read_all(1);
     // Compacted segments are closed, because an open file keeps its space.
     log.compact(segments - 3).unwrap();
-    assert!(open_in(&dir) <= 4 + 5, "{} open", open_in(&dir));
+    assert!(
+        count_open_files_in(&dir) <= 4 + 5,
+        "{} open",
+        count_open_files_in(&dir)
+    );
     read_all(segments - 2);
     append_many(&mut log, 20);
     log.close().unwrap();
@@ -62,12 +73,16 @@ fn the_number_of_open_files_is_bounded() {
     drop(log);
     let (log, recovery) = Log::open(&dir, options()).unwrap();
     assert_eq!(recovery.last_index, 2 * segments + 20);
-    assert!(open_in(&dir) <= OPEN_MAX, "{} open", open_in(&dir));
+    assert!(
+        count_open_files_in(&dir) <= OPEN_MAX,
+        "{} open",
+        count_open_files_in(&dir)
+    );
     log.close().unwrap();
 }
 
 /// Fills segments, and reads enough of them that the first one is closed.
-fn with_the_first_one_closed(disk: &SimDisk) -> Log<SimDisk> {
+fn log_with_first_segment_closed(disk: &SimDisk) -> Log<SimDisk> {
     let mut log = open(disk);
     append_many(&mut log, 100);
     for index in 1..=100 {
@@ -77,10 +92,10 @@ fn with_the_first_one_closed(disk: &SimDisk) -> Log<SimDisk> {
 }
 
 #[test]
-fn a_missing_or_wrong_segment_is_not_compacted() {
+fn missing_or_wrong_segment_is_an_error_and_not_reported_as_compacted() {
     let first = segment(1);
     let disk = SimDisk::new();
-    let log = with_the_first_one_closed(&disk);
+    let log = log_with_first_segment_closed(&disk);
     disk.lose(&first);
     let error = log.reader().read(1, 0).unwrap_err();
 
@@ -92,7 +107,7 @@ fn a_missing_or_wrong_segment_is_not_compacted() {
     log.reader().read(2, 0).unwrap();
 
     let disk = SimDisk::new();
-    let log = with_the_first_one_closed(&disk);
+    let log = log_with_first_segment_closed(&disk);
     let second = disk.content(&segment(2)).unwrap();
     disk.rot(&first, |bytes| bytes.clone_from(&second));
     let error = log.reader().read(1, 0).unwrap_err();
@@ -101,9 +116,9 @@ fn a_missing_or_wrong_segment_is_not_compacted() {
 
 /// A later opening of the log has compacted the segment, and recycled or removed its file.
 #[test]
-fn a_compacted_segment_is_reported_as_such() {
+fn reader_reports_a_segment_that_a_later_opening_compacted() {
     let disk = SimDisk::new();
-    let log = with_the_first_one_closed(&disk);
+    let log = log_with_first_segment_closed(&disk);
     let reader = log.reader();
     log.close().unwrap();
     let mut log = open(&disk);

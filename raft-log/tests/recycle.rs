@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use crate::common::{
     append, assert_matches, content, foreign_segment, open, open_with, recover, rotate, segment,
 };
-use crate::harness::{growing, segments_of};
+use crate::harness::{growing_segments, segments_of};
 use raft_log::{Files, Space, WriteError};
 use raft_log_sim::{Operation, SimDisk};
 
-fn numbers(disk: &SimDisk) -> Vec<u64> {
+fn segment_numbers(disk: &SimDisk) -> Vec<u64> {
     let name = |file: PathBuf| file.file_stem().unwrap().to_string_lossy().parse().ok();
     disk.files().into_iter().filter_map(name).collect()
 }
@@ -22,15 +22,15 @@ fn a_compacted_file_becomes_the_next_segment() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 2);
-    assert_eq!(numbers(&disk), [1, 2, 3, 4]);
+    assert_eq!(segment_numbers(&disk), [1, 2, 3, 4]);
     log.compact(log.last_index() - 1).unwrap();
-    assert_eq!(numbers(&disk), [1, 2, 3, 4], "two spare files");
+    assert_eq!(segment_numbers(&disk), [1, 2, 3, 4], "two spare files");
     let old = content(&disk, &segment(1));
     let before = disk.operations();
     rotate(&mut log, 1);
     // Up to two batches, a checkpoint, the superblock, and the recycling.
     assert!(disk.operations() - before <= 2 * 2 + 4 + 4);
-    assert_eq!(numbers(&disk), [2, 3, 4, 5]);
+    assert_eq!(segment_numbers(&disk), [2, 3, 4, 5]);
     let new = content(&disk, &segment(5));
     assert_eq!((old[44], new[44]), (0, 1));
     assert!(
@@ -40,7 +40,7 @@ fn a_compacted_file_becomes_the_next_segment() {
     rotate(&mut log, 20);
     log.compact(log.last_index()).unwrap();
     assert_eq!(
-        numbers(&disk).len(),
+        segment_numbers(&disk).len(),
         6,
         "in use, ready, and twice two spare"
     );
@@ -53,29 +53,29 @@ fn a_compacted_file_becomes_the_next_segment() {
 }
 
 #[test]
-fn segments_double_up_to_the_full_size_and_only_those_are_kept() {
+fn segments_double_in_size_and_only_full_size_files_are_recycled() {
     let disk = SimDisk::new();
     let size = |number| content(&disk, &segment(number)).len();
-    let mut log = open_with(&disk, growing());
+    let mut log = open_with(&disk, growing_segments());
     rotate(&mut log, 3);
     assert_eq!([1, 2, 3, 4].map(size), [4096, 8192, 12_288, 12_288]);
 
     log.compact(log.last_index()).unwrap();
-    assert_eq!(numbers(&disk), [3, 4, 5]);
+    assert_eq!(segment_numbers(&disk), [3, 4, 5]);
 }
 
 /// The file that was prepared before a large batch is too small to become the next segment.
 #[test]
 fn segments_go_on_growing_after_a_large_batch() {
     let disk = SimDisk::new();
-    let mut log = open_with(&disk, growing());
+    let mut log = open_with(&disk, growing_segments());
     append(&mut log, 20_000).unwrap();
     rotate(&mut log, 2);
     let last = log.last_index();
     drop(log);
 
     assert_eq!(content(&disk, &segment(3)).len(), 12_288);
-    assert_eq!(open_with(&disk, growing()).last_index(), last);
+    assert_eq!(open_with(&disk, growing_segments()).last_index(), last);
 }
 
 /// New files are filled with zeros, which would double the written data.
@@ -84,29 +84,32 @@ fn a_log_that_is_compacted_regularly_needs_no_new_files() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     for (round, segments) in [12, 12, 8, 12, 7, 11].into_iter().enumerate() {
-        let files = numbers(&disk).len();
+        let files = segment_numbers(&disk).len();
         rotate(&mut log, segments);
-        assert!(round < 2 || numbers(&disk).len() == files, "round {round}");
+        assert!(
+            round < 2 || segment_numbers(&disk).len() == files,
+            "round {round}"
+        );
         log.compact(log.last_index()).unwrap();
     }
 }
 
 #[test]
-fn a_log_that_was_long_returns_its_space() {
+fn spare_files_are_removed_when_the_log_stays_short() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     // Two of the files are in use and ready. The others are spare files.
     for (segments, files) in [(30, 4), (30, 18), (1, 18), (1, 4)] {
         rotate(&mut log, segments);
         log.compact(log.last_index()).unwrap();
-        assert_eq!(numbers(&disk).len(), files);
+        assert_eq!(segment_numbers(&disk).len(), files);
     }
 }
 
 /// In larger segments, the bytes after the first page stay. Clearing them would double the written
 /// data.
 #[test]
-fn old_bytes_stay_in_the_file() {
+fn recycling_clears_only_the_first_page() {
     let disk = SimDisk::new();
     let mut log = open_with(&disk, segments_of(16384));
     rotate(&mut log, 2);
@@ -128,7 +131,7 @@ fn old_bytes_stay_in_the_file() {
 /// Opening keeps the files of an earlier process for recycling, up to a limit, and only complete
 /// files of this log.
 #[test]
-fn an_opening_keeps_complete_files() {
+fn opening_keeps_only_complete_files_for_recycling() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 6);
@@ -147,7 +150,7 @@ fn an_opening_keeps_complete_files() {
     );
     log.compact(log.last_index()).unwrap();
     log.close().unwrap();
-    let left = numbers(&disk);
+    let left = segment_numbers(&disk);
     assert_eq!(left, [1, 2, 7, 8]);
     // Replaces the two files that the next opening could recycle.
     let put = |disk: &SimDisk, number: u64, content: &[u8]| {
@@ -156,7 +159,7 @@ fn an_opening_keeps_complete_files() {
     };
     let opened = |disk: &SimDisk| {
         drop(recover(disk));
-        numbers(disk)
+        segment_numbers(disk)
     };
     let whole = content(&disk, &segment(1));
     assert_eq!(opened(&disk.fork()), [1, 2, 7, 8]);
@@ -180,7 +183,7 @@ fn an_opening_keeps_complete_files() {
 
 /// On a full disk, a compaction is enough to continue, because recycling needs no space.
 #[test]
-fn a_spare_file_needs_no_room() {
+fn recycling_works_on_a_full_disk() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 3);
@@ -197,21 +200,29 @@ fn a_spare_file_needs_no_room() {
 
 /// A batch that needs its own segment gets the space of the files for recycling.
 #[test]
-fn spare_files_make_room_for_a_large_batch() {
+fn spare_files_are_removed_to_fit_a_large_batch() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 3);
     log.compact(log.last_index()).unwrap();
-    assert_eq!(numbers(&disk), [1, 2, 4, 5]);
+    assert_eq!(segment_numbers(&disk), [1, 2, 4, 5]);
     disk.set_capacity(Some(8192 + 4 * 4096));
     let before = log.last_index();
     assert_matches!(append(&mut log, 9000), Err(WriteError::Full { .. }));
-    assert_eq!(numbers(&disk), [4, 5], "the spare files are not enough");
+    assert_eq!(
+        segment_numbers(&disk),
+        [4, 5],
+        "the spare files are not enough"
+    );
     assert_eq!(log.space(), Space::Ready, "the one that was ready still is");
     assert_eq!(log.last_index(), before);
     disk.set_capacity(Some(8192 + 5 * 4096));
     append(&mut log, 9000).unwrap();
-    assert_eq!(numbers(&disk), [4, 5, 6], "it is the one behind, now");
+    assert_eq!(
+        segment_numbers(&disk),
+        [4, 5, 6],
+        "it is the one behind, now"
+    );
     assert_eq!(
         content(&disk, &segment(6))[44],
         1,
@@ -243,7 +254,7 @@ fn a_file_that_is_read_is_not_recycled() {
     hold.wait();
     log.compact(log.last_index()).unwrap();
     // The file that is being read is removed. Segments 3 and 4 are recycled.
-    assert_eq!(numbers(&disk), [3, 4, 5, 6]);
+    assert_eq!(segment_numbers(&disk), [3, 4, 5, 6]);
     rotate(&mut log, 4);
     hold.release();
     let records = reading.join().unwrap().unwrap();

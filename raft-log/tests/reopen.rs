@@ -58,20 +58,20 @@ fn killed_then_power_lost(seeds: std::ops::Range<u64>) {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn killed_then_power_lost_first_half() {
+fn killed_then_power_lost_keeps_acknowledged_batches_for_low_seeds() {
     killed_then_power_lost(100..102);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn killed_then_power_lost_second_half() {
+fn killed_then_power_lost_keeps_acknowledged_batches_for_high_seeds() {
     killed_then_power_lost(102..104);
 }
 
 /// A crash came after a compaction was committed, and before its segments were released. On a full
 /// disk no other compaction could succeed, so opening the log releases them.
 #[test]
-fn an_opening_finishes_a_compaction() {
+fn opening_finishes_an_interrupted_compaction() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 3);
@@ -94,15 +94,15 @@ fn an_opening_finishes_a_compaction() {
 /// A new log needs space for the superblock and one segment. Without space for the next one, it
 /// opens and reports a full disk.
 #[test]
-fn a_log_begins_with_room_for_one_segment() {
+fn new_log_opens_with_space_for_only_one_segment() {
     let bytes = |disk: &SimDisk| -> u64 {
         let contents = disk.files().into_iter().map(|file| disk.content(&file));
         contents.map(|content| content.unwrap().len() as u64).sum()
     };
-    let roomy = SimDisk::new();
-    drop(open(&roomy));
-    let one = bytes(&roomy) - options().segment_bytes;
-    assert_eq!(roomy.files().len(), 3, "a superblock and two segments");
+    let spacious = SimDisk::new();
+    drop(open(&spacious));
+    let one = bytes(&spacious) - options().segment_bytes;
+    assert_eq!(spacious.files().len(), 3, "a superblock and two segments");
 
     let disk = SimDisk::new();
     disk.set_capacity(Some(one));
@@ -125,7 +125,7 @@ fn a_log_begins_with_room_for_one_segment() {
 /// An unmarked snapshot without its record is removed durably. If it came back after a power
 /// failure, a later opening could mark it.
 #[test]
-fn a_discarded_snapshot_stays_away() {
+fn discarded_snapshot_does_not_return_after_a_power_loss() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     assert!(append(&mut log, 10).is_ok());

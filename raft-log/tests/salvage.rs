@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use crate::common::{
-    after_power_losses, append, assert_matches, content, foreign_segment, last_or_damage, open,
-    record_in_term, recover, rotate, segment, snapshot_file, superblock, try_open, used,
+    after_power_losses, append, assert_matches, content, foreign_segment, last_index_or_corruption,
+    open, record_in_term, recover, rotate, segment, snapshot_file, superblock, try_open, used_len,
     write_snapshot,
 };
 use crate::harness::{dir, options, segments_of};
 use crate::hostile::seal_block;
 use fastrand::Rng;
 use raft_log::salvage::{End, Remains, Salvage};
-use raft_log::{Batch, Damage, Log, OpenError, RecordId};
+use raft_log::{Batch, Corruption, Log, OpenError, RecordId};
 use raft_log_sim::SimDisk;
 
 /// A log as Raft writes it: index and term determine an entry, and all entries before it.
 #[derive(Default)]
-struct Written {
+struct WrittenLog {
     disk: SimDisk,
     /// The term of each entry, from index 1 on.
     terms: Vec<u64>,
@@ -34,9 +34,9 @@ fn payload(index: u64, term: u64) -> Vec<u8> {
     vec![(index * 7 + term) as u8 | 1; [0, 20, 300, 900][(index + term) as usize % 4]]
 }
 
-impl Written {
-    fn random(rng: &mut Rng) -> Written {
-        let mut written = Written::default();
+impl WrittenLog {
+    fn random(rng: &mut Rng) -> WrittenLog {
+        let mut written = WrittenLog::default();
         let mut log = open(&written.disk);
         written.commit(&mut log, true, rng);
         for _ in 0..rng.u8(3..25) {
@@ -147,7 +147,7 @@ fn repair(salvage: Salvage<SimDisk>) -> Result<(), OpenError> {
     salvage.repair(options(), b"repaired", b"next")
 }
 
-fn flip(disk: &SimDisk, file: &Path, at: usize, length: usize) {
+fn flip_bytes(disk: &SimDisk, file: &Path, at: usize, length: usize) {
     disk.rot(file, |bytes| {
         bytes
             .iter_mut()
@@ -158,11 +158,11 @@ fn flip(disk: &SimDisk, file: &Path, at: usize, length: usize) {
 }
 
 /// Removes, shortens or zeroes one file, makes a sector unreadable, or changes bytes in several.
-fn damage(disk: &SimDisk, rng: &mut Rng) {
+fn corrupt_at_random(disk: &SimDisk, rng: &mut Rng) {
     let how = rng.u8(..9);
     for _ in 0..how.saturating_sub(4).max(1) {
         let file = rng.choice(disk.files()).unwrap();
-        let at = rng.usize(..=used(&content(disk, &file)));
+        let at = rng.usize(..=used_len(&content(disk, &file)));
         let length = [1, 8, 512, 4096][rng.usize(..4)];
         match how {
             0 => disk.lose(&file),
@@ -175,7 +175,7 @@ fn damage(disk: &SimDisk, rng: &mut Rng) {
                     .for_each(|byte| *byte = 0);
             }),
             3 => disk.break_sector(&file, at as u64),
-            _ => flip(disk, &file, at, length),
+            _ => flip_bytes(disk, &file, at, length),
         }
     }
 }
@@ -192,7 +192,7 @@ fn contents(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn random_damage_is_described_truthfully_and_repaired() {
+fn random_corruption_is_reported_accurately_and_repaired() {
     let seeds = xtask_testing::seeds(0..400);
     let cases = seeds.len();
     let mut whole = 0;
@@ -200,9 +200,9 @@ fn random_damage_is_described_truthfully_and_repaired() {
     let mut unknown = 0;
     for seed in seeds {
         let mut rng = Rng::with_seed(seed);
-        let written = Written::random(&mut rng);
+        let written = WrittenLog::random(&mut rng);
         let disk = &written.disk;
-        damage(disk, &mut rng);
+        corrupt_at_random(disk, &mut rng);
         // Corruption that an opening does not notice must have cost nothing.
         if let Ok((log, _)) = try_open(&disk.fork()) {
             assert_eq!(log.last_index(), written.last().index);
@@ -249,7 +249,7 @@ fn random_damage_is_described_truthfully_and_repaired() {
                 .values()
                 .all(|old| after.values().any(|new| new == old))
         );
-        log.commit(Batch::new().remove_damaged_files()).unwrap();
+        log.commit(Batch::new().remove_corrupt_files()).unwrap();
         let is_left = |file: &PathBuf| {
             before.contains_key(file) || file.extension() == Some("damaged".as_ref())
         };
@@ -271,8 +271,8 @@ fn a_power_loss_leaves_a_log_that_is_repaired_or_can_be_repaired_again() {
     for seed in xtask_testing::seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
         let (written, first) = loop {
-            let written = Written::random(&mut rng);
-            damage(&written.disk, &mut rng);
+            let written = WrittenLog::random(&mut rng);
+            corrupt_at_random(&written.disk, &mut rng);
             if try_open(&written.disk.fork()).is_err()
                 && let Ok(first) = salvage(&written.disk)
                 && first.reader.last_index() > first.reader.first_index()
@@ -309,16 +309,19 @@ fn three_segments(disk: &SimDisk) -> u64 {
 }
 
 #[test]
-fn a_full_disk_stops_a_repair_and_costs_no_file() {
+fn repair_on_a_full_disk_fails_without_losing_a_file() {
     let disk = SimDisk::new();
     let last = three_segments(&disk);
-    flip(&disk, &segment(2), 1000, 1);
+    flip_bytes(&disk, &segment(2), 1000, 1);
     let before = contents(&disk);
     let bytes: usize = before.values().map(Vec::len).sum();
     disk.set_capacity(Some(bytes as u64 + 2 * 8192 + 100));
     let error = repair(salvage(&disk).unwrap()).unwrap_err();
     assert_matches!(&error, OpenError::Io(failure) if failure.is_full());
-    assert_matches!(last_or_damage(&disk), Err((_, Damage::RepairInterrupted)));
+    assert_matches!(
+        last_index_or_corruption(&disk),
+        Err((_, Corruption::RepairInterrupted))
+    );
 
     disk.set_capacity(None);
     let again = salvage(&disk).unwrap();
@@ -347,7 +350,7 @@ fn segments_replace_a_lost_superblock_only_if_none_can_be_missing() {
 }
 
 #[test]
-fn the_fallback_survives_one_copy_but_an_outdated_one_is_not_used() {
+fn fallback_metadata_survives_one_lost_superblock_copy_unless_outdated() {
     let disk = SimDisk::new();
     three_segments(&disk);
     let old = content(&disk, &superblock());
@@ -356,7 +359,7 @@ fn the_fallback_survives_one_copy_but_an_outdated_one_is_not_used() {
         .unwrap();
     for copy in [0, 4096] {
         let disk = disk.fork();
-        flip(&disk, &superblock(), copy, 1);
+        flip_bytes(&disk, &superblock(), copy, 1);
         assert_eq!(salvage(&disk).unwrap().fallback.unwrap(), b"farther");
     }
     disk.rot(&superblock(), |bytes| *bytes = old);
@@ -364,7 +367,7 @@ fn the_fallback_survives_one_copy_but_an_outdated_one_is_not_used() {
 }
 
 #[test]
-fn a_segment_of_another_log_is_not_taken_for_damage() {
+fn salvage_rejects_a_segment_of_another_log() {
     let disk = SimDisk::new();
     three_segments(&disk);
     disk.rot(&segment(1), |bytes| *bytes = foreign_segment());
@@ -372,17 +375,17 @@ fn a_segment_of_another_log_is_not_taken_for_damage() {
     assert_matches!(
         error,
         OpenError::Corrupt {
-            what: Damage::SegmentForeign,
+            what: Corruption::SegmentForeign,
             ..
         }
     );
 }
 
 #[test]
-fn damage_to_the_last_batch_is_reported_if_no_crash_explains_it() {
+fn corrupt_last_batch_is_reported_if_no_crash_explains_it() {
     let disk = SimDisk::new();
     append(&mut open(&disk), 1500).unwrap();
-    let end = used(&content(&disk, &segment(1)));
+    let end = used_len(&content(&disk, &segment(1)));
     let is_reported = |disk: &SimDisk| match try_open(disk) {
         Ok((log, recovery)) => {
             assert!(log.last_index() == 0 && recovery.trimmed.is_some());
@@ -391,25 +394,25 @@ fn damage_to_the_last_batch_is_reported_if_no_crash_explains_it() {
         Err(error) => matches!(
             error,
             OpenError::Corrupt {
-                what: Damage::LastBatch,
+                what: Corruption::LastBatch,
                 ..
             }
         ),
     };
     // A disk that loses power during a write may leave any bytes in a sector.
     let changed = disk.fork();
-    flip(&changed, &segment(1), end - 700, 1);
+    flip_bytes(&changed, &segment(1), end - 700, 1);
     assert!(!is_reported(&changed));
     // A sector of zeros may never have been written.
     disk.rot(&segment(1), |bytes| bytes[1024..1536].fill(0));
     assert!(!is_reported(&disk.fork()));
     // But one crash does not interrupt two writes.
-    flip(&disk, &superblock(), 4096, 1);
+    flip_bytes(&disk, &superblock(), 4096, 1);
     assert!(is_reported(&disk));
 }
 
 #[test]
-fn checks_name_every_damaged_file() {
+fn scrub_and_inspection_name_every_corrupt_file() {
     let files = |errors: Vec<OpenError>| -> Vec<_> {
         let file = |error| match error {
             OpenError::Corrupt { file, .. } => file,
@@ -423,37 +426,37 @@ fn checks_name_every_damaged_file() {
         let disk = SimDisk::new();
         let mut log = open(&disk);
         rotate(&mut log, 3);
-        flip(&disk, &superblock(), 4096, 1);
-        flip(&disk, &segment(3), at, 1);
-        flip(&disk, &segment(2), 1000, 1);
+        flip_bytes(&disk, &superblock(), 4096, 1);
+        flip_bytes(&disk, &segment(3), at, 1);
+        flip_bytes(&disk, &segment(2), 1000, 1);
 
         let expected = [superblock(), segment(3), segment(2)];
-        assert_eq!(files(log.reader().check(|_| true)), expected);
+        assert_eq!(files(log.reader().scrub(|_| true)), expected);
 
         drop(log);
         let dir = superblock().parent().unwrap().to_owned();
         let inspection = raft_log::inspect::Inspection::open_with(disk, &dir).unwrap();
-        assert_eq!(files(inspection.damaged_files()), expected);
+        assert_eq!(files(inspection.corrupt_files()), expected);
     }
 }
 
 #[test]
-fn an_open_log_finds_all_damage_and_gets_rid_of_it() {
-    let places = [(superblock(), 0), (superblock(), 4096)];
+fn open_log_detects_corrupt_files_and_replaces_them_by_compaction() {
+    let positions = [(superblock(), 0), (superblock(), 4096)];
     let in_segments = (1..=3).flat_map(|number| [20, 520, 1000].map(|at| (segment(number), at)));
-    for (file, at) in places.into_iter().chain(in_segments) {
+    for (file, at) in positions.into_iter().chain(in_segments) {
         let disk = SimDisk::new();
         let mut log = open(&disk);
         rotate(&mut log, 2);
-        assert!(log.reader().check(|_| true).is_empty());
-        flip(&disk, &file, at, 1);
-        let errors = log.reader().check(|_| true);
+        assert!(log.reader().scrub(|_| true).is_empty());
+        flip_bytes(&disk, &file, at, 1);
+        let errors = log.reader().scrub(|_| true);
         assert_matches!(&errors[..], [OpenError::Corrupt { file: found, .. }] if *found == file);
 
         let last = log.retire_segments().unwrap();
         append(&mut log, 100).unwrap();
         log.compact(last).unwrap();
-        assert!(log.reader().check(|_| true).is_empty());
+        assert!(log.reader().scrub(|_| true).is_empty());
         assert!((1..=3).all(|number| disk.content(&segment(number)).is_none()));
         drop(log);
         assert_eq!(open(&disk).last_index(), last + 1);
@@ -474,7 +477,7 @@ fn opening_restores_a_shortened_superblock_durably() {
 }
 
 #[test]
-fn one_damaged_place_costs_only_the_records_there() {
+fn local_corruption_loses_only_the_affected_records() {
     // A header, a checkpoint, an entry in the middle, and the unused end of the last segment.
     for (number, at, lost) in [
         (2, 0, 0),
@@ -485,9 +488,9 @@ fn one_damaged_place_costs_only_the_records_there() {
     ] {
         let disk = SimDisk::new();
         let last = three_segments(&disk);
-        flip(&disk, &segment(number), at, 8);
+        flip_bytes(&disk, &segment(number), at, 8);
         // The end does not depend on both copies of the superblock.
-        flip(&disk, &superblock(), 4096, 1);
+        flip_bytes(&disk, &superblock(), 4096, 1);
         let found = salvage(&disk).unwrap();
         assert_matches!(found.end, End::Known { last: end, .. } if end.index == last);
         repair(found).unwrap();
@@ -509,7 +512,7 @@ fn without_any_metadata_the_end_is_known_only_before_the_first_repair() {
         append(&mut log, 1500).unwrap();
         append(&mut log, 100).unwrap();
         drop(log);
-        flip(&disk, &segment(number), 0, 1024);
+        flip_bytes(&disk, &segment(number), 0, 1024);
         let found = salvage(&disk).unwrap();
         assert_eq!(matches!(found.end, End::MetadataLost { .. }), is_known);
         assert_eq!(found.end == End::Unknown, !is_known);
@@ -518,7 +521,7 @@ fn without_any_metadata_the_end_is_known_only_before_the_first_repair() {
 }
 
 #[test]
-fn two_damaged_copies_of_a_snapshot_complete_each_other() {
+fn two_corrupt_snapshot_copies_combine_into_an_intact_one() {
     let copies = [100, 6000].map(|at| {
         let disk = SimDisk::new();
         let mut log = open(&disk);
@@ -526,7 +529,7 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
         log.commit(Batch::new().install_snapshot(&snapshot))
             .unwrap();
         drop(log);
-        flip(&disk, &snapshot_file(7, 1), at, 1);
+        flip_bytes(&disk, &snapshot_file(7, 1), at, 1);
         repair(salvage(&disk).unwrap()).unwrap();
         Remains::scan(disk, &dir()).unwrap()
     });
@@ -559,7 +562,7 @@ fn a_second_repair_keeps_the_snapshot_that_the_first_has_set_aside() {
         drop(log);
 
         intact = content(&disk, &snapshot_file(7, 1));
-        flip(&disk, &snapshot_file(7, 1), at, 1);
+        flip_bytes(&disk, &snapshot_file(7, 1), at, 1);
         repair(salvage(&disk).unwrap()).unwrap();
     }
 
@@ -575,7 +578,7 @@ fn a_second_repair_keeps_the_snapshot_that_the_first_has_set_aside() {
     assert_eq!(remains.snapshots().len(), 1);
 
     let mut log = open(&disk);
-    log.commit(Batch::new().remove_damaged_files()).unwrap();
+    log.commit(Batch::new().remove_corrupt_files()).unwrap();
     assert_eq!(block(512), None);
 }
 
@@ -586,7 +589,7 @@ fn entries_stay_readable_without_the_superblock_a_header_and_the_right_length() 
     let first_header = content(&disk, &segment(1))[..512].to_vec();
 
     disk.lose(&superblock());
-    disk.rot(&segment(1), |bytes| bytes.truncate(used(bytes) + 8));
+    disk.rot(&segment(1), |bytes| bytes.truncate(used_len(bytes) + 8));
     disk.rot(&segment(2), |bytes| {
         bytes[..512].copy_from_slice(&first_header);
     });
@@ -620,7 +623,7 @@ fn truncate_across(disk: &SimDisk, borders: u64) -> (PathBuf, usize) {
     log.commit(&batch).unwrap();
 
     let file = segment(borders + 1);
-    let offset = used(&content(disk, &file)) - b"first of term 3".len() - 48;
+    let offset = used_len(&content(disk, &file)) - b"first of term 3".len() - 48;
     log.commit(Batch::new().append(record_in_term(3, 3, b"next")))
         .unwrap();
     (file, offset)
@@ -633,7 +636,7 @@ fn term_before_term_3(disk: &SimDisk) -> Option<u64> {
 }
 
 #[test]
-fn the_term_before_is_known_after_a_truncation_across_segments() {
+fn previous_term_is_recovered_after_a_truncation_across_segments() {
     for borders in 0..4 {
         let disk = SimDisk::new();
         truncate_across(&disk, borders);
@@ -642,7 +645,7 @@ fn the_term_before_is_known_after_a_truncation_across_segments() {
 }
 
 #[test]
-fn the_first_entry_of_a_term_needs_no_other_byte_of_its_segment() {
+fn first_entry_of_a_term_is_salvaged_from_an_otherwise_destroyed_segment() {
     let disk = SimDisk::new();
     let (file, offset) = truncate_across(&disk, 1);
 
@@ -654,11 +657,11 @@ fn the_first_entry_of_a_term_needs_no_other_byte_of_its_segment() {
 }
 
 #[test]
-fn a_lost_truncation_before_a_new_term_costs_no_entry() {
+fn lost_truncation_record_before_a_new_term_loses_no_entry() {
     let disk = SimDisk::new();
     let (file, offset) = truncate_across(&disk, 1);
 
-    flip(&disk, &file, offset - 48, 1);
+    flip_bytes(&disk, &file, offset - 48, 1);
     assert_eq!(salvage(&disk).unwrap().kept, RecordId { index: 3, term: 3 });
 }
 
@@ -672,7 +675,7 @@ fn partly_used_segment(disk: &SimDisk) -> (u64, Vec<usize>) {
     let mut ends = Vec::new();
     for _ in 0..3 {
         append(&mut log, 96).unwrap();
-        ends.push(used(&content(disk, &segment(2))));
+        ends.push(used_len(&content(disk, &segment(2))));
     }
 
     // After a clean close, the superblock would also show where the log ends.
@@ -686,7 +689,7 @@ fn resized(disk: &SimDisk, length: usize, losses: u8) -> SimDisk {
     let disk = disk.fork();
     disk.rot(&segment(2), |bytes| bytes.resize(length, 0xee));
     if losses & 1 != 0 {
-        flip(&disk, &segment(2), 0, 512);
+        flip_bytes(&disk, &segment(2), 0, 512);
     }
     if losses & 2 != 0 {
         disk.lose(&superblock());
@@ -695,7 +698,7 @@ fn resized(disk: &SimDisk, length: usize, losses: u8) -> SimDisk {
 }
 
 #[test]
-fn a_wrong_length_costs_nothing_while_the_zeros_after_the_last_batch_are_there() {
+fn wrong_segment_length_loses_nothing_if_the_trailing_zeros_remain() {
     let disk = SimDisk::new();
     let (index, _) = partly_used_segment(&disk);
     let last = RecordId { index, term: 1 };
@@ -719,7 +722,7 @@ fn a_wrong_length_costs_nothing_while_the_zeros_after_the_last_batch_are_there()
 }
 
 #[test]
-fn an_end_that_a_cut_may_have_moved_is_unknown() {
+fn log_end_is_unknown_if_the_file_is_cut_right_after_a_batch() {
     let disk = SimDisk::new();
     let (index, ends) = partly_used_segment(&disk);
 
@@ -750,7 +753,7 @@ fn log_with_a_last_entry(disk: &SimDisk) -> (Log<SimDisk>, RecordId, usize) {
 }
 
 #[test]
-fn after_a_clean_close_the_superblock_names_a_damaged_last_entry() {
+fn superblock_identifies_a_corrupt_last_entry_after_a_clean_close() {
     let disk = SimDisk::new();
     let (log, last, end) = log_with_a_last_entry(&disk);
     log.close().unwrap();
@@ -766,19 +769,19 @@ fn after_a_clean_close_the_superblock_names_a_damaged_last_entry() {
 }
 
 #[test]
-fn the_superblock_of_an_idle_log_names_a_damaged_last_entry() {
+fn superblock_of_an_idle_log_identifies_a_corrupt_last_entry() {
     let disk = SimDisk::new();
     let (mut log, last, end) = log_with_a_last_entry(&disk);
     log.update_watermark().unwrap();
     drop(log);
 
-    flip(&disk, &segment(1), end - 50, 1);
+    flip_bytes(&disk, &segment(1), end - 50, 1);
 
     assert_eq!(salvage(&disk).unwrap().end, End::MetadataLost { last });
 }
 
 #[test]
-fn the_superblock_names_no_end_if_damage_may_hide_a_later_write() {
+fn log_end_is_unknown_if_corruption_may_hide_a_later_write() {
     for (reopens, filler) in [(false, 0), (false, 0xff), (true, 0), (true, 0xff)] {
         let disk = SimDisk::new();
         let (mut log, _, end) = log_with_a_last_entry(&disk);
@@ -811,7 +814,7 @@ fn a_segment_that_was_cut_to_its_header_does_not_count_as_prepared() {
 }
 
 #[test]
-fn a_header_in_the_wrong_segment_costs_nothing() {
+fn misplaced_segment_header_loses_no_entry() {
     let disk = SimDisk::new();
     let (index, _) = partly_used_segment(&disk);
     let header = content(&disk, &segment(1))[..512].to_vec();
@@ -824,7 +827,7 @@ fn a_header_in_the_wrong_segment_costs_nothing() {
 }
 
 #[test]
-fn a_repair_hides_no_entries_of_later_boots_than_it_knows() {
+fn entries_of_unknown_later_boots_stay_readable_after_a_repair() {
     for is_outdated in [false, true] {
         let disk = SimDisk::new();
         rotate(&mut open(&disk), 1);
@@ -845,7 +848,7 @@ fn a_repair_hides_no_entries_of_later_boots_than_it_knows() {
         // These have all records and headers that name a later boot.
         disk.lose(&segment(2));
         for number in 3..=5 {
-            flip(&disk, &segment(number), 0, 512);
+            flip_bytes(&disk, &segment(number), 0, 512);
         }
 
         repair(salvage(&disk).unwrap()).unwrap();

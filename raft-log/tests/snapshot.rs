@@ -53,9 +53,9 @@ fn snapshot_files(disk: &SimDisk) -> Vec<String> {
         .collect()
 }
 
-fn refused(result: Result<(), WriteError>) -> InvalidBatch {
+fn expect_invalid_batch(result: Result<(), WriteError>) -> InvalidBatch {
     match result {
-        Err(WriteError::Invalid(refused)) => refused,
+        Err(WriteError::Invalid(rejected)) => rejected,
         other => panic!("{other:?}"),
     }
 }
@@ -63,7 +63,7 @@ fn refused(result: Result<(), WriteError>) -> InvalidBatch {
 /// The bytes of version 1, from another implementation of `snapshot_format.rs`. Different
 /// bytes need a new version.
 #[test]
-fn golden_files() {
+fn snapshot_files_match_the_golden_bytes() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let small = write_snapshot(&log, 7, 3, b"hello").id();
@@ -107,7 +107,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 /// A snapshot is written, marked and used for a compaction. The older file is removed when the
 /// newer mark is durable. F-L17.
 #[test]
-fn a_mark_keeps_the_records_and_replaces_older_files() {
+fn marking_a_snapshot_keeps_the_records_and_removes_older_snapshots() {
     let disk = SimDisk::new();
     let (mut log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, None);
@@ -119,7 +119,7 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
     assert_eq!(log.reader().snapshot(), Some(first.id()));
     assert_eq!((log.first_index(), log.last_index()), (1, 10));
 
-    let beyond = refused(log.compact(5));
+    let beyond = expect_invalid_batch(log.compact(5));
     assert_eq!(
         beyond,
         InvalidBatch::CompactBeyondSnapshot {
@@ -210,7 +210,8 @@ fn only_an_installed_snapshot_replaces_the_log() {
         let (disk, mut log) = log_with(6, 1);
         let snapshot = write_snapshot(&log, index, term, b"state");
         let before = disk.operations();
-        let error = refused(log.commit(Batch::new().metadata(b"vote").snapshot(&snapshot)));
+        let error =
+            expect_invalid_batch(log.commit(Batch::new().metadata(b"vote").snapshot(&snapshot)));
         assert_eq!(
             error,
             InvalidBatch::SnapshotNotHeld {
@@ -231,7 +232,7 @@ fn only_an_installed_snapshot_replaces_the_log() {
 /// A snapshot replaces the only record by one with the same index and another term, in a new
 /// segment. The checkpoint of this segment still contains the old term. F-L24.
 #[test]
-fn a_mark_replaces_the_term_of_the_last_record() {
+fn installed_snapshot_replaces_the_term_of_the_last_record() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     append(&mut log, 2000).unwrap();
@@ -252,7 +253,7 @@ fn a_mark_replaces_the_term_of_the_last_record() {
 /// The writer combines several batches into one. A mark sees the records before it in the same
 /// batch.
 #[test]
-fn a_mark_sees_the_records_of_its_own_batch() {
+fn snapshot_mark_is_validated_against_records_in_the_same_batch() {
     let (disk, mut log) = log_with(2, 1);
     let record = |index, term| record_in_term(index, term, b"");
     let kept = write_snapshot(&log, 4, 2, b"kept");
@@ -304,7 +305,7 @@ fn a_mark_sees_the_records_of_its_own_batch() {
 /// A snapshot that contradicts the newest mark or the last compaction is rejected, and nothing is
 /// written. F-L25.
 #[test]
-fn what_contradicts_the_newest_mark_is_refused() {
+fn snapshot_that_contradicts_the_newest_mark_is_rejected() {
     let (disk, mut log) = log_with(10, 3);
     let older = write_snapshot(&log, 2, 3, b"older");
     let low_term = write_snapshot(&log, 9, 2, b"low term");
@@ -313,12 +314,12 @@ fn what_contradicts_the_newest_mark_is_refused() {
     log.commit(Batch::new().snapshot(&newest)).unwrap();
     let before = disk.operations();
     assert_eq!(
-        refused(log.commit(Batch::new().snapshot(&older))),
+        expect_invalid_batch(log.commit(Batch::new().snapshot(&older))),
         InvalidBatch::SnapshotForeign { index: 2 },
         "its file is gone"
     );
     assert_eq!(
-        refused(log.commit(Batch::new().snapshot(&low_term))),
+        expect_invalid_batch(log.commit(Batch::new().snapshot(&low_term))),
         InvalidBatch::SnapshotTerm {
             index: 9,
             term: 2,
@@ -326,10 +327,10 @@ fn what_contradicts_the_newest_mark_is_refused() {
         }
     );
     assert_eq!(
-        refused(log.commit(Batch::new().snapshot(&other_term))),
+        expect_invalid_batch(log.commit(Batch::new().snapshot(&other_term))),
         InvalidBatch::SnapshotForeign { index: 6 }
     );
-    let truncated = refused(log.commit(Batch::new().truncate_from(6)));
+    let truncated = expect_invalid_batch(log.commit(Batch::new().truncate_from(6)));
     assert_eq!(
         truncated,
         InvalidBatch::TruncateRange {
@@ -360,7 +361,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
     log.compact(4).unwrap();
     let old = write_snapshot(&log, 3, 3, b"");
     assert_eq!(
-        refused(log.commit(Batch::new().snapshot(&old))),
+        expect_invalid_batch(log.commit(Batch::new().snapshot(&old))),
         InvalidBatch::SnapshotOld {
             index: 3,
             newest: 4
@@ -368,7 +369,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
     );
     for term in [2, 4] {
         let other = write_snapshot(&log, 4, term, b"");
-        let error = refused(log.commit(Batch::new().snapshot(&other)));
+        let error = expect_invalid_batch(log.commit(Batch::new().snapshot(&other)));
         assert_matches!(error, InvalidBatch::SnapshotTerm { .. });
     }
     let same = write_snapshot(&log, 4, 3, b"");
@@ -379,7 +380,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
 /// A `FinishedSnapshot` proves that its file is durable and unchanged. It is valid only in the same
 /// opening of the same log. F-L17.
 #[test]
-fn only_what_is_there_can_be_marked() {
+fn only_a_durable_snapshot_of_this_opening_can_be_marked() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let stale = write_snapshot(&log, 3, 1, b"three");
@@ -387,7 +388,7 @@ fn only_what_is_there_can_be_marked() {
     let mut log = open(&disk);
     assert!(snapshot_files(&disk).is_empty(), "it was never marked");
     let foreign = |log: &mut Log<SimDisk>, finished: &FinishedSnapshot| {
-        let error = refused(log.commit(Batch::new().snapshot(finished)));
+        let error = expect_invalid_batch(log.commit(Batch::new().snapshot(finished)));
         assert_eq!(error, InvalidBatch::SnapshotForeign { index: 3 });
     };
     foreign(&mut log, &stale);
@@ -414,7 +415,7 @@ fn only_what_is_there_can_be_marked() {
     // After a rejected batch, another snapshot can have the same name.
     let next = write_snapshot(&log, 9, 1, b"one");
     let gap = record(12, b"");
-    let error = refused(log.commit(Batch::new().install_snapshot(&next).append(gap)));
+    let error = expect_invalid_batch(log.commit(Batch::new().install_snapshot(&next).append(gap)));
     assert_matches!(error, InvalidBatch::Gap { .. });
     let other = write_snapshot(&log, 9, 1, b"two");
     log.commit(Batch::new().install_snapshot(&other)).unwrap();
@@ -422,7 +423,7 @@ fn only_what_is_there_can_be_marked() {
 }
 
 #[test]
-fn a_snapshot_is_found_while_it_can_be_marked() {
+fn find_returns_only_snapshots_that_can_be_marked() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     let snapshots = log.snapshots();
@@ -513,7 +514,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
 /// The sync of a mark fails. After a restart, the mark is visible but not durable. The power then
 /// fails during any operation of the opening. The snapshot of the remaining mark is there. F-L23.
 #[test]
-fn a_mark_that_is_visible_but_not_durable() {
+fn unsynced_snapshot_mark_removes_no_needed_snapshot() {
     let (disk, mut log) = log_with(8, 2);
     let first = write_snapshot(&log, 3, 2, b"first");
     log.commit(Batch::new().snapshot(&first)).unwrap();
@@ -553,7 +554,7 @@ fn a_mark_that_is_visible_but_not_durable() {
 /// A writer that is dropped or fails leaves no file. Two writers do not disturb each other, even
 /// for the same record.
 #[test]
-fn temporary_files_go() {
+fn dropped_or_failed_snapshot_writer_leaves_no_temporary_file() {
     let (disk, mut log) = log_with(3, 1);
     let snapshots = log.snapshots();
     let mut one = snapshots.create(3, 1, &[]).unwrap();
@@ -651,7 +652,7 @@ fn a_full_disk_stops_the_snapshot_only() {
 
 /// A reader can finish when a newer snapshot replaces its file.
 #[test]
-fn a_reader_survives_replacement() {
+fn snapshot_reader_finishes_after_its_file_is_replaced() {
     let (disk, mut log) = log_with(3, 1);
     let payload: Vec<u8> = (0..600_000_u32).map(|n| (n % 251) as u8).collect();
     let first = write_snapshot(&log, 2, 1, &payload);
@@ -669,7 +670,7 @@ fn a_reader_survives_replacement() {
 /// While a snapshot is written, no other log can open the directory. Afterwards, the handle cannot
 /// write to another log's directory.
 #[test]
-fn a_writer_holds_the_directory() {
+fn snapshot_writer_keeps_the_directory_locked() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let snapshots = log.snapshots();
@@ -685,9 +686,9 @@ fn a_writer_holds_the_directory() {
 
 /// A snapshot is written on another thread, and marked through the writer, with records after it.
 #[test]
-fn through_the_writer() {
+fn snapshot_can_be_marked_through_the_writer_thread() {
     let (disk, log) = log_with(5, 1);
-    let (writer, tell) = spawn_writer(log, WriterOptions::default());
+    let (writer, completions) = spawn_writer(log, WriterOptions::default());
     let ahead = try_write(&writer.snapshots(), 40, 2, b"ahead").unwrap();
     let mut unit = OwnedBatch::default();
     unit.job = 1;
@@ -699,7 +700,7 @@ fn through_the_writer() {
         payload: bytes::Bytes::new(),
     }];
     writer.submit(unit).unwrap();
-    assert_matches!(tell.recv().unwrap(), Completion::Durable(commit) if commit.job == 1);
+    assert_matches!(completions.recv().unwrap(), Completion::Durable(commit) if commit.job == 1);
     assert_eq!(writer.reader().snapshot(), Some(ahead.id()));
     assert_eq!(writer.reader().last_index(), 41);
     writer.close().unwrap();

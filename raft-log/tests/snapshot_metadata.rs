@@ -2,11 +2,13 @@
 
 use std::io::Read;
 
-use crate::common::{append, assert_matches, content, open, recover, seal, snapshot_file};
+use crate::common::{
+    append, assert_matches, content, fix_header_crc, open, recover, snapshot_file,
+};
 use crate::harness::dir;
 use raft_log::salvage::{Remains, SnapshotCopy};
 use raft_log::{
-    SNAPSHOT_METADATA_BYTES_MAX, SnapshotDamage, SnapshotReadError, SnapshotReceiveError,
+    SNAPSHOT_METADATA_BYTES_MAX, SnapshotCorruption, SnapshotReadError, SnapshotReceiveError,
     SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
@@ -16,7 +18,7 @@ fn pattern(bytes: usize, period: usize) -> Vec<u8> {
 }
 
 #[test]
-fn golden_file() {
+fn snapshot_with_metadata_matches_the_golden_bytes() {
     let disk = SimDisk::new();
     let log = open(&disk);
     log.snapshots().save(7, 3, b"1 2 3", b"hello").unwrap();
@@ -35,7 +37,7 @@ fn golden_file() {
 }
 
 #[test]
-fn metadata_and_payload_stay_apart() {
+fn metadata_and_payload_are_read_back_separately() {
     let log = open(&SimDisk::new());
     let snapshots = log.snapshots();
 
@@ -68,7 +70,7 @@ fn metadata_and_payload_stay_apart() {
 }
 
 #[test]
-fn a_snapshot_that_the_opening_marks_has_its_metadata() {
+fn snapshot_adopted_at_open_keeps_its_metadata() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     append(&mut log, 10).unwrap();
@@ -81,7 +83,7 @@ fn a_snapshot_that_the_opening_marks_has_its_metadata() {
 }
 
 #[test]
-fn a_receiver_keeps_the_metadata_and_refuses_more_than_the_file_has() {
+fn receiver_keeps_the_metadata_and_rejects_an_excessive_metadata_length() {
     let disk = SimDisk::new();
     let sent = open(&disk).snapshots().save(7, 3, b"1 2 3", b"hello");
     let id = sent.unwrap().id();
@@ -95,19 +97,19 @@ fn a_receiver_keeps_the_metadata_and_refuses_more_than_the_file_has() {
 
     // The blocks have 10 bytes.
     bytes[32] = 11;
-    seal(&mut bytes[..512]);
+    fix_header_crc(&mut bytes[..512]);
     let error = log.snapshots().receive(id).unwrap().write(&bytes);
     assert_matches!(
         error.unwrap_err(),
-        SnapshotReceiveError::Damaged(SnapshotReadError::Corrupt {
-            what: SnapshotDamage::MetadataCut,
+        SnapshotReceiveError::Corrupt(SnapshotReadError::Corrupt {
+            what: SnapshotCorruption::MetadataCut,
             ..
         })
     );
 }
 
 #[test]
-fn combined_copies_say_where_the_metadata_ends() {
+fn snapshot_combined_from_corrupt_copies_keeps_its_metadata_length() {
     let disk = SimDisk::new();
     let log = open(&disk);
     log.snapshots().save(7, 3, b"1 2 3", b"hello").unwrap();

@@ -35,7 +35,7 @@ struct State {
     metadata: Option<Vec<u8>>,
 }
 
-enum Part {
+enum BatchOp {
     Metadata(Vec<u8>),
     Truncate(u64),
     Append(u64, u64, Vec<u8>),
@@ -48,31 +48,31 @@ fn payload(index: u64, term: u64, len: usize) -> Vec<u8> {
 }
 
 impl State {
-    fn append(&mut self, term: u64, len: usize) -> Part {
+    fn append(&mut self, term: u64, len: usize) -> BatchOp {
         self.records.push((term, len));
         let index = self.records.len() as u64;
-        Part::Append(index, term, payload(index, term, len))
+        BatchOp::Append(index, term, payload(index, term, len))
     }
 
     /// Computes step `nth`, counted from 1, and applies it.
-    fn step(&mut self, nth: usize) -> Vec<Part> {
+    fn step(&mut self, nth: usize) -> Vec<BatchOp> {
         let term = self.records.last().map_or(1, |record| record.0);
         let len = [20, 700, 300, 0][nth % 4];
         match nth % 13 {
             5 => {
                 self.records.pop();
                 let from = self.records.len() as u64 + 1;
-                vec![Part::Truncate(from), self.append(term + 1, len)]
+                vec![BatchOp::Truncate(from), self.append(term + 1, len)]
             }
             9 => {
                 self.base = self.records.len() - 1;
-                vec![Part::Compact(self.base as u64)]
+                vec![BatchOp::Compact(self.base as u64)]
             }
-            11 => vec![Part::Settle],
+            11 => vec![BatchOp::Settle],
             3 | 7 => {
                 let vote = vec![nth as u8; 10];
                 self.metadata = Some(vote.clone());
-                vec![Part::Metadata(vote), self.append(term, len)]
+                vec![BatchOp::Metadata(vote), self.append(term, len)]
             }
             _ => vec![self.append(term, len), self.append(term, 900)],
         }
@@ -107,23 +107,23 @@ impl State {
     }
 
     /// Without the compacted records, which cannot be compared.
-    fn known(mut self) -> State {
+    fn without_compacted(mut self) -> State {
         self.records[..self.base].fill((0, 0));
         self
     }
 }
 
-fn carry_out(log: &mut Log, parts: &[Part]) -> Result<(), WriteError> {
+fn commit_ops(log: &mut Log, parts: &[BatchOp]) -> Result<(), WriteError> {
     let mut batch = Batch::new();
     for part in parts {
         match part {
-            Part::Metadata(metadata) => {
+            BatchOp::Metadata(metadata) => {
                 batch.metadata(metadata);
             }
-            Part::Truncate(index) => {
+            BatchOp::Truncate(index) => {
                 batch.truncate_from(*index);
             }
-            Part::Append(index, term, payload) => {
+            BatchOp::Append(index, term, payload) => {
                 batch.append(Record {
                     index: *index,
                     term: *term,
@@ -131,15 +131,15 @@ fn carry_out(log: &mut Log, parts: &[Part]) -> Result<(), WriteError> {
                     payload,
                 });
             }
-            Part::Compact(up_to) => return log.compact(*up_to),
-            Part::Settle => return log.update_watermark(),
+            BatchOp::Compact(up_to) => return log.compact(*up_to),
+            BatchOp::Settle => return log.update_watermark(),
         }
     }
     log.commit(&batch)
 }
 
 /// Prints a line with one write, independently of the test runner.
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("\n{line}");
 }
 
@@ -152,39 +152,39 @@ fn child_process_runs_the_workload() {
     let mut log = match Log::open(dir, options()) {
         Ok((log, _)) => log,
         Err(error) => {
-            say(&format!("failed: {error}"));
+            print_line(&format!("failed: {error}"));
             std::process::exit(3);
         }
     };
     let mut state = State::default();
     for nth in 1..=STEPS {
         let parts = state.step(nth);
-        let mut done = carry_out(&mut log, &parts);
+        let mut done = commit_ops(&mut log, &parts);
         if let Err(error @ WriteError::Full { .. }) = &done {
             // A full disk is not a failure, so this can be tried again.
-            say(&format!("full: {error}"));
-            done = carry_out(&mut log, &parts);
+            print_line(&format!("full: {error}"));
+            done = commit_ops(&mut log, &parts);
         }
         if let Err(error) = done {
-            say(&format!("failed: {error}"));
+            print_line(&format!("failed: {error}"));
             for again in [
-                carry_out(&mut log, &parts),
+                commit_ops(&mut log, &parts),
                 log.update_watermark(),
                 log.compact(1),
             ] {
                 assert!(matches!(again, Err(WriteError::Poisoned(_))), "{again:?}");
             }
             assert!(matches!(log.close(), Err(WriteError::Poisoned(_))));
-            say("poisoned");
+            print_line("poisoned");
             std::process::exit(3);
         }
-        say(&format!("acknowledged {nth}"));
+        print_line(&format!("acknowledged {nth}"));
     }
     if let Err(error) = log.close() {
-        say(&format!("failed: {error}"));
+        print_line(&format!("failed: {error}"));
         std::process::exit(3);
     }
-    say("closed");
+    print_line("closed");
     std::process::exit(0);
 }
 
@@ -226,7 +226,7 @@ impl Run {
         self.said.iter().rev().find_map(number).unwrap_or(0)
     }
 
-    fn says(&self, what: &str) -> bool {
+    fn has_printed(&self, what: &str) -> bool {
         self.said.iter().any(|line| line.contains(what))
     }
 
@@ -246,7 +246,7 @@ impl Run {
 impl Run {
     /// One call has failed. Either the log accepts no more writes, or it continues: if there was no
     /// space, or if the call only prepared a segment, which is then created again.
-    fn check_honesty(&self, what: &str) {
+    fn check_failure_handling(&self, what: &str) {
         let failed = self
             .calls
             .iter()
@@ -257,11 +257,11 @@ impl Run {
         });
         let said = &self.said;
         match () {
-            () if self.says("poisoned") => assert!(!self.closed(), "{what}: {said:?}"),
+            () if self.has_printed("poisoned") => assert!(!self.closed(), "{what}: {said:?}"),
             // The failure was during opening or closing.
-            () if self.says("failed: ") => {
+            () if self.has_printed("failed: ") => {
                 assert!(
-                    !self.says("acknowledged") || self.acknowledged() == STEPS,
+                    !self.has_printed("acknowledged") || self.acknowledged() == STEPS,
                     "{what}: {said:?}"
                 );
             }
@@ -278,13 +278,13 @@ fn target(call: &str) -> &str {
 
 /// After the run, everything acknowledged is there, and nothing else except the step that was being
 /// written.
-fn check_what_is_left(dir: &Path, run: &Run, what: &str) {
+fn check_recovered_log(dir: &Path, run: &Run, what: &str) {
     let (log, _) =
         Log::open(dir, options()).unwrap_or_else(|error| panic!("{what}: {error}\n{:?}", run.said));
     let acknowledged = run.acknowledged();
     let found = State::read(&log);
-    let allowed =
-        [acknowledged, (acknowledged + 1).min(STEPS)].map(|steps| State::after(steps).known());
+    let allowed = [acknowledged, (acknowledged + 1).min(STEPS)]
+        .map(|steps| State::after(steps).without_compacted());
     assert!(
         allowed.contains(&found),
         "{what}: {found:?}\nis neither {:?}\nnor {:?}",
@@ -320,7 +320,7 @@ fn sweep(call: &str, fault: &str) {
     let dry = root.path().join("dry");
     let whole = Run::start(&dry, &[]);
     assert!(whole.closed(), "{:?}", whole.said);
-    check_what_is_left(&dry, &whole, "without a fault");
+    check_recovered_log(&dry, &whole, "without a fault");
     let calls = whole.count(call);
     assert!(calls > 5, "{calls} uses of {call}");
     let next = Mutex::new(1..=calls);
@@ -331,12 +331,12 @@ fn sweep(call: &str, fault: &str) {
             let inject = format!("inject={call}:{fault}:when={nth}");
             let run = Run::start(&dir, &["-e", &inject]);
             if fault == "signal=KILL" {
-                assert!(!run.closed() && !run.says("failed"), "{what}");
+                assert!(!run.closed() && !run.has_printed("failed"), "{what}");
             } else {
-                run.check_honesty(&what);
+                run.check_failure_handling(&what);
             }
             check_no_second_sync(&run, &what);
-            check_what_is_left(&dir, &run, &what);
+            check_recovered_log(&dir, &run, &what);
             std::fs::remove_dir_all(&dir).unwrap();
         }
     };
@@ -350,39 +350,39 @@ fn sweep(call: &str, fault: &str) {
 /// Like Linux, `strace` lets the next call succeed. F-L8.
 #[test]
 #[ignore = "needs strace"]
-fn every_fdatasync_fails_once() {
+fn failed_fdatasync_loses_nothing_acknowledged() {
     sweep("fdatasync", "error=EIO");
 }
 
 /// Known fault F-L8.
 #[test]
 #[ignore = "needs strace"]
-fn every_fsync_fails_once() {
+fn failed_fsync_loses_nothing_acknowledged() {
     sweep("fsync", "error=EIO");
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn every_write_fails_once() {
+fn failed_write_loses_nothing_acknowledged() {
     sweep("pwrite64", "error=EIO");
 }
 
 /// Known fault F-L10.
 #[test]
 #[ignore = "needs strace"]
-fn every_write_finds_no_space_once() {
+fn enospc_at_any_write_loses_nothing_acknowledged() {
     sweep("pwrite64", "error=ENOSPC");
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn killed_at_every_fdatasync() {
+fn kill_at_any_fdatasync_loses_nothing_acknowledged() {
     sweep("fdatasync", "signal=KILL");
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn killed_at_every_write() {
+fn kill_at_any_write_loses_nothing_acknowledged() {
     sweep("pwrite64", "signal=KILL");
 }
 

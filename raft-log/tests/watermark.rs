@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::{
     after_power_losses, append, assert_matches, content, full_log, job, open, recover, segment,
-    spawn_writer, superblock, try_open, used, wait_for_watermark,
+    spawn_writer, superblock, try_open, used_len, wait_for_watermark,
 };
 use raft_log::writer::WriterOptions;
 use raft_log::{Batch, OpenError, WriteError};
@@ -37,15 +37,15 @@ fn updating_the_watermark_writes_only_the_superblock() {
 /// Every flipped bit of the last batch is reported as corruption if the watermark covers it.
 /// Without the watermark, it looks like an incomplete write, and the batch is trimmed.
 #[test]
-fn damage_before_the_watermark_is_always_found() {
+fn corruption_before_the_watermark_is_always_detected() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     append(&mut log, 700).unwrap();
     let begins = content(&disk, &segment(1));
-    let begins = used(&begins);
+    let begins = used_len(&begins);
     append(&mut log, 60).unwrap();
     let whole = content(&disk, &segment(1));
-    let ends = used(&whole);
+    let ends = used_len(&whole);
     let mut outcomes = [0, 0];
     for current in [false, true] {
         if current {
@@ -151,7 +151,7 @@ fn a_torn_watermark_update_loses_nothing() {
 /// The watermark may be in a segment that is not the last one, or that is compacted. Then it is
 /// ignored, and what follows is recovered as after any crash.
 #[test]
-fn an_old_watermark_does_no_harm() {
+fn watermark_in_an_older_segment_is_ignored() {
     for compact in [false, true] {
         let disk = SimDisk::new();
         let mut log = open(&disk);
@@ -202,9 +202,9 @@ fn an_idle_writer_updates_the_watermark_once() {
     let log = open(&disk);
     let mut limits = WriterOptions::default();
     limits.update_watermark_after = Duration::from_millis(1);
-    let (writer, tell) = spawn_writer(log, limits);
+    let (writer, completions) = spawn_writer(log, limits);
     writer.submit(job(1, b"x".into())).unwrap();
-    tell.recv().unwrap();
+    completions.recv().unwrap();
     wait_for_watermark(&disk);
     let operations = disk.operations();
     for _ in 0..1000 {

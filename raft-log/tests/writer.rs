@@ -33,7 +33,7 @@ fn spawn(dir: &Path, limits: WriterOptions) -> (Writer, Receiver<Completion>) {
 #[test]
 fn group_commit_reports_every_job_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (writer, told) = spawn(dir.path(), WriterOptions::default());
+    let (writer, completions) = spawn(dir.path(), WriterOptions::default());
     let reader = writer.reader();
     let submit = std::thread::spawn(move || {
         (1..=500).for_each(|job| writer.submit(batch(job, 100)).unwrap());
@@ -41,7 +41,7 @@ fn group_commit_reports_every_job_once() {
     });
     let mut last = 0;
     let mut commits = 0;
-    while let Ok(Completion::Durable(commit)) = told.recv() {
+    while let Ok(Completion::Durable(commit)) = completions.recv() {
         assert_eq!(commit.job, last + commit.batches);
         assert_eq!(commit.batches, commit.records);
         assert!(
@@ -65,14 +65,14 @@ fn group_commit_reports_every_job_once() {
 }
 
 #[test]
-fn a_small_queue_pushes_back_and_loses_nothing() {
+fn small_queue_applies_backpressure_and_loses_no_batch() {
     let dir = tempfile::tempdir().unwrap();
     let mut limits = WriterOptions::default();
     limits.queue_batches_max = 2;
     limits.queue_bytes_max = 3000;
     limits.commit_bytes_max = 1;
-    let (writer, told) = spawn(dir.path(), limits);
-    let mut refused = 0;
+    let (writer, completions) = spawn(dir.path(), limits);
+    let mut rejected = 0;
     for job in 1..=50 {
         let mut batch = batch(job, if job % 10 == 0 { 10_000 } else { 1000 });
         loop {
@@ -81,13 +81,13 @@ fn a_small_queue_pushes_back_and_loses_nothing() {
                 Err(SubmitError::QueueFull(back)) => batch = back,
                 Err(error) => panic!("{error}"),
             }
-            refused += 1;
+            rejected += 1;
             std::thread::yield_now();
         }
     }
     writer.close().unwrap();
-    assert!(refused > 0);
-    let jobs: Vec<u64> = told
+    assert!(rejected > 0);
+    let jobs: Vec<u64> = completions
         .iter()
         .map(|done| match done {
             Completion::Durable(commit) => commit.job,
@@ -98,11 +98,11 @@ fn a_small_queue_pushes_back_and_loses_nothing() {
 }
 
 #[test]
-fn a_compaction_through_the_writer() {
+fn compaction_through_the_writer_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
-    let (writer, told) = spawn(dir.path(), WriterOptions::default());
+    let (writer, completions) = spawn(dir.path(), WriterOptions::default());
     (1..=10).for_each(|job| writer.submit(batch(job, 10)).unwrap());
-    while !matches!(told.recv().unwrap(), Completion::Durable(commit) if commit.job == 10) {}
+    while !matches!(completions.recv().unwrap(), Completion::Durable(commit) if commit.job == 10) {}
     assert!(writer.compact(7));
     writer.close().unwrap();
     let (_, recovery) = Log::open(dir.path(), options()).unwrap();
@@ -115,13 +115,13 @@ fn an_invalid_batch_ends_the_writer() {
     let dir = tempfile::tempdir().unwrap();
     let mut limits = WriterOptions::default();
     limits.queue_batches_max = 1;
-    let (writer, told) = spawn(dir.path(), limits);
+    let (writer, completions) = spawn(dir.path(), limits);
     writer.submit(batch(7, 1)).unwrap();
     // The queue is sometimes full. Waiting callers must return.
-    let refused = (8..).find_map(|job| writer.submit(batch(job, 1)).err());
-    assert_matches!(refused, Some(SubmitError::Closed(batch)) if batch.job > 7);
+    let rejected = (8..).find_map(|job| writer.submit(batch(job, 1)).err());
+    assert_matches!(rejected, Some(SubmitError::Closed(batch)) if batch.job > 7);
     assert_matches!(
-        told.recv().unwrap(),
+        completions.recv().unwrap(),
         Completion::Failed {
             job: Some(7),
             error: WriteError::Invalid(_)
@@ -141,7 +141,7 @@ fn batches_before_an_invalid_one_are_durable() {
     let log = open_with(&disk, options());
     // Holds the first sync until the other batches wait together.
     let hold = disk.hold(Operation::SyncData, None);
-    let (writer, told) = spawn_writer(log, WriterOptions::default());
+    let (writer, completions) = spawn_writer(log, WriterOptions::default());
     writer.submit(batch(1, 10)).unwrap();
     hold.wait();
     (2..=4).for_each(|job| writer.submit(batch(job, 10)).unwrap());
@@ -150,9 +150,9 @@ fn batches_before_an_invalid_one_are_durable() {
     writer.submit(wrong).unwrap();
     writer.submit(batch(6, 10)).unwrap();
     hold.release();
-    let mut told: Vec<Completion> = told.iter().collect();
-    let failed = told.pop().unwrap();
-    assert_eq!(durable_jobs(told).pop(), Some(4));
+    let mut completions: Vec<Completion> = completions.iter().collect();
+    let failed = completions.pop().unwrap();
+    assert_eq!(durable_jobs(completions).pop(), Some(4));
     assert_matches!(
         failed,
         Completion::Failed {
@@ -177,16 +177,16 @@ fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     let hold = disk.hold(Operation::SyncAll, Some(&third));
     let mut limits = WriterOptions::default();
     limits.update_watermark_after = Duration::from_millis(1);
-    let (writer, told) = spawn_writer(log, limits);
+    let (writer, completions) = spawn_writer(log, limits);
     (1..=3).for_each(|job| writer.submit(batch(job, 400_000)).unwrap());
-    while !matches!(told.recv_timeout(Duration::from_secs(60)).unwrap(), Completion::Durable(commit) if commit.job == 3)
+    while !matches!(completions.recv_timeout(Duration::from_secs(60)).unwrap(), Completion::Durable(commit) if commit.job == 3)
     {
     }
     hold.wait();
     // The writer has updated the watermark, or will soon. Then it only waits for the segment.
     wait_for_watermark(&disk);
     hold.release();
-    let failed = told.recv_timeout(Duration::from_secs(60)).unwrap();
+    let failed = completions.recv_timeout(Duration::from_secs(60)).unwrap();
     assert_matches!(
         failed,
         Completion::Failed {
@@ -203,16 +203,16 @@ fn the_writer_reports_a_failed_sync() {
     let disk = SimDisk::new();
     let log = open(&disk);
     disk.fail(disk.operations() + 2, Fault::Io);
-    let (writer, tell) = spawn_writer(log, WriterOptions::default());
+    let (writer, completions) = spawn_writer(log, WriterOptions::default());
     writer.submit(job(1, Vec::new())).unwrap();
     assert_matches!(
-        tell.recv().unwrap(),
+        completions.recv().unwrap(),
         Completion::Failed {
             job: Some(1),
             error: WriteError::Failed(_)
         }
     );
-    assert!(tell.recv().is_err(), "nothing follows");
+    assert!(completions.recv().is_err(), "nothing follows");
     assert_matches!(
         writer.close(),
         Err(CloseError::Failed(WriteError::Failed(_)))

@@ -30,19 +30,19 @@ fn run(disk: &SimDisk) -> u64 {
     let Ok((log, _)) = try_open(disk) else {
         return 0;
     };
-    let (writer, told) = spawn_writer(log, WriterOptions::default());
+    let (writer, completions) = spawn_writer(log, WriterOptions::default());
     for job in 1..=JOBS {
         if writer.submit(batch(job)).is_err() {
             break;
         }
     }
     let _ = writer.close();
-    durable_jobs(told).pop().unwrap_or(0)
+    durable_jobs(completions).pop().unwrap_or(0)
 }
 
 /// A sync covers only what was written before it began. F-L21.
 #[test]
-fn everything_reported_as_durable_is_there() {
+fn jobs_reported_as_durable_survive_power_loss() {
     let mut cases = 0;
     // The groups depend on the threads, so several rounds find more of them.
     for _round in 0..4 {

@@ -32,10 +32,10 @@ fn assert_close_fails(writer: Writer<SimDisk>, message: &str) {
 fn a_panic_of_the_disk_is_a_failure_of_the_log() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    let (told, tell) = channel();
+    let (completions, tell) = channel();
     // The owner keeps a sender, so the end of the thread alone does not end its wait.
-    let keep = told.clone();
-    let writer = Writer::spawn(log, move |done| told.send(done).unwrap()).unwrap();
+    let keep = completions.clone();
+    let writer = Writer::spawn(log, move |done| completions.send(done).unwrap()).unwrap();
     writer.submit(job(1, vec![7])).unwrap();
     assert_matches!(tell.recv().unwrap(), Completion::Durable(_));
 
@@ -64,10 +64,10 @@ fn a_panic_of_the_disk_while_closing_is_an_error() {
 fn a_panic_of_the_callback_is_a_failure_of_the_log() {
     for again in [false, true] {
         let log = open(&SimDisk::new());
-        let (told, tell) = channel();
+        let (completions, tell) = channel();
         let writer = Writer::spawn(log, move |done| {
             let durable = matches!(done, Completion::Durable(_));
-            told.send(done).unwrap();
+            completions.send(done).unwrap();
             assert!(!durable && !again, "no news today");
         })
         .unwrap();

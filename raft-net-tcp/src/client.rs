@@ -15,7 +15,7 @@ use crate::dial::Dial;
 use crate::error::{CloseReason, ConnectError, NotSent, RequestError, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
-use crate::link::Opened;
+use crate::link::EstablishedConnection;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::sync::lock;
 
@@ -37,34 +37,35 @@ struct ClientConnection {
     hello: Hello,
     version: u16,
     remote: SocketAddr,
-    queue: Arc<SendQueue>,
-    requests: Arc<Requests>,
-    next_id: AtomicU64,
-    in_flight: Semaphore,
+    send_queue: Arc<SendQueue>,
+    requests: Arc<PendingRequests>,
+    next_request_id: AtomicU64,
+    in_flight_permits: Semaphore,
     request_timeout: Duration,
 }
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        self.queue.close();
+        self.send_queue.close();
     }
 }
 
 /// Fails the pending requests when the connection's task ends, also if its runtime drops the task.
-struct EndOfTask {
-    queue: Arc<SendQueue>,
-    requests: Arc<Requests>,
+struct FailRequestsOnDrop {
+    send_queue: Arc<SendQueue>,
+    requests: Arc<PendingRequests>,
 }
 
-impl EndOfTask {
+impl FailRequestsOnDrop {
     fn fail_requests(&self, reason: &CloseReason) {
         // The queue is closed first, so that the list of unsent requests is final.
-        self.queue.close();
-        self.requests.close(reason, &self.queue.unsent());
+        self.send_queue.close();
+        self.requests
+            .fail_all(reason, &self.send_queue.unsent_request_ids());
     }
 }
 
-impl Drop for EndOfTask {
+impl Drop for FailRequestsOnDrop {
     fn drop(&mut self) {
         if self.requests.close_reason().is_none() {
             self.fail_requests(&CloseReason::Local);
@@ -79,43 +80,50 @@ impl Client {
     /// See [`ConnectError`].
     pub async fn connect(address: &str, dial: &Dial) -> Result<Client, ConnectError> {
         dial.config.validate()?;
-        let Opened {
+        let EstablishedConnection {
             mut task,
             hello,
             remote,
             ..
-        } = dial.attempt(address, dial.config.connect_timeout).await?;
+        } = dial
+            .connect_within(address, dial.config.connect_timeout)
+            .await?;
 
         // A caller waits for each response, so a full queue must not drop a request.
-        let queue = Arc::new(SendQueue::new(
+        let send_queue = Arc::new(SendQueue::new(
             dial.config.role(dial.role),
             Overflow::Reject,
         ));
         // The other side's frame size limit is known now. A larger request fails when it is queued.
-        let agreed = task.connection().agreed();
-        queue.set_body_bytes_max(agreed.send_bytes_max);
+        let negotiated = task.connection().negotiated();
+        send_queue.set_body_bytes_max(negotiated.send_bytes_max);
 
-        let requests = Arc::new(Requests::default());
+        let requests = Arc::new(PendingRequests::default());
         let connection = ClientConnection {
-            version: agreed.version,
+            version: negotiated.version,
             hello,
             remote,
-            queue: queue.clone(),
+            send_queue: send_queue.clone(),
             requests: requests.clone(),
-            next_id: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             // `Semaphore::new` panics above `MAX_PERMITS`.
-            in_flight: Semaphore::new(dial.config.in_flight_max.min(Semaphore::MAX_PERMITS)),
+            in_flight_permits: Semaphore::new(
+                dial.config.in_flight_max.min(Semaphore::MAX_PERMITS),
+            ),
             request_timeout: dial.config.request_timeout,
         };
 
         debug!(%remote, who = %connection.hello.identity, "connected");
-        let end = EndOfTask { queue, requests };
+        let guard = FailRequestsOnDrop {
+            send_queue,
+            requests,
+        };
         tokio::spawn(async move {
-            let delivery = Delivery::Requests(end.requests.clone());
-            let reason = task.run(&end.queue, &delivery).await;
+            let delivery = Delivery::Requests(guard.requests.clone());
+            let reason = task.run(&guard.send_queue, &delivery).await;
             debug!(%remote, %reason, "disconnected");
 
-            end.fail_requests(&reason);
+            guard.fail_requests(&reason);
             task.linger().await;
         });
 
@@ -136,33 +144,33 @@ impl Client {
     /// See [`RequestError`].
     pub async fn request(&self, kind: u8, body: impl Into<Body>) -> Result<Frame, RequestError> {
         let limit = self.connection.request_timeout;
-        let answer = timeout(limit, self.exchange(kind, body.into())).await;
-        answer.unwrap_or(Err(RequestError::TimedOut(limit)))
+        let response = timeout(limit, self.send_and_await_response(kind, body.into())).await;
+        response.unwrap_or(Err(RequestError::TimedOut(limit)))
     }
 
-    async fn exchange(&self, kind: u8, body: Body) -> Result<Frame, RequestError> {
+    async fn send_and_await_response(&self, kind: u8, body: Body) -> Result<Frame, RequestError> {
         let ClientConnection {
-            queue,
+            send_queue,
             requests,
-            in_flight,
-            next_id,
+            in_flight_permits,
+            next_request_id,
             ..
         } = &*self.connection;
 
         // The permit is released when this future completes or is dropped.
-        let _permit = in_flight
+        let _permit = in_flight_permits
             .acquire()
             .await
             .expect("the semaphore is never closed");
 
         // No request id is used twice, so a late response cannot reach another request.
-        let id = next_id.fetch_add(1, Ordering::Relaxed);
+        let id = next_request_id.fetch_add(1, Ordering::Relaxed);
         // The request is registered before it is sent, because the response can arrive at once.
-        let answer = requests.open(id)?;
+        let response = requests.register(id)?;
         // Unregisters the request when this future completes or is dropped.
-        let _open = OpenRequest { requests, id };
+        let _unregister = UnregisterOnDrop { requests, id };
 
-        if let Err(error) = queue.push_when_ready(kind, id, body).await {
+        if let Err(error) = send_queue.push_when_ready(kind, id, body).await {
             // The connection's close reason is more informative than `SendError::Closed`.
             let cause = match (error, requests.close_reason()) {
                 (SendError::Closed, Some(reason)) => NotSent::Closed(reason),
@@ -171,7 +179,7 @@ impl Client {
             return Err(RequestError::NotSent(cause));
         }
 
-        answer
+        response
             .await
             .unwrap_or(Err(RequestError::MaybeSent(CloseReason::Local)))
     }
@@ -199,50 +207,50 @@ impl Client {
 
     /// Closes the connection after all queued requests are sent. Requests without a response fail.
     pub fn close(&self) {
-        self.connection.queue.close();
+        self.connection.send_queue.close();
     }
 }
 
 /// The requests of a connection that wait for a response.
 #[derive(Debug, Default)]
-pub(crate) struct Requests {
-    inner: Mutex<Inner>,
+pub(crate) struct PendingRequests {
+    inner: Mutex<PendingState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    open: HashMap<u64, oneshot::Sender<Result<Frame, RequestError>>>,
-    closed: Option<CloseReason>,
+struct PendingState {
+    response_senders: HashMap<u64, oneshot::Sender<Result<Frame, RequestError>>>,
+    close_reason: Option<CloseReason>,
 }
 
-impl Requests {
-    fn open(
+impl PendingRequests {
+    fn register(
         &self,
         id: u64,
     ) -> Result<oneshot::Receiver<Result<Frame, RequestError>>, RequestError> {
         let mut inner = lock(&self.inner);
         // The close reason is checked under the lock, so no request is added after `fail_all`.
-        if let Some(reason) = &inner.closed {
+        if let Some(reason) = &inner.close_reason {
             return Err(RequestError::NotSent(NotSent::Closed(reason.clone())));
         }
 
-        let (answer, receiver) = oneshot::channel();
-        inner.open.insert(id, answer);
+        let (sender, receiver) = oneshot::channel();
+        inner.response_senders.insert(id, sender);
         Ok(receiver)
     }
 
     fn close_reason(&self) -> Option<CloseReason> {
-        lock(&self.inner).closed.clone()
+        lock(&self.inner).close_reason.clone()
     }
 
     /// Passes each response frame to the pending request with the same id.
     pub(crate) fn deliver(&self, frames: &mut Vec<Frame>) {
         let mut inner = lock(&self.inner);
         for frame in frames.drain(..) {
-            match inner.open.remove(&frame.request_id) {
+            match inner.response_senders.remove(&frame.request_id) {
                 // If the caller has dropped the request, the response is discarded.
-                Some(answer) => {
-                    let _ = answer.send(Ok(frame));
+                Some(sender) => {
+                    let _ = sender.send(Ok(frame));
                 }
                 None => trace!(
                     id = frame.request_id,
@@ -255,31 +263,31 @@ impl Requests {
 
     /// Fails all pending requests: with `NotSent` if the id is in `unsent`, otherwise with
     /// `MaybeSent`.
-    fn close(&self, reason: &CloseReason, unsent: &[u64]) {
+    fn fail_all(&self, reason: &CloseReason, unsent: &[u64]) {
         // A set keeps the lookups fast, because thousands of requests may be pending.
         let unsent: HashSet<u64> = unsent.iter().copied().collect();
 
         let mut inner = lock(&self.inner);
-        inner.closed = Some(reason.clone());
-        for (id, answer) in inner.open.drain() {
+        inner.close_reason = Some(reason.clone());
+        for (id, sender) in inner.response_senders.drain() {
             let error = if unsent.contains(&id) {
                 RequestError::NotSent(NotSent::Closed(reason.clone()))
             } else {
                 RequestError::MaybeSent(reason.clone())
             };
-            let _ = answer.send(Err(error));
+            let _ = sender.send(Err(error));
         }
     }
 }
 
 /// Removes a request from the pending requests when its future completes or is dropped.
-struct OpenRequest<'a> {
-    requests: &'a Requests,
+struct UnregisterOnDrop<'a> {
+    requests: &'a PendingRequests,
     id: u64,
 }
 
-impl Drop for OpenRequest<'_> {
+impl Drop for UnregisterOnDrop<'_> {
     fn drop(&mut self) {
-        lock(&self.requests.inner).open.remove(&self.id);
+        lock(&self.requests.inner).response_senders.remove(&self.id);
     }
 }

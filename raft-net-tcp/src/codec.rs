@@ -4,7 +4,7 @@
 //! chunks are sent without copying.
 //!
 //! In the decoder, a large body gets its own buffer, which grows as data arrives: to at most twice
-//! the received size, or [`READ_BYTES_MAX`]. So a stated length alone allocates nothing.
+//! the received size, or [`READ_BUFFER_BYTES_MAX`]. So a stated length alone allocates nothing.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -17,10 +17,10 @@ use crate::frame::{Body, Frame, HEADER_BYTES, Header, KIND_MAX};
 use crate::handshake::{HELLO_BYTES_MAX, OtherProtocol, PREAMBLE};
 
 /// The size of an idle connection's read buffer.
-const READ_BYTES_MIN: usize = 4 * 1024;
+const READ_BUFFER_BYTES_MIN: usize = 4 * 1024;
 
 /// The size of a busy connection's read buffer, and of the first buffer for a large body.
-const READ_BYTES_MAX: usize = 64 * 1024;
+const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// The size from which a body gets its own buffer. In the shared read buffer, a large body would
 /// keep the other frames in memory.
@@ -31,12 +31,12 @@ pub(crate) struct Decoder {
     buffer: BytesMut,
     /// The size of the read buffer. It grows while reads fill it, so that busy connections read
     /// many frames at once and 10,000 idle ones need little memory.
-    read_bytes: usize,
-    preamble_seen: bool,
+    read_buffer_bytes: usize,
+    has_seen_preamble: bool,
     /// The header of the frame whose body has not fully arrived.
-    header: Option<Header>,
+    pending_header: Option<Header>,
     /// The received part of a large body.
-    large: Option<BytesMut>,
+    large_body: Option<BytesMut>,
     body_bytes_max: u32,
 }
 
@@ -44,10 +44,10 @@ impl Decoder {
     pub(crate) fn new(body_bytes_max: u32) -> Decoder {
         Decoder {
             buffer: BytesMut::new(),
-            read_bytes: READ_BYTES_MIN,
-            preamble_seen: false,
-            header: None,
-            large: None,
+            read_buffer_bytes: READ_BUFFER_BYTES_MIN,
+            has_seen_preamble: false,
+            pending_header: None,
+            large_body: None,
             body_bytes_max,
         }
     }
@@ -58,45 +58,46 @@ impl Decoder {
 
     /// Returns the buffer for the next received bytes. It always has free capacity.
     pub(crate) fn read_buffer(&mut self) -> Limit<&mut BytesMut> {
-        if let (Some(header), Some(body)) = (&self.header, &mut self.large) {
-            let missing = (header.body_bytes as usize).saturating_sub(body.len());
+        if let (Some(header), Some(body)) = (&self.pending_header, &mut self.large_body) {
+            let missing_bytes = (header.body_bytes as usize).saturating_sub(body.len());
             if body.capacity() == body.len() {
-                let capacity = body.len() + missing.min(body.len().max(READ_BYTES_MAX));
+                let capacity =
+                    body.len() + missing_bytes.min(body.len().max(READ_BUFFER_BYTES_MAX));
                 let mut grown = BytesMut::with_capacity(capacity);
                 grown.extend_from_slice(body);
                 *body = grown;
             }
-            let capacity = missing.min(body.capacity() - body.len());
+            let capacity = missing_bytes.min(body.capacity() - body.len());
             return body.limit(capacity);
         }
 
         // Grow a nearly full buffer, which would otherwise lead to many small reads.
-        if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
-            self.buffer.reserve(self.read_bytes);
+        if self.buffer.capacity() - self.buffer.len() < self.read_buffer_bytes / 4 {
+            self.buffer.reserve(self.read_buffer_bytes);
         }
         let capacity = self.buffer.capacity() - self.buffer.len();
         (&mut self.buffer).limit(capacity)
     }
 
     /// Adapts the size of the read buffer, after `bytes` were read into [`Decoder::read_buffer`].
-    pub(crate) fn filled(&mut self, bytes: usize) {
+    pub(crate) fn record_read(&mut self, bytes: usize) {
         // A large body has its own buffer, so its reads do not affect the shared read buffer.
-        if self.large.is_none() {
-            if bytes >= self.read_bytes {
-                self.read_bytes = (self.read_bytes * 4).min(READ_BYTES_MAX);
-            } else if bytes < self.read_bytes / 16 {
-                self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
+        if self.large_body.is_none() {
+            if bytes >= self.read_buffer_bytes {
+                self.read_buffer_bytes = (self.read_buffer_bytes * 4).min(READ_BUFFER_BYTES_MAX);
+            } else if bytes < self.read_buffer_bytes / 16 {
+                self.read_buffer_bytes = (self.read_buffer_bytes / 2).max(READ_BUFFER_BYTES_MIN);
             }
         }
     }
 
     /// Decodes the next frame. Returns `None` if it has not fully arrived.
     pub(crate) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {
-        if !self.preamble_seen && !self.strip_preamble()? {
+        if !self.has_seen_preamble && !self.strip_preamble()? {
             return Ok(None);
         }
 
-        let header = match self.header {
+        let header = match self.pending_header {
             // An earlier call decoded this header, but the body was incomplete.
             Some(header) => header,
             None => match self.next_header()? {
@@ -115,7 +116,7 @@ impl Decoder {
             });
         }
 
-        self.header = None;
+        self.pending_header = None;
         Ok(Some(Frame {
             kind: header.kind,
             request_id: header.request_id,
@@ -124,9 +125,9 @@ impl Decoder {
     }
 
     /// The close reason for an end of file now: a clean end, or a truncated frame.
-    pub(crate) fn at_end(&self) -> CloseReason {
-        let have = self.buffer.len() + self.large.as_ref().map_or(0, BytesMut::len);
-        match self.header {
+    pub(crate) fn close_reason_at_eof(&self) -> CloseReason {
+        let have = self.buffer.len() + self.large_body.as_ref().map_or(0, BytesMut::len);
+        match self.pending_header {
             Some(header) => CloseReason::Truncated {
                 // The header is no longer in the buffer.
                 have: (HEADER_BYTES + have) as u64,
@@ -157,7 +158,7 @@ impl Decoder {
         }
 
         self.buffer.advance(PREAMBLE.len());
-        self.preamble_seen = true;
+        self.has_seen_preamble = true;
         Ok(true)
     }
 
@@ -182,16 +183,16 @@ impl Decoder {
         }
 
         self.buffer.advance(HEADER_BYTES);
-        self.header = Some(header);
+        self.pending_header = Some(header);
         Ok(Some(header))
     }
 
     fn next_body(&mut self, body_bytes: usize) -> Option<Bytes> {
-        if let Some(body) = &self.large {
+        if let Some(body) = &self.large_body {
             if body.len() != body_bytes {
                 return None;
             }
-            return self.large.take().map(BytesMut::freeze);
+            return self.large_body.take().map(BytesMut::freeze);
         }
 
         if self.buffer.len() >= body_bytes {
@@ -203,19 +204,19 @@ impl Decoder {
             let arrived = self.buffer.split();
             // The length in the header is untrusted, so the buffer grows only as data arrives.
             let mut body =
-                BytesMut::with_capacity(body_bytes.min(arrived.len().max(READ_BYTES_MAX)));
+                BytesMut::with_capacity(body_bytes.min(arrived.len().max(READ_BUFFER_BYTES_MAX)));
             body.extend_from_slice(&arrived);
-            self.large = Some(body);
+            self.large_body = Some(body);
         }
         None
     }
 }
 
 /// The largest chunk that the encoder copies into its buffer. Larger ones are sent without a copy.
-const COPY_BYTES_MAX: usize = 4 * 1024;
+const COPIED_CHUNK_BYTES_MAX: usize = 4 * 1024;
 
 /// The largest write buffer that an idle connection keeps.
-const IDLE_BYTES_MAX: usize = 16 * 1024;
+const IDLE_BUFFER_BYTES_MAX: usize = 16 * 1024;
 
 /// Encodes frames, and holds their bytes until they are written to the socket.
 #[derive(Default)]
@@ -225,14 +226,14 @@ pub(crate) struct Encoder {
     /// The most recent frame headers and small chunks, copied into one buffer.
     buffer: BytesMut,
     /// The peak length of `buffer` since it was last empty.
-    filled: usize,
-    waiting_bytes: usize,
+    buffer_peak_bytes: usize,
+    unsent_bytes: usize,
 }
 
 impl Encoder {
     pub(crate) fn push_preamble(&mut self) {
         self.buffer.put_slice(&PREAMBLE);
-        self.waiting_bytes += PREAMBLE.len();
+        self.unsent_bytes += PREAMBLE.len();
     }
 
     /// Appends a frame. The caller has checked the length of the body.
@@ -253,7 +254,7 @@ impl Encoder {
         self.buffer.put_slice(&header.encode());
 
         for chunk in body.chunks() {
-            if chunk.len() <= COPY_BYTES_MAX {
+            if chunk.len() <= COPIED_CHUNK_BYTES_MAX {
                 self.buffer.put_slice(chunk);
             } else {
                 // The copied bytes come before this chunk, so they leave the buffer first.
@@ -262,42 +263,42 @@ impl Encoder {
             }
         }
 
-        self.waiting_bytes += HEADER_BYTES + body_bytes as usize;
+        self.unsent_bytes += HEADER_BYTES + body_bytes as usize;
     }
 
     /// The number of encoded bytes that have not been written yet.
-    pub(crate) fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.unsent_bytes
     }
 
     /// Fills `slices` with the next bytes to write. Returns the number of slices.
-    pub(crate) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+    pub(crate) fn fill_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let chunks = self
             .chunks
             .iter()
             .map(Bytes::as_ref)
             .chain(std::iter::once(self.buffer.as_ref()));
 
-        let mut filled = 0;
+        let mut slice_count = 0;
         // The copied part between two large chunks can be empty, and would waste a slice.
         for (slice, chunk) in slices
             .iter_mut()
             .zip(chunks.filter(|chunk| !chunk.is_empty()))
         {
             *slice = IoSlice::new(chunk);
-            filled += 1;
+            slice_count += 1;
         }
-        filled
+        slice_count
     }
 
     /// Discards the first `bytes` bytes, after they were written to the socket.
     pub(crate) fn advance(&mut self, mut bytes: usize) {
         assert!(
-            bytes <= self.waiting_bytes,
+            bytes <= self.unsent_bytes,
             "more bytes were written than were waiting"
         );
 
-        self.waiting_bytes -= bytes;
+        self.unsent_bytes -= bytes;
         while let Some(chunk) = self.chunks.front_mut() {
             if bytes < chunk.len() {
                 chunk.advance(bytes);
@@ -308,7 +309,7 @@ impl Encoder {
         }
 
         // Record the buffer's peak length, which decides how much memory `reuse_buffer` keeps.
-        self.filled = self.filled.max(self.buffer.len());
+        self.buffer_peak_bytes = self.buffer_peak_bytes.max(self.buffer.len());
         self.buffer.advance(bytes);
         if self.buffer.is_empty() {
             self.reuse_buffer();
@@ -317,18 +318,18 @@ impl Encoder {
 
     /// Reuses the memory of the empty buffer. Frees it if it was much larger than necessary.
     fn reuse_buffer(&mut self) {
-        let filled = std::mem::take(&mut self.filled);
+        let peak_bytes = std::mem::take(&mut self.buffer_peak_bytes);
         self.buffer.clear();
         // Reclaiming fails if slices of the buffer are still in use. Then the next frame allocates.
         let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
-        if self.buffer.capacity() > IDLE_BYTES_MAX.max(8 * filled) {
+        if self.buffer.capacity() > IDLE_BUFFER_BYTES_MAX.max(8 * peak_bytes) {
             self.buffer = BytesMut::new();
         }
     }
 
     /// Removes and returns all unsent bytes, as chunks.
-    pub(crate) fn take(&mut self) -> Vec<Bytes> {
-        self.waiting_bytes = 0;
+    pub(crate) fn take_unsent(&mut self) -> Vec<Bytes> {
+        self.unsent_bytes = 0;
         let mut chunks: Vec<Bytes> = std::mem::take(&mut self.chunks).into();
         chunks.push(self.buffer.split().freeze());
         chunks.retain(|chunk| !chunk.is_empty());

@@ -102,7 +102,7 @@ pub struct NetworkConfig {
 const MIB: usize = 1024 * 1024;
 
 /// The upper limit for every timeout. Without a limit, failed connections could stay open forever.
-const TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Default for NetworkConfig {
     fn default() -> NetworkConfig {
@@ -166,7 +166,7 @@ impl NetworkConfig {
             self.role(role).validate(role)?;
         }
 
-        let positive = [
+        let zero_checks = [
             ("handshake_timeout", self.handshake_timeout.is_zero()),
             ("connect_timeout", self.connect_timeout.is_zero()),
             ("pending_handshakes_max", self.pending_handshakes_max == 0),
@@ -176,17 +176,17 @@ impl NetworkConfig {
             ("in_flight_max", self.in_flight_max == 0),
             ("request_timeout", self.request_timeout.is_zero()),
         ];
-        if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
+        if let Some((field, _)) = zero_checks.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(NetworkConfigError::Zero { field });
         }
 
-        let times = [
+        let timeouts = [
             ("handshake_timeout", self.handshake_timeout),
             ("connect_timeout", self.connect_timeout),
             ("backoff.max", self.backoff.max),
             ("request_timeout", self.request_timeout),
         ];
-        check_times(&times)?;
+        check_timeouts(&timeouts)?;
 
         if self.backoff.min > self.backoff.max {
             return Err(NetworkConfigError::Backoff {
@@ -200,7 +200,7 @@ impl NetworkConfig {
 
 impl RoleConfig {
     fn validate(&self, role: Role) -> Result<(), NetworkConfigError> {
-        let positive = [
+        let zero_checks = [
             ("frame_bytes_max", self.frame_bytes_max == 0),
             // The hello carries whole milliseconds, so a shorter timeout would be sent as 0.
             (
@@ -214,11 +214,11 @@ impl RoleConfig {
             ("send_queue_bytes", self.send_queue_bytes == 0),
             ("receive_queue_bytes", self.receive_queue_bytes == 0),
         ];
-        if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
+        if let Some((field, _)) = zero_checks.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(NetworkConfigError::Zero { field });
         }
 
-        check_times(&[
+        check_timeouts(&[
             ("silence_timeout", self.silence_timeout),
             ("stall_timeout", self.stall_timeout),
         ])?;
@@ -235,11 +235,11 @@ impl RoleConfig {
     }
 }
 
-fn check_times(times: &[(&'static str, Duration)]) -> Result<(), NetworkConfigError> {
-    match times.iter().find(|(_, time)| *time > TIME_MAX) {
+fn check_timeouts(timeouts: &[(&'static str, Duration)]) -> Result<(), NetworkConfigError> {
+    match timeouts.iter().find(|(_, time)| *time > TIMEOUT_MAX) {
         Some(&(field, _)) => Err(NetworkConfigError::TooLong {
             field,
-            max: TIME_MAX,
+            max: TIMEOUT_MAX,
         }),
         None => Ok(()),
     }
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_is_valid_and_nonsense_is_named() {
+    fn default_config_is_valid_and_errors_name_the_invalid_field() {
         NetworkConfig::default().validate().unwrap();
 
         let mut config = NetworkConfig::default();

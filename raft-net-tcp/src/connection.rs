@@ -23,7 +23,7 @@ const PING_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The allowance for bursts: the pings of this much time may arrive together, because this side may
 /// not have read for a while.
-const PINGS_AHEAD_MAX: Duration = Duration::from_secs(60);
+const PING_BURST_WINDOW: Duration = Duration::from_secs(60);
 
 /// What happened on a [`Connection`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,34 +85,34 @@ pub struct Connection {
     config: Arc<NetworkConfig>,
     state: State,
     /// The result of a successful handshake. It is kept when the connection closes.
-    agreed: Option<Agreed>,
+    negotiated: Option<Negotiated>,
     decoder: Decoder,
     encoder: Encoder,
     events: VecDeque<Event>,
     /// When bytes were last received. The silence timeout counts from here.
-    heard: Duration,
+    last_received_at: Duration,
     /// When sending last made progress, or the last ping was queued. The stall timeout and the ping
     /// interval count from here.
-    progressed: Duration,
+    last_send_progress_at: Duration,
     /// Whether the caller reads from the socket.
-    reading: bool,
+    is_reading: bool,
     /// When the other side's next ping would be due at the allowed rate. A flood of pings moves
     /// this time far into the future.
-    pings_until: Duration,
+    next_ping_due_at: Duration,
 }
 
 enum State {
     /// The dialer waits for the response to its hello.
-    Greeting {
-        ours: Hello,
+    AwaitingHelloResponse {
+        our_hello: Hello,
         started: Duration,
     },
     /// The acceptor waits for the dialer's hello.
-    Listening {
+    AwaitingHello {
         started: Duration,
     },
     /// The acceptor has received the hello, and waits for the call of [`Connection::admit`].
-    Deciding {
+    AwaitingAdmission {
         hello: Hello,
         started: Duration,
     },
@@ -122,7 +122,7 @@ enum State {
 
 /// The protocol version and the frame size limit that the handshake has negotiated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Agreed {
+pub(crate) struct Negotiated {
     pub(crate) version: u16,
     /// The largest body that the other side accepts.
     pub(crate) send_bytes_max: u32,
@@ -147,9 +147,9 @@ impl Connection {
         expected_node: Option<u64>,
         now: Duration,
     ) -> Connection {
-        let ours = hello_of(config.role(role), role, local, expected_node);
-        let state = State::Greeting {
-            ours: ours.clone(),
+        let ours = build_hello(config.role(role), role, local, expected_node);
+        let state = State::AwaitingHelloResponse {
+            our_hello: ours.clone(),
             started: now,
         };
         let mut connection = Connection::new(config, state, now);
@@ -161,22 +161,22 @@ impl Connection {
 
     /// Creates the acceptor's side of a connection, which waits for the dialer's hello.
     pub fn accept(config: Arc<NetworkConfig>, now: Duration) -> Connection {
-        Connection::new(config, State::Listening { started: now }, now)
+        Connection::new(config, State::AwaitingHello { started: now }, now)
     }
 
     fn new(config: Arc<NetworkConfig>, state: State, now: Duration) -> Connection {
         Connection {
             config,
             state,
-            agreed: None,
+            negotiated: None,
             // Before the handshake, the other side may send only a hello.
             decoder: Decoder::new(HELLO_BYTES_MAX),
             encoder: Encoder::default(),
             events: VecDeque::new(),
-            heard: now,
-            progressed: now,
-            reading: true,
-            pings_until: now,
+            last_received_at: now,
+            last_send_progress_at: now,
+            is_reading: true,
+            next_ping_due_at: now,
         }
     }
 
@@ -193,60 +193,62 @@ impl Connection {
     /// The newest version of the caller's protocol that both sides support. `None` until the
     /// handshake has succeeded. It does not change when the connection closes.
     pub fn version(&self) -> Option<u16> {
-        self.agreed.map(|agreed| agreed.version)
+        self.negotiated.map(|negotiated| negotiated.version)
     }
 
     /// The role of the dialer. `None` during the handshake.
     pub(crate) fn role(&self) -> Option<Role> {
-        self.open().map(|open| open.role)
+        self.open_state().map(|open| open.role)
     }
 
     /// The largest body that can be sent. `None` until the handshake has succeeded. It does not
     /// change when the connection closes.
     pub fn send_bytes_max(&self) -> Option<u32> {
-        self.agreed.map(|agreed| agreed.send_bytes_max)
+        self.negotiated.map(|negotiated| negotiated.send_bytes_max)
     }
 
     /// The result of the handshake, which must have succeeded. The connection may have closed
     /// since.
-    pub(crate) fn agreed(&self) -> Agreed {
-        self.agreed.expect("the handshake has succeeded")
+    pub(crate) fn negotiated(&self) -> Negotiated {
+        self.negotiated.expect("the handshake has succeeded")
     }
 
     /// The number of bytes that wait to be sent.
     pub fn transmit_bytes(&self) -> usize {
-        self.encoder.waiting_bytes()
+        self.encoder.unsent_bytes()
     }
 
     /// When to call [`handle_timeout`](Connection::handle_timeout). Early or repeated calls do no
     /// harm.
     pub fn deadline(&self) -> Option<Duration> {
         match &self.state {
-            State::Greeting { started, .. }
-            | State::Listening { started }
-            | State::Deciding { started, .. } => {
+            State::AwaitingHelloResponse { started, .. }
+            | State::AwaitingHello { started }
+            | State::AwaitingAdmission { started, .. } => {
                 Some(started.saturating_add(self.config.handshake_timeout))
             }
             State::Open(open) => {
                 // The silence timeout does not apply while this side is not reading.
-                let silence = self
-                    .reading
-                    .then(|| self.heard.saturating_add(open.silence_timeout));
+                let silence_deadline = self
+                    .is_reading
+                    .then(|| self.last_received_at.saturating_add(open.silence_timeout));
 
                 // With unsent bytes, the stall timeout applies. Without any, the next ping is due.
-                let waits = if self.encoder.waiting_bytes() > 0 {
+                let send_timeout = if self.encoder.unsent_bytes() > 0 {
                     open.stall_timeout
                 } else {
                     open.ping_interval
                 };
-                let send = self.progressed.saturating_add(waits);
-                Some(silence.map_or(send, |silence| silence.min(send)))
+                let send_deadline = self.last_send_progress_at.saturating_add(send_timeout);
+                Some(silence_deadline.map_or(send_deadline, |silence_deadline| {
+                    silence_deadline.min(send_deadline)
+                }))
             }
             State::Closed(_) => None,
         }
     }
 
-    fn open(&self) -> Option<&Open> {
+    fn open_state(&self) -> Option<&Open> {
         match &self.state {
             State::Open(open) => Some(open),
             _ => None,
@@ -275,25 +277,25 @@ impl Connection {
 
     /// Processes the bytes in the [`read_buffer`](Connection::read_buffer).
     pub fn handle_read(&mut self, bytes: usize, now: Duration) {
-        self.decoder.filled(bytes);
-        self.heard = now;
-        self.decode(now);
+        self.decoder.record_read(bytes);
+        self.last_received_at = now;
+        self.decode_frames(now);
     }
 
     /// Reports that the other side has closed its half of the connection (end of file).
     pub fn handle_end(&mut self) {
-        let reason = self.decoder.at_end();
-        self.end(reason);
+        let reason = self.decoder.close_reason_at_eof();
+        self.close_with(reason);
     }
 
     /// Reports that the socket has failed.
     pub fn handle_error(&mut self, kind: std::io::ErrorKind) {
-        self.end(CloseReason::Io(kind));
+        self.close_with(CloseReason::Io(kind));
     }
 
     /// Reports a TLS error, which closes the connection.
-    pub(crate) fn handle_tls_error(&mut self, why: String) {
-        self.end(CloseReason::Tls(why));
+    pub(crate) fn handle_tls_error(&mut self, reason: String) {
+        self.close_with(CloseReason::Tls(reason));
     }
 
     /// Checks timeouts, and sends a ping if necessary. First process what has already arrived:
@@ -301,12 +303,12 @@ impl Connection {
     /// side.
     pub fn handle_timeout(&mut self, now: Duration) {
         let open = match &self.state {
-            State::Greeting { started, .. }
-            | State::Listening { started }
-            | State::Deciding { started, .. } => {
+            State::AwaitingHelloResponse { started, .. }
+            | State::AwaitingHello { started }
+            | State::AwaitingAdmission { started, .. } => {
                 let after = self.config.handshake_timeout;
                 if now >= started.saturating_add(after) {
-                    self.end(CloseReason::HandshakeTimeout { after });
+                    self.close_with(CloseReason::HandshakeTimeout { after });
                 }
                 return;
             }
@@ -314,20 +316,29 @@ impl Connection {
             State::Closed(_) => return,
         };
 
-        let silent = self.reading && now >= self.heard.saturating_add(open.silence_timeout);
-        if silent {
+        let is_silent =
+            self.is_reading && now >= self.last_received_at.saturating_add(open.silence_timeout);
+        if is_silent {
             let after = open.silence_timeout;
-            self.end(CloseReason::Silence { after });
-        } else if self.encoder.waiting_bytes() > 0 {
+            self.close_with(CloseReason::Silence { after });
+        } else if self.encoder.unsent_bytes() > 0 {
             // Send no ping, because it would only wait behind the unsent bytes.
-            if now >= self.progressed.saturating_add(open.stall_timeout) {
+            if now
+                >= self
+                    .last_send_progress_at
+                    .saturating_add(open.stall_timeout)
+            {
                 let after = open.stall_timeout;
-                self.end(CloseReason::Stalled { after });
+                self.close_with(CloseReason::Stalled { after });
             }
-        } else if now >= self.progressed.saturating_add(open.ping_interval) {
+        } else if now
+            >= self
+                .last_send_progress_at
+                .saturating_add(open.ping_interval)
+        {
             self.encoder.push_frame(KIND_PING, 0, &Body::default());
             // Restart the stall timeout, so that the other side has all of it to read the ping.
-            self.progressed = now;
+            self.last_send_progress_at = now;
         }
     }
 
@@ -336,10 +347,10 @@ impl Connection {
     pub fn set_reading(&mut self, reading: bool, now: Duration) {
         // Nothing could be received while reading was paused, so that time does not count as
         // silence.
-        if reading && !self.reading {
-            self.heard = now;
+        if reading && !self.is_reading {
+            self.last_received_at = now;
         }
-        self.reading = reading;
+        self.is_reading = reading;
     }
 
     /// Responds to [`Event::Hello`] as the acceptor. Checks the version and the expected node, then
@@ -350,13 +361,13 @@ impl Connection {
         policy: impl FnOnce(&Hello) -> Result<(), Refusal>,
         now: Duration,
     ) {
-        let State::Deciding { hello, .. } = &self.state else {
+        let State::AwaitingAdmission { hello, .. } = &self.state else {
             return;
         };
 
         let hello = hello.clone();
         let limits = self.config.role(hello.role).clone();
-        let ours = hello_of(&limits, hello.role, local, None);
+        let ours = build_hello(&limits, hello.role, local, None);
 
         let checked = check_hello(&hello, &ours, true);
         let version = match checked.and_then(|version| policy(&hello).map(|()| version)) {
@@ -367,17 +378,17 @@ impl Connection {
         self.send_hello(&ours);
         self.become_open(&hello, version, now);
         // Frames may have arrived together with the hello.
-        self.decode(now);
+        self.decode_frames(now);
     }
 
     /// Closes the connection, and tells the other side why.
     pub fn refuse(&mut self, refusal: Refusal) {
-        self.end(CloseReason::Refused(refusal));
+        self.close_with(CloseReason::Refused(refusal));
     }
 
     /// Closes the connection after everything queued is sent.
     pub fn close(&mut self) {
-        self.end(CloseReason::Local);
+        self.close_with(CloseReason::Local);
     }
 
     /// Queues a frame for sending.
@@ -385,7 +396,7 @@ impl Connection {
     /// # Errors
     /// [`SendError::Closed`], [`SendError::ReservedKind`] or [`SendError::TooLarge`].
     pub fn send(&mut self, kind: u8, request_id: u64, body: &Body) -> Result<(), SendError> {
-        if self.open().is_none() {
+        if self.open_state().is_none() {
             return Err(SendError::Closed);
         }
         // The other side would mistake a reserved kind for a control frame, such as a ping.
@@ -394,7 +405,7 @@ impl Connection {
         }
 
         let body_bytes = body.len();
-        let max = self.agreed().send_bytes_max;
+        let max = self.negotiated().send_bytes_max;
         if body_bytes > max as usize {
             return Err(SendError::TooLarge { body_bytes, max });
         }
@@ -413,22 +424,22 @@ impl Connection {
     /// Removes and returns all bytes to send. After the connection is closed, they end with the
     /// frame that carries the close reason.
     pub fn take_transmit(&mut self, now: Duration) -> Vec<Bytes> {
-        if self.encoder.waiting_bytes() > 0 {
-            self.progressed = now;
+        if self.encoder.unsent_bytes() > 0 {
+            self.last_send_progress_at = now;
         }
-        self.encoder.take()
+        self.encoder.take_unsent()
     }
 
     /// Fills `slices` with the next bytes to send, for a vectored write. Returns the number of
     /// slices. Report the written bytes with [`handle_written`](Connection::handle_written).
     pub fn transmit_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        self.encoder.slices(slices)
+        self.encoder.fill_slices(slices)
     }
 
     /// Reports that the first `bytes` bytes were written to the socket, and discards them.
     pub fn handle_written(&mut self, bytes: usize, now: Duration) {
         self.encoder.advance(bytes);
-        self.progressed = now;
+        self.last_send_progress_at = now;
     }
 
     // Internal.
@@ -444,7 +455,7 @@ impl Connection {
         // The role's frame size limit replaces the small limit of the handshake.
         self.decoder.set_body_bytes_max(limits.frame_bytes_max);
 
-        self.agreed = Some(Agreed {
+        self.negotiated = Some(Negotiated {
             version,
             send_bytes_max: limits.frame_bytes_max.min(hello.frame_bytes_max),
         });
@@ -460,17 +471,20 @@ impl Connection {
             stall_timeout: limits.stall_timeout,
         });
 
-        self.heard = now;
-        self.progressed = now;
+        self.last_received_at = now;
+        self.last_send_progress_at = now;
     }
 
-    fn decode(&mut self, now: Duration) {
+    fn decode_frames(&mut self, now: Duration) {
         // The bytes after the hello stay in the buffer until the caller has called `admit`.
-        while !matches!(self.state, State::Deciding { .. } | State::Closed(_)) {
+        while !matches!(
+            self.state,
+            State::AwaitingAdmission { .. } | State::Closed(_)
+        ) {
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => self.on_frame(frame, now),
                 Ok(None) => return,
-                Err(reason) => return self.end(reason),
+                Err(reason) => return self.close_with(reason),
             }
         }
     }
@@ -479,52 +493,57 @@ impl Connection {
         match (&self.state, frame.kind) {
             (State::Closed(_), _) => {}
             // CLOSE is valid in any state: the other side may refuse before it has sent a hello.
-            (_, KIND_CLOSE) => self.end(CloseReason::Remote(Refusal::decode(frame.body))),
+            (_, KIND_CLOSE) => self.close_with(CloseReason::Remote(Refusal::decode(frame.body))),
             (State::Open(_), ..=KIND_MAX) => self.events.push_back(Event::Frame(frame)),
             // `handle_read` has already restarted the silence timeout. Only the rate is checked.
             (State::Open(open), KIND_PING) => {
-                self.pings_until = self.pings_until.max(now).saturating_add(PING_INTERVAL_MIN);
-                let is_flood = self.pings_until > now.saturating_add(PINGS_AHEAD_MAX);
+                self.next_ping_due_at = self
+                    .next_ping_due_at
+                    .max(now)
+                    .saturating_add(PING_INTERVAL_MIN);
+                let is_flood = self.next_ping_due_at > now.saturating_add(PING_BURST_WINDOW);
                 if open.role == Role::Client && is_flood {
-                    self.end(CloseReason::TooManyPings);
+                    self.close_with(CloseReason::TooManyPings);
                 }
             }
-            (State::Greeting { .. } | State::Listening { .. }, KIND_HELLO) => {
+            (State::AwaitingHelloResponse { .. } | State::AwaitingHello { .. }, KIND_HELLO) => {
                 match Hello::decode(frame.body) {
                     Ok(hello) => self.on_hello(hello, now),
-                    Err(error) => self.end(error.into()),
+                    Err(error) => self.close_with(error.into()),
                 }
             }
-            (State::Greeting { .. } | State::Listening { .. }, kind) => {
-                self.end(CloseReason::NoHello { kind });
+            (State::AwaitingHelloResponse { .. } | State::AwaitingHello { .. }, kind) => {
+                self.close_with(CloseReason::NoHello { kind });
             }
-            (_, kind) => self.end(CloseReason::UnexpectedKind { kind }),
+            (_, kind) => self.close_with(CloseReason::UnexpectedKind { kind }),
         }
     }
 
     fn on_hello(&mut self, hello: Hello, now: Duration) {
         match &self.state {
-            State::Listening { started } => {
-                self.state = State::Deciding {
+            State::AwaitingHello { started } => {
+                self.state = State::AwaitingAdmission {
                     hello: hello.clone(),
                     started: *started,
                 };
                 self.events.push_back(Event::Hello(hello));
             }
-            State::Greeting { ours, .. } => match check_hello(&hello, ours, false) {
-                // The acceptor has already agreed, so the connection is open.
-                Ok(version) => {
-                    self.become_open(&hello, version, now);
-                    self.events.push_back(Event::Hello(hello));
+            State::AwaitingHelloResponse { our_hello, .. } => {
+                match check_hello(&hello, our_hello, false) {
+                    // The acceptor has already agreed, so the connection is open.
+                    Ok(version) => {
+                        self.become_open(&hello, version, now);
+                        self.events.push_back(Event::Hello(hello));
+                    }
+                    Err(refusal) => self.refuse(refusal),
                 }
-                Err(refusal) => self.refuse(refusal),
-            },
+            }
             _ => unreachable!("a hello is only handled during the handshake"),
         }
     }
 
     /// Closes the connection. This is the only transition to [`State::Closed`].
-    fn end(&mut self, reason: CloseReason) {
+    fn close_with(&mut self, reason: CloseReason) {
         // Keep the first close reason. Later ones are only its consequences.
         if self.close_reason().is_some() {
             return;
@@ -532,7 +551,7 @@ impl Connection {
 
         // Before a valid frame has arrived, an acceptor sends nothing, because the other side may
         // use another protocol.
-        let may_be_other_protocol = matches!(self.state, State::Listening { .. })
+        let may_be_other_protocol = matches!(self.state, State::AwaitingHello { .. })
             && !matches!(
                 reason,
                 CloseReason::NoHello { .. } | CloseReason::BadHello(_)
@@ -542,7 +561,10 @@ impl Connection {
             && !may_be_other_protocol
         {
             // Nothing was sent in these states, so the preamble is still missing.
-            if matches!(self.state, State::Listening { .. } | State::Deciding { .. }) {
+            if matches!(
+                self.state,
+                State::AwaitingHello { .. } | State::AwaitingAdmission { .. }
+            ) {
                 self.encoder.push_preamble();
             }
             self.encoder
@@ -557,11 +579,15 @@ impl Connection {
 impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = match &self.state {
-            State::Greeting { .. } => "greeting".to_owned(),
-            State::Listening { .. } => "listening".to_owned(),
-            State::Deciding { .. } => "deciding".to_owned(),
+            State::AwaitingHelloResponse { .. } => "greeting".to_owned(),
+            State::AwaitingHello { .. } => "listening".to_owned(),
+            State::AwaitingAdmission { .. } => "deciding".to_owned(),
             State::Open(open) => {
-                format!("open as {}, version {}", open.role, self.agreed().version)
+                format!(
+                    "open as {}, version {}",
+                    open.role,
+                    self.negotiated().version
+                )
             }
             State::Closed(reason) => format!("closed: {reason}"),
         };
@@ -572,7 +598,12 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-fn hello_of(limits: &RoleConfig, role: Role, local: &Local, expected_node: Option<u64>) -> Hello {
+fn build_hello(
+    limits: &RoleConfig,
+    role: Role,
+    local: &Local,
+    expected_node: Option<u64>,
+) -> Hello {
     Hello {
         role,
         versions: local.versions,
@@ -585,14 +616,14 @@ fn hello_of(limits: &RoleConfig, role: Role, local: &Local, expected_node: Optio
 }
 
 /// Checks the other side's hello. Returns the newest version that both support.
-fn check_hello(theirs: &Hello, ours: &Hello, accepts: bool) -> Result<u16, Refusal> {
+fn check_hello(theirs: &Hello, ours: &Hello, is_acceptor: bool) -> Result<u16, Refusal> {
     let Some(version) = theirs.versions.newest_common(ours.versions) else {
         return Err(Refusal::Version {
             ours: ours.versions,
         });
     };
 
-    let (dialer, acceptor) = if accepts {
+    let (dialer, acceptor) = if is_acceptor {
         (theirs, ours)
     } else {
         (ours, theirs)

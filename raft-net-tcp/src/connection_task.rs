@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
-use crate::client::Requests;
+use crate::client::PendingRequests;
 use crate::connection::{Connection, Event};
 use crate::error::CloseReason;
 use crate::frame::Frame;
@@ -30,20 +30,20 @@ use crate::transport::Stream;
 const TRANSMIT_BYTES_MAX: usize = 256 * 1024;
 
 /// The maximum number of slices in a vectored write.
-const SLICES_MAX: usize = 64;
+const WRITE_SLICES_MAX: usize = 64;
 
 /// The timeout for each step of a graceful close: each write, the shutdown, and the wait for the
 /// other side's end of file.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for all steps of a graceful close together.
-const LINGER_MAX: Duration = Duration::from_secs(30);
+const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where received frames go.
 pub(crate) enum Delivery {
     Queue(Arc<ReceiveQueue>),
     /// Responses go directly to a client's pending requests, without another task.
-    Requests(Arc<Requests>),
+    Requests(Arc<PendingRequests>),
     /// Received frames are discarded, because the connection is only for sending.
     Discard,
 }
@@ -52,16 +52,16 @@ pub(crate) enum Delivery {
 pub(crate) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
-    start: Instant,
+    time_origin: Instant,
     timer: Pin<Box<Sleep>>,
-    drained: Vec<QueuedFrame>,
-    received: Vec<Frame>,
+    outgoing_frames: Vec<QueuedFrame>,
+    received_frames: Vec<Frame>,
     /// The number of frames in the last batch, as an estimate for the next one.
-    received_last: usize,
+    last_batch_len: usize,
     /// Whether the previous loop iteration postponed sending, to batch more frames.
-    delayed_send: bool,
+    is_send_postponed: bool,
     /// Whether the stream may still buffer written bytes. TLS does.
-    unflushed: bool,
+    needs_flush: bool,
 }
 
 impl ConnectionTask {
@@ -69,19 +69,19 @@ impl ConnectionTask {
     pub(crate) fn new(
         stream: Box<dyn Stream>,
         connection: Connection,
-        start: Instant,
+        time_origin: Instant,
     ) -> ConnectionTask {
         ConnectionTask {
             stream,
             connection,
-            start,
+            time_origin,
             // The timer fires at once. `poll_timer` then sets the real deadline.
-            timer: Box::pin(sleep_until(start)),
-            drained: Vec::new(),
-            received: Vec::new(),
-            received_last: 0,
-            delayed_send: false,
-            unflushed: false,
+            timer: Box::pin(sleep_until(time_origin)),
+            outgoing_frames: Vec::new(),
+            received_frames: Vec::new(),
+            last_batch_len: 0,
+            is_send_postponed: false,
+            needs_flush: false,
         }
     }
 
@@ -89,7 +89,7 @@ impl ConnectionTask {
     pub(crate) fn enter_runtime(&mut self) -> io::Result<()> {
         self.stream.socket().enter_runtime()?;
         // A timer belongs to the runtime in which it was made.
-        self.timer = Box::pin(sleep_until(self.start));
+        self.timer = Box::pin(sleep_until(self.time_origin));
         Ok(())
     }
 
@@ -98,11 +98,11 @@ impl ConnectionTask {
     }
 
     pub(crate) fn now(&self) -> Duration {
-        self.start.elapsed()
+        self.time_origin.elapsed()
     }
 
     /// Waits for the hello of the other side.
-    pub(crate) async fn hello(&mut self) -> Result<Hello, CloseReason> {
+    pub(crate) async fn wait_for_hello(&mut self) -> Result<Hello, CloseReason> {
         poll_fn(|cx| {
             loop {
                 match self.connection.next_event() {
@@ -124,7 +124,7 @@ impl ConnectionTask {
             while self.connection.close_reason().is_none() {
                 if self.connection.transmit_bytes() > 0 {
                     ready!(self.poll_write(cx));
-                } else if self.unflushed {
+                } else if self.needs_flush {
                     // A TLS stream may still hold bytes that it has accepted.
                     ready!(self.poll_flush(cx));
                 } else {
@@ -141,7 +141,7 @@ impl ConnectionTask {
     pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
         // Peers yield less often than clients, so that many clients cannot slow replication.
         if matches!(self.connection.role(), Some(Role::Peer | Role::PeerBulk)) {
-            self.stream.socket().take_long_turns();
+            self.stream.socket().exempt_from_byte_budget();
         }
         poll_fn(|cx| self.poll_run(cx, queue, delivery)).await
     }
@@ -154,12 +154,12 @@ impl ConnectionTask {
     ) -> Poll<CloseReason> {
         loop {
             // Deliver first, because frames may have arrived together with the hello.
-            if let Some(reason) = self.deliver(delivery) {
+            if let Some(reason) = self.deliver_received_frames(delivery) {
                 return Poll::Ready(reason);
             }
 
-            if !self.delays_send(cx, queue, delivery) {
-                self.take_queued(cx, queue);
+            if !self.postpone_send_once(cx, queue, delivery) {
+                self.encode_queued_frames(cx, queue);
             }
 
             // While the caller is slow, nothing is read. TCP then slows the other side down.
@@ -167,7 +167,8 @@ impl ConnectionTask {
                 Delivery::Queue(receive_queue) => receive_queue.poll_capacity(cx).is_ready(),
                 Delivery::Requests(_) | Delivery::Discard => true,
             };
-            self.connection.set_reading(reading, self.start.elapsed());
+            self.connection
+                .set_reading(reading, self.time_origin.elapsed());
 
             // If the connection is closed, the next iteration returns the reason.
             if self.connection.close_reason().is_none() {
@@ -179,21 +180,26 @@ impl ConnectionTask {
     /// Decides whether to postpone sending by one loop iteration. Other tasks that are ready to run
     /// may add frames, which then share the write. A `Peer` never postpones, because it rarely has
     /// more to send at the same moment.
-    fn delays_send(&mut self, cx: &Context<'_>, queue: &SendQueue, delivery: &Delivery) -> bool {
-        self.delayed_send = !self.delayed_send
+    fn postpone_send_once(
+        &mut self,
+        cx: &Context<'_>,
+        queue: &SendQueue,
+        delivery: &Delivery,
+    ) -> bool {
+        self.is_send_postponed = !self.is_send_postponed
             && matches!(delivery, Delivery::Queue(_))
             && self.connection.transmit_bytes() == 0
             && queue.has_frames();
-        if self.delayed_send {
+        if self.is_send_postponed {
             cx.waker().wake_by_ref();
         }
-        self.delayed_send
+        self.is_send_postponed
     }
 
-    fn take_queued(&mut self, cx: &Context<'_>, queue: &SendQueue) {
-        let budget = TRANSMIT_BYTES_MAX.saturating_sub(self.connection.transmit_bytes());
-        let closed = queue.drain(cx, &mut self.drained, budget);
-        for frame in self.drained.drain(..) {
+    fn encode_queued_frames(&mut self, cx: &Context<'_>, queue: &SendQueue) {
+        let budget_bytes = TRANSMIT_BYTES_MAX.saturating_sub(self.connection.transmit_bytes());
+        let is_closed = queue.drain(cx, &mut self.outgoing_frames, budget_bytes);
+        for frame in self.outgoing_frames.drain(..) {
             let sent = self
                 .connection
                 .send(frame.kind, frame.request_id, &frame.body);
@@ -205,7 +211,7 @@ impl ConnectionTask {
         }
 
         // Close only after the last frames are encoded, because a closed connection accepts none.
-        if closed {
+        if is_closed {
             match queue.take_refusal() {
                 Some(refusal) => self.connection.refuse(refusal),
                 None => self.connection.close(),
@@ -214,31 +220,31 @@ impl ConnectionTask {
     }
 
     /// Passes the received frames to `delivery`. Returns the close reason if the connection closed.
-    fn deliver(&mut self, delivery: &Delivery) -> Option<CloseReason> {
-        let mut over = None;
+    fn deliver_received_frames(&mut self, delivery: &Delivery) -> Option<CloseReason> {
+        let mut close_reason = None;
         while let Some(event) = self.connection.next_event() {
             match event {
                 Event::Frame(frame) => {
-                    if self.received.is_empty() {
-                        self.received.reserve(self.received_last);
+                    if self.received_frames.is_empty() {
+                        self.received_frames.reserve(self.last_batch_len);
                     }
-                    self.received.push(frame);
+                    self.received_frames.push(frame);
                 }
                 // The reason is returned after the preceding frames are delivered.
-                Event::Closed(reason) => over = Some(reason),
+                Event::Closed(reason) => close_reason = Some(reason),
                 Event::Hello(_) => {}
             }
         }
 
-        if !self.received.is_empty() {
-            self.received_last = self.received.len();
+        if !self.received_frames.is_empty() {
+            self.last_batch_len = self.received_frames.len();
             match delivery {
-                Delivery::Queue(receive_queue) => receive_queue.deliver(&mut self.received),
-                Delivery::Requests(requests) => requests.deliver(&mut self.received),
-                Delivery::Discard => self.received.clear(),
+                Delivery::Queue(receive_queue) => receive_queue.deliver(&mut self.received_frames),
+                Delivery::Requests(requests) => requests.deliver(&mut self.received_frames),
+                Delivery::Discard => self.received_frames.clear(),
             }
         }
-        over
+        close_reason
     }
 
     /// Polls the socket and the timer. Ready when I/O made progress or a deadline has passed.
@@ -260,7 +266,7 @@ impl ConnectionTask {
             return Poll::Pending;
         }
 
-        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let mut slices = [IoSlice::new(&[]); WRITE_SLICES_MAX];
         let count = self.connection.transmit_slices(&mut slices);
         let slices = slices.get(..count).expect("at most all slices are filled");
 
@@ -268,10 +274,11 @@ impl ConnectionTask {
             // A write of zero bytes is an error, or this task would retry forever.
             Ok(0) => self.connection.handle_error(io::ErrorKind::WriteZero),
             Ok(bytes) => {
-                self.connection.handle_written(bytes, self.start.elapsed());
-                self.unflushed = true;
+                self.connection
+                    .handle_written(bytes, self.time_origin.elapsed());
+                self.needs_flush = true;
             }
-            Err(error) => self.failed(&error),
+            Err(error) => self.handle_stream_error(&error),
         }
         Poll::Ready(())
     }
@@ -279,21 +286,21 @@ impl ConnectionTask {
     /// Flushes the stream, because TLS buffers the bytes that the socket did not accept. Ready when
     /// that buffer has become empty.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.unflushed {
+        if !self.needs_flush {
             return Poll::Pending;
         }
 
         let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
-        self.unflushed = false;
+        self.needs_flush = false;
         if let Err(error) = flushed {
-            self.failed(&error);
+            self.handle_stream_error(&error);
         }
         Poll::Ready(())
     }
 
-    fn failed(&mut self, error: &io::Error) {
+    fn handle_stream_error(&mut self, error: &io::Error) {
         match self.stream.explain(error) {
-            Some(why) => self.connection.handle_tls_error(why),
+            Some(reason) => self.connection.handle_tls_error(reason),
             None => self.connection.handle_error(error.kind()),
         }
     }
@@ -307,13 +314,15 @@ impl ConnectionTask {
 
         match read {
             Ok(0) => self.connection.handle_end(),
-            Ok(bytes) => self.connection.handle_read(bytes, self.start.elapsed()),
+            Ok(bytes) => self
+                .connection
+                .handle_read(bytes, self.time_origin.elapsed()),
             // The other process was killed, so it sent no TLS `close_notify`. Frames have a length,
             // so truncation is still detected.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 self.connection.handle_end();
             }
-            Err(error) => self.failed(&error),
+            Err(error) => self.handle_stream_error(&error),
         }
         Poll::Ready(())
     }
@@ -324,7 +333,7 @@ impl ConnectionTask {
             let Some(deadline) = self.connection.deadline() else {
                 return Poll::Pending;
             };
-            let deadline = self.start + deadline;
+            let deadline = self.time_origin + deadline;
 
             // Most deadlines become later with each frame. Resetting the timer only when it fires
             // is cheaper.
@@ -335,7 +344,7 @@ impl ConnectionTask {
 
             let now = Instant::now();
             if deadline <= now {
-                self.connection.handle_timeout(self.start.elapsed());
+                self.connection.handle_timeout(self.time_origin.elapsed());
                 return Poll::Ready(());
             }
             self.timer.as_mut().reset(deadline);
@@ -346,33 +355,37 @@ impl ConnectionTask {
     /// reading meanwhile, because closing a socket with unread bytes resets the connection, and the
     /// last frames could be lost.
     pub(crate) async fn linger(mut self) {
-        let worthwhile = self
+        let is_other_side_reading = self
             .connection
             .close_reason()
-            .is_some_and(CloseReason::other_side_listens);
-        if !worthwhile {
+            .is_some_and(CloseReason::is_other_side_reading);
+        if !is_other_side_reading {
             return;
         }
 
-        if !matches!(timeout(LINGER_MAX, self.finish()).await, Ok(Ok(()))) {
+        if !matches!(
+            timeout(LINGER_TOTAL_TIMEOUT, self.drain_and_shut_down()).await,
+            Ok(Ok(()))
+        ) {
             debug!("the other side did not take the last bytes");
         }
     }
 
     /// Writes the remaining bytes, closes the writing half, and reads until the end of file.
-    async fn finish(&mut self) -> io::Result<()> {
-        for mut run in self.connection.take_transmit(self.start.elapsed()) {
+    async fn drain_and_shut_down(&mut self) -> io::Result<()> {
+        for mut chunk in self.connection.take_transmit(self.time_origin.elapsed()) {
             // Much may be left to send, so each write has its own timeout.
-            while !run.is_empty() {
-                let taken = timeout(LINGER, self.stream.write(&run)).await??;
-                run.advance(taken);
+            while !chunk.is_empty() {
+                let written_bytes =
+                    timeout(LINGER_STEP_TIMEOUT, self.stream.write(&chunk)).await??;
+                chunk.advance(written_bytes);
             }
         }
 
         // The other side sees the end of file and closes its half, which ends the loop below.
-        timeout(LINGER, self.stream.shutdown()).await??;
+        timeout(LINGER_STEP_TIMEOUT, self.stream.shutdown()).await??;
         let mut scratch = [0; 1024];
-        timeout(LINGER, async {
+        timeout(LINGER_STEP_TIMEOUT, async {
             while self.stream.read(&mut scratch).await? > 0 {}
             io::Result::Ok(())
         })

@@ -16,20 +16,20 @@ use tracing::debug;
 use crate::config::NetworkConfig;
 use crate::connection::Connection;
 use crate::connection_task::ConnectionTask;
+use crate::dns_cache::DNS_CACHE;
 use crate::error::{CloseReason, ConnectError};
 use crate::handshake::{AdmitAll, Local, Policy, Role};
-use crate::link::{self, Link, Opened};
-use crate::names::NAMES;
+use crate::link::{self, EstablishedConnection, Link};
 use crate::socket::Socket;
 use crate::transport::{Plain, Secured, Transport};
 use crate::tunnel::Tunnel;
 
 /// The delay before the next IP address of a host name is tried in parallel. Three addresses are
 /// all tried within the default connect timeout.
-const HEAD_START: Duration = Duration::from_millis(100);
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 
 /// The minimum interval between the starts of parallel attempts to open a socket.
-const OPEN_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const PARALLEL_ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Opens outgoing connections, with a configuration, a role, an identity, and a policy that says
 /// which remote nodes are accepted.
@@ -42,7 +42,7 @@ pub struct Dial {
     pub(crate) policy: Arc<dyn Policy>,
     pub(crate) transport: Arc<dyn Transport>,
     /// The runtime for handshakes. `None` means the caller's runtime.
-    handshakes: Option<Handle>,
+    handshake_runtime: Option<Handle>,
 }
 
 impl Dial {
@@ -60,7 +60,7 @@ impl Dial {
             expected_node: None,
             policy: Arc::new(AdmitAll),
             transport: Arc::new(Plain),
-            handshakes: None,
+            handshake_runtime: None,
         }
     }
 
@@ -88,7 +88,7 @@ impl Dial {
     /// Runs the handshakes in another runtime, so that they delay nothing in the caller's.
     #[must_use]
     pub fn handshakes_in(mut self, runtime: Handle) -> Dial {
-        self.handshakes = Some(runtime);
+        self.handshake_runtime = Some(runtime);
         self
     }
 
@@ -98,56 +98,65 @@ impl Dial {
     /// See [`ConnectError`].
     pub async fn connect(&self, address: &str) -> Result<Link, ConnectError> {
         self.config.validate()?;
-        let opened = self.attempt(address, self.config.connect_timeout).await?;
+        let opened = self
+            .connect_within(address, self.config.connect_timeout)
+            .await?;
         Ok(link::spawn(opened, self.config.role(self.role), pending()))
     }
 
     /// Resolves the name, connects and completes the handshake, all within `limit`.
-    pub(crate) async fn attempt(
+    pub(crate) async fn connect_within(
         &self,
         address: &str,
         limit: Duration,
-    ) -> Result<Opened, ConnectError> {
-        let Some(runtime) = &self.handshakes else {
-            return self.attempt_here(address, limit).await;
+    ) -> Result<EstablishedConnection, ConnectError> {
+        let Some(runtime) = &self.handshake_runtime else {
+            return self.connect_in_current_runtime(address, limit).await;
         };
 
         let dial = self.clone();
-        let to = address.to_owned();
+        let owned_address = address.to_owned();
         // The `JoinSet` aborts the task when this future is dropped.
         let mut attempts = JoinSet::new();
-        attempts.spawn_on(async move { dial.attempt_here(&to, limit).await }, runtime);
+        attempts.spawn_on(
+            async move { dial.connect_in_current_runtime(&owned_address, limit).await },
+            runtime,
+        );
 
-        let broken = |kind| ConnectError::Tcp {
+        let tcp_error = |kind| ConnectError::Tcp {
             address: address.to_owned(),
             kind,
         };
         // There is no result if the handshake runtime has stopped, because this process is exiting.
-        let made = attempts.join_next().await.and_then(Result::ok);
-        let mut opened = made.ok_or_else(|| broken(io::ErrorKind::Interrupted))??;
+        let result = attempts.join_next().await.and_then(Result::ok);
+        let mut opened = result.ok_or_else(|| tcp_error(io::ErrorKind::Interrupted))??;
 
         // From here on, the connection belongs to the runtime of the caller.
         opened
             .task
             .enter_runtime()
-            .map_err(|error| broken(error.kind()))?;
+            .map_err(|error| tcp_error(error.kind()))?;
         Ok(opened)
     }
 
-    async fn attempt_here(&self, address: &str, after: Duration) -> Result<Opened, ConnectError> {
+    async fn connect_in_current_runtime(
+        &self,
+        address: &str,
+        after: Duration,
+    ) -> Result<EstablishedConnection, ConnectError> {
         // Tell an unreachable machine from a process that accepts the socket but does not respond.
-        let mut answered = false;
-        let made = timeout(after, async {
-            let socket = self.open(address).await?;
-            answered = true;
+        let mut is_socket_open = false;
+        let result = timeout(after, async {
+            let socket = self.open_socket(address).await?;
+            is_socket_open = true;
             self.handshake(address, socket).await
         })
         .await;
 
         let address = || address.to_owned();
-        match made {
-            Ok(made) => made,
-            Err(_) if answered => Err(ConnectError::Silent {
+        match result {
+            Ok(result) => result,
+            Err(_) if is_socket_open => Err(ConnectError::Silent {
                 address: address(),
                 after,
             }),
@@ -161,40 +170,44 @@ impl Dial {
     /// Opens a socket, with parallel retries. The first attempt is never cancelled, in case the
     /// machine is far away. But TCP retransmits a lost SYN only after seconds, and the host name
     /// may resolve to another machine by then. So further attempts start at intervals.
-    async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
+    async fn open_socket(&self, address: &str) -> Result<Socket, ConnectError> {
         let mut first = pin!(self.transport.open(address));
         if !self.transport.uses_tcp() {
             return first.await;
         }
 
-        let interval = self.config.backoff.max.max(OPEN_INTERVAL_MIN);
-        let mut next_at = Instant::now() + interval;
-        let mut others = JoinSet::new();
+        let interval = self.config.backoff.max.max(PARALLEL_ATTEMPT_INTERVAL_MIN);
+        let mut next_retry_at = Instant::now() + interval;
+        let mut retries = JoinSet::new();
         loop {
             tokio::select! {
                 biased;
                 opened = &mut first => return opened,
-                Some(ended) = others.join_next() => {
+                Some(outcome) = retries.join_next() => {
                     // An error is returned too, because the caller then retries sooner.
-                    if let Ok(Ok(opened)) = ended {
+                    if let Ok(Ok(opened)) = outcome {
                         return opened;
                     }
                 }
-                () = sleep_until(next_at) => {
-                    next_at = Instant::now() + interval;
+                () = sleep_until(next_retry_at) => {
+                    next_retry_at = Instant::now() + interval;
                     let transport = self.transport.clone();
                     let address = address.to_owned();
                     let limit = self.config.connect_timeout;
-                    others.spawn(async move { timeout(limit, transport.open(&address)).await });
+                    retries.spawn(async move { timeout(limit, transport.open(&address)).await });
                 }
             }
         }
     }
 
-    async fn handshake(&self, address: &str, socket: Socket) -> Result<Opened, ConnectError> {
+    async fn handshake(
+        &self,
+        address: &str,
+        socket: Socket,
+    ) -> Result<EstablishedConnection, ConnectError> {
         let start = Instant::now();
         let remote = socket.remote().unwrap_or(Tunnel::NO_ADDRESS);
-        let failed = |reason: CloseReason| {
+        let handshake_error = |reason: CloseReason| {
             debug!(%remote, role = %self.role, %reason, "handshake failed");
             ConnectError::Handshake {
                 address: address.to_owned(),
@@ -208,7 +221,7 @@ impl Dial {
             stream, security, ..
         } = secured
             .await
-            .map_err(|error| failed(CloseReason::of_transport(&error)))?;
+            .map_err(|error| handshake_error(CloseReason::from_transport_error(&error)))?;
 
         let local = (self.local)();
         let connection = Connection::dial(
@@ -220,11 +233,11 @@ impl Dial {
         );
         let mut task = ConnectionTask::new(stream, connection, start);
 
-        let reason = match task.hello().await {
+        let reason = match task.wait_for_hello().await {
             // The dialer applies its policy too, because the address may lead to another cluster.
             Ok(hello) => match self.policy.admit(&hello) {
                 Ok(()) => {
-                    return Ok(Opened {
+                    return Ok(EstablishedConnection {
                         task,
                         hello,
                         remote,
@@ -242,54 +255,54 @@ impl Dial {
         let reason = reason.expect("a connection that was refused is closed");
         // The other side should learn the reason, but the caller should not wait for that.
         tokio::spawn(task.linger());
-        Err(failed(reason))
+        Err(handshake_error(reason))
     }
 }
 
 /// Opens a TCP connection to `host:port`, and resolves the host name if necessary.
 pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
-    let tcp = |error: io::Error| ConnectError::Tcp {
+    let tcp_error = |error: io::Error| ConnectError::Tcp {
         address: address.to_owned(),
         kind: error.kind(),
     };
 
     let stream = match address.parse::<SocketAddr>() {
-        Ok(address) => TcpStream::connect(address).await.map_err(tcp)?,
+        Ok(address) => TcpStream::connect(address).await.map_err(tcp_error)?,
         Err(_) => {
-            let unresolved = |kind| ConnectError::Resolve {
+            let resolve_error = |kind| ConnectError::Resolve {
                 address: address.to_owned(),
                 kind,
             };
-            let found = NAMES.resolve(address).await.map_err(unresolved)?;
-            connect_any(found).await.map_err(tcp)?
+            let addresses = DNS_CACHE.resolve(address).await.map_err(resolve_error)?;
+            connect_to_any_address(addresses).await.map_err(tcp_error)?
         }
     };
 
     // Queued frames already share one write, so Nagle's algorithm would not save packets.
-    stream.set_nodelay(true).map_err(tcp)?;
+    stream.set_nodelay(true).map_err(tcp_error)?;
     Ok(stream)
 }
 
 /// Connects to the first IP address that accepts. Some addresses of a name may not work, such as
 /// IPv6 in many networks. So each attempt gets only a head start before the next one begins (RFC
 /// 8305).
-async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+async fn connect_to_any_address(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = JoinSet::new();
-    let mut failure = io::ErrorKind::NotFound.into();
+    let mut last_error = io::ErrorKind::NotFound.into();
     let mut addresses = addresses.into_iter();
     loop {
-        let ended = match addresses.next() {
+        let outcome = match addresses.next() {
             Some(address) => {
                 attempts.spawn(TcpStream::connect(address));
-                timeout(HEAD_START, attempts.join_next()).await
+                timeout(NEXT_ADDRESS_DELAY, attempts.join_next()).await
             }
             None => Ok(attempts.join_next().await),
         };
 
-        match ended {
+        match outcome {
             Ok(Some(Ok(Ok(stream)))) => return Ok(stream),
-            Ok(Some(Ok(Err(error)))) => failure = error,
-            Ok(None) => return Err(failure),
+            Ok(Some(Ok(Err(error)))) => last_error = error,
+            Ok(None) => return Err(last_error),
             // The slow attempt continues in parallel with the next one.
             Err(_) => {}
             // The attempt was cancelled, because the runtime is shutting down.
@@ -315,19 +328,19 @@ mod tests {
 
     /// Connects to an address that drops all packets, and to one that works.
     #[tokio::test]
-    async fn an_address_that_never_answers_does_not_stop_the_others() {
+    async fn unresponsive_address_does_not_block_connecting_to_the_next() {
         // When the accept backlog of a socket is full, Linux ignores further connections.
         let full = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
         bind(&full, &SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         listen(&full, 0).unwrap();
         let silent = SocketAddr::try_from(getsockname(&full).unwrap()).unwrap();
         let mut queued = Vec::new();
-        while let Ok(stream) = timeout(HEAD_START, TcpStream::connect(silent)).await {
+        while let Ok(stream) = timeout(NEXT_ADDRESS_DELAY, TcpStream::connect(silent)).await {
             queued.push(stream.unwrap());
         }
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let working = listener.local_addr().unwrap();
-        let stream = connect_any(vec![silent, working]).await.unwrap();
+        let stream = connect_to_any_address(vec![silent, working]).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), working);
     }
 }

@@ -139,7 +139,7 @@ impl CloseReason {
     }
 
     /// Extracts the close reason from the error of a [`Transport`](crate::Transport).
-    pub(crate) fn of_transport(error: &io::Error) -> CloseReason {
+    pub(crate) fn from_transport_error(error: &io::Error) -> CloseReason {
         // An error of the operating system has no inner error.
         let Some(inner) = error.get_ref() else {
             return CloseReason::Io(error.kind());
@@ -156,7 +156,7 @@ impl CloseReason {
     }
 
     /// Whether the other side will probably receive the last frames.
-    pub(crate) fn other_side_listens(&self) -> bool {
+    pub(crate) fn is_other_side_reading(&self) -> bool {
         self.close_message().is_some()
             // A silent or stalled side will not read the close reason either.
             && !matches!(

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_header() {
+    fn header_encodes_to_golden_bytes() {
         let header = Header {
             body_bytes: 0x0102,
             kind: 7,
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_shows_no_body() {
+    fn debug_output_omits_the_frame_body() {
         let frame = Frame {
             kind: 1,
             request_id: 2,

@@ -172,7 +172,7 @@
 //! 00000000 f2 000000 0000000000000000 00000000 f6a5f28e
 //! ```
 //!
-//! `raft-net-tcp/tests/machine.rs` tests the same bytes.
+//! `raft-net-tcp/tests/sans_io_connection.rs` tests the same bytes.
 //!
 //! # Versions
 //!

@@ -106,7 +106,7 @@ impl fmt::Display for Versions {
 pub const UNKNOWN_CLUSTER: [u8; 16] = [0; 16];
 
 /// Formats a cluster id for error and log messages.
-pub(crate) fn cluster_text(cluster: [u8; 16]) -> String {
+pub(crate) fn format_cluster_id(cluster: [u8; 16]) -> String {
     if cluster == UNKNOWN_CLUSTER {
         return "unknown".to_owned();
     }
@@ -149,7 +149,7 @@ impl fmt::Display for ProcessIdentity {
             incarnation,
             boot,
         } = self;
-        let cluster = cluster_text(*cluster);
+        let cluster = format_cluster_id(*cluster);
         write!(
             f,
             "node {node} (cluster {cluster}, incarnation {incarnation:016x}, boot {boot})"
@@ -227,8 +227,8 @@ impl fmt::Debug for Hello {
 
 impl Hello {
     pub(crate) fn encode(&self) -> Bytes {
-        let keep = self.application.len().min(APPLICATION_BYTES_MAX);
-        let mut out = BytesMut::with_capacity(HELLO_FIXED_BYTES + keep);
+        let application_bytes = self.application.len().min(APPLICATION_BYTES_MAX);
+        let mut out = BytesMut::with_capacity(HELLO_FIXED_BYTES + application_bytes);
 
         out.put_u16_le(self.versions.min);
         out.put_u16_le(self.versions.max);
@@ -238,7 +238,7 @@ impl Hello {
         } else {
             0
         });
-        out.put_u16_le(u16::try_from(keep).expect("at most 4096 bytes are kept"));
+        out.put_u16_le(u16::try_from(application_bytes).expect("at most 4096 bytes are kept"));
 
         out.put_slice(&self.identity.cluster);
         out.put_u64_le(self.identity.node);
@@ -250,7 +250,7 @@ impl Hello {
         out.put_u32_le(u32::try_from(self.silence_timeout.as_millis()).unwrap_or(u32::MAX));
         out.put_u32_le(0);
 
-        out.extend(self.application.iter().take(keep));
+        out.extend(self.application.iter().take(application_bytes));
         out.freeze()
     }
 
@@ -367,7 +367,7 @@ pub trait Policy: Send + Sync + 'static {
     /// Accepts or rejects an unauthenticated client: one that uses TLS without a client
     /// certificate. Its application data may contain other credentials. This method is called
     /// before `admit`. By default, such clients are rejected.
-    fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
+    fn admit_unauthenticated(&self, remote: &Hello) -> Result<(), Refusal> {
         let _ = remote;
         let message = "log in with a certificate or a token".into();
         Err(Refusal::WrongCertificate { message })

@@ -20,7 +20,7 @@ use crate::listener::Listener;
 use crate::transport::Security;
 
 /// The capacity of an inbox, in frames.
-const FRAMES_MAX: usize = 256;
+const INBOX_FRAMES_MAX: usize = 256;
 
 /// Receives the frames of all connections of a [`Listener`]. Dropping it closes the listener and
 /// these connections.
@@ -50,7 +50,7 @@ const FRAMES_MAX: usize = 256;
 #[must_use = "the inbox closes its connections as soon as it is dropped"]
 pub struct Inbox {
     frames: mpsc::Receiver<Incoming>,
-    task: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
 /// A frame, and the connection on which it has arrived.
@@ -75,16 +75,19 @@ impl Inbox {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn new(listener: Listener) -> Inbox {
-        let (sender, frames) = mpsc::channel(FRAMES_MAX);
-        let task = tokio::spawn(accept_all(listener, sender));
-        Inbox { frames, task }
+        let (sender, frames) = mpsc::channel(INBOX_FRAMES_MAX);
+        let accept_task = tokio::spawn(accept_loop(listener, sender));
+        Inbox {
+            frames,
+            accept_task,
+        }
     }
 
     /// Waits for frames, and returns those that have arrived: at least 1 and at most 256. The call
     /// is cancel safe: dropping the future loses no frame.
     pub async fn recv_many(&mut self) -> Vec<Incoming> {
         let mut frames = Vec::new();
-        if self.frames.recv_many(&mut frames, FRAMES_MAX).await == 0 {
+        if self.frames.recv_many(&mut frames, INBOX_FRAMES_MAX).await == 0 {
             // The accept loop ends only with its runtime, when this process exits.
             return std::future::pending().await;
         }
@@ -103,7 +106,7 @@ impl Stream for Inbox {
 
 impl Drop for Inbox {
     fn drop(&mut self) {
-        self.task.abort();
+        self.accept_task.abort();
     }
 }
 
@@ -121,7 +124,7 @@ impl Incoming {
     /// # Errors
     /// See [`SendError`], except [`SendError::Full`].
     pub fn reply(&self, kind: u8, body: impl Into<Body>) -> Result<(), SendError> {
-        let queue = &self.sender().queue;
+        let queue = &self.sender().send_queue;
         queue.push_beyond_limits(kind, self.frame.request_id, body.into())
     }
 
@@ -142,13 +145,13 @@ impl Incoming {
     }
 }
 
-async fn accept_all(mut listener: Listener, inbox: mpsc::Sender<Incoming>) {
+async fn accept_loop(mut listener: Listener, inbox: mpsc::Sender<Incoming>) {
     // Dropping the set ends its tasks, which closes their connections.
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             link = listener.accept() => {
-                connections.spawn(forward(link, inbox.clone()));
+                connections.spawn(forward_frames(link, inbox.clone()));
             }
             // The set keeps an ended task until it is joined.
             Some(_) = connections.join_next() => {}
@@ -156,7 +159,7 @@ async fn accept_all(mut listener: Listener, inbox: mpsc::Sender<Incoming>) {
     }
 }
 
-async fn forward(mut link: Link, inbox: mpsc::Sender<Incoming>) {
+async fn forward_frames(mut link: Link, inbox: mpsc::Sender<Incoming>) {
     let origin = Arc::new(Origin {
         hello: link.hello,
         security: link.security,
@@ -165,7 +168,7 @@ async fn forward(mut link: Link, inbox: mpsc::Sender<Incoming>) {
 
     while let Ok(frame) = link.receiver.recv().await {
         // A client that does not read its replies must not fill the memory with more of them.
-        origin.sender.queue.below_limits().await;
+        origin.sender.send_queue.wait_until_below_limits().await;
 
         let origin = origin.clone();
         if inbox.send(Incoming { frame, origin }).await.is_err() {

@@ -16,33 +16,33 @@ mod client;
 mod codec;
 mod config;
 mod connection;
+mod connection_slots;
 mod connection_task;
 mod dial;
-mod early_refusal;
+mod dns_cache;
 mod error;
 mod frame;
 #[cfg(doc)]
 pub mod frame_format;
 mod handshake;
+mod handshake_scheduler;
 mod inbox;
 mod link;
 mod listener;
-mod names;
 mod only_tls;
 mod peer;
 mod peer_log;
 mod receive_queue;
 mod refusal;
 mod send_queue;
-mod slots;
 mod socket;
 mod sync;
 mod system;
 #[cfg(feature = "tls")]
 pub mod tls;
+mod tls_mismatch;
 mod transport;
 mod tunnel;
-mod turns;
 
 pub use client::Client;
 pub use config::{Backoff, NetworkConfig, NetworkConfigError, RoleConfig};

@@ -42,12 +42,12 @@ pub struct Link {
 /// Sends frames on a connection. Clones are cheap, and do not keep the connection open.
 #[derive(Clone, Debug)]
 pub struct Sender {
-    pub(crate) queue: Arc<SendQueue>,
+    pub(crate) send_queue: Arc<SendQueue>,
 }
 
 impl Sender {
-    pub(crate) fn new(queue: Arc<SendQueue>) -> Sender {
-        Sender { queue }
+    pub(crate) fn new(send_queue: Arc<SendQueue>) -> Sender {
+        Sender { send_queue }
     }
 
     /// Queues a frame without waiting. All queued frames are sent with one write.
@@ -60,7 +60,7 @@ impl Sender {
         request_id: u64,
         body: impl Into<Body>,
     ) -> Result<(), SendError> {
-        self.queue.push(kind, request_id, body.into())
+        self.send_queue.push(kind, request_id, body.into())
     }
 
     /// Queues a frame, and waits while the queue is full. If the future is dropped while it waits,
@@ -74,30 +74,30 @@ impl Sender {
         request_id: u64,
         body: impl Into<Body>,
     ) -> Result<(), SendError> {
-        self.queue
+        self.send_queue
             .push_when_ready(kind, request_id, body.into())
             .await
     }
 
     /// Closes the connection after all queued frames are sent.
     pub fn close(&self) {
-        self.queue.close();
+        self.send_queue.close();
     }
 
     /// Like [`close`](Self::close), but tells the other side why.
     pub fn close_with(&self, refusal: Refusal) {
-        self.queue.close_with(refusal);
+        self.send_queue.close_with(refusal);
     }
 
     /// Whether either side has closed the connection.
     pub fn is_closed(&self) -> bool {
-        self.queue.is_closed()
+        self.send_queue.is_closed()
     }
 
     /// The request ids of the frames that were never sent, oldest first. The list is final once the
     /// connection is closed. All other frames may have been sent.
     pub fn unsent(&self) -> Vec<u64> {
-        self.queue.unsent()
+        self.send_queue.unsent_request_ids()
     }
 }
 
@@ -107,9 +107,9 @@ impl Sender {
 #[must_use = "the connection closes as soon as its receiver is dropped"]
 pub struct Receiver {
     receive_queue: Arc<ReceiveQueue>,
-    queue: Arc<SendQueue>,
+    send_queue: Arc<SendQueue>,
     /// Received frames that are buffered for the next calls of [`Receiver::recv`].
-    batch: VecDeque<Frame>,
+    buffered_frames: VecDeque<Frame>,
 }
 
 impl Receiver {
@@ -120,8 +120,8 @@ impl Receiver {
     /// The close reason, after the last frame and on each later call.
     pub async fn recv_many(&mut self) -> Result<Vec<Frame>, CloseReason> {
         // First return the frames that `recv` has left over from an earlier batch.
-        if !self.batch.is_empty() {
-            return Ok(std::mem::take(&mut self.batch).into());
+        if !self.buffered_frames.is_empty() {
+            return Ok(std::mem::take(&mut self.buffered_frames).into());
         }
         poll_fn(|cx| self.receive_queue.poll_take(cx)).await
     }
@@ -136,10 +136,10 @@ impl Receiver {
 
     fn poll_recv(&mut self, context: &Context<'_>) -> Poll<Result<Frame, CloseReason>> {
         loop {
-            if let Some(frame) = self.batch.pop_front() {
+            if let Some(frame) = self.buffered_frames.pop_front() {
                 return Poll::Ready(Ok(frame));
             }
-            self.batch = ready!(self.receive_queue.poll_take(context))?.into();
+            self.buffered_frames = ready!(self.receive_queue.poll_take(context))?.into();
         }
     }
 
@@ -161,12 +161,12 @@ impl Stream for Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.queue.close();
+        self.send_queue.close();
     }
 }
 
 /// A connection after the handshake, before it has a task.
-pub(crate) struct Opened {
+pub(crate) struct EstablishedConnection {
     pub(crate) task: ConnectionTask,
     pub(crate) hello: Hello,
     pub(crate) remote: SocketAddr,
@@ -174,22 +174,22 @@ pub(crate) struct Opened {
 }
 
 /// Closes both queues of a link when its task ends, also if its runtime drops the task.
-struct EndOfTask {
-    queue: Arc<SendQueue>,
+struct CloseQueuesOnDrop {
+    send_queue: Arc<SendQueue>,
     receive_queue: Arc<ReceiveQueue>,
 }
 
-impl EndOfTask {
+impl CloseQueuesOnDrop {
     /// Closes both queues. If they are already closed, the first reason is kept.
     fn close(&self, reason: CloseReason) {
         // The send queue is closed first, so that the list of unsent frames is final once the
         // reason is visible.
-        self.queue.close();
+        self.send_queue.close();
         self.receive_queue.close(reason);
     }
 }
 
-impl Drop for EndOfTask {
+impl Drop for CloseQueuesOnDrop {
     fn drop(&mut self) {
         self.close(CloseReason::Local);
     }
@@ -198,59 +198,59 @@ impl Drop for EndOfTask {
 /// Spawns the task of a connection, and returns its [`Link`]. The task ends at once when the future
 /// `replaced` completes. That future is dropped only after the socket is closed.
 pub(crate) fn spawn(
-    opened: Opened,
+    established: EstablishedConnection,
     limits: &RoleConfig,
     replaced: impl Future<Output = ()> + Send + 'static,
 ) -> Link {
-    let Opened {
+    let EstablishedConnection {
         mut task,
         hello,
         remote,
         security,
-    } = opened;
+    } = established;
 
     // A full send queue rejects frames, because the caller can wait or give up.
-    let queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
+    let send_queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
     let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
 
     // The other side's frame size limit is known now. A larger frame fails when it is queued.
-    let agreed = task.connection().agreed();
-    queue.set_body_bytes_max(agreed.send_bytes_max);
+    let negotiated = task.connection().negotiated();
+    send_queue.set_body_bytes_max(negotiated.send_bytes_max);
 
-    let version = agreed.version;
+    let version = negotiated.version;
     let link = Link {
         version,
         remote,
         security,
-        sender: Sender::new(queue.clone()),
+        sender: Sender::new(send_queue.clone()),
         receiver: Receiver {
             receive_queue: receive_queue.clone(),
-            queue: queue.clone(),
-            batch: VecDeque::new(),
+            send_queue: send_queue.clone(),
+            buffered_frames: VecDeque::new(),
         },
         hello,
     };
 
-    let who = link.hello.identity;
+    let identity = link.hello.identity;
     let role = link.hello.role;
-    debug!(%remote, %role, %who, version, "connected");
+    debug!(%remote, %role, who = %identity, version, "connected");
 
-    let end = EndOfTask {
-        queue,
+    let guard = CloseQueuesOnDrop {
+        send_queue,
         receive_queue,
     };
     tokio::spawn(async move {
         let mut replaced = pin!(replaced);
-        let delivery = Delivery::Queue(end.receive_queue.clone());
+        let delivery = Delivery::Queue(guard.receive_queue.clone());
         let reason = tokio::select! {
             biased;
-            reason = task.run(&end.queue, &delivery) => reason,
+            reason = task.run(&guard.send_queue, &delivery) => reason,
             () = &mut replaced => CloseReason::Replaced,
         };
 
-        debug!(%remote, %role, %who, %reason, "disconnected");
+        debug!(%remote, %role, who = %identity, %reason, "disconnected");
         let is_replaced = reason == CloseReason::Replaced;
-        end.close(reason);
+        guard.close(reason);
 
         // A replaced connection is closed at once. Any other socket stays open for a while, and
         // counts towards the limits until `replaced` is dropped.

@@ -26,31 +26,31 @@ use tracing::{debug, info, warn};
 
 use crate::config::NetworkConfig;
 use crate::connection::Connection;
+use crate::connection_slots::{ConnectionSlots, Slot};
 use crate::connection_task::ConnectionTask;
 use crate::error::{BindError, CloseReason};
 use crate::handshake::{Hello, Local, Policy, Role};
-use crate::link::{self, Link, Opened};
+use crate::handshake_scheduler::HandshakeScheduler;
+use crate::link::{self, EstablishedConnection, Link};
 use crate::refusal::Refusal;
-use crate::slots::{Slot, Slots};
-use crate::socket::{Progress, Socket};
+use crate::socket::{SilenceTimer, Socket};
 use crate::sync::lock;
 use crate::transport::{Plain, Secured, Security, Transport, node_name};
 use crate::tunnel::Tunnel;
-use crate::turns::Turns;
 
 /// The maximum number of established connections that wait for [`Listener::accept`].
-const BACKLOG: usize = 128;
+const ACCEPT_BACKLOG: usize = 128;
 
 /// The silence after which a handshake may be aborted if too many are pending. An honest dialer
 /// responds within a round trip, even from the other end of the world.
-const SILENCE_MAX: Duration = Duration::from_millis(500);
+const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// The delay after `accept` fails, usually because the process has too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The number of refused connections per [`LOG_WINDOW`] that are logged at level info. Further ones
 /// are logged at level debug.
-const LOGGED_MAX: u32 = 20;
+const LOGGED_REFUSALS_MAX: u32 = 20;
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
 /// Accepts connections on one address. Dropping it closes the socket, but not the accepted
@@ -58,10 +58,10 @@ const LOG_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 #[must_use = "the listener closes its port as soon as it is dropped"]
 pub struct Listener {
-    links: mpsc::Receiver<Accepted>,
+    accepted_connections: mpsc::Receiver<AcceptedConnection>,
     local_addr: SocketAddr,
     acceptor: Arc<Acceptor>,
-    task: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
 /// The handshake counters of a listener.
@@ -77,12 +77,12 @@ pub struct ListenerStats {
 }
 
 /// A connection that has completed its handshake, with its slot in the quota.
-type Accepted = (Opened, Slot);
+type AcceptedConnection = (EstablishedConnection, Slot);
 
 /// A handshake in progress, which the listener can abort if the other side stays silent.
-struct Pending {
+struct PendingHandshake {
     task: AbortHandle,
-    progress: Arc<Progress>,
+    silence_timer: Arc<SilenceTimer>,
 }
 
 /// The state that a listener shares with its accept loop and its handshake tasks.
@@ -91,53 +91,53 @@ struct Acceptor {
     transport: Arc<dyn Transport>,
     local: Box<dyn Fn() -> Local + Send + Sync>,
     policy: Box<dyn Policy>,
-    http: Option<mpsc::Sender<Secured>>,
-    slots: Slots,
-    turns: Turns,
+    http_sender: Option<mpsc::Sender<Secured>>,
+    slots: ConnectionSlots,
+    handshake_scheduler: HandshakeScheduler,
     /// One permit for each accepted connection.
-    sockets: Arc<Semaphore>,
-    pending: Mutex<BTreeMap<u64, Pending>>,
+    socket_permits: Arc<Semaphore>,
+    pending_handshakes: Mutex<BTreeMap<u64, PendingHandshake>>,
     /// Notified when a handshake ends.
-    slot_freed: Notify,
+    handshake_slot_freed: Notify,
     accepted: AtomicU64,
     refused: AtomicU64,
     displaced: AtomicU64,
-    logged: Mutex<LogWindow>,
+    refusal_log_window: Mutex<RefusalLogWindow>,
 }
 
 /// Counts the refused connections within [`LOG_WINDOW`].
 #[derive(Default)]
-struct LogWindow {
-    since: Option<Instant>,
+struct RefusalLogWindow {
+    started_at: Option<Instant>,
     refusals: u32,
 }
 
 impl Acceptor {
     /// Removes a handshake that has ended, and wakes the accept loop if it waits for a slot.
-    fn ended(&self, id: u64) {
-        lock(&self.pending).remove(&id);
-        self.slot_freed.notify_one();
+    fn remove_pending_handshake(&self, id: u64) {
+        lock(&self.pending_handshakes).remove(&id);
+        self.handshake_slot_freed.notify_one();
     }
 
     /// Waits until a further handshake may begin. If too many are pending, aborts the handshake
     /// that has been silent for longest, once it reaches [`HANDSHAKE_SILENCE_MAX`].
-    async fn free_a_slot(&self) {
-        while lock(&self.pending).len() >= self.config.pending_handshakes_max {
+    async fn wait_for_handshake_slot(&self) {
+        while lock(&self.pending_handshakes).len() >= self.config.pending_handshakes_max {
             // First let the handshakes read what has arrived. Otherwise, time that they have waited
             // for this thread would count as silence.
             yield_now().await;
 
             let silence = {
-                let mut pending = lock(&self.pending);
+                let mut pending = lock(&self.pending_handshakes);
                 let longest_silence = pending
                     .iter()
-                    .map(|(&id, handshake)| (handshake.progress.silence(), id))
+                    .map(|(&id, handshake)| (handshake.silence_timer.silence(), id))
                     .max();
                 let Some((silence, id)) = longest_silence else {
                     return;
                 };
 
-                if silence >= SILENCE_MAX {
+                if silence >= HANDSHAKE_SILENCE_MAX {
                     if let Some(silent) = pending.remove(&id) {
                         silent.task.abort();
                     }
@@ -149,8 +149,8 @@ impl Acceptor {
             };
 
             let _ = timeout(
-                SILENCE_MAX.saturating_sub(silence),
-                self.slot_freed.notified(),
+                HANDSHAKE_SILENCE_MAX.saturating_sub(silence),
+                self.handshake_slot_freed.notified(),
             )
             .await;
         }
@@ -158,7 +158,7 @@ impl Acceptor {
 
     /// Counts and logs a refused connection. Logging is rate-limited, so that repeated attempts do
     /// not fill the disk.
-    fn refused(&self, remote: SocketAddr, reason: &CloseReason) {
+    fn record_refusal(&self, remote: SocketAddr, reason: &CloseReason) {
         self.refused.fetch_add(1, Ordering::Relaxed);
 
         // An early close is normal: gRPC clients try several nodes at once, and port scanners also
@@ -167,17 +167,17 @@ impl Acceptor {
             return debug!(%remote, "the other side has left before the end of the handshake");
         }
 
-        let mut logged = lock(&self.logged);
-        if logged
-            .since
+        let mut window = lock(&self.refusal_log_window);
+        if window
+            .started_at
             .is_none_or(|since| since.elapsed() >= LOG_WINDOW)
         {
-            logged.since = Some(Instant::now());
-            logged.refusals = 0;
+            window.started_at = Some(Instant::now());
+            window.refusals = 0;
         }
-        logged.refusals = logged.refusals.saturating_add(1);
+        window.refusals = window.refusals.saturating_add(1);
 
-        if logged.refusals <= LOGGED_MAX {
+        if window.refusals <= LOGGED_REFUSALS_MAX {
             info!(%remote, %reason, "connection refused");
         } else {
             debug!(%remote, %reason, "connection refused (repeated often)");
@@ -203,11 +203,11 @@ impl Listener {
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,
     ) -> Result<Listener, BindError> {
-        let failed = |source| BindError::Io {
+        let bind_error = |source| BindError::Io {
             address: format!("{address:?}"),
             source,
         };
-        let socket = TcpListener::bind(&address).await.map_err(failed)?;
+        let socket = TcpListener::bind(&address).await.map_err(bind_error)?;
         Listener::from_tcp(socket, config, Arc::new(Plain), local, policy, None)
     }
 
@@ -227,7 +227,14 @@ impl Listener {
         policy: impl Policy,
         http: Option<mpsc::Sender<Secured>>,
     ) -> Result<Listener, BindError> {
-        Listener::start(Source::Tcp(socket), config, transport, local, policy, http)
+        Listener::start(
+            ConnectionSource::Tcp(socket),
+            config,
+            transport,
+            local,
+            policy,
+            http,
+        )
     }
 
     /// Like [`bind`](Listener::bind), for the tunnels that the application has accepted.
@@ -243,7 +250,7 @@ impl Listener {
         policy: impl Policy,
     ) -> Result<Listener, BindError> {
         Listener::start(
-            Source::Tunnels(tunnels),
+            ConnectionSource::Tunnels(tunnels),
             config,
             transport,
             local,
@@ -253,12 +260,12 @@ impl Listener {
     }
 
     fn start(
-        source: Source,
+        source: ConnectionSource,
         config: NetworkConfig,
         transport: Arc<dyn Transport>,
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,
-        http: Option<mpsc::Sender<Secured>>,
+        http_sender: Option<mpsc::Sender<Secured>>,
     ) -> Result<Listener, BindError> {
         config.validate()?;
         let local_addr = source.local_addr().map_err(|source| BindError::Io {
@@ -269,29 +276,29 @@ impl Listener {
         // `Semaphore::new` panics above `MAX_PERMITS`.
         let sockets_max = config.sockets_max.min(Semaphore::MAX_PERMITS);
         let acceptor = Arc::new(Acceptor {
-            sockets: Arc::new(Semaphore::new(sockets_max)),
-            slots: Slots::new(&config),
-            turns: Turns::default(),
+            socket_permits: Arc::new(Semaphore::new(sockets_max)),
+            slots: ConnectionSlots::new(&config),
+            handshake_scheduler: HandshakeScheduler::default(),
             config: Arc::new(config),
             transport,
             local: Box::new(local),
             policy: Box::new(policy),
-            http,
-            pending: Mutex::default(),
-            slot_freed: Notify::new(),
+            http_sender,
+            pending_handshakes: Mutex::default(),
+            handshake_slot_freed: Notify::new(),
             accepted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             displaced: AtomicU64::new(0),
-            logged: Mutex::default(),
+            refusal_log_window: Mutex::default(),
         });
 
-        let (sender, links) = mpsc::channel(BACKLOG);
-        let task = tokio::spawn(accept_all(acceptor.clone(), sender, source));
+        let (sender, accepted_connections) = mpsc::channel(ACCEPT_BACKLOG);
+        let accept_task = tokio::spawn(accept_loop(acceptor.clone(), sender, source));
         Ok(Listener {
-            links,
+            accepted_connections,
             local_addr,
             acceptor,
-            task,
+            accept_task,
         })
     }
 
@@ -303,7 +310,8 @@ impl Listener {
 
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Link> {
         loop {
-            let Some((mut opened, slot)) = ready!(self.links.poll_recv(context)) else {
+            let Some((mut opened, slot)) = ready!(self.accepted_connections.poll_recv(context))
+            else {
                 // The accept loop ends only with its runtime, when this process exits.
                 return Poll::Pending;
             };
@@ -312,7 +320,7 @@ impl Listener {
             match opened.task.enter_runtime() {
                 Ok(()) => {
                     let limits = self.acceptor.config.role(opened.hello.role);
-                    return Poll::Ready(link::spawn(opened, limits, slot.taken()));
+                    return Poll::Ready(link::spawn(opened, limits, slot.wait_until_replaced()));
                 }
                 Err(error) => debug!(%remote, %error, "a connection could not be passed on"),
             }
@@ -321,8 +329,8 @@ impl Listener {
 
     /// Closes the listener, as dropping does, and waits until its address is free.
     pub async fn close(mut self) {
-        self.task.abort();
-        let _ = (&mut self.task).await;
+        self.accept_task.abort();
+        let _ = (&mut self.accept_task).await;
     }
 
     /// The address of the socket. Use it to learn the port after binding port 0.
@@ -351,43 +359,43 @@ impl Stream for Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.abort();
-        for handshake in lock(&self.acceptor.pending).values() {
+        self.accept_task.abort();
+        for handshake in lock(&self.acceptor.pending_handshakes).values() {
             handshake.task.abort();
         }
     }
 }
 
 /// Where the connections of a listener come from.
-enum Source {
+enum ConnectionSource {
     Tcp(TcpListener),
     Tunnels(mpsc::Receiver<Tunnel>),
 }
 
-impl Drop for Source {
+impl Drop for ConnectionSource {
     fn drop(&mut self) {
-        if let Source::Tcp(socket) = self {
+        if let ConnectionSource::Tcp(socket) = self {
             crate::system::stop_listening(socket);
         }
     }
 }
 
-impl Source {
+impl ConnectionSource {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
-            Source::Tcp(socket) => socket.local_addr(),
-            Source::Tunnels(_) => Ok(Tunnel::NO_ADDRESS),
+            ConnectionSource::Tcp(socket) => socket.local_addr(),
+            ConnectionSource::Tunnels(_) => Ok(Tunnel::NO_ADDRESS),
         }
     }
 
     /// Waits for a connection. Returns it with the address of the other side.
     async fn next(&mut self) -> (Socket, SocketAddr) {
         match self {
-            Source::Tcp(socket) => {
-                let (stream, remote) = next_connection(socket).await;
+            ConnectionSource::Tcp(socket) => {
+                let (stream, remote) = accept_tcp(socket).await;
                 (stream.into(), remote)
             }
-            Source::Tunnels(tunnels) => match tunnels.recv().await {
+            ConnectionSource::Tunnels(tunnels) => match tunnels.recv().await {
                 Some(tunnel) => (tunnel.into(), Tunnel::NO_ADDRESS),
                 None => std::future::pending().await,
             },
@@ -397,39 +405,49 @@ impl Source {
 
 /// Accepts connections, and spawns a handshake task for each. `source` is the last parameter, so
 /// that it is dropped before the channels: when they close, the port is already free.
-async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, mut source: Source) {
+async fn accept_loop(
+    acceptor: Arc<Acceptor>,
+    accepted_connections: mpsc::Sender<AcceptedConnection>,
+    mut source: ConnectionSource,
+) {
     for id in 0.. {
         let (socket, remote) = source.next().await;
-        let Ok(slot) = acceptor.sockets.clone().try_acquire_owned() else {
+        let Ok(permit) = acceptor.socket_permits.clone().try_acquire_owned() else {
             // Dropping the connection closes it.
-            acceptor.refused(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));
+            acceptor.record_refusal(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));
             continue;
         };
 
         // During this wait, further connections stay in the kernel's accept backlog.
-        acceptor.free_a_slot().await;
-        let progress = Arc::new(Progress::new());
-        let socket = socket.accepted(progress.clone(), slot);
+        acceptor.wait_for_handshake_slot().await;
+        let silence_timer = Arc::new(SilenceTimer::new());
+        let socket = socket.into_accepted(silence_timer.clone(), permit);
 
-        let mut pending = lock(&acceptor.pending);
+        let mut pending = lock(&acceptor.pending_handshakes);
         // Spawn the task under the lock. Otherwise it could remove itself from the map before it is
         // added.
-        let task = tokio::spawn(handshake(
+        let task = tokio::spawn(run_handshake(
             id,
             socket,
-            progress.clone(),
+            silence_timer.clone(),
             remote,
             acceptor.clone(),
-            links.clone(),
+            accepted_connections.clone(),
         ))
         .abort_handle();
-        pending.insert(id, Pending { task, progress });
+        pending.insert(
+            id,
+            PendingHandshake {
+                task,
+                silence_timer,
+            },
+        );
     }
 }
 
 /// Accepts the next TCP connection. Errors never end a listener, because the next connection may
 /// succeed.
-async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
+async fn accept_tcp(socket: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match socket.accept().await {
             // Disable Nagle's algorithm: small frames are urgent, and senders already batch them.
@@ -443,20 +461,20 @@ async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
                 warn!(%error, "cannot accept connections; trying again (check the limit on open files)");
                 // An immediate retry would most likely fail again, in a loop that takes all CPU
                 // time.
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Secures an accepted socket. Then passes it to the HTTP server, or exchanges hellos on it.
-async fn handshake(
+async fn run_handshake(
     id: u64,
     mut socket: Socket,
-    progress: Arc<Progress>,
+    silence_timer: Arc<SilenceTimer>,
     remote: SocketAddr,
     acceptor: Arc<Acceptor>,
-    links: mpsc::Sender<Accepted>,
+    accepted_connections: mpsc::Sender<AcceptedConnection>,
 ) {
     let limit = acceptor.config.handshake_timeout;
     // The timeout for TLS and the hello together starts at the first byte. If no byte arrives, or
@@ -465,34 +483,38 @@ async fn handshake(
 
     let start = Instant::now();
     let securing = acceptor.transport.accept(socket);
-    let scheduled = acceptor.turns.share(remote.ip(), &progress, securing);
+    let scheduled = acceptor
+        .handshake_scheduler
+        .run_fairly(remote.ip(), &silence_timer, securing);
     let secured = match timeout(limit, scheduled).await {
         Ok(Ok(secured)) => Ok(secured),
-        Ok(Err(error)) => Err(CloseReason::of_transport(&error)),
+        Ok(Err(error)) => Err(CloseReason::from_transport_error(&error)),
         Err(_) => Err(CloseReason::HandshakeTimeout { after: limit }),
     };
 
-    match (secured, &acceptor.http) {
+    match (secured, &acceptor.http_sender) {
         (Ok(secured), Some(http)) if secured.http => {
             // While the channel is full, the connection counts as a pending handshake, so the
             // number of waiting connections is bounded. If the receiver is gone, the connection is
             // dropped, which closes it.
             let _ = http.send(secured).await;
         }
-        (Ok(secured), _) => greet(id, secured, remote, &acceptor, &links, start).await,
-        (Err(reason), _) => acceptor.refused(remote, &reason),
+        (Ok(secured), _) => {
+            exchange_hellos(id, secured, remote, &acceptor, &accepted_connections, start).await;
+        }
+        (Err(reason), _) => acceptor.record_refusal(remote, &reason),
     }
 
-    acceptor.ended(id);
+    acceptor.remove_pending_handshake(id);
 }
 
 /// Exchanges hellos on a secured connection, and queues it for [`Listener::accept`] if admitted.
-async fn greet(
+async fn exchange_hellos(
     id: u64,
     secured: Secured,
     remote: SocketAddr,
     acceptor: &Acceptor,
-    links: &mpsc::Sender<Accepted>,
+    accepted_connections: &mpsc::Sender<AcceptedConnection>,
     start: Instant,
 ) {
     let Secured {
@@ -501,8 +523,8 @@ async fn greet(
 
     let connection = Connection::accept(acceptor.config.clone(), Duration::ZERO);
     let mut task = ConnectionTask::new(stream, connection, start);
-    let outcome = match task.hello().await {
-        Ok(hello) => decide(&mut task, acceptor, &security, hello),
+    let outcome = match task.wait_for_hello().await {
+        Ok(hello) => admit_connection(&mut task, acceptor, &security, hello),
         Err(reason) => Err(reason),
     };
 
@@ -512,20 +534,20 @@ async fn greet(
             task.flush().await;
 
             // The handshake is no longer pending, so a new connection cannot displace it.
-            acceptor.ended(id);
+            acceptor.remove_pending_handshake(id);
             acceptor.accepted.fetch_add(1, Ordering::Relaxed);
 
-            let opened = Opened {
+            let opened = EstablishedConnection {
                 task,
                 hello,
                 remote,
                 security,
             };
             // If the listener was dropped, this drops the connection, which closes it.
-            let _ = links.send((opened, slot)).await;
+            let _ = accepted_connections.send((opened, slot)).await;
         }
         Err(reason) => {
-            acceptor.refused(remote, &reason);
+            acceptor.record_refusal(remote, &reason);
             // The handshake stays pending while the other side reads the reason, so that many
             // refused connections stay within the limit.
             task.linger().await;
@@ -548,7 +570,7 @@ fn check_certificate(
     if hello.role == Role::Client {
         return match security.certificate {
             Some(_) => Ok(()),
-            None => policy.admit_stranger(hello),
+            None => policy.admit_unauthenticated(hello),
         };
     }
 
@@ -565,7 +587,7 @@ fn check_certificate(
 }
 
 /// Checks the certificate, asks the policy, takes a slot, and queues our hello or the refusal.
-fn decide(
+fn admit_connection(
     task: &mut ConnectionTask,
     acceptor: &Acceptor,
     security: &Security,
@@ -584,7 +606,7 @@ fn decide(
         // Ask the policy before taking a slot, so that a refused node cannot replace the connection
         // of another process.
         policy.admit(hello)?;
-        slot = Some(acceptor.slots.take(hello, policy, &acceptor.config)?);
+        slot = Some(acceptor.slots.acquire(hello, policy, &acceptor.config)?);
         Ok(())
     };
 
@@ -606,12 +628,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_duplicate_in_a_child_process_does_not_keep_the_address() {
+    async fn dropped_listener_stops_listening_despite_a_duplicated_socket() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let duplicate = socket.as_fd().try_clone_to_owned().unwrap();
         assert_eq!(socket_acceptconn(&duplicate), Ok(true));
 
-        drop(Source::Tcp(socket));
+        drop(ConnectionSource::Tcp(socket));
 
         assert_eq!(socket_acceptconn(&duplicate), Ok(false));
     }

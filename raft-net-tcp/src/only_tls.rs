@@ -7,11 +7,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::early_refusal::refuse_frames;
 use crate::error::{CloseReason, ConnectError};
 use crate::handshake::PREAMBLE;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
+use crate::tls_mismatch::refuse_with_close_frame;
 use crate::transport::{Secured, Security, Transport};
 
 /// Wraps a transport, and requires TLS while a condition holds. During that time, it neither opens
@@ -60,7 +60,7 @@ impl Transport for OnlyTls {
         const PREAMBLE_FIRST_BYTE: u8 = PREAMBLE[0];
         let first = socket.first_byte().await?;
         if first == Some(PREAMBLE_FIRST_BYTE) && self.needs_tls() {
-            return Err(refuse_frames(socket, Refusal::TlsOnly).await);
+            return Err(refuse_with_close_frame(socket, Refusal::TlsOnly).await);
         }
         self.transport.accept(socket).await
     }
@@ -81,9 +81,9 @@ impl Transport for OnlyTls {
         }
 
         let mut needs_tls = self.needs_tls.clone();
-        let is_gone = needs_tls.wait_for(|needs_tls| *needs_tls).await.is_err();
+        let is_sender_dropped = needs_tls.wait_for(|needs_tls| *needs_tls).await.is_err();
         // The sender was dropped, so TLS can never become required.
-        if is_gone {
+        if is_sender_dropped {
             std::future::pending::<()>().await;
         }
     }
@@ -97,7 +97,7 @@ mod tests {
     use crate::transport::Plain;
 
     #[tokio::test]
-    async fn connections_without_tls_end_when_tls_is_needed() {
+    async fn plaintext_connections_end_when_tls_becomes_required() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connect = || async { Socket::from(TcpStream::connect(address).await.unwrap()) };

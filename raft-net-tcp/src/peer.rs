@@ -14,11 +14,11 @@ use tracing::{debug, info, warn};
 use crate::config::{Backoff, NetworkConfigError};
 use crate::connection_task::{ConnectionTask, Delivery};
 use crate::dial::Dial;
+use crate::dns_cache::DNS_CACHE;
 use crate::error::{CloseReason, ConnectError, SendError};
 use crate::frame::Body;
 use crate::handshake::{Hello, Role};
-use crate::link::Opened;
-use crate::names::NAMES;
+use crate::link::EstablishedConnection;
 use crate::peer_log::{PeerLog, STABLE_AFTER};
 use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
@@ -118,12 +118,12 @@ impl Peer {
         // Validate now, because the background task could only fail on every attempt.
         dial.config.validate()?;
 
-        let (address, dialled) = watch::channel(address.into());
+        let (address, address_receiver) = watch::channel(address.into());
         let mut bulk_dial = dial.clone();
         bulk_dial.role = Role::PeerBulk;
-        let main = Task::new(dial, overflow, dialled.clone(), seed);
+        let main = Reconnector::new(dial, overflow, address_receiver.clone(), seed);
         // The receiver needs bulk frames in order, so a full queue rejects new ones.
-        let mut bulk = Task::new(bulk_dial, Overflow::Reject, dialled, seed);
+        let mut bulk = Reconnector::new(bulk_dial, Overflow::Reject, address_receiver, seed);
 
         let (wants_bulk, mut is_wanted) = watch::channel(false);
         let peer = Peer {
@@ -131,11 +131,11 @@ impl Peer {
             bulk_queue: bulk.queue.clone(),
             wants_bulk,
             address,
-            status: main.statuses.subscribe(),
-            bulk_status: bulk.statuses.subscribe(),
+            status: main.status_sender.subscribe(),
+            bulk_status: bulk.status_sender.subscribe(),
         };
 
-        bulk.main = Some(peer.status());
+        bulk.main_status = Some(peer.status());
         tokio::spawn(main.run());
         tokio::spawn(async move {
             // An error means that the `Peer` was dropped.
@@ -208,7 +208,7 @@ impl Peer {
     /// [`PeerInfo::remote`] from before a restart. This process uses it until a lookup of that name
     /// succeeds.
     pub fn seed_name_cache(&self, resolved: SocketAddr) {
-        NAMES.seed(&self.address.borrow(), resolved);
+        DNS_CACHE.seed(&self.address.borrow(), resolved);
     }
 
     /// Subscribes to the status of the main connection.
@@ -238,7 +238,7 @@ impl Peer {
 
     /// The number of frames that were accepted but not sent.
     pub fn dropped_frames(&self) -> u64 {
-        self.queue.dropped() + self.bulk_queue.dropped()
+        self.queue.dropped_frames() + self.bulk_queue.dropped_frames()
     }
 }
 
@@ -249,34 +249,39 @@ impl Drop for Peer {
     }
 }
 
-type Connected = (ConnectionTask, PeerInfo);
+type PeerConnection = (ConnectionTask, PeerInfo);
 
 /// The background task that keeps one connection of a [`Peer`] open: the main or the bulk one.
-struct Task {
+struct Reconnector {
     dial: Dial,
     queue: Arc<SendQueue>,
     address: watch::Receiver<String>,
-    statuses: watch::Sender<PeerStatus>,
-    pause: Pause,
+    status_sender: watch::Sender<PeerStatus>,
+    retry_delay: RetryDelay,
     /// The timeout of the next connection attempt.
     connect_timeout: Duration,
     log: PeerLog,
     /// The status of the main connection, which reports outages. Only the bulk task has it.
-    main: Option<watch::Receiver<PeerStatus>>,
+    main_status: Option<watch::Receiver<PeerStatus>>,
 }
 
-impl Task {
-    fn new(dial: Dial, overflow: Overflow, address: watch::Receiver<String>, seed: u64) -> Task {
-        Task {
+impl Reconnector {
+    fn new(
+        dial: Dial,
+        overflow: Overflow,
+        address: watch::Receiver<String>,
+        seed: u64,
+    ) -> Reconnector {
+        Reconnector {
             // The queue outlives each connection, so frames can be queued before the first one
             // exists.
             queue: Arc::new(SendQueue::new(dial.config.role(dial.role), overflow)),
             address,
-            statuses: watch::Sender::default(),
-            pause: Pause::new(dial.config.backoff.clone(), seed),
+            status_sender: watch::Sender::default(),
+            retry_delay: RetryDelay::new(dial.config.backoff.clone(), seed),
             connect_timeout: dial.config.connect_timeout,
             log: PeerLog::default(),
-            main: None,
+            main_status: None,
             dial,
         }
     }
@@ -284,11 +289,11 @@ impl Task {
     async fn run(mut self) {
         while let Some(address) = self.next_address().await {
             let attempt = tokio::select! {
-                attempt = attempt(&self.dial, &address, &mut self.connect_timeout) => attempt,
+                attempt = connect_with_adaptive_timeout(&self.dial, &address, &mut self.connect_timeout) => attempt,
                 changed = self.address.changed() => match changed {
                     Ok(()) => {
                         // Earlier failures say nothing about a new address.
-                        self.log.moved();
+                        self.log.reset();
                         self.connect_timeout = self.dial.config.connect_timeout;
                         continue;
                     }
@@ -299,22 +304,22 @@ impl Task {
 
             let error = match attempt {
                 Ok((mut task, info)) => {
-                    let since = Instant::now();
+                    let connected_at = Instant::now();
                     let remote = info.remote;
-                    let end = self.connected(&mut task, info).await;
-                    let reason = self.close(task, end).await;
+                    let cause = self.run_connection(&mut task, info).await;
+                    let reason = self.close_connection(task, cause).await;
                     // After a short connection, the backoff keeps growing. Otherwise a node that
                     // accepts and then refuses would be redialed at the highest rate.
-                    if since.elapsed() >= self.dial.config.backoff.max {
-                        self.pause.reset();
+                    if connected_at.elapsed() >= self.dial.config.backoff.max {
+                        self.retry_delay.reset();
                     }
                     PeerError::Closed { remote, reason }
                 }
                 Err(error) => error.into(),
             };
 
-            self.failed(&address, error);
-            if self.wait().await.is_err() {
+            self.handle_failure(&address, error);
+            if self.wait_before_retry().await.is_err() {
                 return;
             }
         }
@@ -323,7 +328,7 @@ impl Task {
     /// Returns the address for the next attempt. The connection for bulk data first waits for the
     /// main connection. Returns `None` if the `Peer` was dropped.
     async fn next_address(&mut self) -> Option<String> {
-        if let Some(main) = &mut self.main {
+        if let Some(main) = &mut self.main_status {
             while main.borrow_and_update().connected.is_none() {
                 main.changed().await.ok()?;
                 if main.borrow().connected.is_none() {
@@ -338,26 +343,30 @@ impl Task {
     }
 
     /// Uses a connection until it is closed, or must be replaced by one to another address.
-    async fn connected(&mut self, task: &mut ConnectionTask, info: PeerInfo) -> End {
+    async fn run_connection(
+        &mut self,
+        task: &mut ConnectionTask,
+        info: PeerInfo,
+    ) -> DisconnectCause {
         let info = Arc::new(info);
         let remote = info.remote;
         let version = info.version;
         let role = self.dial.role;
-        let who = info.hello.identity;
+        let identity = info.hello.identity;
 
-        let is_news = self.log.connected(Instant::now());
-        if self.main.is_some() {
-            debug!(%remote, %role, %who, version, "peer connected");
-        } else if is_news {
-            info!(%remote, %role, %who, version, "peer connected");
+        let should_log = self.log.record_connected(Instant::now());
+        if self.main_status.is_some() {
+            debug!(%remote, %role, who = %identity, version, "peer connected");
+        } else if should_log {
+            info!(%remote, %role, who = %identity, version, "peer connected");
         } else {
-            debug!(%remote, %role, %who, version, "peer connected, but the previous connections were unstable");
+            debug!(%remote, %role, who = %identity, version, "peer connected, but the previous connections were unstable");
         }
 
         // The process at the other end may have another frame size limit than the previous one.
-        let agreed = task.connection().agreed();
-        self.queue.set_body_bytes_max(agreed.send_bytes_max);
-        self.statuses.send_modify(|status| {
+        let negotiated = task.connection().negotiated();
+        self.queue.set_body_bytes_max(negotiated.send_bytes_max);
+        self.status_sender.send_modify(|status| {
             status.connected = Some(info.clone());
             status.last_connected = Some(info.clone());
             status.failures = 0;
@@ -373,34 +382,38 @@ impl Task {
         let mut moved = std::pin::pin!(self.address.changed());
         loop {
             tokio::select! {
-                reason = &mut run => break End::Closed(reason),
+                reason = &mut run => break DisconnectCause::Closed(reason),
                 moved = &mut moved => break match moved {
-                    Ok(()) => End::Moved,
-                    Err(_) => End::PeerDropped,
+                    Ok(()) => DisconnectCause::AddressChanged,
+                    Err(_) => DisconnectCause::PeerDropped,
                 },
                 // The connection may no longer be secure, for example because a CA was removed.
-                () = &mut outdated => break End::Outdated,
+                () = &mut outdated => break DisconnectCause::Outdated,
                 // The guard prevents polling the timer again after it has completed.
                 () = &mut stable, if !is_stable => {
                     is_stable = true;
-                    if self.log.stable() && self.main.is_none() {
-                        info!(%remote, %role, %who, version, "peer connected");
+                    if self.log.record_stable() && self.main_status.is_none() {
+                        info!(%remote, %role, who = %identity, version, "peer connected");
                     }
                 }
             }
         }
     }
 
-    async fn close(&mut self, mut task: ConnectionTask, end: End) -> CloseReason {
-        let reason = match end {
-            End::Closed(reason) => reason,
-            End::Moved | End::Outdated => {
+    async fn close_connection(
+        &mut self,
+        mut task: ConnectionTask,
+        cause: DisconnectCause,
+    ) -> CloseReason {
+        let reason = match cause {
+            DisconnectCause::Closed(reason) => reason,
+            DisconnectCause::AddressChanged | DisconnectCause::Outdated => {
                 // The CLOSE frame tells the other side that the disconnect is deliberate.
                 task.connection().close();
                 CloseReason::Local
             }
             // Dropping the `Peer` has closed the queue. Send the frames that are still in it.
-            End::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
+            DisconnectCause::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
         };
 
         // Linger in a separate task, so that the next attempt does not wait for the close.
@@ -410,37 +423,39 @@ impl Task {
 
     /// Handles a failed attempt or a lost connection: clears the queue, logs, and updates the
     /// status.
-    fn failed(&mut self, address: &str, error: PeerError) {
+    fn handle_failure(&mut self, address: &str, error: PeerError) {
         // The queued frames are outdated. The caller's protocol sends newer ones.
         self.queue.clear();
 
         let role = self.dial.role;
         let expected = self.dial.expected_node;
-        if self.queue.is_closed() || is_local(&error) {
+        if self.queue.is_closed() || is_closed_locally(&error) {
             debug!(address, %role, expected, %error, "peer disconnected on purpose");
             // A deliberate disconnect is not an outage.
-            self.log.moved();
-        } else if self.main.is_some() && self.statuses.borrow().failures < BULK_FAILURES_MAX {
+            self.log.reset();
+        } else if self.main_status.is_some()
+            && self.status_sender.borrow().failures < BULK_FAILURES_MAX
+        {
             debug!(address, %role, expected, %error, "peer not connected");
         } else {
-            let refusal = refusal(&error);
-            let never_connected = self.statuses.borrow().connections == 0;
-            match self.log.failed(Instant::now(), refusal) {
+            let refusal = remote_refusal(&error);
+            let never_connected = self.status_sender.borrow().connections == 0;
+            match self.log.record_failure(Instant::now(), refusal) {
                 // Nodes of a new cluster start at different times. If the peer stays unreachable, a
                 // warning follows after a minute.
                 Some(0) if never_connected && refusal.is_none() => {
                     info!(address, %role, expected, %error, "peer not connected yet");
                 }
                 Some(0) => warn!(address, %role, expected, %error, "peer not connected"),
-                Some(silent) => {
-                    let failures = silent + 1;
+                Some(suppressed) => {
+                    let failures = suppressed + 1;
                     warn!(address, %role, expected, %error, failures, "peer still not connected");
                 }
                 None => debug!(address, %role, expected, %error, "peer still not connected"),
             }
         }
 
-        self.statuses.send_modify(|status| {
+        self.status_sender.send_modify(|status| {
             status.connected = None;
             status.failures += 1;
             status.last_error = Some(error);
@@ -448,14 +463,14 @@ impl Task {
     }
 
     /// Waits before the next attempt. Returns an error if the `Peer` was dropped.
-    async fn wait(&mut self) -> Result<(), watch::error::RecvError> {
+    async fn wait_before_retry(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             // The result is an error if the `Peer` was dropped during the delay.
-            () = sleep(self.pause.next()) => self.address.has_changed().map(drop),
+            () = sleep(self.retry_delay.next()) => self.address.has_changed().map(drop),
             changed = self.address.changed() => {
                 // The backoff applied to the old address.
-                self.pause.reset();
-                self.log.moved();
+                self.retry_delay.reset();
+                self.log.reset();
                 changed
             }
         }
@@ -464,37 +479,41 @@ impl Task {
 
 /// Connects within `limit`, and adapts `limit` for the next attempt. It doubles after a timeout,
 /// because a distant node cannot be told from a dead one.
-async fn attempt(
+async fn connect_with_adaptive_timeout(
     dial: &Dial,
     address: &str,
     limit: &mut Duration,
-) -> Result<Connected, ConnectError> {
-    let begun = Instant::now();
+) -> Result<PeerConnection, ConnectError> {
+    let started = Instant::now();
     let result = connect(dial, address, *limit).await;
 
-    let wanted = match &result {
-        Ok(_) => 2 * begun.elapsed(),
+    let next_limit = match &result {
+        Ok(_) => 2 * started.elapsed(),
         Err(error) if error.is_timeout() => 2 * *limit,
         Err(_) => *limit,
     };
     let config = &dial.config;
-    *limit = wanted
+    *limit = next_limit
         .min(config.handshake_timeout)
         .max(config.connect_timeout);
     result
 }
 
-async fn connect(dial: &Dial, address: &str, limit: Duration) -> Result<Connected, ConnectError> {
-    let Opened {
+async fn connect(
+    dial: &Dial,
+    address: &str,
+    limit: Duration,
+) -> Result<PeerConnection, ConnectError> {
+    let EstablishedConnection {
         mut task,
         hello,
         remote,
         security,
-    } = dial.attempt(address, limit).await?;
+    } = dial.connect_within(address, limit).await?;
 
     let info = PeerInfo {
         address: address.to_owned(),
-        version: task.connection().agreed().version,
+        version: task.connection().negotiated().version,
         hello,
         remote,
         security,
@@ -503,7 +522,7 @@ async fn connect(dial: &Dial, address: &str, limit: Duration) -> Result<Connecte
 }
 
 /// The reason why the other side has refused the connection, if it has.
-fn refusal(error: &PeerError) -> Option<&Refusal> {
+fn remote_refusal(error: &PeerError) -> Option<&Refusal> {
     match error {
         PeerError::Connect(ConnectError::Handshake {
             reason: CloseReason::Remote(refusal),
@@ -513,7 +532,7 @@ fn refusal(error: &PeerError) -> Option<&Refusal> {
     }
 }
 
-fn is_local(error: &PeerError) -> bool {
+fn is_closed_locally(error: &PeerError) -> bool {
     matches!(
         error,
         PeerError::Closed {
@@ -524,11 +543,11 @@ fn is_local(error: &PeerError) -> bool {
 }
 
 /// Why a connection is no longer used.
-enum End {
+enum DisconnectCause {
     /// Either side has closed the connection, or it broke.
     Closed(CloseReason),
     /// The node has a new address.
-    Moved,
+    AddressChanged,
     /// The connection may no longer be secure, for example because a CA was removed.
     Outdated,
     /// The [`Peer`] was dropped.
@@ -537,15 +556,15 @@ enum End {
 
 /// Computes the delays between connection attempts: exponential backoff with jitter, so that nodes
 /// do not all connect at the same moments.
-struct Pause {
+struct RetryDelay {
     backoff: Backoff,
     next: Duration,
     random: fastrand::Rng,
 }
 
-impl Pause {
-    fn new(backoff: Backoff, seed: u64) -> Pause {
-        Pause {
+impl RetryDelay {
+    fn new(backoff: Backoff, seed: u64) -> RetryDelay {
+        RetryDelay {
             next: backoff.min,
             backoff,
             random: fastrand::Rng::with_seed(seed),
@@ -557,9 +576,9 @@ impl Pause {
     }
 
     fn next(&mut self) -> Duration {
-        let full = self.next;
-        self.next = (full * 2).min(self.backoff.max);
-        full.mul_f64(0.5 + self.random.f64() / 2.0)
+        let full_delay = self.next;
+        self.next = (full_delay * 2).min(self.backoff.max);
+        full_delay.mul_f64(0.5 + self.random.f64() / 2.0)
     }
 }
 
@@ -568,14 +587,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_their_limit_and_depend_on_the_seed() {
+    fn retry_delays_grow_to_the_maximum_with_seeded_jitter() {
         let backoff = Backoff {
             min: Duration::from_millis(10),
             max: Duration::from_millis(100),
         };
         let draw = |seed| {
-            let mut pause = Pause::new(backoff.clone(), seed);
-            (0..20).map(|_| pause.next()).collect::<Vec<_>>()
+            let mut retry_delay = RetryDelay::new(backoff.clone(), seed);
+            (0..20).map(|_| retry_delay.next()).collect::<Vec<_>>()
         };
         let one = draw(1);
         assert!(one[0] >= Duration::from_millis(5) && one[0] <= Duration::from_millis(10));

@@ -11,17 +11,17 @@ use crate::sync::{WakerSlot, lock};
 
 #[derive(Debug)]
 pub(crate) struct ReceiveQueue {
-    inner: Mutex<Inner>,
+    inner: Mutex<ReceiveQueueState>,
     bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct ReceiveQueueState {
     frames: Vec<Frame>,
-    bytes: usize,
-    closed: Option<CloseReason>,
-    consumer: WakerSlot,
-    task: WakerSlot,
+    queued_bytes: usize,
+    close_reason: Option<CloseReason>,
+    consumer_waker: WakerSlot,
+    task_waker: WakerSlot,
 }
 
 impl ReceiveQueue {
@@ -35,7 +35,7 @@ impl ReceiveQueue {
     /// Moves all `frames` to the queue.
     pub(crate) fn deliver(&self, frames: &mut Vec<Frame>) {
         let mut inner = lock(&self.inner);
-        inner.bytes += frames
+        inner.queued_bytes += frames
             .iter()
             .map(|frame| HEADER_BYTES + frame.body.len())
             .sum::<usize>();
@@ -47,7 +47,7 @@ impl ReceiveQueue {
             inner.frames.append(frames);
         }
 
-        let wake = inner.consumer.take();
+        let wake = inner.consumer_waker.take();
         drop(inner);
         wake.wake();
     }
@@ -56,23 +56,23 @@ impl ReceiveQueue {
     /// capacity again.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let mut inner = lock(&self.inner);
-        if inner.bytes < self.bytes_max {
+        if inner.queued_bytes < self.bytes_max {
             return Poll::Ready(());
         }
-        inner.task.register(cx);
+        inner.task_waker.register(cx);
         Poll::Pending
     }
 
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut inner = lock(&self.inner);
-        inner.closed.get_or_insert(reason);
-        let wake = inner.consumer.take();
+        inner.close_reason.get_or_insert(reason);
+        let wake = inner.consumer_waker.take();
         drop(inner);
         wake.wake();
     }
 
     pub(crate) fn close_reason(&self) -> Option<CloseReason> {
-        lock(&self.inner).closed.clone()
+        lock(&self.inner).close_reason.clone()
     }
 
     /// Returns all waiting frames, at least one. Returns the close reason only after the last
@@ -80,17 +80,17 @@ impl ReceiveQueue {
     pub(crate) fn poll_take(&self, cx: &Context<'_>) -> Poll<Result<Vec<Frame>, CloseReason>> {
         let mut inner = lock(&self.inner);
         if inner.frames.is_empty() {
-            if let Some(reason) = &inner.closed {
+            if let Some(reason) = &inner.close_reason {
                 return Poll::Ready(Err(reason.clone()));
             }
-            inner.consumer.register(cx);
+            inner.consumer_waker.register(cx);
             return Poll::Pending;
         }
 
         let frames = std::mem::take(&mut inner.frames);
-        inner.bytes = 0;
+        inner.queued_bytes = 0;
 
-        let wake = inner.task.take();
+        let wake = inner.task_waker.take();
         // Unlock first, so that the woken task does not have to wait for the lock.
         drop(inner);
         wake.wake();

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::handshake::{Role, UNKNOWN_CLUSTER, Versions, cluster_text};
+use crate::handshake::{Role, UNKNOWN_CLUSTER, Versions, format_cluster_id};
 
 /// The maximum length of the message in [`Refusal::Application`].
 const MESSAGE_BYTES_MAX: usize = 512;
@@ -100,7 +100,7 @@ impl fmt::Display for Refusal {
                 )
             }
             Refusal::WrongCluster { ours } => {
-                let ours = cluster_text(*ours);
+                let ours = format_cluster_id(*ours);
                 write!(f, "the side that refuses belongs to cluster {ours}")
             }
             Refusal::WrongNode { expected, actual } => {
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_survives_the_wire() {
+    fn every_refusal_round_trips_through_the_encoding() {
         let all = [
             Refusal::Finished,
             Refusal::Version {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_refusal_is_unknown_and_a_long_message_is_cut() {
+    fn corrupt_refusal_decodes_as_unknown_and_messages_are_sanitized() {
         assert_eq!(
             Refusal::decode(Bytes::from_static(&[3, 0, 1])),
             Refusal::Unknown { code: 3 }

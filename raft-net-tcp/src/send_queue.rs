@@ -34,25 +34,25 @@ pub(crate) struct QueuedFrame {
 
 #[derive(Debug)]
 pub(crate) struct SendQueue {
-    inner: Mutex<Inner>,
-    drained: Notify,
+    inner: Mutex<SendQueueState>,
+    capacity_freed: Notify,
     overflow: Overflow,
     frames_max: usize,
     bytes_max: usize,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct SendQueueState {
     frames: VecDeque<QueuedFrame>,
-    bytes: usize,
+    queued_bytes: usize,
     body_bytes_max: u32,
-    closed: bool,
+    is_closed: bool,
     /// The reason to send to the other side, if the queue was closed with one.
-    refusal: Option<Refusal>,
-    dropped: u64,
+    close_refusal: Option<Refusal>,
+    dropped_frames: u64,
     /// The total size of all frames that the connection's task has taken, with headers.
     drained_bytes: u64,
-    task: WakerSlot,
+    task_waker: WakerSlot,
     /// The number of callers that wait for capacity.
     waiting_for_capacity: usize,
 }
@@ -60,19 +60,19 @@ struct Inner {
 impl SendQueue {
     pub(crate) fn new(limits: &RoleConfig, overflow: Overflow) -> SendQueue {
         SendQueue {
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(SendQueueState {
                 frames: VecDeque::new(),
-                bytes: 0,
+                queued_bytes: 0,
                 // This side's limit applies until the handshake reveals the other side's.
                 body_bytes_max: limits.frame_bytes_max,
-                closed: false,
-                refusal: None,
-                dropped: 0,
+                is_closed: false,
+                close_refusal: None,
+                dropped_frames: 0,
                 drained_bytes: 0,
-                task: WakerSlot::default(),
+                task_waker: WakerSlot::default(),
                 waiting_for_capacity: 0,
             }),
-            drained: Notify::new(),
+            capacity_freed: Notify::new(),
             overflow,
             frames_max: limits.send_queue_frames,
             bytes_max: limits.send_queue_bytes,
@@ -97,13 +97,13 @@ impl SendQueue {
         mut body: Body,
     ) -> Result<(), SendError> {
         // The caller counts as waiting until this future completes or is dropped.
-        let waiting = Waiting::new(self);
+        let waiting = CapacityWaiter::new(self);
         loop {
             // Subscribe before trying to push, so that no notification in between is missed.
-            let drained = self.drained.notified();
+            let drained = self.capacity_freed.notified();
             match self.try_push(kind, request_id, body) {
                 Ok(()) => break,
-                Err((SendError::Full, back)) => body = back,
+                Err((SendError::Full, returned_body)) => body = returned_body,
                 Err((error, _)) => return Err(error),
             }
             drained.await;
@@ -118,12 +118,12 @@ impl SendQueue {
         let mut inner = lock(&self.inner);
 
         // An error returns the body, so that a waiting caller can try again without a copy.
-        if let Err(error) = inner.check(kind, body_bytes) {
+        if let Err(error) = inner.check_frame(kind, body_bytes) {
             return Err((error, body));
         }
 
         let bytes = HEADER_BYTES + body_bytes;
-        while inner.frames.len() >= self.frames_max || inner.bytes + bytes > self.bytes_max {
+        while inner.frames.len() >= self.frames_max || inner.queued_bytes + bytes > self.bytes_max {
             // An empty queue accepts a frame above its byte limit, which could otherwise never be
             // sent.
             if inner.frames.is_empty() {
@@ -140,7 +140,7 @@ impl SendQueue {
     }
 
     /// Queues a frame even if the queue is full. The caller must bound the number of such frames
-    /// with [`below_limits`](Self::below_limits).
+    /// with [`wait_until_below_limits`](Self::wait_until_below_limits).
     pub(crate) fn push_beyond_limits(
         &self,
         kind: u8,
@@ -148,25 +148,26 @@ impl SendQueue {
         body: Body,
     ) -> Result<(), SendError> {
         let inner = lock(&self.inner);
-        inner.check(kind, body.len())?;
+        inner.check_frame(kind, body.len())?;
         enqueue(inner, kind, request_id, body);
         Ok(())
     }
 
     /// Waits until the queue is below its limits, or closed.
-    pub(crate) async fn below_limits(&self) {
+    pub(crate) async fn wait_until_below_limits(&self) {
         let is_full = || {
             let inner = lock(&self.inner);
-            !inner.closed && (inner.frames.len() >= self.frames_max || inner.bytes > self.bytes_max)
+            !inner.is_closed
+                && (inner.frames.len() >= self.frames_max || inner.queued_bytes > self.bytes_max)
         };
         if !is_full() {
             return;
         }
 
-        let _waiting = Waiting::new(self);
+        let _waiting = CapacityWaiter::new(self);
         loop {
             // Subscribe before checking the limits, so that no notification in between is missed.
-            let drained = self.drained.notified();
+            let drained = self.capacity_freed.notified();
             if !is_full() {
                 return;
             }
@@ -188,69 +189,69 @@ impl SendQueue {
         budget_bytes: usize,
     ) -> bool {
         let mut inner = lock(&self.inner);
-        let mut taken = 0;
+        let mut taken_bytes = 0;
         // A closed queue ignores the budget and returns all frames, because this is the last drain.
-        while taken < budget_bytes || inner.closed {
+        while taken_bytes < budget_bytes || inner.is_closed {
             let Some(frame) = inner.frames.pop_front() else {
                 break;
             };
-            taken += HEADER_BYTES + frame.body_bytes;
+            taken_bytes += HEADER_BYTES + frame.body_bytes;
             batch.push(frame);
         }
 
-        inner.bytes -= taken;
-        inner.drained_bytes += taken as u64;
-        inner.task.register(cx);
+        inner.queued_bytes -= taken_bytes;
+        inner.drained_bytes += taken_bytes as u64;
+        inner.task_waker.register(cx);
 
-        let closed = inner.closed;
-        let notify = taken > 0 && inner.waiting_for_capacity > 0;
+        let is_closed = inner.is_closed;
+        let should_notify = taken_bytes > 0 && inner.waiting_for_capacity > 0;
         drop(inner);
 
-        if notify {
-            self.drained.notify_waiters();
+        if should_notify {
+            self.capacity_freed.notify_waiters();
         }
-        closed
+        is_closed
     }
 
     /// Closes the queue for new frames. The queued frames can still be drained.
     pub(crate) fn close(&self) {
         let mut inner = lock(&self.inner);
-        inner.closed = true;
-        let wake = inner.task.take();
+        inner.is_closed = true;
+        let wake = inner.task_waker.take();
         drop(inner);
         wake.wake();
 
         // The callers that wait for capacity get an error now.
-        self.drained.notify_waiters();
+        self.capacity_freed.notify_waiters();
     }
 
     /// Like [`close`](Self::close), but with a reason for the other side.
     pub(crate) fn close_with(&self, refusal: Refusal) {
-        lock(&self.inner).refusal.get_or_insert(refusal);
+        lock(&self.inner).close_refusal.get_or_insert(refusal);
         self.close();
     }
 
     /// Removes and returns the reason that was passed to [`close_with`](Self::close_with).
     pub(crate) fn take_refusal(&self) -> Option<Refusal> {
-        lock(&self.inner).refusal.take()
+        lock(&self.inner).close_refusal.take()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        lock(&self.inner).closed
+        lock(&self.inner).is_closed
     }
 
     /// Drops all queued frames, and counts them as dropped.
     pub(crate) fn clear(&self) {
         let mut inner = lock(&self.inner);
-        inner.dropped += inner.frames.len() as u64;
+        inner.dropped_frames += inner.frames.len() as u64;
         inner.frames.clear();
-        inner.bytes = 0;
+        inner.queued_bytes = 0;
         drop(inner);
-        self.drained.notify_waiters();
+        self.capacity_freed.notify_waiters();
     }
 
-    pub(crate) fn dropped(&self) -> u64 {
-        lock(&self.inner).dropped
+    pub(crate) fn dropped_frames(&self) -> u64 {
+        lock(&self.inner).dropped_frames
     }
 
     pub(crate) fn drained_bytes(&self) -> u64 {
@@ -258,7 +259,7 @@ impl SendQueue {
     }
 
     /// The request ids of the frames in the queue.
-    pub(crate) fn unsent(&self) -> Vec<u64> {
+    pub(crate) fn unsent_request_ids(&self) -> Vec<u64> {
         lock(&self.inner)
             .frames
             .iter()
@@ -268,9 +269,9 @@ impl SendQueue {
 }
 
 /// Adds a frame, and wakes the connection's task after unlocking the queue.
-fn enqueue(mut inner: MutexGuard<'_, Inner>, kind: u8, request_id: u64, body: Body) {
+fn enqueue(mut inner: MutexGuard<'_, SendQueueState>, kind: u8, request_id: u64, body: Body) {
     let body_bytes = body.len();
-    inner.bytes += HEADER_BYTES + body_bytes;
+    inner.queued_bytes += HEADER_BYTES + body_bytes;
     inner.frames.push_back(QueuedFrame {
         kind,
         request_id,
@@ -278,15 +279,15 @@ fn enqueue(mut inner: MutexGuard<'_, Inner>, kind: u8, request_id: u64, body: Bo
         body_bytes,
     });
 
-    let wake = inner.task.take();
+    let wake = inner.task_waker.take();
     drop(inner);
     wake.wake();
 }
 
-impl Inner {
+impl SendQueueState {
     /// Checks that a frame can be sent on this connection.
-    fn check(&self, kind: u8, body_bytes: usize) -> Result<(), SendError> {
-        if self.closed {
+    fn check_frame(&self, kind: u8, body_bytes: usize) -> Result<(), SendError> {
+        if self.is_closed {
             return Err(SendError::Closed);
         }
         if kind > KIND_MAX {
@@ -301,23 +302,23 @@ impl Inner {
 
     fn drop_oldest(&mut self) {
         if let Some(frame) = self.frames.pop_front() {
-            self.bytes -= HEADER_BYTES + frame.body_bytes;
-            self.dropped += 1;
+            self.queued_bytes -= HEADER_BYTES + frame.body_bytes;
+            self.dropped_frames += 1;
         }
     }
 }
 
 /// Counts a waiting caller, so that `drain` sends notifications only if necessary.
-struct Waiting<'a>(&'a SendQueue);
+struct CapacityWaiter<'a>(&'a SendQueue);
 
-impl<'a> Waiting<'a> {
+impl<'a> CapacityWaiter<'a> {
     fn new(queue: &'a SendQueue) -> Self {
         lock(&queue.inner).waiting_for_capacity += 1;
-        Waiting(queue)
+        CapacityWaiter(queue)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CapacityWaiter<'_> {
     fn drop(&mut self) {
         lock(&self.0.inner).waiting_for_capacity -= 1;
     }
@@ -330,7 +331,7 @@ mod tests {
     use super::*;
     use crate::config::NetworkConfig;
 
-    fn queue(overflow: Overflow) -> SendQueue {
+    fn small_queue(overflow: Overflow) -> SendQueue {
         let limits = RoleConfig {
             send_queue_frames: 3,
             send_queue_bytes: 300,
@@ -339,7 +340,7 @@ mod tests {
         SendQueue::new(&limits, overflow)
     }
 
-    fn drained(queue: &SendQueue) -> Vec<u64> {
+    fn drain_request_ids(queue: &SendQueue) -> Vec<u64> {
         let mut batch = Vec::new();
         queue.drain(&Context::from_waker(Waker::noop()), &mut batch, usize::MAX);
         batch.iter().map(|frame| frame.request_id).collect()
@@ -347,39 +348,39 @@ mod tests {
 
     /// A queue that is not emptied stays bounded, and keeps the newest frames.
     #[test]
-    fn drop_oldest_keeps_the_newest() {
-        let queue = queue(Overflow::DropOldest);
+    fn drop_oldest_queue_keeps_the_newest_frames() {
+        let queue = small_queue(Overflow::DropOldest);
         for id in 0..10 {
             queue.push(1, id, "x".into()).unwrap();
         }
-        assert_eq!(queue.dropped(), 7);
-        assert_eq!(drained(&queue), [7, 8, 9]);
+        assert_eq!(queue.dropped_frames(), 7);
+        assert_eq!(drain_request_ids(&queue), [7, 8, 9]);
     }
 
     #[test]
-    fn bytes_are_bounded_too_but_one_frame_always_fits() {
-        let queue = queue(Overflow::DropOldest);
+    fn byte_limit_drops_old_frames_but_one_oversized_frame_fits() {
+        let queue = small_queue(Overflow::DropOldest);
         queue.push(1, 1, "small".into()).unwrap();
         queue.push(1, 2, vec![0; 1000].into()).unwrap();
-        assert_eq!(drained(&queue), [2]);
+        assert_eq!(drain_request_ids(&queue), [2]);
     }
 
     #[test]
-    fn reject_says_so() {
-        let queue = queue(Overflow::Reject);
+    fn rejecting_queue_returns_full_and_keeps_queued_frames() {
+        let queue = small_queue(Overflow::Reject);
         for id in 0..3 {
             queue.push(1, id, "x".into()).unwrap();
         }
         assert_eq!(queue.push(1, 3, "x".into()), Err(SendError::Full));
-        assert_eq!(queue.unsent(), [0, 1, 2]);
+        assert_eq!(queue.unsent_request_ids(), [0, 1, 2]);
         queue.close();
         assert_eq!(queue.push(1, 4, "x".into()), Err(SendError::Closed));
-        assert_eq!(drained(&queue), [0, 1, 2]);
+        assert_eq!(drain_request_ids(&queue), [0, 1, 2]);
     }
 
     #[test]
-    fn limits_are_checked_before_anything_else() {
-        let queue = queue(Overflow::Reject);
+    fn push_rejects_reserved_kinds_and_oversized_bodies() {
+        let queue = small_queue(Overflow::Reject);
         queue.set_body_bytes_max(10);
         assert_eq!(
             queue.push(0xF0, 1, "x".into()),
@@ -395,8 +396,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_for_capacity() {
-        let queue = std::sync::Arc::new(queue(Overflow::Reject));
+    async fn push_when_ready_waits_until_the_queue_is_drained() {
+        let queue = std::sync::Arc::new(small_queue(Overflow::Reject));
         for id in 0..3 {
             queue.push(1, id, "x".into()).unwrap();
         }
@@ -406,8 +407,8 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());
-        assert_eq!(drained(&queue), [0, 1, 2]);
+        assert_eq!(drain_request_ids(&queue), [0, 1, 2]);
         waiter.await.unwrap().unwrap();
-        assert_eq!(drained(&queue), [3]);
+        assert_eq!(drain_request_ids(&queue), [3]);
     }
 }

@@ -18,10 +18,10 @@ use crate::tunnel::{ByteStream, Remote, Tunnel};
 
 /// The approximate number of bytes that a connection's task reads and writes before it yields to
 /// other tasks, which may include the node loop.
-const TURN_BYTES_MAX: usize = 64 * 1024;
+const BUDGET_BYTES: usize = 64 * 1024;
 
 /// tokio's cooperative scheduling budget: a task yields after this many operations of any size.
-const TURN_OPERATIONS: usize = 128;
+const BUDGET_OPERATIONS: usize = 128;
 
 /// A TCP connection that can change its runtime, or a [`Tunnel`].
 ///
@@ -29,17 +29,17 @@ const TURN_OPERATIONS: usize = 128;
 /// through the runtime in which it is registered.
 #[derive(Debug)]
 pub struct Socket {
-    carrier: Carrier,
+    kind: SocketKind,
     /// Measures the other side's silence. Only set during the handshake of an accepted connection.
-    progress: Option<Arc<Progress>>,
+    silence_timer: Option<Arc<SilenceTimer>>,
     /// Whether the task may transfer more than [`BUDGET_BYTES`] without yielding.
-    has_long_turns: bool,
+    is_exempt_from_byte_budget: bool,
     /// The permit that counts an accepted connection towards `sockets_max`.
-    _slot: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
-enum Carrier {
+enum SocketKind {
     /// A TCP connection. It is `None` only within [`Socket::enter_runtime`], or after that fails.
     Tcp(Option<TcpStream>),
     Tunnel(Tunnel),
@@ -48,66 +48,70 @@ enum Carrier {
 /// Measures how long a handshake has waited for the other side, since this side last sent bytes.
 /// Received bytes do not reset the timer: otherwise an occasional byte would keep the slot.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct SilenceTimer {
     start: Instant,
-    at_ms: AtomicU64,
+    last_sent_ms: AtomicU64,
 }
 
-impl Progress {
-    pub(crate) fn new() -> Progress {
-        Progress {
+impl SilenceTimer {
+    pub(crate) fn new() -> SilenceTimer {
+        SilenceTimer {
             start: Instant::now(),
-            at_ms: AtomicU64::new(0),
+            last_sent_ms: AtomicU64::new(0),
         }
     }
 
-    fn sent_at(&self, time: Duration) {
+    fn record_send_at(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        self.at_ms.store(ms, Ordering::Relaxed);
+        self.last_sent_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Pauses the timer until [`resume`](SilenceTimer::resume). Returns the silence so far.
     pub(crate) fn pause(&self) -> Duration {
         let silence = self.silence();
-        self.at_ms.store(u64::MAX, Ordering::Relaxed);
+        self.last_sent_ms.store(u64::MAX, Ordering::Relaxed);
         silence
     }
 
     /// Resumes the timer at `silence`, the value that `pause` returned.
     pub(crate) fn resume(&self, silence: Duration) {
-        self.sent_at(self.start.elapsed().saturating_sub(silence));
+        self.record_send_at(self.start.elapsed().saturating_sub(silence));
     }
 
     /// How long this side has waited for the other side.
     pub(crate) fn silence(&self) -> Duration {
-        let last = Duration::from_millis(self.at_ms.load(Ordering::Relaxed));
+        let last = Duration::from_millis(self.last_sent_ms.load(Ordering::Relaxed));
         self.start.elapsed().saturating_sub(last)
     }
 }
 
 impl Socket {
-    fn new(carrier: Carrier) -> Socket {
+    fn new(kind: SocketKind) -> Socket {
         Socket {
-            carrier,
-            progress: None,
-            has_long_turns: false,
-            _slot: None,
+            kind,
+            silence_timer: None,
+            is_exempt_from_byte_budget: false,
+            _permit: None,
         }
     }
 
-    pub(crate) fn accepted(self, progress: Arc<Progress>, slot: OwnedSemaphorePermit) -> Socket {
+    pub(crate) fn into_accepted(
+        self,
+        silence_timer: Arc<SilenceTimer>,
+        permit: OwnedSemaphorePermit,
+    ) -> Socket {
         Socket {
-            progress: Some(progress),
-            _slot: Some(slot),
+            silence_timer: Some(silence_timer),
+            _permit: Some(permit),
             ..self
         }
     }
 
     /// The identity that the application has authenticated for a tunnel. `None` for TCP.
-    pub(crate) fn vouched(&self) -> Option<&Remote> {
-        match &self.carrier {
-            Carrier::Tcp(_) => None,
-            Carrier::Tunnel(tunnel) => Some(&tunnel.remote),
+    pub(crate) fn tunnel_identity(&self) -> Option<&Remote> {
+        match &self.kind {
+            SocketKind::Tcp(_) => None,
+            SocketKind::Tunnel(tunnel) => Some(&tunnel.remote),
         }
     }
 
@@ -132,8 +136,8 @@ impl Socket {
     /// Outside of a tokio runtime.
     pub fn enter_runtime(&mut self) -> io::Result<()> {
         // The handshake is over, so silence no longer counts.
-        self.progress = None;
-        let Carrier::Tcp(slot) = &mut self.carrier else {
+        self.silence_timer = None;
+        let SocketKind::Tcp(slot) = &mut self.kind else {
             return Ok(());
         };
 
@@ -146,9 +150,9 @@ impl Socket {
     /// The address of the other side. None if the connection has ended, or is a tunnel.
     #[must_use]
     pub fn remote(&self) -> Option<std::net::SocketAddr> {
-        match &self.carrier {
-            Carrier::Tcp(tcp) => tcp.as_ref()?.peer_addr().ok(),
-            Carrier::Tunnel(_) => None,
+        match &self.kind {
+            SocketKind::Tcp(tcp) => tcp.as_ref()?.peer_addr().ok(),
+            SocketKind::Tunnel(_) => None,
         }
     }
 
@@ -158,23 +162,23 @@ impl Socket {
     /// # Errors
     /// Any error of the socket. A tunnel does not support this.
     pub fn end_after_silence(&mut self, silence_max: Duration) -> io::Result<()> {
-        system::end_after_silence(self.tcp()?, silence_max)
+        system::enable_keepalive(self.tcp()?, silence_max)
     }
 
     /// Lets the connection's task transfer more than [`BUDGET_BYTES`] before it yields.
-    pub(crate) fn take_long_turns(&mut self) {
-        self.has_long_turns = true;
+    pub(crate) fn exempt_from_byte_budget(&mut self) {
+        self.is_exempt_from_byte_budget = true;
     }
 
     /// Charges `bytes` to the task's cooperative scheduling budget. When that is used up, all
     /// further I/O of the task waits until it has yielded, even in layers that read as long as
     /// there is data.
-    fn count(&self, bytes: usize, cx: &mut Context<'_>) {
-        if self.has_long_turns {
+    fn consume_budget(&self, bytes: usize, cx: &mut Context<'_>) {
+        if self.is_exempt_from_byte_budget {
             return;
         }
 
-        for _ in 0..bytes / (TURN_BYTES_MAX / TURN_OPERATIONS) {
+        for _ in 0..bytes / (BUDGET_BYTES / BUDGET_OPERATIONS) {
             match coop::poll_proceed(cx) {
                 Poll::Ready(operation) => operation.made_progress(),
                 Poll::Pending => return,
@@ -184,16 +188,16 @@ impl Socket {
 
     /// Returns the TCP stream. Fails for a tunnel.
     pub(crate) fn tcp(&mut self) -> io::Result<&mut TcpStream> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
-            Carrier::Tunnel(_) => Err(io::ErrorKind::Unsupported.into()),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
+            SocketKind::Tunnel(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
     fn stream(&mut self) -> io::Result<&mut dyn ByteStream> {
-        match &mut self.carrier {
-            Carrier::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
-            Carrier::Tunnel(tunnel) => Ok(&mut *tunnel.stream),
+        match &mut self.kind {
+            SocketKind::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
+            SocketKind::Tunnel(tunnel) => Ok(&mut *tunnel.stream),
         }
     }
 
@@ -207,13 +211,13 @@ impl Socket {
 
         // Errors restart the timer too, because they end the connection anyway.
         if written.is_ready()
-            && let Some(progress) = &self.progress
+            && let Some(silence_timer) = &self.silence_timer
         {
-            progress.sent_at(progress.start.elapsed());
+            silence_timer.record_send_at(silence_timer.start.elapsed());
         }
 
         if let Poll::Ready(Ok(bytes)) = written {
-            self.count(bytes, cx);
+            self.consume_budget(bytes, cx);
         }
         written
     }
@@ -221,13 +225,13 @@ impl Socket {
 
 impl From<TcpStream> for Socket {
     fn from(tcp: TcpStream) -> Socket {
-        Socket::new(Carrier::Tcp(Some(tcp)))
+        Socket::new(SocketKind::Tcp(Some(tcp)))
     }
 }
 
 impl From<Tunnel> for Socket {
     fn from(tunnel: Tunnel) -> Socket {
-        Socket::new(Carrier::Tunnel(tunnel))
+        Socket::new(SocketKind::Tunnel(tunnel))
     }
 }
 
@@ -239,7 +243,7 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(self.stream()?).poll_read(cx, buffer);
-        self.count(buffer.filled().len().saturating_sub(before), cx);
+        self.consume_budget(buffer.filled().len().saturating_sub(before), cx);
         read
     }
 }

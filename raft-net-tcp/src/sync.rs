@@ -25,15 +25,15 @@ impl WakerSlot {
 
     /// Takes the waker. Wake it after unlocking, or the task would wait for the lock.
     #[must_use]
-    pub(crate) fn take(&mut self) -> Wake {
-        Wake(self.0.take())
+    pub(crate) fn take(&mut self) -> PendingWake {
+        PendingWake(self.0.take())
     }
 }
 
 /// A waker that was taken from a [`WakerSlot`], to be woken after the lock is released.
-pub(crate) struct Wake(Option<Waker>);
+pub(crate) struct PendingWake(Option<Waker>);
 
-impl Wake {
+impl PendingWake {
     pub(crate) fn wake(self) {
         if let Some(waker) = self.0 {
             waker.wake();

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// Enables TCP keepalive, so that the kernel ends a connection after about `silence_max` of
 /// silence.
-pub(crate) fn end_after_silence(tcp: &TcpStream, silence_max: Duration) -> io::Result<()> {
+pub(crate) fn enable_keepalive(tcp: &TcpStream, silence_max: Duration) -> io::Result<()> {
     // The first probe comes after half of the time, and up to three more in the rest.
     sockopt::set_tcp_keepidle(tcp, silence_max / 2)?;
     sockopt::set_tcp_keepintvl(tcp, silence_max / 6)?;

@@ -13,23 +13,23 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::dial::connect_tcp;
-use crate::early_refusal::refuse_frames;
 use crate::error::ConnectError;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
+use crate::tls_mismatch::refuse_with_close_frame;
 
 /// The DNS name that every node certificate contains.
 pub const ANY_NODE: &str = "node.raft-kv.internal";
 
 /// The suffix of a user's DNS name in a certificate.
-const USERS: &str = ".user.raft-kv.internal";
+const USER_NAME_SUFFIX: &str = ".user.raft-kv.internal";
 
 /// The time within which existing connections close after a CA was removed. The closes are spread
 /// over this time, so that not all connections are reopened at the same moment.
-const CLOSE_WITHIN: Duration = Duration::from_secs(60);
+const CA_REMOVAL_CLOSE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The first byte of a TLS connection: a handshake record.
-pub(crate) const TLS_RECORD: u8 = 0x16;
+pub(crate) const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// Opens and secures connections, for example with TLS. It is called once for each connection.
 #[async_trait]
@@ -125,7 +125,7 @@ pub struct Plain;
 
 impl Plain {
     /// Wraps a socket as a plaintext connection.
-    pub(crate) fn secured(socket: Socket, http: bool) -> Secured {
+    pub(crate) fn wrap_socket(socket: Socket, http: bool) -> Secured {
         Secured {
             stream: Box::new(socket),
             security: Security::default(),
@@ -139,15 +139,20 @@ impl Transport for Plain {
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
         match socket.first_byte().await? {
             // After this refusal, a node that is migrating to TLS retries in plaintext.
-            Some(TLS_RECORD) => Err(refuse_frames(socket, Refusal::NoTls).await),
+            Some(TLS_HANDSHAKE_RECORD) => {
+                Err(refuse_with_close_frame(socket, Refusal::NoTls).await)
+            }
             // Every method of HTTP begins with a capital letter, and our preamble does not. The
             // handshake refuses all other protocols.
-            first => Ok(Plain::secured(socket, matches!(first, Some(b'A'..=b'Z')))),
+            first => Ok(Plain::wrap_socket(
+                socket,
+                matches!(first, Some(b'A'..=b'Z')),
+            )),
         }
     }
 
     async fn connect(&self, socket: Socket, _node: Option<u64>) -> io::Result<Secured> {
-        Ok(Plain::secured(socket, false))
+        Ok(Plain::wrap_socket(socket, false))
     }
 }
 
@@ -160,7 +165,7 @@ pub struct Certificate {
     common_name: Option<Arc<str>>,
     is_for: Arc<dyn Fn(&str) -> bool + Send + Sync>,
     /// A counter that rises when a CA is removed.
-    removals: watch::Receiver<u64>,
+    ca_removals: watch::Receiver<u64>,
 }
 
 impl Certificate {
@@ -169,13 +174,13 @@ impl Certificate {
     pub fn new(
         names: impl IntoIterator<Item = String>,
         is_for: impl Fn(&str) -> bool + Send + Sync + 'static,
-        removals: watch::Receiver<u64>,
+        ca_removals: watch::Receiver<u64>,
     ) -> Certificate {
         Certificate {
             names: names.into_iter().collect(),
             common_name: None,
             is_for: Arc::new(is_for),
-            removals,
+            ca_removals,
         }
     }
 
@@ -215,7 +220,7 @@ impl Certificate {
         let mut users = self
             .names
             .iter()
-            .filter_map(|name| name.strip_suffix(USERS));
+            .filter_map(|name| name.strip_suffix(USER_NAME_SUFFIX));
         // The listed names are unverified. `is_user` checks that the certificate is valid for one.
         users.find(|name| self.is_user(name))
     }
@@ -235,11 +240,11 @@ impl Certificate {
     /// any more. Never returns otherwise.
     pub async fn ca_removed(&mut self) {
         // The sender is gone, so no CA can be removed any more.
-        if self.removals.changed().await.is_err() {
+        if self.ca_removals.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
-        let part = fastrand::Rng::with_seed(RandomState::new().hash_one(0)).f64();
-        sleep(CLOSE_WITHIN.mul_f64(part)).await;
+        let fraction = fastrand::Rng::with_seed(RandomState::new().hash_one(0)).f64();
+        sleep(CA_REMOVAL_CLOSE_WINDOW.mul_f64(fraction)).await;
     }
 }
 
@@ -266,15 +271,15 @@ pub fn node_name(node: u64) -> String {
 
 /// The DNS name of a user, in its certificate.
 pub fn user_name(user: &str) -> String {
-    format!("{user}{USERS}")
+    format!("{user}{USER_NAME_SUFFIX}")
 }
 
 /// Whether `name` can be the name of a user in a certificate: 1 to 63 characters from `a` to `z`,
 /// `0` to `9` and `-`, without `-` at either end.
 pub fn is_user_name(name: &str) -> bool {
-    let fits = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
+    let is_allowed = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=63).contains(&name.len())
-        && name.bytes().all(fits)
+        && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
 }
@@ -284,13 +289,13 @@ mod tests {
     use super::*;
 
     fn certificate(names: &'static [&'static str]) -> Certificate {
-        let is_for = |name: &str| names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let is_for = |name: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
         let names = names.iter().map(|&name| name.to_owned());
         Certificate::new(names, is_for, watch::channel(0).1)
     }
 
     #[test]
-    fn names_say_who_it_is() {
+    fn dns_names_in_a_certificate_identify_the_node_or_user() {
         let web = certificate(&["web.user.raft-kv.internal"]);
         assert_eq!(web.user(), Some("web"));
         assert!(web.is_user("web") && !web.is_user("Web") && !web.is_user("admin"));
@@ -303,11 +308,11 @@ mod tests {
 
     #[test]
     fn user_names_are_dns_labels_in_lower_case() {
-        for good in ["a", "web-1", "0", &"x".repeat(63)] {
-            assert!(is_user_name(good), "{good}");
+        for valid in ["a", "web-1", "0", &"x".repeat(63)] {
+            assert!(is_user_name(valid), "{valid}");
         }
-        for bad in ["", "-a", "a-", "A", "a.b", "a_b", "*", "é", &"x".repeat(64)] {
-            assert!(!is_user_name(bad), "{bad}");
+        for invalid in ["", "-a", "a-", "A", "a.b", "a_b", "*", "é", &"x".repeat(64)] {
+            assert!(!is_user_name(invalid), "{invalid}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub enum Remote {
 
 impl Remote {
     /// Builds a [`Certificate`] that stands for this identity.
-    fn certificate(&self) -> Certificate {
+    fn to_certificate(&self) -> Certificate {
         let names = match self {
             Remote::Node(id) => vec![node_name(*id), ANY_NODE.to_owned()],
             Remote::AnyNode => vec![ANY_NODE.to_owned()],
@@ -84,12 +84,12 @@ impl fmt::Debug for Tunnel {
     }
 }
 
-type Opening = Pin<Box<dyn Future<Output = io::Result<Tunnel>> + Send>>;
+type OpenTunnelFuture = Pin<Box<dyn Future<Output = io::Result<Tunnel>> + Send>>;
 
 /// The [`Transport`] for tunnels. It opens them through the application, and rejects TCP
 /// connections.
 #[derive(Clone)]
-pub struct Tunnels(Arc<dyn Fn(String) -> Opening + Send + Sync>);
+pub struct Tunnels(Arc<dyn Fn(String) -> OpenTunnelFuture + Send + Sync>);
 
 impl Tunnels {
     /// Creates the transport. `open` opens a tunnel to an address. Its future is dropped if it
@@ -105,8 +105,8 @@ impl Tunnels {
     /// with no `-` at the start. Only the application knows what it means. An address may come from
     /// another process and end up in a command, so it must contain nothing that a shell would run.
     pub fn is_address(text: &str) -> bool {
-        let fits = |c: u8| c.is_ascii_alphanumeric() || b"._:/@[]%+=-".contains(&c);
-        (1..=255).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with('-')
+        let is_allowed = |c: u8| c.is_ascii_alphanumeric() || b"._:/@[]%+=-".contains(&c);
+        (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with('-')
     }
 }
 
@@ -119,20 +119,20 @@ impl fmt::Debug for Tunnels {
 #[async_trait]
 impl Transport for Tunnels {
     async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
-        let failed = |why| ConnectError::Tunnel {
+        let tunnel_error = |why| ConnectError::Tunnel {
             address: address.to_owned(),
             why,
         };
 
         // Validate the address, because it may come from another process.
         if !Tunnels::is_address(address) {
-            return Err(failed("this is not an address".to_owned()));
+            return Err(tunnel_error("this is not an address".to_owned()));
         }
 
         let tunnel = (self.0)(address.to_owned()).await;
         tunnel
             .map(Socket::from)
-            .map_err(|error| failed(error.to_string()))
+            .map_err(|error| tunnel_error(error.to_string()))
     }
 
     fn uses_tcp(&self) -> bool {
@@ -140,13 +140,13 @@ impl Transport for Tunnels {
     }
 
     async fn accept(&self, socket: Socket) -> io::Result<Secured> {
-        let certificate = vouched(&socket)?.certificate();
-        Ok(secured(socket, certificate))
+        let certificate = require_tunnel_identity(&socket)?.to_certificate();
+        Ok(secured_tunnel(socket, certificate))
     }
 
     async fn connect(&self, socket: Socket, node: Option<u64>) -> io::Result<Secured> {
-        let remote = vouched(&socket)?;
-        let certificate = remote.certificate();
+        let remote = require_tunnel_identity(&socket)?;
+        let certificate = remote.to_certificate();
         let message = match node {
             Some(id) if !certificate.is_node(id) => {
                 format!("the tunnel leads to {remote:?}, and not to node {id}")
@@ -154,7 +154,7 @@ impl Transport for Tunnels {
             None if !certificate.is_any_node() => {
                 format!("the tunnel leads to {remote:?}, and not to a node")
             }
-            _ => return Ok(secured(socket, certificate)),
+            _ => return Ok(secured_tunnel(socket, certificate)),
         };
 
         let refusal = Refusal::WrongCertificate { message };
@@ -163,11 +163,13 @@ impl Transport for Tunnels {
 }
 
 /// Returns the authenticated identity of a tunnel. Fails for a TCP connection, which has none.
-fn vouched(socket: &Socket) -> io::Result<&Remote> {
-    Ok(socket.vouched().ok_or(io::ErrorKind::PermissionDenied)?)
+fn require_tunnel_identity(socket: &Socket) -> io::Result<&Remote> {
+    Ok(socket
+        .tunnel_identity()
+        .ok_or(io::ErrorKind::PermissionDenied)?)
 }
 
-fn secured(socket: Socket, certificate: Certificate) -> Secured {
+fn secured_tunnel(socket: Socket, certificate: Certificate) -> Secured {
     Secured {
         stream: Box::new(socket),
         security: Security {
@@ -183,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_nothing_that_a_shell_would_run() {
+    fn tunnel_address_rejects_shell_metacharacters() {
         assert!(Tunnels::is_address("[::1]:443/bank"));
         for text in [
             "a;b", "a|b", "$(a)", "`a`", "a>b", "a&", "'a'", "a b", "-a", "",

@@ -9,11 +9,11 @@
 mod allocation;
 mod client;
 mod common;
+mod frame_codec;
 mod inbox;
 mod listener;
-mod log;
-mod machine;
 mod peer;
-mod streams;
+mod peer_logging;
+mod sans_io_connection;
 #[cfg(feature = "tls")]
 mod tls;

@@ -15,7 +15,7 @@ fn local() -> Local {
     Local::new(Versions::only(1), ProcessIdentity::default())
 }
 
-fn header(kind: u8, body_bytes: u32) -> Vec<u8> {
+fn frame_header(kind: u8, body_bytes: u32) -> Vec<u8> {
     let mut header = [&body_bytes.to_le_bytes()[..], &[kind, 0, 0, 0], &[0; 12]].concat();
     header.extend(crc32c::crc32c(&header).to_le_bytes());
     header
@@ -33,9 +33,9 @@ fn open_acceptor() -> Connection {
 /// A length field of 0xFFFFFFFF makes the receiver allocate less than 64 KiB, before and after the
 /// handshake. F-N4.
 #[test]
-fn four_gibibytes_claimed() {
-    let before = [&PREAMBLE[..], &header(0xF0, u32::MAX)].concat();
-    let after = header(1, u32::MAX);
+fn claimed_length_of_4_gib_is_rejected_without_allocation() {
+    let before = [&PREAMBLE[..], &frame_header(0xF0, u32::MAX)].concat();
+    let after = frame_header(1, u32::MAX);
     let spent = measure(|| {
         let mut connection = Connection::accept(Arc::default(), NOW);
         connection.receive(&before, NOW);
@@ -60,8 +60,8 @@ fn four_gibibytes_claimed() {
 
 /// For a length within the limit, the receiver allocates according to what has arrived.
 #[test]
-fn eight_mebibytes_claimed_and_little_sent() {
-    let claimed = header(1, 8 << 20);
+fn body_buffer_grows_only_as_data_arrives() {
+    let claimed = frame_header(1, 8 << 20);
     let spent = measure(|| {
         let mut connection = open_acceptor();
         connection.receive(&claimed, NOW);
@@ -82,7 +82,7 @@ fn eight_mebibytes_claimed_and_little_sent() {
 
 /// 10 000 idle connections need less than 100 MiB.
 #[test]
-fn an_idle_connection() {
+fn idle_connection_needs_less_than_10_kib() {
     let spent = measure(|| {
         let connection = open_acceptor();
         std::mem::forget(connection);

@@ -3,16 +3,20 @@
 use futures_util::future::{join, join_all};
 use raft_net_tcp::{Client, Inbox, Link, NetworkConfig, Role};
 
-use crate::common::{address, dial, listen, patient_network, soon};
+use crate::common::{address, dial, listen, network_with_long_timeouts, with_timeout};
 
-async fn inbox_with(clients: usize) -> (Inbox, Vec<Link>) {
+async fn inbox_with_clients(clients: usize) -> (Inbox, Vec<Link>) {
     let listener = listen(1, NetworkConfig::default()).await;
     let address = address(&listener);
     let inbox = Inbox::new(listener);
 
     let mut links = Vec::new();
     for _ in 0..clients {
-        links.push(soon(dial(Role::Client).connect(&address)).await.unwrap());
+        links.push(
+            with_timeout(dial(Role::Client).connect(&address))
+                .await
+                .unwrap(),
+        );
     }
     (inbox, links)
 }
@@ -23,7 +27,7 @@ async fn each_connection_gets_its_own_replies_in_order() {
     const FRAMES: u64 = 300;
     const NAMES: [&str; 2] = ["one", "two"];
 
-    let (mut inbox, mut links) = inbox_with(2).await;
+    let (mut inbox, mut links) = inbox_with_clients(2).await;
     for (link, name) in links.iter().zip(NAMES) {
         for id in 1..=FRAMES {
             link.sender.try_send(1, id, name).unwrap();
@@ -32,7 +36,7 @@ async fn each_connection_gets_its_own_replies_in_order() {
 
     let mut replied = 0;
     while replied < 2 * FRAMES {
-        for incoming in soon(inbox.recv_many()).await {
+        for incoming in with_timeout(inbox.recv_many()).await {
             assert_eq!(incoming.hello().role, Role::Client);
             assert!(!incoming.security().tls);
             incoming.reply(2, incoming.frame.body.clone()).unwrap();
@@ -42,7 +46,7 @@ async fn each_connection_gets_its_own_replies_in_order() {
 
     for (link, name) in links.iter_mut().zip(NAMES) {
         for id in 1..=FRAMES {
-            let reply = soon(link.receiver.recv()).await.unwrap();
+            let reply = with_timeout(link.receiver.recv()).await.unwrap();
             assert_eq!((reply.kind, reply.request_id), (2, id));
             assert_eq!(reply.body, name);
         }
@@ -51,20 +55,20 @@ async fn each_connection_gets_its_own_replies_in_order() {
 
 #[tokio::test]
 async fn dropping_the_inbox_closes_its_connections() {
-    let (mut inbox, mut links) = inbox_with(1).await;
+    let (mut inbox, mut links) = inbox_with_clients(1).await;
     links[0].sender.try_send(1, 1, "hello").unwrap();
-    let unanswered = soon(inbox.recv_many()).await;
+    let pending_requests = with_timeout(inbox.recv_many()).await;
 
     drop(inbox);
-    assert!(soon(links[0].receiver.recv()).await.is_err());
-    assert!(unanswered[0].reply(2, "too late").is_err());
+    assert!(with_timeout(links[0].receiver.recv()).await.is_err());
+    assert!(pending_requests[0].reply(2, "too late").is_err());
 }
 
 /// Both the requests and the replies are together larger than a send queue.
 #[tokio::test]
 async fn large_requests_and_replies_wait_for_capacity() {
     static BLOB: [u8; 256 << 10] = [7; 256 << 10];
-    let listener = listen(1, patient_network()).await;
+    let listener = listen(1, network_with_long_timeouts()).await;
     let client = Client::connect(&address(&listener), &dial(Role::Client))
         .await
         .unwrap();
@@ -80,7 +84,7 @@ async fn large_requests_and_replies_wait_for_capacity() {
         }
     };
     let ask = join_all((0..64).map(|_| client.request(1, &BLOB[..])));
-    let ((), responses) = soon(join(serve, ask)).await;
+    let ((), responses) = with_timeout(join(serve, ask)).await;
 
     for response in responses {
         assert_eq!(response.unwrap().body.len(), BLOB.len());
@@ -88,13 +92,13 @@ async fn large_requests_and_replies_wait_for_capacity() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_is_paused_and_delays_no_other() {
+async fn client_that_does_not_read_is_paused_without_delaying_other_clients() {
     static BLOB: [u8; 1 << 20] = [7; 1 << 20];
     // Far more than the queues and the sockets hold.
     const REPLIES: usize = 100;
-    let (mut inbox, mut links) = inbox_with(2).await;
+    let (mut inbox, mut links) = inbox_with_clients(2).await;
     links[0].sender.try_send(1, 1, "slow").unwrap();
-    let first = soon(inbox.recv_many()).await;
+    let first = with_timeout(inbox.recv_many()).await;
     for _ in 0..REPLIES {
         first[0].reply(2, &BLOB[..]).unwrap();
     }
@@ -102,12 +106,12 @@ async fn a_client_that_does_not_read_is_paused_and_delays_no_other() {
     links[0].sender.try_send(1, 2, "slow").unwrap();
     for id in 0..20 {
         links[1].sender.try_send(1, id, "fast").unwrap();
-        let frames = soon(inbox.recv_many()).await;
+        let frames = with_timeout(inbox.recv_many()).await;
         assert!(frames.iter().all(|incoming| incoming.frame.body == "fast"));
     }
 
     for _ in 0..REPLIES {
-        soon(links[0].receiver.recv()).await.unwrap();
+        with_timeout(links[0].receiver.recv()).await.unwrap();
     }
-    assert_eq!(soon(inbox.recv_many()).await[0].frame.body, "slow");
+    assert_eq!(with_timeout(inbox.recv_many()).await[0].frame.body, "slow");
 }

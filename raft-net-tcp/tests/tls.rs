@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::common::{
-    dial, dial_node, echo, ignore_stalls, local, patient_network, read_to_end, refused, soon,
-    status,
+    dial, dial_node, expect_handshake_failure, local, network_with_long_timeouts,
+    pause_clock_during_stalls, read_to_end, spawn_echo_server, wait_for_status, with_timeout,
 };
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{
@@ -24,25 +24,25 @@ use xtask_fixtures::certificates::{Authority, replace};
 
 const HTTP: &[&str] = &["http/1.1"];
 
-fn home() -> TempDir {
+fn temp_dir() -> TempDir {
     tempfile::tempdir().unwrap()
 }
 
-fn node(dir: impl AsRef<Path>, id: u64) -> Arc<Tls> {
+fn node_tls(dir: impl AsRef<Path>, id: u64) -> Arc<Tls> {
     Arc::new(Tls::for_node(dir.as_ref(), id, false, HTTP).unwrap())
 }
 
-fn migrating(dir: impl AsRef<Path>, id: u64) -> Arc<Tls> {
+fn migrating_tls(dir: impl AsRef<Path>, id: u64) -> Arc<Tls> {
     Arc::new(Tls::for_node(dir.as_ref(), id, true, HTTP).unwrap())
 }
 
-fn client(dir: impl AsRef<Path>) -> Arc<Tls> {
+fn client_tls(dir: impl AsRef<Path>) -> Arc<Tls> {
     Arc::new(Tls::for_client(dir.as_ref()).unwrap())
 }
 
 /// Listens as node 1.
 async fn listen(transport: Arc<dyn Transport>) -> Listener {
-    listen_with(transport, patient_network(), None).await
+    listen_with(transport, network_with_long_timeouts(), None).await
 }
 
 async fn listen_with(
@@ -51,21 +51,21 @@ async fn listen_with(
     http: Option<mpsc::Sender<Secured>>,
 ) -> Listener {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    Listener::from_tcp(socket, config, transport, local(1), Tokens, http).unwrap()
+    Listener::from_tcp(socket, config, transport, local(1), TokenPolicy, http).unwrap()
 }
 
 /// Accepts everyone with a certificate or the right token.
-struct Tokens;
+struct TokenPolicy;
 
-impl Policy for Tokens {
+impl Policy for TokenPolicy {
     fn admit(&self, _: &Hello) -> Result<(), Refusal> {
         Ok(())
     }
 
-    fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
+    fn admit_unauthenticated(&self, remote: &Hello) -> Result<(), Refusal> {
         match &remote.application[..] {
             b"token" => Ok(()),
-            _ => AdmitAll.admit_stranger(remote),
+            _ => AdmitAll.admit_unauthenticated(remote),
         }
     }
 }
@@ -76,48 +76,48 @@ async fn connect(
     transport: Arc<dyn Transport>,
 ) -> Result<Link, ConnectError> {
     let address = listener.local_addr().to_string();
-    soon(dial.transport(transport).connect(&address)).await
+    with_timeout(dial.transport(transport).connect(&address)).await
 }
 
 /// The results of both sides of a connection. The first is that of the acceptor.
-async fn both(
+async fn secure_both_sides(
     acceptor: &Tls,
     dialer: &Tls,
-    wants: Option<u64>,
+    expected_node: Option<u64>,
 ) -> (io::Result<Secured>, io::Result<Secured>) {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let near = TcpStream::connect(socket.local_addr().unwrap())
         .await
         .unwrap();
     let (far, _) = socket.accept().await.unwrap();
-    soon(async {
+    with_timeout(async {
         tokio::join!(
             acceptor.accept(Socket::from(far)),
-            dialer.connect(Socket::from(near), wants)
+            dialer.connect(Socket::from(near), expected_node)
         )
     })
     .await
 }
 
 #[tokio::test]
-async fn both_sides_know_who_the_other_is() {
-    let home = home();
+async fn tls_authenticates_nodes_users_and_token_clients() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let mut listener = listen(node(ca.node(1), 1)).await;
-    let node_2 = node(ca.node(2), 2);
+    let mut listener = listen(node_tls(ca.node(1), 1)).await;
+    let node_2 = node_tls(ca.node(2), 2);
     let dial_peer = || {
         let identity = local(2);
-        raft_net_tcp::Dial::new(patient_network(), Role::Peer, identity).expect_node(1)
+        raft_net_tcp::Dial::new(network_with_long_timeouts(), Role::Peer, identity).expect_node(1)
     };
     let near = connect(&listener, dial_peer(), node_2).await.unwrap();
-    let far = soon(listener.accept()).await;
+    let far = with_timeout(listener.accept()).await;
     assert!(near.security.certificate.unwrap().is_node(1));
     let certificate = far.security.certificate.unwrap();
     assert!(certificate.is_node(2) && !certificate.is_node(1) && certificate.user().is_none());
 
-    let web = client(ca.user("web"));
+    let web = client_tls(ca.user("web"));
     let _near = connect(&listener, dial(Role::Client), web).await.unwrap();
-    let far = soon(listener.accept()).await;
+    let far = with_timeout(listener.accept()).await;
     assert_eq!(far.security.certificate.unwrap().user(), Some("web"));
 
     // A client that proves in its hello who it is needs only the CA's certificate.
@@ -129,20 +129,20 @@ async fn both_sides_know_who_the_other_is() {
             application: application.into(),
             ..local(9)()
         };
-        raft_net_tcp::Dial::new(patient_network(), Role::Client, with)
+        raft_net_tcp::Dial::new(network_with_long_timeouts(), Role::Client, with)
     };
     for wrong in ["", "x"] {
-        let result = connect(&listener, with(wrong), client(&token)).await;
-        let reason = refused(result).to_string();
+        let result = connect(&listener, with(wrong), client_tls(&token)).await;
+        let reason = expect_handshake_failure(result).to_string();
         assert!(
             reason.contains("log in with a certificate or a token"),
             "{reason}"
         );
     }
-    let _near = connect(&listener, with("token"), client(token))
+    let _near = connect(&listener, with("token"), client_tls(token))
         .await
         .unwrap();
-    let far = soon(listener.accept()).await;
+    let far = with_timeout(listener.accept()).await;
     assert!(far.security.tls && far.security.certificate.is_none());
 }
 
@@ -150,9 +150,9 @@ async fn both_sides_know_who_the_other_is() {
 /// CVE-2018-16886 and NATS CVE-2026-33248: the subject of a certificate said who it is.
 #[tokio::test]
 async fn a_peer_needs_the_certificate_of_its_own_id() {
-    let home = home();
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let listener = listen(node(ca.node(1), 1)).await;
+    let listener = listen(node_tls(ca.node(1), 1)).await;
     let subject_only = ca.issue(
         "9.node.raft-kv.internal",
         &[],
@@ -165,8 +165,10 @@ async fn a_peer_needs_the_certificate_of_its_own_id() {
         (subject_only, "no name"),
     ] {
         for role in [Role::Peer, Role::PeerBulk] {
-            let result = connect(&listener, dial(role), client(&dir)).await;
-            let CloseReason::Remote(Refusal::WrongCertificate { message }) = refused(result) else {
+            let result = connect(&listener, dial(role), client_tls(&dir)).await;
+            let CloseReason::Remote(Refusal::WrongCertificate { message }) =
+                expect_handshake_failure(result)
+            else {
                 panic!("another reason");
             };
             assert!(message.contains("9.node.raft-kv.internal"), "{message}");
@@ -176,36 +178,36 @@ async fn a_peer_needs_the_certificate_of_its_own_id() {
     let ca_only = home.path().join("nothing");
     fs::create_dir(&ca_only).unwrap();
     fs::write(ca_only.join("ca.crt"), ca.pem()).unwrap();
-    let result = connect(&listener, dial(Role::Peer), client(ca_only)).await;
+    let result = connect(&listener, dial(Role::Peer), client_tls(ca_only)).await;
     assert!(matches!(
-        refused(result),
+        expect_handshake_failure(result),
         CloseReason::Remote(Refusal::WrongCertificate { .. })
     ));
 }
 
 /// etcd CVE-2020-15136: some connections did not verify the other side.
 #[tokio::test]
-async fn an_impostor_is_refused_and_both_sides_say_why() {
-    let (home, other_home) = (home(), home());
+async fn wrong_certificate_is_rejected_with_a_reason_on_both_sides() {
+    let (home, other_home) = (temp_dir(), temp_dir());
     let ca = Authority::new(home.path());
     let other_ca = Authority::new(other_home.path());
-    let node_1 = node(ca.node(1), 1);
-    let web = client(ca.user("web"));
+    let node_1 = node_tls(ca.node(1), 1);
+    let web = client_tls(ca.user("web"));
 
-    let (accepted, connected) = both(&node_1, &web, Some(2)).await;
+    let (accepted, connected) = secure_both_sides(&node_1, &web, Some(2)).await;
     for error in [accepted.unwrap_err(), connected.unwrap_err()] {
         let error = error.to_string();
         assert!(error.contains("1.node.raft-kv.internal"), "{error}");
         assert!(error.contains("2.node.raft-kv.internal"), "{error}");
     }
     // A user cannot pose as a node, whether or not the dialer wants a certain one.
-    for wants in [None, Some(1)] {
-        let (_, connected) = both(&web, &node_1, wants).await;
+    for expected_node in [None, Some(1)] {
+        let (_, connected) = secure_both_sides(&web, &node_1, expected_node).await;
         let error = connected.unwrap_err().to_string();
         assert!(error.contains("for server authentication"), "{error}");
     }
-    let stranger = node(other_ca.node(1), 1);
-    let (_, connected) = both(&stranger, &web, None).await;
+    let untrusted_node = node_tls(other_ca.node(1), 1);
+    let (_, connected) = secure_both_sides(&untrusted_node, &web, None).await;
     let error = connected.unwrap_err().to_string();
     assert!(error.contains("no CA in ca.crt has signed"), "{error}");
 }
@@ -213,22 +215,26 @@ async fn an_impostor_is_refused_and_both_sides_say_why() {
 /// The certificate of another CA is rejected by every protocol of the port, also after the CA was
 /// trusted before. etcd GHSA-3wh4-j44w-pg92: one listener lacked a setting.
 #[tokio::test]
-async fn a_removed_ca_is_refused_by_every_protocol() {
-    let (home, old_home) = (home(), home());
+async fn certificate_of_a_removed_ca_is_rejected_for_frames_and_https() {
+    let (home, old_home) = (temp_dir(), temp_dir());
     let ca = Authority::new(home.path());
     let old = Authority::new(old_home.path());
     let dir = ca.node(1);
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
-    let tls = node(&dir, 1);
+    let tls = node_tls(&dir, 1);
     let (http, mut pages) = mpsc::channel(8);
-    let mut listener = listen_with(tls.clone(), patient_network(), Some(http)).await;
+    let mut listener = listen_with(tls.clone(), network_with_long_timeouts(), Some(http)).await;
     // It trusts both CAs, so only the node refuses.
     let web = old.user("web");
     replace(&web.join("ca.crt"), &(ca.pem() + &old.pem()));
-    let _open = connect(&listener, dial(Role::Client), client(&web))
+    let _open = connect(&listener, dial(Role::Client), client_tls(&web))
         .await
         .unwrap();
-    let certificate = soon(listener.accept()).await.security.certificate.unwrap();
+    let certificate = with_timeout(listener.accept())
+        .await
+        .security
+        .certificate
+        .unwrap();
     assert!(!tls.reload().unwrap(), "nothing has changed");
 
     replace(&dir.join("ca.crt"), &ca.pem());
@@ -239,13 +245,14 @@ async fn a_removed_ca_is_refused_by_every_protocol() {
         let mut certificate = certificate.clone();
         ends.spawn(async move { certificate.ca_removed().await });
     }
-    soon(ends.join_next()).await;
-    let reason = refused(connect(&listener, dial(Role::Client), client(&web)).await);
+    with_timeout(ends.join_next()).await;
+    let reason =
+        expect_handshake_failure(connect(&listener, dial(Role::Client), client_tls(&web)).await);
     assert!(
         matches!(&reason, CloseReason::Tls(why) if why.contains("refuses the certificate")),
         "{reason}"
     );
-    assert!(https(&listener, &web).await.is_err());
+    assert!(https_get(&listener, &web).await.is_err());
     assert!(pages.try_recv().is_err());
     // The same request passes with a certificate of the CA that is left.
     let trusted = ca.user("web");
@@ -258,13 +265,13 @@ async fn a_removed_ca_is_refused_by_every_protocol() {
             .unwrap();
         page.stream.shutdown().await.unwrap();
     });
-    let answer = https(&listener, &trusted).await.unwrap();
-    assert_eq!(answer, "web.user.raft-kv.internal");
+    let response = https_get(&listener, &trusted).await.unwrap();
+    assert_eq!(response, "web.user.raft-kv.internal");
     served.await.unwrap();
 }
 
 /// Sends a request over HTTPS as other HTTP clients do: without our name in ALPN.
-async fn https(listener: &Listener, dir: &Path) -> io::Result<String> {
+async fn https_get(listener: &Listener, dir: &Path) -> io::Result<String> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
     let read = |name| CertificateDer::pem_file_iter(dir.join(name)).unwrap();
@@ -288,18 +295,23 @@ async fn https(listener: &Listener, dir: &Path) -> io::Result<String> {
         .connect(name, tcp)
         .await?;
     tls.write_all(b"GET / HTTP/1.1\r\n\r\n").await?;
-    let mut answer = String::new();
-    soon(tls.read_to_string(&mut answer)).await?;
-    Ok(answer)
+    let mut response = String::new();
+    with_timeout(tls.read_to_string(&mut response)).await?;
+    Ok(response)
 }
 
 /// A chain of 100 made-up certificates takes 20 times as long as an honest one.
 #[tokio::test]
-async fn long_chains_are_refused_by_both_sides() {
-    let home = home();
+async fn long_certificate_chains_are_rejected_by_both_sides() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
     let (http, mut pages) = mpsc::channel(8);
-    let listener = listen_with(node(ca.node(1), 1), patient_network(), Some(http)).await;
+    let listener = listen_with(
+        node_tls(ca.node(1), 1),
+        network_with_long_timeouts(),
+        Some(http),
+    )
+    .await;
     tokio::spawn(async move {
         while let Some(mut page) = pages.recv().await {
             page.stream.shutdown().await.unwrap();
@@ -307,14 +319,14 @@ async fn long_chains_are_refused_by_both_sides() {
     });
     let web = ca.user("web");
     let server = ca.node(2);
-    let client = client(ca.user("other"));
+    let client = client_tls(ca.user("other"));
     for dir in [&web, &server] {
         let file = dir.join("tls.crt");
         let own = fs::read_to_string(&file).unwrap();
         // The others are not needed, but the other side finds that out only by checking them.
         for (between, fits) in [(3, true), (4, false)] {
             replace(&file, &(own.clone() + &ca.pem().repeat(between)));
-            assert_eq!(https(&listener, dir).await.is_ok(), fits, "{between}");
+            assert_eq!(https_get(&listener, dir).await.is_ok(), fits, "{between}");
             let loaded = Tls::for_client(dir);
             let why = "more than 3 certificates between";
             let is_named = |error: String| error.contains(why);
@@ -323,16 +335,16 @@ async fn long_chains_are_refused_by_both_sides() {
                 !fits
             );
             if dir == &server {
-                let connected = connect_to(dir, &client).await;
-                let is_refused = connected.is_err_and(|error| is_named(error.to_string()));
-                assert_eq!(is_refused, !fits);
+                let connected = connect_to_unchecked_server(dir, &client).await;
+                let is_rejected = connected.is_err_and(|error| is_named(error.to_string()));
+                assert_eq!(is_rejected, !fits);
             }
         }
     }
 }
 
 /// Connects to a server that does not check its own certificate.
-async fn connect_to(dir: &Path, client: &Tls) -> io::Result<Secured> {
+async fn connect_to_unchecked_server(dir: &Path, client: &Tls) -> io::Result<Secured> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
     let chain = CertificateDer::pem_file_iter(dir.join("tls.crt"))
@@ -352,7 +364,7 @@ async fn connect_to(dir: &Path, client: &Tls) -> io::Result<Secured> {
     let near = TcpStream::connect(socket.local_addr().unwrap()).await?;
     let (far, _) = socket.accept().await?;
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-    let (_, connected) = soon(async {
+    let (_, connected) = with_timeout(async {
         tokio::join!(
             acceptor.accept(far),
             client.connect(Socket::from(near), None)
@@ -363,75 +375,81 @@ async fn connect_to(dir: &Path, client: &Tls) -> io::Result<Secured> {
 }
 
 #[tokio::test]
-async fn connections_without_tls_are_refused_in_words() {
-    let home = home();
+async fn tls_mismatch_is_refused_with_a_readable_reason() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let mut listener = listen(node(ca.node(1), 1)).await;
-    let reason = refused(connect(&listener, dial(Role::Client), Arc::new(Plain)).await);
+    let mut listener = listen(node_tls(ca.node(1), 1)).await;
+    let reason =
+        expect_handshake_failure(connect(&listener, dial(Role::Client), Arc::new(Plain)).await);
     assert_eq!(reason, CloseReason::Remote(Refusal::TlsOnly));
 
     let mut browser = TcpStream::connect(listener.local_addr()).await.unwrap();
     browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let answer = String::from_utf8(read_to_end(&mut browser).await).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let response = String::from_utf8(read_to_end(&mut browser).await).unwrap();
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
     assert!(
-        answer.ends_with("this node takes TLS only: use https\n"),
-        "{answer}"
+        response.ends_with("this node takes TLS only: use https\n"),
+        "{response}"
     );
 
     let plain = listen(Arc::new(Plain)).await;
-    let reason = refused(connect(&plain, dial(Role::Client), client(ca.user("web"))).await);
+    let reason = expect_handshake_failure(
+        connect(&plain, dial(Role::Client), client_tls(ca.user("web"))).await,
+    );
     assert!(
         matches!(&reason, CloseReason::Tls(why) if why.contains("the other side has no TLS")),
         "{reason}"
     );
-    let web = client(home.path().join("web"));
+    let web = client_tls(home.path().join("web"));
     let _ = connect(&listener, dial(Role::Client), web).await.unwrap();
-    let _ = soon(listener.accept()).await;
+    let _ = with_timeout(listener.accept()).await;
 }
 
 /// While a cluster changes to TLS, a node uses it with each node that has it.
 #[tokio::test]
-async fn a_cluster_can_change_to_tls() {
-    let (home, other_home) = (home(), home());
+async fn migrating_node_uses_plaintext_only_with_nodes_without_tls() {
+    let (home, other_home) = (temp_dir(), temp_dir());
     let ca = Authority::new(home.path());
     let dir = ca.node(1);
     let other = Authority::new(other_home.path()).node(1);
-    let migrates = migrating(ca.node(9), 9);
+    let migrates = migrating_tls(ca.node(9), 9);
     let peer = || dial_node(Role::Peer, 1);
 
     for (transport, tls) in [
         (Arc::new(Plain) as Arc<dyn Transport>, false),
-        (migrating(&dir, 1), true),
-        (node(&dir, 1), true),
+        (migrating_tls(&dir, 1), true),
+        (node_tls(&dir, 1), true),
     ] {
         let mut listener = listen(transport).await;
         let near = connect(&listener, peer(), migrates.clone()).await.unwrap();
-        let far = soon(listener.accept()).await;
+        let far = with_timeout(listener.accept()).await;
         assert_eq!((near.security.tls, far.security.tls), (tls, tls));
     }
-    let mut listener = listen(migrating(&dir, 1)).await;
+    let mut listener = listen(migrating_tls(&dir, 1)).await;
     let _ = connect(&listener, peer(), Arc::new(Plain)).await.unwrap();
-    assert!(!soon(listener.accept()).await.security.tls);
+    assert!(!with_timeout(listener.accept()).await.security.tls);
 
     // A wrong certificate is never a reason to go on without TLS.
-    let impostor = listen(migrating(&other, 1)).await;
-    let reason = refused(connect(&impostor, peer(), migrates).await);
+    let impostor = listen(migrating_tls(&other, 1)).await;
+    let reason = expect_handshake_failure(connect(&impostor, peer(), migrates).await);
     assert!(matches!(reason, CloseReason::Tls(_)), "{reason}");
     // A client that has certificates insists on them.
     let plain = listen(Arc::new(Plain)).await;
-    let result = connect(&plain, dial(Role::Client), client(ca.user("web"))).await;
-    assert!(matches!(refused(result), CloseReason::Tls(_)));
+    let result = connect(&plain, dial(Role::Client), client_tls(ca.user("web"))).await;
+    assert!(matches!(
+        expect_handshake_failure(result),
+        CloseReason::Tls(_)
+    ));
 }
 
 #[tokio::test]
-async fn new_certificates_are_loaded_only_if_they_fit() {
-    let home = home();
+async fn reload_keeps_the_old_certificates_if_the_new_files_are_invalid() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
     let dir = ca.node(1);
-    let tls = node(&dir, 1);
-    let web = client(ca.user("web"));
-    let (_, near) = both(&tls, &web, Some(1)).await;
+    let tls = node_tls(&dir, 1);
+    let web = client_tls(ca.user("web"));
+    let (_, near) = secure_both_sides(&tls, &web, Some(1)).await;
     near.unwrap();
 
     let key = fs::read_to_string(dir.join("tls.key")).unwrap();
@@ -442,7 +460,7 @@ async fn new_certificates_are_loaded_only_if_they_fit() {
     replace(&dir.join("tls.key"), &key);
     let error = tls.reload().unwrap_err().to_string();
     assert!(error.contains("tls.crt"), "{error}");
-    let (_, near) = both(&tls, &web, Some(1)).await;
+    let (_, near) = secure_both_sides(&tls, &web, Some(1)).await;
     near.unwrap();
     // Another CA has signed it.
     ca.node(1);
@@ -461,7 +479,7 @@ async fn new_certificates_are_loaded_only_if_they_fit() {
     fs::remove_file(dir.join("tls.key")).unwrap();
     let error = tls.reload().unwrap_err().to_string();
     assert!(error.contains("a node needs a certificate"), "{error}");
-    let (_, near) = both(&tls, &web, Some(1)).await;
+    let (_, near) = secure_both_sides(&tls, &web, Some(1)).await;
     near.unwrap();
 }
 
@@ -470,25 +488,25 @@ async fn new_certificates_are_loaded_only_if_they_fit() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_peer_connects_again_after_a_ca_was_removed() {
-    let (home, old_home) = (home(), home());
+    let (home, old_home) = (temp_dir(), temp_dir());
     let ca = Authority::new(home.path());
     let old = Authority::new(old_home.path());
     let dir = ca.node(9);
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
-    let tls = node(&dir, 9);
+    let tls = node_tls(&dir, 9);
     // Nothing else ends these connections.
-    let mut config = patient_network();
+    let mut config = network_with_long_timeouts();
     config.peer.silence_timeout = Duration::from_secs(600);
-    let listener = listen_with(node(ca.node(1), 1), config.clone(), None).await;
+    let listener = listen_with(node_tls(ca.node(1), 1), config.clone(), None).await;
     let address = listener.local_addr().to_string();
-    echo(listener);
+    spawn_echo_server(listener);
     let mut again = JoinSet::new();
     for seed in 0..60 {
         let dial = raft_net_tcp::Dial::new(config.clone(), Role::Peer, local(9))
             .expect_node(1)
             .transport(tls.clone());
         let peer = Peer::spawn(address.clone(), dial, Overflow::DropOldest, seed).unwrap();
-        status(&peer, |status| status.connections == 1).await;
+        wait_for_status(&peer, |status| status.connections == 1).await;
         again.spawn(async move {
             let mut status = peer.status();
             drop(status.wait_for(|status| status.connections > 1).await);
@@ -496,21 +514,23 @@ async fn a_peer_connects_again_after_a_ca_was_removed() {
     }
     replace(&dir.join("ca.crt"), &ca.pem());
     assert!(tls.reload().unwrap());
-    soon(again.join_next()).await;
+    with_timeout(again.join_next()).await;
 }
 
 /// A wrong clock looks like a certificate that has expired, or that is not valid yet.
 #[test]
-fn a_certificate_is_refused_outside_of_its_time() {
-    let home = home();
+fn certificate_is_rejected_outside_its_validity_period() {
+    let home = temp_dir();
     let mut ca = Authority::new(home.path());
     ca.lifetime = Some(Duration::from_secs(3600));
-    let tls = node(ca.node(1), 1);
+    let tls = node_tls(ca.node(1), 1);
     let now = SystemTime::now();
-    assert_eq!(tls.refusal(now), None);
-    let late = tls.refusal(now + Duration::from_secs(7200)).unwrap();
+    assert_eq!(tls.rejection_reason(now), None);
+    let late = tls
+        .rejection_reason(now + Duration::from_secs(7200))
+        .unwrap();
     assert!(late.contains("the certificate has expired"), "{late}");
-    let early = tls.refusal(SystemTime::UNIX_EPOCH).unwrap();
+    let early = tls.rejection_reason(SystemTime::UNIX_EPOCH).unwrap();
     assert!(
         early.contains("the certificate is not valid yet"),
         "{early}"
@@ -518,8 +538,8 @@ fn a_certificate_is_refused_outside_of_its_time() {
 }
 
 #[test]
-fn unsafe_and_missing_files_are_named() {
-    let home = home();
+fn load_errors_name_insecure_invalid_and_missing_certificate_files() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
     let error = |dir: &Path, id| {
         let loaded = Tls::for_node(dir, id, false, HTTP);
@@ -555,25 +575,25 @@ fn unsafe_and_missing_files_are_named() {
 /// TLS buffers what the socket does not take. Without a flush, the end of this would arrive only
 /// with the next ping.
 #[tokio::test]
-async fn everything_is_sent_without_another_write() {
-    let home = home();
+async fn tls_buffer_is_flushed_without_a_further_write() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let mut config = patient_network();
+    let mut config = network_with_long_timeouts();
     config.client.silence_timeout = Duration::from_secs(600);
     config.client.ping_interval = Duration::from_secs(300);
-    let mut listener = listen_with(node(ca.node(1), 1), config.clone(), None).await;
+    let mut listener = listen_with(node_tls(ca.node(1), 1), config.clone(), None).await;
     let dial = raft_net_tcp::Dial::new(config, Role::Client, local(9));
-    let near = connect(&listener, dial, client(ca.user("web")))
+    let near = connect(&listener, dial, client_tls(ca.user("web")))
         .await
         .unwrap();
-    let mut far = soon(listener.accept()).await;
+    let mut far = with_timeout(listener.accept()).await;
     // The frames exceed the capacity of all buffers.
     for id in 0..7 {
         near.sender.try_send(1, id, vec![7; 1 << 20]).unwrap();
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     for id in 0..7 {
-        let frame = soon(far.receiver.recv()).await.unwrap();
+        let frame = with_timeout(far.receiver.recv()).await.unwrap();
         assert_eq!((frame.request_id, frame.body.len()), (id, 1 << 20));
     }
 }
@@ -581,10 +601,10 @@ async fn everything_is_sent_without_another_write() {
 /// Followers notice a leader whose process was killed by this. Otherwise they would wait for an
 /// election timeout.
 #[tokio::test]
-async fn a_killed_process_ends_the_connection() {
-    let home = home();
+async fn tls_connection_ends_when_the_remote_process_is_killed() {
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let mut listener = listen(node(ca.node(1), 1)).await;
+    let mut listener = listen(node_tls(ca.node(1), 1)).await;
     // Closes the connection without the last words of TLS, as the kernel does for a dead process.
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap();
@@ -598,23 +618,28 @@ async fn a_killed_process_ends_the_connection() {
             _ = killed => {}
         }
     });
-    let dial = dial(Role::Client).transport(client(ca.user("web")));
-    let _near = soon(dial.connect(&address.to_string())).await.unwrap();
-    let mut far = soon(listener.accept()).await;
+    let dial = dial(Role::Client).transport(client_tls(ca.user("web")));
+    let _near = with_timeout(dial.connect(&address.to_string()))
+        .await
+        .unwrap();
+    let mut far = with_timeout(listener.accept()).await;
     drop(kill);
-    assert_eq!(soon(far.receiver.recv()).await, Err(CloseReason::Ended));
+    assert_eq!(
+        with_timeout(far.receiver.recv()).await,
+        Err(CloseReason::Ended)
+    );
 }
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes. Some connections send nothing, some begin a
 /// handshake, and some send a byte of it now and then.
 #[tokio::test]
-async fn unfinished_handshakes_keep_nobody_out() {
-    ignore_stalls();
-    let home = home();
+async fn unfinished_tls_handshakes_do_not_lock_out_clients() {
+    pause_clock_during_stalls();
+    let home = temp_dir();
     let ca = Authority::new(home.path());
-    let mut config = patient_network();
+    let mut config = network_with_long_timeouts();
     config.pending_handshakes_max = 32;
-    let mut listener = listen_with(node(ca.node(1), 1), config, None).await;
+    let mut listener = listen_with(node_tls(ca.node(1), 1), config, None).await;
     let mut idle = Vec::new();
     for number in 0..200 {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
@@ -637,8 +662,8 @@ async fn unfinished_handshakes_keep_nobody_out() {
         });
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let _ = connect(&listener, dial(Role::Client), client(ca.user("web")))
+    let _ = connect(&listener, dial(Role::Client), client_tls(ca.user("web")))
         .await
         .unwrap();
-    assert!(soon(listener.accept()).await.security.tls);
+    assert!(with_timeout(listener.accept()).await.security.tls);
 }

@@ -44,9 +44,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let package = match arguments.benchmark {
         Benchmark::Cluster => {
             // Only the shipped binaries have TLS and the etcd API.
-            let programs = Binaries::build_shipped(true)?;
-            command.env("BENCH_RAFT_KV", programs.server);
-            command.env("BENCH_RAFT_CLI", programs.client);
+            let binaries = Binaries::build_shipped(true)?;
+            command.env("BENCH_RAFT_KV", binaries.server);
+            command.env("BENCH_RAFT_CLI", binaries.client);
             "raft-kv"
         }
         Benchmark::Log => "raft-log",

@@ -33,7 +33,7 @@ enum Verb {
     Pods(pods::Arguments),
     Robustness(robustness::Arguments),
     Soak(soak::Arguments),
-    SoakApp(soak::programs::Arguments),
+    SoakApp(soak::app::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
 }
@@ -82,7 +82,7 @@ pub fn run() -> Result<()> {
         Verb::Pods(arguments) => pods::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Soak(arguments) => soak::run(&arguments),
-        Verb::SoakApp(arguments) => soak::programs::run(&arguments),
+        Verb::SoakApp(arguments) => soak::app::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
     }

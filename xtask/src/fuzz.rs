@@ -57,52 +57,52 @@ const LOG: &str = "raft-log/fuzz";
 const TARGETS: [Part<Package>; 10] = [
     Part {
         name: "attack",
-        what: "any calls and messages for the core",
+        description: "any calls and messages for the core",
         run: Package::Leaf(CORE),
     },
     Part {
         name: "segment",
-        what: "a segment of the log",
+        description: "a segment of the log",
         run: Package::Leaf(LOG),
     },
     Part {
         name: "directory",
-        what: "all files of the log",
+        description: "all files of the log",
         run: Package::Leaf(LOG),
     },
     Part {
         name: "snapshot",
-        what: "a snapshot file",
+        description: "a snapshot file",
         run: Package::Leaf(LOG),
     },
     Part {
         name: "decoders",
-        what: "frames, messages, CBOR, tokens, certificates and the files of raft-cli",
+        description: "frames, messages, CBOR, tokens, certificates and the files of raft-cli",
         run: Package::Shared,
     },
     Part {
         name: "port",
-        what: "requests to a running store: our protocol, gRPC, JSON and HTTP",
+        description: "requests to a running store: our protocol, gRPC, JSON and HTTP",
         run: Package::Shared,
     },
     Part {
         name: "peers",
-        what: "messages between nodes, from the bootstrap to the transfer of a snapshot",
+        description: "messages between nodes, from the bootstrap to the transfer of a snapshot",
         run: Package::Shared,
     },
     Part {
         name: "store-files",
-        what: "data files, history files and checkpoints",
+        description: "data files, history files and checkpoints",
         run: Package::Shared,
     },
     Part {
         name: "backups",
-        what: "backups of all kinds of state, log entries and keys from etcd",
+        description: "backups of all kinds of state, log entries and keys from etcd",
         run: Package::Shared,
     },
     Part {
         name: "sqlite",
-        what: "commands, SQL and imported files",
+        description: "commands, SQL and imported files",
         run: Package::Shared,
     },
 ];
@@ -140,7 +140,7 @@ fn run_targets(targets: &[&Part<Package>], seconds: u32) -> Result<()> {
 /// Runs all targets in this process, for `cargo xtask long`.
 pub(crate) fn long() -> Result<()> {
     checks::all_pass(TARGETS.iter().map(|target| {
-        println!("   {}: {}", target.name, target.what);
+        println!("   {}: {}", target.name, target.description);
         fuzz(target, LONG_SECONDS)
     }))
 }
@@ -190,7 +190,7 @@ fn fuzz(target: &Part<Package>, seconds: u32) -> Result<()> {
             .env("RAFT_FUZZ_CORPUS", &corpus),
     };
 
-    checks::passes(&mut fuzzer).with_context(|| {
+    checks::run_to_success(&mut fuzzer).with_context(|| {
         format!(
             "the target {name} has a finding in {}; see xtask/fuzz/README.md",
             findings.display()
@@ -236,9 +236,9 @@ fn build(target: &Part<Package>) -> Result<PathBuf> {
     );
 
     let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
-    let program = |message: Value| message.get("executable")?.as_str().map(PathBuf::from);
+    let binary = |message: Value| message.get("executable")?.as_str().map(PathBuf::from);
     messages
         .map_while(Result::ok)
-        .find_map(program)
+        .find_map(binary)
         .context("cargo has built no program")
 }

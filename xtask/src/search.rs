@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::mutants;
-use crate::sim::Programs;
+use crate::sim::SimBinaries;
 
 /// Search every reachable state of a small cluster
 #[derive(Args)]
@@ -39,18 +39,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Bound::Ci => "ci",
     };
 
-    let mut command = Command::new(Programs::build()?.search);
-    searched(command.args(["--bound", bound]))
+    let mut command = Command::new(SimBinaries::build()?.search);
+    run_search(command.args(["--bound", bound]))
 }
 
 /// Runs the small searches, which take seconds. Like `sim::ci`, this uses the binary that was built
 /// for `mutants`, with no mutant active.
 pub(crate) fn ci() -> Result<()> {
-    let mut command = Command::new(mutants::programs()?.search);
-    searched(command.args(["--bound", "ci"]))
+    let mut command = Command::new(mutants::build_binaries()?.search);
+    run_search(command.args(["--bound", "ci"]))
 }
 
-fn searched(command: &mut Command) -> Result<()> {
+fn run_search(command: &mut Command) -> Result<()> {
     let status = command.status().context("cannot run the search")?;
     ensure!(
         status.success(),

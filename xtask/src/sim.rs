@@ -28,21 +28,21 @@ pub struct Arguments {
 }
 
 /// The binaries of the simulator and of the state space search.
-pub(crate) struct Programs {
+pub(crate) struct SimBinaries {
     /// `raft-kv-sim`.
     pub(crate) simulator: PathBuf,
     /// `raft-core-search`.
     pub(crate) search: PathBuf,
 }
 
-impl Programs {
+impl SimBinaries {
     /// Builds both binaries.
-    pub(crate) fn build() -> Result<Programs> {
-        Programs::built_by(&mut cargo::command(&["build"]), "")
+    pub(crate) fn build() -> Result<SimBinaries> {
+        SimBinaries::built_by(&mut cargo::command(&["build"]), "")
     }
 
     /// Builds both binaries with a `cargo build` command. Their names end with `suffix`.
-    pub(crate) fn built_by(command: &mut Command, suffix: &str) -> Result<Programs> {
+    pub(crate) fn built_by(command: &mut Command, suffix: &str) -> Result<SimBinaries> {
         let packages = ["raft-kv-sim", "raft-core-search"];
         let names = packages.map(|package| format!("{package}{suffix}"));
 
@@ -53,7 +53,7 @@ impl Programs {
 
         let [simulator, search] =
             cargo::executables(command, names.each_ref().map(String::as_str))?;
-        Ok(Programs { simulator, search })
+        Ok(SimBinaries { simulator, search })
     }
 }
 
@@ -62,7 +62,7 @@ impl Programs {
 /// # Errors
 /// The simulator cannot be built, or finds a violation.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let mut command = Command::new(Programs::build()?.simulator);
+    let mut command = Command::new(SimBinaries::build()?.simulator);
     command.args(&arguments.arguments);
     if let Ok(commit) = git::commit() {
         command.env("RAFT_COMMIT", commit);
@@ -75,33 +75,33 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// The optimized binary contains the mutants, but none is active. So `search`, `mutants`, `sim` and
 /// `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
-    let program = mutants::programs()?.simulator;
+    let binary = mutants::build_binaries()?.simulator;
     let seeds = [
         format!("--first={CI_FIRST_SEED}"),
         format!("--seeds={CI_SEEDS}"),
     ];
-    simulate(Command::new(&program).args(seeds).arg("--marks"))?;
+    simulate(Command::new(&binary).args(seeds).arg("--marks"))?;
 
     let seeds = CI_READ_SEEDS.to_string();
-    simulate(Command::new(&program).args(["--reads-at-all-nodes", "--seeds", &seeds]))?;
-    simulate(Command::new(&program).args(["--orchestrated", "--seeds", &seeds]))?;
+    simulate(Command::new(&binary).args(["--reads-at-all-nodes", "--seeds", &seeds]))?;
+    simulate(Command::new(&binary).args(["--orchestrated", "--seeds", &seeds]))?;
 
     let seeds = CI_DATABASE_SEEDS.to_string();
-    simulate(Command::new(&program).args(["--database", "--seeds", &seeds]))
+    simulate(Command::new(&binary).args(["--database", "--seeds", &seeds]))
 }
 
 /// Checks that a seed gives the same run in every build. The comparison with the binary of `test`
 /// also shows that the mutants change nothing while they are inactive.
 pub(crate) fn replay() -> Result<()> {
-    let program = mutants::programs()?.simulator;
+    let binary = mutants::build_binaries()?.simulator;
     // `cargo build` would choose other features than `cargo test`, and compile everything again.
     let mut build = cargo::command(&["test", "--no-run", "--test=raft-kv-sim"]);
-    let [plain_program] = cargo::executables(&mut build, ["raft-kv-sim"])?;
+    let [plain_binary] = cargo::executables(&mut build, ["raft-kv-sim"])?;
 
-    let hashes = |program: &Path| printed(Command::new(program).args(["--hashes", "--seeds", "2"]));
-    let optimized = hashes(&program)?;
-    let again = hashes(&program)?;
-    let plain = hashes(&plain_program)?;
+    let hashes = |binary: &Path| stdout_of(Command::new(binary).args(["--hashes", "--seeds", "2"]));
+    let optimized = hashes(&binary)?;
+    let again = hashes(&binary)?;
+    let plain = hashes(&plain_binary)?;
     ensure!(
         optimized == again && optimized == plain,
         "a seed is another run in another build: optimized\n{optimized}again\n{again}not optimized\n{plain}"
@@ -120,7 +120,7 @@ fn simulate(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-fn printed(command: &mut Command) -> Result<String> {
+fn stdout_of(command: &mut Command) -> Result<String> {
     let output = command
         .stderr(Stdio::inherit())
         .output()

@@ -7,7 +7,7 @@ use clap::Command;
 use clap::error::{Error, ErrorKind};
 use raft_kv_command_line::environment;
 
-const GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     (
         "Keys",
         &["put", "get", "range", "ls", "delete", "txn", "watch"],
@@ -25,8 +25,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Tools", &["shell", "bench", "completions", "help"]),
 ];
 
-const INTRODUCTION: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
-const GLOBAL_OPTIONS: &str =
+const HELP_HEADER_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
+const GLOBAL_OPTIONS_NOTE: &str =
     "`raft-cli --help` explains the global options, such as --endpoints and -o json.";
 
 /// Whether a clap error is really a help page to display.
@@ -39,27 +39,27 @@ pub(super) fn is_help(error: &Error) -> bool {
 
 /// Renders the help page that `words` ask for, as a clap error. Rendering builds all subcommands,
 /// which is too slow to do on every run.
-pub(super) fn lay_out(mut program: Command, words: &[OsString]) -> Option<Error> {
+pub(super) fn render_help_page(mut root_command: Command, words: &[OsString]) -> Option<Error> {
     // Building copies the global options to each subcommand.
-    program.build();
+    root_command.build();
 
-    let commands = command_list(&program);
-    let program = program
+    let commands = command_list(&root_command);
+    let root_command = root_command
         .help_template(format!(
-            "{INTRODUCTION}{commands}Global options:\n{{options}}{{after-help}}"
+            "{HELP_HEADER_TEMPLATE}{commands}Global options:\n{{options}}{{after-help}}"
         ))
         .mut_subcommands(hide_global_options);
-    environment::parse(program, words).err()
+    environment::parse(root_command, words).err()
 }
 
-fn command_list(program: &Command) -> String {
+fn command_list(root_command: &Command) -> String {
     let mut list = String::new();
-    for (heading, names) in GROUPS {
+    for (heading, names) in COMMAND_GROUPS {
         // Writing to a string cannot fail.
         let _ = writeln!(list, "{heading}:");
         for command in names
             .iter()
-            .filter_map(|name| program.find_subcommand(name))
+            .filter_map(|name| root_command.find_subcommand(name))
         {
             let about = command
                 .get_about()
@@ -80,7 +80,7 @@ fn command_list(program: &Command) -> String {
 fn hide_global_options(command: Command) -> Command {
     command
         .help_template(format!(
-            "{INTRODUCTION}{{all-args}}{{after-help}}\n\n{GLOBAL_OPTIONS}"
+            "{HELP_HEADER_TEMPLATE}{{all-args}}{{after-help}}\n\n{GLOBAL_OPTIONS_NOTE}"
         ))
         .mut_args(|option| {
             let is_hidden = option.is_hide_set() || option.is_global_set();
@@ -97,15 +97,15 @@ mod tests {
     use crate::command_line::Cli;
 
     #[test]
-    fn each_visible_command_is_in_one_group() {
-        let mut program = Cli::command();
-        program.build();
-        let mut visible: Vec<&str> = program
+    fn each_visible_command_is_in_one_help_group() {
+        let mut root_command = Cli::command();
+        root_command.build();
+        let mut visible: Vec<&str> = root_command
             .get_subcommands()
             .filter(|command| !command.is_hide_set())
             .map(Command::get_name)
             .collect();
-        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+        let mut grouped = COMMAND_GROUPS.map(|(_, names)| names).concat();
 
         visible.sort_unstable();
         grouped.sort_unstable();

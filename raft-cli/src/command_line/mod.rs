@@ -1,21 +1,21 @@
 //! Parses the command line of raft-cli, and adds hints to the parser's errors.
 
-mod etcdctl;
+mod etcdctl_hints;
 mod help;
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
-use raft_kv_command_line::documentation::Shell;
+use raft_kv_command_line::completions_and_man::Shell;
 use raft_kv_command_line::environment;
 
+use crate::arg_parsers::prefix_hint;
 use crate::commands::ShellCommand;
 use crate::commands::certs::CertsCommand;
 use crate::commands::lock::LockArgs;
-use crate::context::Global;
+use crate::context::GlobalOptions;
 use crate::failure::Failure;
-use crate::values::prefix_hint;
 
 const AFTER_HELP: &str = "\
 Exit status (0 is success):
@@ -34,7 +34,7 @@ Examples:
 #[command(name = "raft-cli", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -88,7 +88,7 @@ pub(crate) struct ShellLine {
 pub(crate) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     parse_with_hints(words).map_err(|mut error| {
         if help::is_help(&error) {
-            return help::lay_out(Cli::command(), words).unwrap_or(error);
+            return help::render_help_page(Cli::command(), words).unwrap_or(error);
         }
         if let Some(usage) = full_usage(&error) {
             error.insert(ContextKind::Usage, usage);
@@ -98,7 +98,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
 }
 
 /// Parses a line of the shell.
-pub(crate) fn parse_line(words: &[OsString]) -> Result<ShellLine, clap::Error> {
+pub(crate) fn parse_shell_line(words: &[OsString]) -> Result<ShellLine, clap::Error> {
     parse_with_hints(words)
 }
 
@@ -145,9 +145,9 @@ impl CommandLine for ShellLine {
 
 fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error> {
     let mut error = match try_parse::<L>(words) {
-        Err(error) if lacks_prefix(&error) => error,
+        Err(error) if is_missing_prefix_value(&error) => error,
         Err(error) => {
-            return Err(etcdctl::suggest_equivalent(
+            return Err(etcdctl_hints::suggest_equivalent(
                 suggest_prefix::<L>(error, words),
                 words,
             ));
@@ -193,7 +193,7 @@ fn suggest_prefix<L: CommandLine>(mut error: clap::Error, words: &[OsString]) ->
 }
 
 /// Whether the error is that `--prefix` has no value.
-fn lacks_prefix(error: &clap::Error) -> bool {
+fn is_missing_prefix_value(error: &clap::Error) -> bool {
     let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     error.kind() == ErrorKind::InvalidValue && argument.as_deref() == Some("--prefix <PREFIX>")
 }
@@ -254,13 +254,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definitions_are_valid() {
+    fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
         ShellLine::command().debug_assert();
     }
 
     #[test]
-    fn two_hyphens_end_the_options() {
+    fn double_hyphen_ends_option_parsing() {
         for line in [
             "raft-cli watch --rev 5 -- -key",
             "raft-cli watch key -- ./reload --prefix",
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_an_example() {
+    fn help_of_every_command_has_an_example() {
         for command in Cli::command().get_subcommands() {
             let help = command
                 .get_after_help()
@@ -287,8 +287,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_fits_one_line() {
-        let error = parse_line(&["put", "k"].map(OsString::from)).unwrap_err();
+    fn usage_error_is_formatted_as_one_line() {
+        let error = parse_shell_line(&["put", "k"].map(OsString::from)).unwrap_err();
         let message = usage_failure(&error).message;
         assert!(!message.contains('\n'), "{message}");
         assert!(!message.starts_with("error"), "{message}");

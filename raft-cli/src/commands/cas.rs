@@ -7,9 +7,9 @@ use clap::Args;
 use raft_kv_client::WriteError;
 
 use super::put::print_written;
+use crate::arg_parsers::{LockCondition, non_empty_name_parser};
 use crate::context::Context;
-use crate::failure::{Conditions, Outcome};
-use crate::values::{LockCondition, name};
+use crate::failure::{Outcome, WriteConditions};
 
 /// Compare and swap: set a key if it has the value OLD
 ///
@@ -23,7 +23,7 @@ use crate::values::{LockCondition, name};
 )]
 pub(crate) struct CasArgs {
     /// Key
-    #[arg(value_parser = name())]
+    #[arg(value_parser = non_empty_name_parser())]
     key: OsString,
     /// Expected value
     #[arg(allow_negative_numbers = true)]
@@ -39,13 +39,13 @@ pub(crate) struct CasArgs {
 }
 
 pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
-    let new = context.new_value(args.new, args.literal)?;
+    let new = context.read_value_to_store(args.new, args.literal)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
     let old = Bytes::from(args.old.into_encoded_bytes());
-    let conditions = Conditions {
+    let conditions = WriteConditions {
         value: Some(old.clone()),
         lock: args.lock.if_lock,
-        ..Conditions::default()
+        ..WriteConditions::default()
     };
 
     let client = context.client();
@@ -68,7 +68,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         && !context.output.is_json()
     {
         // A closed output must not hide that the condition is false.
-        let _ = context.output.value(&current.value);
+        let _ = context.output.write_value(&current.value);
     }
     Err(conditions.failure(&key, error))
 }

@@ -1,13 +1,13 @@
 //! The `check` command: detects replica divergence by comparing the members' state hashes.
 
 use clap::Args;
-use raft_kv_client::{AdminError, Comparison, ComparisonError};
+use raft_kv_client::{AdminError, DivergenceCheckError, DivergenceReport};
 use serde_json::{Value, json};
 
-use super::check_files::{FileArgs, check_files};
-use super::status::no_answer;
+use super::scrub::{ScrubArgs, scrub};
+use super::status::no_response_failure;
 use crate::context::Context;
-use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
+use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
 
 /// Check for replica divergence, or scrub files for corruption
 ///
@@ -26,33 +26,35 @@ pub(crate) struct CheckArgs {
     #[arg(long)]
     files: bool,
     #[command(flatten)]
-    of_files: FileArgs,
+    of_files: ScrubArgs,
 }
 
 pub(super) async fn check(context: &mut Context, args: &CheckArgs) -> Outcome {
     if args.files {
-        return check_files(context, &args.of_files).await;
+        return scrub(context, &args.of_files).await;
     }
 
     let compared = context.client().compare_states().await?;
-    print(context, &compared)
+    print_divergence_check(context, &compared)
 }
 
-impl From<ComparisonError> for Failure {
-    fn from(error: ComparisonError) -> Failure {
+impl From<DivergenceCheckError> for Failure {
+    fn from(error: DivergenceCheckError) -> Failure {
         let hint = match &error {
-            ComparisonError::NoAnswer(overview) => {
-                let failure = no_answer(overview);
-                return match overview.forming().next() {
-                    Some(_) => failure.hint(FORMING_HINT),
+            DivergenceCheckError::NoResponse(overview) => {
+                let failure = no_response_failure(overview);
+                return match overview.forming_nodes().next() {
+                    Some(_) => failure.hint(BOOTSTRAP_HINT),
                     None => failure,
                 };
             }
-            ComparisonError::OnlyOne(_) => "`raft-cli status` shows what is wrong with the others",
-            ComparisonError::NotStarted(refused @ AdminError::Refused(_)) => {
-                return refused.clone().into();
+            DivergenceCheckError::OnlyOne(_) => {
+                "`raft-cli status` shows what is wrong with the others"
             }
-            ComparisonError::NoCommonEntry => {
+            DivergenceCheckError::NotStarted(rejected @ AdminError::Rejected(_)) => {
+                return rejected.clone().into();
+            }
+            DivergenceCheckError::NoCommonEntry => {
                 "a large state needs a longer --timeout; for a member that is behind, see LAG in `raft-cli status`"
             }
             _ => "`raft-cli status` shows every member",
@@ -63,13 +65,15 @@ impl From<ComparisonError> for Failure {
 
 /// The hint after replica divergence. It does not recommend the majority's data, because a member
 /// may have copied its state from another.
-const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
+const DIVERGENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
     fault, so find out which data is right before you replace any: see \"Replica divergence\" in docs/operations/troubleshooting.md";
 
 /// Returns a failure if the replicas have diverged, or if a member could not be compared.
-fn failure(compared: &Comparison) -> Option<Failure> {
+fn divergence_check_failure(compared: &DivergenceReport) -> Option<Failure> {
     if compared.has_difference() {
-        return Some(Failure::new(Exit::Unhealthy, differences(compared)).hint(DIFFERENCE_HINT));
+        return Some(
+            Failure::new(Exit::Unhealthy, describe_divergence(compared)).hint(DIVERGENCE_HINT),
+        );
     }
     if compared.not_compared == 0 {
         return None;
@@ -84,7 +88,7 @@ fn failure(compared: &Comparison) -> Option<Failure> {
     Some(Failure::new(Exit::Unavailable, message).hint("`raft-cli status` shows every member"))
 }
 
-fn differences(compared: &Comparison) -> String {
+fn describe_divergence(compared: &DivergenceReport) -> String {
     let mut lines = Vec::new();
     if !compared.has_equal_states() {
         let hashes: Vec<_> = compared
@@ -103,9 +107,9 @@ fn differences(compared: &Comparison) -> String {
     lines.join("; ")
 }
 
-fn print(context: &mut Context, compared: &Comparison) -> Outcome {
-    let failure = failure(compared);
-    let Comparison {
+fn print_divergence_check(context: &mut Context, compared: &DivergenceReport) -> Outcome {
+    let failure = divergence_check_failure(compared);
+    let DivergenceReport {
         at,
         hashes,
         not_compared,
@@ -119,7 +123,7 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
             .iter()
             .map(|(id, hash)| json!({ "id": id, "hash": format!("{hash:016x}") }))
             .collect();
-        output.json(&json!({
+        output.write_json(&json!({
             "equal": failure.is_none(),
             "index": at,
             "members": members,
@@ -127,7 +131,7 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
             "reported": Vec::from_iter(reported.iter().map(|problem| &problem.text)),
         }))?;
         // The JSON object already says what is wrong.
-        return failure.map_or(Ok(()), |failure| Err(failure.answered()));
+        return failure.map_or(Ok(()), |failure| Err(failure.without_json_error()));
     }
 
     if let Some(failure) = failure {
@@ -136,10 +140,10 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
 
     match hashes.as_slice() {
         // One hash is always equal to itself, which must not sound like a successful check.
-        [(id, _)] => output.line(format_args!(
+        [(id, _)] => output.write_line(format_args!(
             "node {id} is the only member; there is nothing to compare"
         ))?,
-        _ => output.line(format_args!(
+        _ => output.write_line(format_args!(
             "{} members have the same state after entry {at}",
             hashes.len()
         ))?,
@@ -152,31 +156,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_was_not_compared_is_status_6() {
-        let mut compared = Comparison::default();
+    fn check_exits_with_6_if_a_member_was_not_compared() {
+        let mut compared = DivergenceReport::default();
         compared.hashes = vec![(1, 8), (2, 8)];
         compared.not_compared = 1;
-        assert_eq!(failure(&compared).unwrap().exit as u8, 6);
+        assert_eq!(divergence_check_failure(&compared).unwrap().exit as u8, 6);
     }
 
     /// Covers the known fault F-O12: replica divergence must be reported with each member's hash.
     #[test]
-    fn a_difference_is_status_10_and_names_each_hash() {
+    fn divergence_exits_with_10_and_names_each_hash() {
         let compared = |hashes: [(u64, u64); 3]| {
-            let mut compared = Comparison::default();
+            let mut compared = DivergenceReport::default();
             compared.at = 512;
             compared.hashes = hashes.to_vec();
             compared
         };
-        assert!(failure(&compared([(1, 8), (2, 8), (3, 8)])).is_none());
-        let failure = failure(&compared([(1, 8), (2, 8), (3, 5)])).unwrap();
+        assert!(divergence_check_failure(&compared([(1, 8), (2, 8), (3, 8)])).is_none());
+        let failure = divergence_check_failure(&compared([(1, 8), (2, 8), (3, 5)])).unwrap();
         assert_eq!(failure.exit as u8, 10);
-        for part in [
+        for expected in [
             "after entry 512",
             "node 2: 0000000000000008",
             "node 3: 0000000000000005",
         ] {
-            assert!(failure.message.contains(part), "{failure:?}");
+            assert!(failure.message.contains(expected), "{failure:?}");
         }
     }
 }

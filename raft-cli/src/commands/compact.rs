@@ -18,5 +18,5 @@ pub(crate) struct CompactArgs {
 pub(super) async fn compact(context: &mut Context, args: CompactArgs) -> Outcome {
     let oldest = context.client().compact(args.revision).await?.oldest;
     let json = json!({ "oldest": oldest });
-    Ok(context.output.result(format!("OK {oldest}"), &json)?)
+    Ok(context.output.write_result(format!("OK {oldest}"), &json)?)
 }

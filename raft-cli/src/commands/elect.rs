@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::lock::{ExitResult, HoldArgs, LockRequest};
 use super::watch::OutageReporter;
+use crate::arg_parsers::{format_lease_id, non_empty_name_parser};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::bytes_json;
-use crate::values::{format_lease_id, name};
 
 /// Campaign in a leader election, or observe its leader
 ///
@@ -37,7 +37,7 @@ Example:
 )]
 pub(crate) struct ElectArgs {
     /// Name of the election
-    #[arg(value_parser = name())]
+    #[arg(value_parser = non_empty_name_parser())]
     name: OsString,
     /// Value to publish while leading, such as an address
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
@@ -71,7 +71,7 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
     }
 
     let mut observer = context
-        .patient_client()
+        .client_without_deadline()
         .observe(args.name.into_encoded_bytes());
     let mut outages = OutageReporter::new(context);
     let mut leader = observer.next().await?;
@@ -79,7 +79,9 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
         print_leader(context, leader.as_ref())?;
 
         if args.once && leader.is_none() {
-            return Err(Failure::new(Exit::NotFound, "this election has no leader").answered());
+            return Err(
+                Failure::new(Exit::NotFound, "this election has no leader").without_json_error()
+            );
         }
         if args.once {
             return Ok(());
@@ -100,7 +102,7 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
                 }
             }
         };
-        leader = outages.report_until(next).await?;
+        leader = outages.report_outages_during(next).await?;
     }
 }
 
@@ -113,16 +115,16 @@ fn print_leader(context: &mut Context, leader: Option<&KeyValue>) -> Outcome {
                 "lease": format_lease_id(kv.lease)
             })
         });
-        output.json(&json!({ "leader": leader }))?;
+        output.write_json(&json!({ "leader": leader }))?;
         return Ok(());
     }
 
     match leader {
         Some(kv) => {
             let token = kv.create_revision.to_string();
-            output.fields(&[token.as_bytes(), &kv.value])?;
+            output.write_fields(&[token.as_bytes(), &kv.value])?;
         }
-        None => output.line("-")?,
+        None => output.write_line("-")?,
     }
     Ok(())
 }

@@ -4,11 +4,11 @@ use clap::Args;
 use raft_kv_client::api::KeyRange;
 use serde_json::json;
 
-use super::range::{RangeArgs, list};
+use super::range::{RangeArgs, list_keys};
+use crate::arg_parsers::no_match_hint;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{DisplayKey, add, bytes_json, kv_json};
-use crate::values::no_match_hint;
+use crate::output::{DisplayKey, add_json_field, bytes_json, kv_json};
 
 /// Print the value of a key
 ///
@@ -38,8 +38,8 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
 
     let options = &args.range.options;
     let key = match args.range.keys()? {
-        KeyRange::Key(key) if !options.asks_for_list() => key,
-        keys => return list(context, keys, options).await.map(drop),
+        KeyRange::Key(key) if !options.has_list_option() => key,
+        keys => return list_keys(context, keys, options).await.map(drop),
     };
 
     let mut get = context.client().get(key.clone());
@@ -49,31 +49,31 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
     if let Some(revision) = options.rev {
         get = get.at(revision);
     }
-    let found = get.await?;
+    let reply = get.await?;
 
-    let revision = found.header.revision;
+    let revision = reply.header.revision;
     let output = &mut context.output;
-    let Some(kv) = found.kv else {
+    let Some(kv) = reply.kv else {
         if output.is_json() {
-            let answer = json!({ "found": false, "key": bytes_json(&key), "revision": revision });
-            output.json(&answer)?;
+            let object = json!({ "found": false, "key": bytes_json(&key), "revision": revision });
+            output.write_json(&object)?;
         }
         let message = format!("there is no key {}", DisplayKey(&key));
         let mut failure = Failure::new(Exit::NotFound, message);
         failure.hint = no_match_hint(&KeyRange::Key(key)).map(Into::into);
         // In JSON, the printed object already says that there is no such key.
-        return Err(failure.answered());
+        return Err(failure.without_json_error());
     };
 
     if output.is_json() {
-        let mut answer = kv_json(&kv);
-        add(&mut answer, "found", json!(true));
-        add(&mut answer, "revision", json!(revision));
-        output.json(&answer)?;
+        let mut object = kv_json(&kv);
+        add_json_field(&mut object, "found", json!(true));
+        add_json_field(&mut object, "revision", json!(revision));
+        output.write_json(&object)?;
     } else if args.no_newline {
-        output.text(&kv.value)?;
+        output.write_text(&kv.value)?;
     } else {
-        output.value(&kv.value)?;
+        output.write_value(&kv.value)?;
     }
     Ok(())
 }

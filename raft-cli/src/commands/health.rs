@@ -12,15 +12,15 @@ use raft_node_client::Health;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{SPLIT_BRAIN_HINT, no_answer, overview_until};
+use super::status::{SPLIT_BRAIN_HINT, fetch_overview_until, no_response_failure};
+use crate::arg_parsers::parse_nonzero_duration;
 use crate::context::{Context, RETRY_INTERVAL};
-use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
-use crate::output::waiting_for;
-use crate::values::duration;
+use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
+use crate::output::with_waiting_note;
 
 /// How long `--all` waits without `--wait`. Even a healthy member may lack the newest entries for a
 /// moment.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Check the health of the cluster
 ///
@@ -35,7 +35,7 @@ Example:
   raft-cli health --wait 1m && ./deploy.sh")]
 pub(crate) struct HealthArgs {
     /// Wait up to this long for the cluster to become healthy, such as 30s or 5m
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     wait: Option<Duration>,
     /// Require that every member, including learners, responds, has caught up and has no disk fault
     #[arg(long)]
@@ -43,7 +43,7 @@ pub(crate) struct HealthArgs {
 }
 
 /// The result of one health check.
-struct Report {
+struct HealthReport {
     health: Health,
     /// Problems of single members that make the cluster unhealthy: certificates that are about to
     /// expire and, with `--all`, all other problems.
@@ -56,34 +56,34 @@ struct Report {
 }
 
 pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome {
-    waiting_for("a healthy cluster", check_until_healthy(context, args)).await
+    with_waiting_note("a healthy cluster", check_until_healthy(context, args)).await
 }
 
 async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcome {
     // With `--all`: the commit index at the first check. Each member has to apply all entries up to
     // there.
     let mut committed = None;
-    let Some(wait) = args.wait.or(args.all.then_some(CATCH_UP_MAX)) else {
-        let report = check(context, None).await;
-        return print(context, report);
+    let Some(wait) = args.wait.or(args.all.then_some(CATCH_UP_TIMEOUT)) else {
+        let report = check_health(context, None).await;
+        return print_health(context, report);
     };
 
     let end = Instant::now() + wait;
     loop {
         // Give the last check enough time for all requests. Otherwise it would always fail.
-        let left = end.saturating_duration_since(Instant::now());
+        let remaining = end.saturating_duration_since(Instant::now());
         // Without `--wait`, `--timeout` is the limit.
         if args.wait.is_some() {
             context.deadline = Instant::now()
-                + left
+                + remaining
                     .max(2 * context.status_timeout())
                     .min(context.global.timeout);
         }
 
-        let report = check(context, args.all.then_some(&mut committed)).await;
-        let is_healthy = report.health.works() && report.problems.is_empty();
+        let report = check_health(context, args.all.then_some(&mut committed)).await;
+        let is_healthy = report.health.is_healthy() && report.problems.is_empty();
         if is_healthy || Instant::now() + RETRY_INTERVAL >= end {
-            return print(context, report);
+            return print_health(context, report);
         }
         sleep(RETRY_INTERVAL).await;
 
@@ -98,26 +98,26 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
 
 /// Checks the cluster once. With `--all`, `committed` keeps the commit index that all members must
 /// reach.
-async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report {
+async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) -> HealthReport {
     // A member that does not respond may use up the time limit. Leave some time for the read.
-    let left = context.deadline.saturating_duration_since(Instant::now());
-    let read_time = context.status_timeout().min(left / 2);
-    let overview = overview_until(context, context.deadline - read_time).await;
+    let remaining = context.deadline.saturating_duration_since(Instant::now());
+    let read_time = context.status_timeout().min(remaining / 2);
+    let overview = fetch_overview_until(context, context.deadline - read_time).await;
     let mut health = overview.health();
     let hint = match health.voters {
-        0 if overview.forming().next().is_some() => FORMING_HINT.into(),
-        0 => no_answer(&overview).hint.unwrap_or_default(),
+        0 if overview.forming_nodes().next().is_some() => BOOTSTRAP_HINT.into(),
+        0 => no_response_failure(&overview).hint.unwrap_or_default(),
         _ if overview.split_brain().is_some() => SPLIT_BRAIN_HINT.into(),
         _ => "`raft-cli status` shows every member".into(),
     };
 
     let mut warnings = Vec::new();
     // Without a leader or a majority, a read would only wait until it fails.
-    if health.works() {
-        if let Err(error) = context.client().confirm().await {
-            health.read_failed(error);
-        } else if let Some(leader) = ask_leader(context, &overview).await {
-            health.reached = leader.voters_heard().count();
+    if health.is_healthy() {
+        if let Err(error) = context.client().confirm_quorum().await {
+            health.add_read_failure(error);
+        } else if let Some(leader) = fetch_leader_status(context, &overview).await {
+            health.voters_reached = leader.responsive_voters().count();
             // With `--all`, silent or lagging members are reported below, as problems instead of
             // warnings.
             if committed.is_none() {
@@ -129,18 +129,18 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
     if committed.is_none() {
         warnings.extend(overview.disk_faults());
     }
-    warnings.extend(overview.comparison_gaps());
+    warnings.extend(overview.divergence_check_gaps());
 
     let mut problems: Vec<String> = overview.expiring_certificates().collect();
     if let Some(committed) = committed {
         // Keep the commit index of the first check, because new entries would move the goal.
         *committed = committed.or(overview.leader().map(|leader| leader.commit));
-        let found = overview.member_problems(committed.unwrap_or(0));
-        problems.extend(found.into_iter().map(|problem| problem.text));
+        let member_problems = overview.member_problems(committed.unwrap_or(0));
+        problems.extend(member_problems.into_iter().map(|problem| problem.text));
     }
 
     let mut statuses = overview.members.iter().map(|member| &member.status);
-    Report {
+    HealthReport {
         health,
         problems,
         warnings,
@@ -152,7 +152,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
 
 /// Fetches the leader's status again. Call it after a linearizable read, by which time even a new
 /// leader has heard from a majority.
-async fn ask_leader(context: &Context, overview: &Overview) -> Option<NodeStatus> {
+async fn fetch_leader_status(context: &Context, overview: &Overview) -> Option<NodeStatus> {
     let id = overview.leader()?.id;
     let mut members = overview.members.iter();
     let leader = members.find(|member| member.id == Some(id))?;
@@ -164,8 +164,12 @@ async fn ask_leader(context: &Context, overview: &Overview) -> Option<NodeStatus
 async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatus) -> Vec<String> {
     let committed = overview.leader().map_or(0, |leader| leader.commit);
     let find_lagging = |leader: &NodeStatus| {
-        let heard = leader.members.iter().filter(|member| leader.hears(member));
-        let lags = heard.map(|member| (member.id, committed.saturating_sub(member.match_index)));
+        let responsive = leader
+            .members
+            .iter()
+            .filter(|member| leader.is_responsive(member));
+        let lags =
+            responsive.map(|member| (member.id, committed.saturating_sub(member.match_index)));
         lags.filter(|(_, lag)| *lag > 0).collect::<Vec<_>>()
     };
 
@@ -173,7 +177,7 @@ async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatu
     if !lagging.is_empty() {
         // Under load, the newest entries are still on their way. Look again when they have arrived.
         sleep(RETRY_INTERVAL).await;
-        if let Some(leader) = ask_leader(context, overview).await {
+        if let Some(leader) = fetch_leader_status(context, overview).await {
             lagging = find_lagging(&leader);
         }
     }
@@ -184,8 +188,16 @@ async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatu
 /// number of entries that it lacks.
 fn format_warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
     let mut warnings = Vec::new();
-    for member in leader.members.iter().filter(|member| !leader.hears(member)) {
-        warnings.push(format!("node {}: {}", member.id, member.silence()));
+    for member in leader
+        .members
+        .iter()
+        .filter(|member| !leader.is_responsive(member))
+    {
+        warnings.push(format!(
+            "node {}: {}",
+            member.id,
+            member.last_contact_text()
+        ));
     }
     for (id, lag) in lagging {
         warnings.push(format!("node {id} is {} behind", counted(lag, "entry")));
@@ -198,8 +210,8 @@ fn format_warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String>
     warnings
 }
 
-fn print(context: &mut Context, report: Report) -> Outcome {
-    let Report {
+fn print_health(context: &mut Context, report: HealthReport) -> Outcome {
+    let HealthReport {
         health,
         problems,
         warnings,
@@ -211,18 +223,18 @@ fn print(context: &mut Context, report: Report) -> Outcome {
 
     let output = &mut context.output;
     if output.is_json() {
-        output.json(&json!({
+        output.write_json(&json!({
             "healthy": is_healthy,
             "leader": health.leader,
             "voters": health.voters,
-            "voters_reachable": health.reached,
+            "voters_reachable": health.voters_reached,
             "reasons": reasons,
             "warnings": warnings,
         }))?;
     } else if is_healthy {
         let summary = format!("healthy: {}", health.summary());
         let parts: Vec<String> = [summary].into_iter().chain(warnings).collect();
-        output.line(parts.join("; "))?;
+        output.write_line(parts.join("; "))?;
     }
 
     if is_healthy {
@@ -230,7 +242,7 @@ fn print(context: &mut Context, report: Report) -> Outcome {
     }
     let message = format!("unhealthy: {}", reasons.join("; "));
     // In JSON, the object above already has the reasons.
-    let failure = Failure::new(Exit::Unhealthy, message).answered();
+    let failure = Failure::new(Exit::Unhealthy, message).without_json_error();
     Err(failure.hint(hint))
 }
 

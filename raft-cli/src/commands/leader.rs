@@ -5,9 +5,9 @@ use raft_kv_client::raw::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{no_answer, overview};
+use super::status::{fetch_overview, no_response_failure};
 use crate::context::{Context, RETRY_INTERVAL};
-use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
+use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
 
 /// Show the leader, or transfer leadership
 #[derive(Args, Debug)]
@@ -36,7 +36,7 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
     match args.command {
         None => {
             let overview = wait_for_leader(context).await?;
-            print(context, &overview)
+            print_leader(context, &overview)
         }
         Some(LeaderCommand::Move { id }) => transfer(context, id).await,
     }
@@ -47,10 +47,10 @@ async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
     let to = context.client().transfer_leadership(to).await?;
 
     loop {
-        let overview = overview(context).await;
+        let overview = fetch_overview(context).await;
         let leader = overview.leader().map(|leader| leader.id);
         if leader == Some(to) {
-            return print(context, &overview);
+            return print_leader(context, &overview);
         }
 
         if Instant::now() + RETRY_INTERVAL >= context.deadline {
@@ -66,30 +66,32 @@ async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
 }
 
 /// Prints the id and address of the leader. `overview` must have a leader.
-fn print(context: &mut Context, overview: &Overview) -> Outcome {
+fn print_leader(context: &mut Context, overview: &Overview) -> Outcome {
     let leader = overview
         .leader()
         .expect("the caller has waited for a leader");
 
     let id = leader.id;
     let term = leader.term;
-    let known = leader.members.iter().find(|member| member.id == id);
+    let in_membership = leader.members.iter().find(|member| member.id == id);
     // A leader that was just removed is not in its own membership.
-    let asked = overview.members.iter().find(|member| member.id == Some(id));
-    let address = known
+    let queried = overview.members.iter().find(|member| member.id == Some(id));
+    let address = in_membership
         .map(|member| &member.address)
-        .or(asked.map(|member| &member.address))
+        .or(queried.map(|member| &member.address))
         .map_or("", String::as_str);
 
     let json = json!({ "id": id, "address": address, "term": term });
-    Ok(context.output.result(format!("{id} {address}"), &json)?)
+    Ok(context
+        .output
+        .write_result(format!("{id} {address}"), &json)?)
 }
 
 /// Waits until there is a leader. Returns the status of all members.
 pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failure> {
-    let mut earlier = None;
+    let mut previous_overview = None;
     loop {
-        let overview = overview(context).await;
+        let overview = fetch_overview(context).await;
         if overview.leader().is_some() {
             return Ok(overview);
         }
@@ -97,44 +99,44 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
         // Report the previous attempt, if any: one that the deadline cut short says less about the
         // members.
         if Instant::now() >= context.deadline {
-            return Err(no_leader(&earlier.unwrap_or(overview)));
+            return Err(no_leader_failure(&previous_overview.unwrap_or(overview)));
         }
 
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
         // If the cluster rejects this client, waiting longer does not help.
-        if is_late || context.client().reason_to_stop().is_some() {
-            return Err(no_leader(&overview));
+        if is_late || context.client().permanent_failure().is_some() {
+            return Err(no_leader_failure(&overview));
         }
 
-        earlier = Some(overview);
+        previous_overview = Some(overview);
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn no_leader(overview: &Overview) -> Failure {
+fn no_leader_failure(overview: &Overview) -> Failure {
     if overview.members.iter().all(|member| member.status.is_err()) {
-        return no_answer(overview);
+        return no_response_failure(overview);
     }
 
-    let answers = overview
+    let descriptions = overview
         .members
         .iter()
-        .map(|member| format!("{}: {}", member.address, answer(member)))
+        .map(|member| format!("{}: {}", member.address, describe_member(member)))
         .collect::<Vec<_>>()
         .join("; ");
-    let hint = if overview.forming().next().is_some() && overview.voters().is_none() {
-        FORMING_HINT
+    let hint = if overview.forming_nodes().next().is_some() && overview.voter_counts().is_none() {
+        BOOTSTRAP_HINT
     } else {
         "start enough members for a quorum and check their network; see `raft-cli status`"
     };
-    let message = format!("{} ({answers})", overview.no_leader());
+    let message = format!("{} ({descriptions})", overview.no_leader_message());
     Failure::new(Exit::Unavailable, message).hint(hint)
 }
 
 /// Describes a member for an error message: its role and problems, or why it has no status.
-fn answer(member: &Member) -> String {
+fn describe_member(member: &Member) -> String {
     match &member.status {
-        Err(answer) => answer.to_string(),
+        Err(state) => state.to_string(),
         Ok(status) if status.problems.is_empty() => status.role.name().to_owned(),
         Ok(status) => format!("{}, {}", status.role.name(), status.problems_text()),
     }

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use raft_kv_client::api::{LeaseId, LeaseInfo, Refusal};
-use raft_kv_client::{Cause, Client, Lease, LeaseError, WriteError, WriteRefusal};
+use raft_kv_client::api::{LeaseId, LeaseInfo, Rejection};
+use raft_kv_client::{Cause, Client, Lease, LeaseError, WriteError, WriteRejection};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::arg_parsers::{format_lease_id, parse_nonzero_lease_id, parse_ttl};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, bytes_json};
-use crate::values::{format_lease_id, lease_id, ttl};
+use crate::output::{add_json_field, bytes_json};
 
 /// Manage leases, whose keys are deleted when the lease expires
 #[derive(Subcommand, Debug)]
@@ -26,14 +26,14 @@ pub(crate) enum LeaseCommand {
     /// Create a lease, and print its id
     Grant {
         /// Time to live (TTL), from 1s to 366d, such as 30s; a plain number means seconds
-        #[arg(value_parser = ttl)]
+        #[arg(value_parser = parse_ttl)]
         ttl: Duration,
     },
     /// Renew a lease once, and print its time to live
     #[command(alias = "renew")]
     KeepAlive {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_nonzero_lease_id)]
         id: LeaseId,
         /// Keep renewing until interrupted
         #[arg(long)]
@@ -45,14 +45,14 @@ pub(crate) enum LeaseCommand {
     /// Revoke a lease, and print how many keys were deleted
     Revoke {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_nonzero_lease_id)]
         id: LeaseId,
     },
     /// Show a lease and its keys
     #[command(alias = "timetolive")]
     Show {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
-        #[arg(value_parser = lease_id)]
+        #[arg(value_parser = parse_nonzero_lease_id)]
         id: LeaseId,
     },
     /// List all leases
@@ -65,8 +65,8 @@ pub(super) async fn lease(context: &mut Context, command: LeaseCommand) -> Outco
         LeaseCommand::Grant { ttl } => grant(context, ttl).await,
         LeaseCommand::KeepAlive { id, repeat, .. } => keep_alive(context, id, repeat).await,
         LeaseCommand::Revoke { id } => revoke(context, id).await,
-        LeaseCommand::Show { id } => show(context, id).await,
-        LeaseCommand::List => list(context).await,
+        LeaseCommand::Show { id } => show_lease(context, id).await,
+        LeaseCommand::List => list_leases(context).await,
     }
 }
 
@@ -76,12 +76,12 @@ async fn grant(context: &mut Context, ttl: Duration) -> Outcome {
     // Dropping the lease would revoke it, but it has to outlive this command.
     let id = lease.into_id();
     let json = lease_json(id, ttl);
-    Ok(context.output.result(format_lease_id(id), &json)?)
+    Ok(context.output.write_result(format_lease_id(id), &json)?)
 }
 
 async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome {
     let renewed = context.client().keep_alive(id).await;
-    let ttl = renewed.map_err(|error| renewal_failed(id, error))?;
+    let ttl = renewed.map_err(|error| renewal_failure(id, error))?;
     if !repeat {
         return print_renewal(context, id, ttl);
     }
@@ -112,7 +112,7 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
 
 fn print_renewal(context: &mut Context, id: LeaseId, ttl: Duration) -> Outcome {
     let output = &mut context.output;
-    output.result(format_duration(ttl), &lease_json(id, ttl))?;
+    output.write_result(format_duration(ttl), &lease_json(id, ttl))?;
     Ok(output.flush()?)
 }
 
@@ -128,7 +128,7 @@ async fn renew_until_ended(
         let ttl = *renewed.borrow();
         // Wake up early if the client stops: the next renewal may be days away, and the lease does
         // not outlive its cluster.
-        let _ = tokio::time::timeout(ttl / 3, client.stopped()).await;
+        let _ = tokio::time::timeout(ttl / 3, client.wait_for_permanent_failure()).await;
 
         // A request that hangs must leave time for another one before the lease expires.
         let client = client.timeout(timeout.min(ttl / 3));
@@ -138,17 +138,17 @@ async fn renew_until_ended(
                 Err(LeaseError::Unavailable(failure)) if failure.cause != Cause::OtherCluster => {
                     sleep(RETRY_INTERVAL).await;
                 }
-                Err(error) => return renewal_failed(id, error),
+                Err(error) => return renewal_failure(id, error),
             }
         };
         renewed.send_replace(ttl);
     }
 }
 
-fn renewal_failed(id: LeaseId, error: LeaseError) -> Failure {
+fn renewal_failure(id: LeaseId, error: LeaseError) -> Failure {
     match error {
-        LeaseError::Ended => not_found(id),
-        LeaseError::Refused(error) => Failure::refused(&error),
+        LeaseError::Ended => lease_not_found(id),
+        LeaseError::Rejected(error) => Failure::rejected(&error),
         LeaseError::Unavailable(failure) => Failure::unavailable(&failure),
         other => Failure::new(Exit::Other, other.to_string()),
     }
@@ -157,7 +157,7 @@ fn renewal_failed(id: LeaseId, error: LeaseError) -> Failure {
 async fn revoke(context: &mut Context, id: LeaseId) -> Outcome {
     let revoked = context.client().revoke(id).await.map_err(|error| {
         if is_no_such_lease(&error) {
-            not_found(id)
+            lease_not_found(id)
         } else {
             error.into()
         }
@@ -166,33 +166,33 @@ async fn revoke(context: &mut Context, id: LeaseId) -> Outcome {
     let count = revoked.count;
     let revision = revoked.revision;
     let json = json!({ "lease": format_lease_id(id), "ended": count, "revision": revision });
-    Ok(context.output.result(count, &json)?)
+    Ok(context.output.write_result(count, &json)?)
 }
 
-async fn show(context: &mut Context, id: LeaseId) -> Outcome {
+async fn show_lease(context: &mut Context, id: LeaseId) -> Outcome {
     let Some(info) = context.client().lease_info(id).await? else {
-        return Err(not_found(id));
+        return Err(lease_not_found(id));
     };
 
     let output = &mut context.output;
     if output.is_json() {
-        output.json(&info_json(&info))?;
+        output.write_json(&lease_info_json(&info))?;
         return Ok(());
     }
 
     let ttl = Duration::from_millis(info.ttl_ms);
-    output.line(format_args!("ttl\t{}", format_duration(ttl)))?;
+    output.write_line(format_args!("ttl\t{}", format_duration(ttl)))?;
     if let Some(remaining_ms) = info.remaining_ms {
         let remaining = format_duration(Duration::from_millis(remaining_ms));
-        output.line(format_args!("remaining\t{remaining}"))?;
+        output.write_line(format_args!("remaining\t{remaining}"))?;
     }
     for key in &info.keys {
-        output.fields(&[b"key", key])?;
+        output.write_fields(&[b"key", key])?;
     }
     Ok(())
 }
 
-async fn list(context: &mut Context) -> Outcome {
+async fn list_leases(context: &mut Context) -> Outcome {
     let leases = context.client().leases().await?;
     let output = &mut context.output;
     if output.is_json() {
@@ -200,13 +200,13 @@ async fn list(context: &mut Context) -> Outcome {
             .iter()
             .map(|(id, ttl)| lease_json(*id, *ttl))
             .collect();
-        output.json(&json!({ "leases": leases }))?;
+        output.write_json(&json!({ "leases": leases }))?;
         return Ok(());
     }
 
     for (id, ttl) in leases {
         let id = format_lease_id(id);
-        output.line(format_args!("{id}\t{}", format_duration(ttl)))?;
+        output.write_line(format_args!("{id}\t{}", format_duration(ttl)))?;
     }
     Ok(())
 }
@@ -222,7 +222,11 @@ pub(super) async fn grant_for_write(context: &Context, ttl: Duration) -> Result<
 }
 
 /// Cleans up the lease of a failed write with `--ttl`.
-pub(super) async fn write_failed(context: &Context, lease: Option<Lease>, error: &WriteError) {
+pub(super) async fn clean_up_after_failed_write(
+    context: &Context,
+    lease: Option<Lease>,
+    error: &WriteError,
+) {
     match lease {
         // The write may still be applied, and then it needs its lease.
         Some(lease) if error.maybe_applied() => {
@@ -241,29 +245,29 @@ pub(super) async fn revoke_unused(context: &Context, lease: Lease) {
 
 /// Whether a write failed because it names a lease that does not exist.
 pub(super) fn is_no_such_lease(error: &WriteError) -> bool {
-    let refusal = Refusal::NoSuchLease;
-    *error == WriteError::Refused(WriteRefusal::Store(refusal))
+    let rejection = Rejection::NoSuchLease;
+    *error == WriteError::Rejected(WriteRejection::Store(rejection))
 }
 
-pub(super) fn not_found(id: LeaseId) -> Failure {
+pub(super) fn lease_not_found(id: LeaseId) -> Failure {
     let id = format_lease_id(id);
     Failure::new(Exit::NotFound, format!("there is no lease {id}"))
 }
 
 fn lease_json(id: LeaseId, ttl: Duration) -> Value {
     let mut object = json!({});
-    add_lease(&mut object, id, ttl);
+    add_lease_fields(&mut object, id, ttl);
     object
 }
 
 /// Adds the id and the time to live of a lease to a JSON object.
-pub(super) fn add_lease(object: &mut Value, id: LeaseId, ttl: Duration) {
+pub(super) fn add_lease_fields(object: &mut Value, id: LeaseId, ttl: Duration) {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    add(object, "lease", json!(format_lease_id(id)));
-    add(object, "ttl_ms", json!(ttl_ms));
+    add_json_field(object, "lease", json!(format_lease_id(id)));
+    add_json_field(object, "ttl_ms", json!(ttl_ms));
 }
 
-fn info_json(info: &LeaseInfo) -> Value {
+fn lease_info_json(info: &LeaseInfo) -> Value {
     json!({
         "lease": format_lease_id(info.lease),
         "ttl_ms": info.ttl_ms,
@@ -283,12 +287,12 @@ fn format_duration(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::values::duration;
+    use crate::arg_parsers::parse_nonzero_duration;
 
     #[test]
     fn a_formatted_duration_can_be_parsed() {
         for text in ["10s", "1500ms", "90s"] {
-            assert_eq!(format_duration(duration(text).unwrap()), text);
+            assert_eq!(format_duration(parse_nonzero_duration(text).unwrap()), text);
         }
     }
 }

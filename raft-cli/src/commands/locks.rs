@@ -12,16 +12,16 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv_api::{KeyRange, KeyValue, counted, escape};
 use raft_kv_client::Client;
 use raft_kv_client::raw::{self, lock_queue};
-use raft_kv_command_line::quoting::{option, quote};
+use raft_kv_command_line::quoting::{quote, quote_option};
 use serde_json::{Value, json};
 
+use crate::arg_parsers::{format_lease_id, non_empty_name_parser};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{DisplayKey, bytes_json, note, shortened_to, table};
-use crate::values::{format_lease_id, name};
+use crate::output::{DisplayKey, bytes_json, format_table, print_note, truncate_value_to};
 
 /// The maximum number of lock queues that are read at the same time.
-const READS_MAX: usize = 256;
+const CONCURRENT_READS_MAX: usize = 256;
 /// The maximum number of clients of one lock that are listed. The others are only counted.
 const QUEUE_SHOWN_MAX: usize = 1000;
 /// The most bytes of a value in the table. That is enough for a long host name, a user and a time.
@@ -44,7 +44,7 @@ Example:
   raft-cli locks --prefix jobs/       locks whose names start with jobs/")]
 pub(crate) struct LocksArgs {
     /// Name of one lock or election
-    #[arg(value_parser = name())]
+    #[arg(value_parser = non_empty_name_parser())]
     pub(crate) name: Option<OsString>,
     /// List the locks whose names start with PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
@@ -55,7 +55,7 @@ pub(crate) struct LocksArgs {
 }
 
 /// The holders of a lock, and the clients that wait for it.
-struct Queue {
+struct LockQueue {
     name: Bytes,
     /// The maximum number of clients that may hold the lock at the same time.
     limit: usize,
@@ -67,11 +67,11 @@ struct Queue {
     waiting_count: u64,
 }
 
-impl Queue {
+impl LockQueue {
     /// Whether any key in the queue belongs to a client of the lock, and is not an unrelated key.
     fn has_client(&self) -> bool {
         let mut keys = self.holders.iter().chain(&self.waiting);
-        keys.any(|kv| lock_queue::name(kv) == Some(&self.name))
+        keys.any(|kv| lock_queue::lock_name(kv) == Some(&self.name))
     }
 }
 
@@ -80,38 +80,40 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
         Some(name) => BTreeSet::from([Bytes::copy_from_slice(name.as_encoded_bytes())]),
         None => {
             let prefix = args.prefix.clone().unwrap_or_default().into_encoded_bytes();
-            find_names(&context.patient_client(), prefix.into()).await?
+            find_lock_names(&context.client_without_deadline(), prefix.into()).await?
         }
     };
 
     let reads = stream::iter(names).map(|name| read_queue(context, name));
-    let queues: Vec<_> = reads.buffered(READS_MAX).try_collect().await?;
-    let queues: Vec<Queue> = queues.into_iter().flatten().collect();
+    let queues: Vec<_> = reads.buffered(CONCURRENT_READS_MAX).try_collect().await?;
+    let queues: Vec<LockQueue> = queues.into_iter().flatten().collect();
 
     if context.output.is_json() {
         let locks: Vec<Value> = queues.iter().map(queue_json).collect();
-        context.output.json(&json!({ "locks": locks }))?;
+        context.output.write_json(&json!({ "locks": locks }))?;
     } else if queues.is_empty() {
-        note("no lock is held");
+        print_note("no lock is held");
         if let Some(name) = &args.name {
             suggest_prefix(name);
         }
     } else if let (Some(name), [queue]) = (&args.name, &queues[..])
         && !queue.has_client()
     {
-        note_other_keys(name, queue);
+        note_unrelated_keys(name, queue);
         suggest_prefix(name);
     } else {
         let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
         let rows: Vec<Vec<String>> = queues.iter().flat_map(queue_rows).collect();
-        context.output.text(table(&heading, &["TOKEN"], &rows))?;
+        context
+            .output
+            .write_text(format_table(&heading, &["TOKEN"], &rows))?;
     }
     Ok(())
 }
 
 /// Prints a note about a queue that has only unrelated keys. Usually, the user has named a folder
 /// instead of a lock.
-fn note_other_keys(name: &OsStr, queue: &Queue) {
+fn note_unrelated_keys(name: &OsStr, queue: &LockQueue) {
     let name = quote(name);
     let count = counted(
         queue.waiting_count + queue.holders.len() as u64,
@@ -119,19 +121,19 @@ fn note_other_keys(name: &OsStr, queue: &Queue) {
     );
     let first = DisplayKey(queue.holders.first().map_or(&[], |kv| &kv.key));
 
-    note(format_args!(
+    print_note(format_args!(
         "no client holds the lock {name}, but {count} would block it, first {first}"
     ));
 }
 
 fn suggest_prefix(name: &OsStr) {
-    let prefix = option("--prefix", name);
-    note(format_args!("NAME is one lock; for several, use {prefix}"));
+    let prefix = quote_option("--prefix", name);
+    print_note(format_args!("NAME is one lock; for several, use {prefix}"));
 }
 
 /// Finds the locks whose names start with `prefix`. Each page is read at the newest revision, so a
 /// compaction does not disturb the search.
-async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
+async fn find_lock_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
     let mut names = BTreeSet::new();
     let mut unread = KeyRange::Prefix(prefix.clone());
 
@@ -142,12 +144,12 @@ async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, F
             .first_page()
             .await?;
         // The keys of the lock `jobs` start with `jobs/`, but its name does not.
-        let found = page
+        let page_names = page
             .kvs
             .iter()
-            .filter_map(lock_queue::name)
+            .filter_map(lock_queue::lock_name)
             .filter(|name| name.starts_with(&prefix));
-        names.extend(found.map(Bytes::copy_from_slice));
+        names.extend(page_names.map(Bytes::copy_from_slice));
 
         match page.kvs.last() {
             Some(last) if page.more => unread = unread.after(&last.key, false),
@@ -157,10 +159,10 @@ async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, F
 }
 
 /// Reads the clients of a lock. None if it is free.
-async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Failure> {
+async fn read_queue(context: &Context, name: Bytes) -> Result<Option<LockQueue>, Failure> {
     // One reply is enough, because it counts the clients that it leaves out.
     let query = lock_queue::front_query(&name, QUEUE_SHOWN_MAX);
-    let (_, listed) = raw::read(&context.patient_client(), query, false).await?;
+    let (_, listed) = raw::read(&context.client_without_deadline(), query, false).await?;
     let Some(oldest) = listed.kvs.first() else {
         return Ok(None);
     };
@@ -168,7 +170,7 @@ async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Fai
     let limit = lock_queue::limit(&name, &oldest.key);
     let mut holders = listed.kvs;
     let waiting = holders.split_off(lock_queue::holder_count(&name, &holders));
-    Ok(Some(Queue {
+    Ok(Some(LockQueue {
         waiting_count: listed.count.saturating_sub(holders.len() as u64),
         name,
         limit,
@@ -177,7 +179,7 @@ async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Fai
     }))
 }
 
-fn queue_json(queue: &Queue) -> Value {
+fn queue_json(queue: &LockQueue) -> Value {
     let client = |kv: &KeyValue| {
         json!({
             "key": bytes_json(&kv.key),
@@ -196,7 +198,7 @@ fn queue_json(queue: &Queue) -> Value {
     })
 }
 
-fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
+fn queue_rows(queue: &LockQueue) -> Vec<Vec<String>> {
     let name = escape(&queue.name).to_string();
     let row = |kv: &KeyValue, state: &str| {
         let state = if kv.lease == 0 { "blocks" } else { state };
@@ -205,7 +207,7 @@ fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
             state.to_owned(),
             kv.create_revision.to_string(),
             escape(&kv.key).to_string(),
-            escape(&shortened_to(VALUE_SHOWN_BYTES, &kv.value)).to_string(),
+            escape(&truncate_value_to(VALUE_SHOWN_BYTES, &kv.value)).to_string(),
         ]
     };
 
@@ -232,7 +234,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_compaction_between_two_pages_hides_no_lock() {
+    async fn listing_finds_locks_despite_a_compaction_between_pages() {
         let cluster = FakeCluster::start(1).await;
         let client = Client::connect(cluster.endpoints(), Options::default())
             .unwrap()
@@ -242,7 +244,7 @@ mod tests {
         }
 
         let before = cluster.requests(1);
-        let mut names = pin!(find_names(&client, Bytes::new()));
+        let mut names = pin!(find_lock_names(&client, Bytes::new()));
         assert!(names.as_mut().now_or_never().is_none());
         while cluster.requests(1) == before {
             tokio::task::yield_now().await;

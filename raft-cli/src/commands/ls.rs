@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Args;
 use raft_kv_client::api::KeyRange;
 
-use super::range::{ListOptions, list};
+use super::range::{ListOptions, list_keys};
 use crate::context::Context;
 use crate::failure::Outcome;
 
@@ -31,6 +31,6 @@ pub(crate) struct LsArgs {
 pub(super) async fn ls(context: &mut Context, args: LsArgs) -> Outcome {
     let prefix = args.prefix.or(args.start).unwrap_or_default();
     let keys = KeyRange::Prefix(prefix.into_encoded_bytes().into());
-    list(context, keys, &ListOptions::keys()).await?;
+    list_keys(context, keys, &ListOptions::without_values()).await?;
     Ok(())
 }

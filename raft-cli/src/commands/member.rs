@@ -11,14 +11,16 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::leader::wait_for_leader;
-use super::status::{in_words, overview, overview_until, replacements};
+use super::status::{describe_problem, fetch_overview, fetch_overview_until, replacement_notes};
+use crate::arg_parsers::parse_nonzero_duration;
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, note, printable, table, waiting_for};
-use crate::values::duration;
+use crate::output::{
+    add_json_field, format_table, print_note, replace_control_characters, with_waiting_note,
+};
 
 /// How long `member add` waits for a node that may have been started just before.
-const START_MAX: Duration = Duration::from_secs(2);
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Add, update, remove or list members
 ///
@@ -98,7 +100,7 @@ pub(crate) enum MemberCommand {
     /// Pause automatic replacements, readmissions and leadership transfers by priority
     Pause {
         /// Length of the pause from now on, at most 24h
-        #[arg(value_parser = duration)]
+        #[arg(value_parser = parse_nonzero_duration)]
         time: Duration,
     },
     /// End a pause from `member pause` early
@@ -127,7 +129,7 @@ pub(crate) enum MemberCommand {
 
 pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Outcome {
     match command {
-        MemberCommand::List => list(context, None).await,
+        MemberCommand::List => list_members(context, None).await,
         MemberCommand::Add {
             id,
             address,
@@ -143,10 +145,10 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
                 JoinAs::Learner
             };
             let add = MemberChange::add(id, address, role).force(force);
-            let (changed, members) = change(context, add).await?;
+            let (changed, members) = change_membership(context, add).await?;
             let (members, advice) = wait_for_start(context, id, members).await;
             if let Some(advice) = advice {
-                print(context, Some(changed), &members)?;
+                print_members(context, Some(changed), &members)?;
                 return print_notes(context, [format!("node {id}: {advice}")]);
             }
 
@@ -154,63 +156,66 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             let promotable =
                 |member: &MemberInfo| member.id == id && member.kind == MemberKind::Promotable;
             if voter || members.iter().any(promotable) {
-                waiting_for(
+                with_waiting_note(
                     format!("node {id} to catch up"),
                     wait_for_promotion(context, id, changed, members),
                 )
                 .await
             } else {
-                print(context, Some(changed), &members)
+                print_members(context, Some(changed), &members)
             }
         }
         MemberCommand::Promote { id } => {
-            let (changed, members) = change(context, MemberChange::promote(id)).await?;
-            waiting_for(
+            let (changed, members) = change_membership(context, MemberChange::promote(id)).await?;
+            with_waiting_note(
                 format!("node {id} to catch up"),
                 wait_for_promotion(context, id, changed, members),
             )
             .await
         }
         MemberCommand::Standby { id, off } => {
-            let (changed, members) = change(context, MemberChange::set_standby(id, !off)).await?;
-            print(context, Some(changed), &members)
+            let (changed, members) =
+                change_membership(context, MemberChange::set_standby(id, !off)).await?;
+            print_members(context, Some(changed), &members)
         }
         MemberCommand::Priority { id, priority } => {
-            let (changed, _) = change(context, MemberChange::set_priority(id, priority)).await?;
-            list(context, Some(changed)).await
+            let (changed, _) =
+                change_membership(context, MemberChange::set_priority(id, priority)).await?;
+            list_members(context, Some(changed)).await
         }
         MemberCommand::SetVoters { voters } => set_voters(context, &voters).await,
-        MemberCommand::Pause { time } => pause(context, time).await,
-        MemberCommand::Resume => pause(context, Duration::ZERO).await,
+        MemberCommand::Pause { time } => pause_replacements(context, time).await,
+        MemberCommand::Resume => pause_replacements(context, Duration::ZERO).await,
         MemberCommand::Update { id, address, force } => {
             let update = MemberChange::set_address(id, address).force(force);
-            let (changed, members) = change(context, update).await?;
-            print(context, Some(changed), &members)
+            let (changed, members) = change_membership(context, update).await?;
+            print_members(context, Some(changed), &members)
         }
         MemberCommand::Remove { id, force } => {
-            let (changed, members) = change(context, MemberChange::remove(id).force(force)).await?;
-            print(context, Some(changed), &members)
+            let (changed, members) =
+                change_membership(context, MemberChange::remove(id).force(force)).await?;
+            print_members(context, Some(changed), &members)
         }
     }
 }
 
 /// Prints the members, and what keeps standbys from replacing voters.
-async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
+async fn list_members(context: &mut Context, changed: Option<bool>) -> Outcome {
     // Only the leader is sure to know the newest membership.
     let overview = wait_for_leader(context).await?;
     let members = overview.leader().map_or(&[][..], |leader| &leader.members);
     let members = member_infos(members);
-    print(context, changed, &members)?;
+    print_members(context, changed, &members)?;
 
     let unstarted = members.iter().filter(|member| member.incarnation.is_none());
     let advice = unstarted.map(|member| {
         format!(
             "node {}: {}",
             member.id,
-            in_words(&overview, overview.unstarted(member))
+            describe_problem(&overview, overview.unstarted_problem(member))
         )
     });
-    let replacements = replacements(&overview);
+    let replacements = replacement_notes(&overview);
     print_notes(context, advice.chain(replacements))
 }
 
@@ -218,10 +223,12 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
 fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -> Outcome {
     let notes: Vec<String> = notes
         .into_iter()
-        .map(|note| context.output.advice(&note))
+        .map(|note| context.output.format_advice(&note))
         .collect();
     if !notes.is_empty() && !context.output.is_json() {
-        context.output.text(format!("\n{}\n", notes.join("\n")))?;
+        context
+            .output
+            .write_text(format!("\n{}\n", notes.join("\n")))?;
     }
     Ok(())
 }
@@ -246,10 +253,11 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
     let is_listed = |member: &MemberInfo| voters.iter().any(|(id, _)| *id == member.id);
     // Require one voter in common, so that a list meant for another cluster cannot dismantle this
     // one.
-    let is_same = |member: &MemberInfo| voters.contains(&(member.id, member.address.clone()));
+    let has_listed_address =
+        |member: &MemberInfo| voters.contains(&(member.id, member.address.clone()));
     if !members
         .iter()
-        .any(|member| votes(member) && is_same(member))
+        .any(|member| votes(member) && has_listed_address(member))
     {
         let message = "the list has none of the present voters with its address";
         return Err(Failure::usage(message).hint("see `raft-cli member list`"));
@@ -262,15 +270,15 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
             Some(member) if !votes(member) => MemberChange::promote(*id),
             Some(member) => {
                 if member.address != *address {
-                    let kept = printable(&member.address);
-                    note(format_args!(
+                    let kept = replace_control_characters(&member.address);
+                    print_note(format_args!(
                         "node {id} keeps its address {kept}; `raft-cli member update` changes it"
                     ));
                 }
                 continue;
             }
         };
-        changed |= change(context, next).await?.0;
+        changed |= change_membership(context, next).await?.0;
     }
 
     for member in members
@@ -278,15 +286,17 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
         .filter(|member| votes(member) && !is_listed(member))
     {
         if member.kind == MemberKind::Voter {
-            waiting_for(
+            with_waiting_note(
                 "the new voters to catch up",
                 wait_until_all_vote(context, voters),
             )
             .await?;
         }
-        changed |= change(context, MemberChange::remove(member.id)).await?.0;
+        changed |= change_membership(context, MemberChange::remove(member.id))
+            .await?
+            .0;
     }
-    list(context, Some(changed)).await
+    list_members(context, Some(changed)).await
 }
 
 /// Waits until all listed nodes are voters, so that a removal cannot leave fewer voters than the
@@ -309,13 +319,13 @@ async fn wait_until_all_vote(context: &Context, voters: &[(u64, String)]) -> Out
     }
 }
 
-async fn pause(context: &mut Context, time: Duration) -> Outcome {
-    let (changed, _) = change(context, MemberChange::pause_replacements(time)).await?;
-    list(context, Some(changed)).await
+async fn pause_replacements(context: &mut Context, time: Duration) -> Outcome {
+    let (changed, _) = change_membership(context, MemberChange::pause_replacements(time)).await?;
+    list_members(context, Some(changed)).await
 }
 
 /// Changes the membership. Returns whether anything changed, and the new members.
-async fn change(
+async fn change_membership(
     context: &Context,
     change: MemberChange,
 ) -> Result<(bool, Vec<MemberInfo>), Failure> {
@@ -335,10 +345,10 @@ async fn wait_for_start(
         return (members, None);
     }
 
-    let until = context.deadline.min(Instant::now() + START_MAX);
+    let until = context.deadline.min(Instant::now() + NODE_START_TIMEOUT);
     loop {
         let deadline = context.deadline.min(until + context.status_timeout());
-        let overview = overview_until(context, deadline).await;
+        let overview = fetch_overview_until(context, deadline).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
         }
@@ -346,7 +356,7 @@ async fn wait_for_start(
         let advice = members
             .iter()
             .find(is_awaited)
-            .map(|member| in_words(&overview, overview.unstarted(member)));
+            .map(|member| describe_problem(&overview, overview.unstarted_problem(member)));
         if advice.is_none() || Instant::now() + RETRY_INTERVAL >= until {
             return (members, advice);
         }
@@ -371,16 +381,16 @@ async fn wait_for_promotion(
 
     while !votes(&members) && Instant::now() + RETRY_INTERVAL < context.deadline {
         sleep(RETRY_INTERVAL).await;
-        let overview = overview(context).await;
+        let overview = fetch_overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
             // Only the member and the leader can know why it does not catch up.
-            errors = errors_of(&overview, [id, leader.id]);
+            errors = format_node_problems(&overview, [id, leader.id]);
         }
     }
 
     // Print the members even after a timeout, because the membership may have changed.
-    print(context, Some(changed), &members)?;
+    print_members(context, Some(changed), &members)?;
     if votes(&members) {
         return Ok(());
     }
@@ -392,7 +402,7 @@ async fn wait_for_promotion(
 }
 
 /// Formats the problems that `nodes` report, in parentheses. Empty if there are none.
-fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
+fn format_node_problems(overview: &Overview, nodes: [u64; 2]) -> String {
     let members = overview.members.iter();
     let errors: Vec<String> = members
         .filter_map(|member| member.status.as_ref().ok())
@@ -406,7 +416,7 @@ fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
     }
 }
 
-fn role(member: &MemberInfo) -> &'static str {
+fn role_text(member: &MemberInfo) -> &'static str {
     match member.kind {
         MemberKind::Voter => "voter",
         MemberKind::Promotable => "learner, becomes a voter when it has caught up",
@@ -415,7 +425,7 @@ fn role(member: &MemberInfo) -> &'static str {
     }
 }
 
-fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -> Outcome {
+fn print_members(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
         let member = |member: &MemberInfo| {
@@ -434,14 +444,14 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -
         let members: Vec<Value> = members.iter().map(member).collect();
         let mut object = json!({ "members": members });
         if let Some(changed) = changed {
-            add(&mut object, "changed", json!(changed));
+            add_json_field(&mut object, "changed", json!(changed));
         }
-        output.json(&object)?;
+        output.write_json(&object)?;
         return Ok(());
     }
 
     let row = |member: &MemberInfo| {
-        let mut role = role(member).to_owned();
+        let mut role = role_text(member).to_owned();
         if member.incarnation.is_none() {
             role.insert_str(0, "unstarted ");
         }
@@ -451,6 +461,6 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -
         vec![member.id.to_string(), member.address.clone(), role]
     };
     let rows: Vec<Vec<String>> = members.iter().map(row).collect();
-    output.text(table(&["ID", "ADDRESS", "ROLE"], &["ID"], &rows))?;
+    output.write_text(format_table(&["ID", "ADDRESS", "ROLE"], &["ID"], &rows))?;
     Ok(())
 }

@@ -2,18 +2,18 @@
 //! help text, its requests and its output.
 
 mod access;
-mod backup_directory;
+mod backup_rotation;
 mod bench;
 mod cas;
 pub(crate) mod certs;
 mod check;
-mod check_files;
 mod compact;
 mod delete;
 pub(crate) mod elect;
 mod export;
 mod get;
 mod health;
+mod history;
 mod import;
 mod leader;
 mod lease;
@@ -21,16 +21,16 @@ pub(crate) mod lock;
 mod locks;
 mod ls;
 mod member;
-mod past;
 mod put;
 mod range;
 mod role;
+mod scrub;
 pub(crate) mod snapshot;
 mod status;
 mod txn;
 mod user;
 mod watch;
-mod watch_command;
+mod watch_exec;
 
 use std::io;
 
@@ -40,7 +40,7 @@ use self::elect::ElectArgs;
 use self::lease::LeaseCommand;
 use crate::context::Context;
 use crate::failure::Outcome;
-use crate::output::reader_gone;
+use crate::output::wait_for_stdout_closed;
 
 /// The commands that also work in the shell.
 #[derive(Subcommand, Debug)]
@@ -59,9 +59,9 @@ pub(crate) enum ShellCommand {
     Locks(locks::LocksArgs),
     Export(export::ExportArgs),
     Import(import::ImportArgs),
-    History(past::history::HistoryArgs),
-    Diff(past::diff::DiffArgs),
-    Revert(past::revert::RevertArgs),
+    History(history::list_changes::HistoryArgs),
+    Diff(history::diff::DiffArgs),
+    Revert(history::revert::RevertArgs),
     #[command(alias = "compaction")]
     Compact(compact::CompactArgs),
     Status(status::StatusArgs),
@@ -84,7 +84,7 @@ pub(crate) enum ShellCommand {
 impl ShellCommand {
     /// Whether the command runs until it is interrupted or its output is closed. Neither is then an
     /// error.
-    pub(crate) fn is_endless(&self) -> bool {
+    pub(crate) fn runs_until_interrupted(&self) -> bool {
         match self {
             ShellCommand::Status(args) => args.watch,
             ShellCommand::Lease(LeaseCommand::KeepAlive { repeat, .. }) => *repeat,
@@ -116,7 +116,7 @@ impl ShellCommand {
 
     /// Describes what the user loses if standard output is closed early. None if a closed output is
     /// harmless.
-    fn loss_without_reader(&self) -> Option<&'static str> {
+    fn loss_if_output_closed(&self) -> Option<&'static str> {
         match self {
             ShellCommand::Lease(LeaseCommand::KeepAlive { repeat: true, .. }) => {
                 Some("the lease is no longer renewed")
@@ -131,26 +131,26 @@ impl ShellCommand {
     }
 
     pub(crate) async fn run(self, context: &mut Context) -> Outcome {
-        let loss = self.loss_without_reader();
-        let outcome = self.execute_while_read(context).await;
+        let loss = self.loss_if_output_closed();
+        let outcome = self.execute_until_output_closed(context).await;
 
         match (outcome.and_then(|()| Ok(context.output.flush()?)), loss) {
-            (Err(failure), Some(loss)) => Err(failure.if_output_closed(loss)),
+            (Err(failure), Some(loss)) => Err(failure.broken_pipe_as_error(loss)),
             (outcome, _) => outcome,
         }
     }
 
     /// Executes the command. A command that runs until it is interrupted also ends when standard
     /// output is closed.
-    async fn execute_while_read(self, context: &mut Context) -> Outcome {
-        if !self.is_endless() {
+    async fn execute_until_output_closed(self, context: &mut Context) -> Outcome {
+        if !self.runs_until_interrupted() {
             return self.execute(context).await;
         }
         tokio::select! {
             // If the command ends just as the output closes, the command's result wins.
             biased;
             outcome = self.execute(context) => outcome,
-            () = reader_gone() => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+            () = wait_for_stdout_closed() => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
         }
     }
 
@@ -169,9 +169,9 @@ impl ShellCommand {
             ShellCommand::Locks(args) => locks::locks(context, args).await,
             ShellCommand::Export(args) => export::export(context, args).await,
             ShellCommand::Import(args) => import::import(context, args).await,
-            ShellCommand::History(args) => past::history::history(context, args).await,
-            ShellCommand::Diff(args) => past::diff::diff(context, args).await,
-            ShellCommand::Revert(args) => past::revert::revert(context, args).await,
+            ShellCommand::History(args) => history::list_changes::history(context, args).await,
+            ShellCommand::Diff(args) => history::diff::diff(context, args).await,
+            ShellCommand::Revert(args) => history::revert::revert(context, args).await,
             ShellCommand::Compact(args) => compact::compact(context, args).await,
             ShellCommand::Status(args) => status::status(context, &args).await,
             ShellCommand::Health(args) => health::health(context, &args).await,

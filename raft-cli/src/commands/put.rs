@@ -9,11 +9,16 @@ use raft_kv_client::api::LeaseId;
 use raft_kv_client::{Lease, Put, Written};
 use serde_json::{Value, json};
 
-use super::lease::{add_lease, grant_for_write, is_no_such_lease, not_found, write_failed};
+use super::lease::{
+    add_lease_fields, clean_up_after_failed_write, grant_for_write, is_no_such_lease,
+    lease_not_found,
+};
+use crate::arg_parsers::{
+    LockCondition, format_lease_id, non_empty_name_parser, parse_nonzero_lease_id, parse_ttl,
+};
 use crate::context::Context;
-use crate::failure::{Conditions, Outcome};
-use crate::output::{add, kv_json};
-use crate::values::{LockCondition, format_lease_id, lease_id, name, ttl};
+use crate::failure::{Outcome, WriteConditions};
+use crate::output::{add_json_field, kv_json};
 
 /// Set a key
 ///
@@ -30,7 +35,7 @@ Example:
 )]
 pub(crate) struct PutArgs {
     /// Key
-    #[arg(value_parser = name())]
+    #[arg(value_parser = non_empty_name_parser())]
     key: OsString,
     /// Value; use @FILE to read a file, or - to read standard input
     #[arg(allow_negative_numbers = true)]
@@ -53,27 +58,27 @@ pub(crate) struct PutArgs {
     #[command(flatten)]
     lock: LockCondition,
     /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
-    #[arg(long, value_name = "ID", value_parser = lease_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_nonzero_lease_id)]
     lease: Option<LeaseId>,
     /// Delete the key after this time, such as 30s (minimum 1s), unless its lease is renewed
-    #[arg(long, value_name = "TIME", value_parser = ttl, conflicts_with = "lease")]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl, conflicts_with = "lease")]
     ttl: Option<Duration>,
 }
 
 pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     // Read the value before creating the request, because reading standard input restarts the time
     // limit.
-    let value = context.new_value(args.value, args.literal)?;
+    let value = context.read_value_to_store(args.value, args.literal)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
-    let conditions = Conditions {
-        absent: args.if_absent,
+    let conditions = WriteConditions {
+        must_be_absent: args.if_absent,
         revision: args.if_rev,
         value: args.if_value.map(|value| value.into_encoded_bytes().into()),
         lock: args.lock.if_lock,
     };
 
     let mut put: Put = context.client().put(key.clone(), value);
-    if conditions.absent {
+    if conditions.must_be_absent {
         put = put.if_absent();
     }
     if let Some(revision) = conditions.revision {
@@ -101,9 +106,9 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     match put.await {
         Ok(written) => print_written(context, &written, args.prev, lease),
         Err(error) => {
-            write_failed(context, lease, &error).await;
+            clean_up_after_failed_write(context, lease, &error).await;
             Err(match args.lease {
-                Some(id) if is_no_such_lease(&error) => not_found(id),
+                Some(id) if is_no_such_lease(&error) => lease_not_found(id),
                 _ => conditions.failure(&key, error),
             })
         }
@@ -123,27 +128,27 @@ pub(super) fn print_written(
     let output = &mut context.output;
 
     if output.is_json() {
-        let mut answer = json!({ "revision": written.revision });
+        let mut object = json!({ "revision": written.revision });
         if with_previous {
             let previous = written.previous.as_ref().map_or(Value::Null, kv_json);
-            add(&mut answer, "previous", previous);
+            add_json_field(&mut object, "previous", previous);
         }
         if let Some((ttl, id)) = lease {
-            add_lease(&mut answer, id, ttl);
+            add_lease_fields(&mut object, id, ttl);
         }
-        output.json(&answer)?;
+        output.write_json(&object)?;
         return Ok(());
     }
 
     match lease {
         Some((_, id)) => {
             let id = format_lease_id(id);
-            output.line(format_args!("OK {} lease {id}", written.revision))?;
+            output.write_line(format_args!("OK {} lease {id}", written.revision))?;
         }
-        None => output.line(format_args!("OK {}", written.revision))?,
+        None => output.write_line(format_args!("OK {}", written.revision))?,
     }
     if let Some(kv) = &written.previous {
-        output.value(&kv.value)?;
+        output.write_value(&kv.value)?;
     }
     Ok(())
 }

@@ -8,10 +8,10 @@ use raft_kv_client::Range;
 use raft_kv_client::api::{KeyRange, KeyValue};
 use serde_json::{Value, json};
 
+use crate::arg_parsers::{key_range, no_match_hint, parse_revision, prefix_hint};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{DisplayKey, kv_json, note};
-use crate::values::{key_range, no_match_hint, prefix_hint, revision};
+use crate::output::{DisplayKey, kv_json, print_note};
 
 /// List keys and values
 ///
@@ -55,7 +55,7 @@ pub(super) struct ListOptions {
     #[arg(long)]
     reverse: bool,
     /// Read the data as it was at this revision
-    #[arg(long, value_name = "REVISION", value_parser = revision)]
+    #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     pub(super) rev: Option<u64>,
     /// Allow a stale (serializable) read from any node, which needs no leader
     #[arg(long)]
@@ -64,7 +64,7 @@ pub(super) struct ListOptions {
 
 impl ListOptions {
     /// The options for listing keys without their values.
-    pub(super) fn keys() -> ListOptions {
+    pub(super) fn without_values() -> ListOptions {
         ListOptions {
             keys_only: true,
             ..ListOptions::default()
@@ -72,7 +72,7 @@ impl ListOptions {
     }
 
     /// Whether an option is set that applies only to lists of keys.
-    pub(super) fn asks_for_list(&self) -> bool {
+    pub(super) fn has_list_option(&self) -> bool {
         self.limit.is_some() || self.keys_only || self.count || self.reverse
     }
 }
@@ -103,72 +103,72 @@ impl RangeArgs {
 }
 
 pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
-    list(context, args.keys()?, &args.options).await?;
+    list_keys(context, args.keys()?, &args.options).await?;
     Ok(())
 }
 
 /// Prints the keys of a range, and returns their number. Says why there are none, if that may
 /// surprise the user.
-pub(super) async fn list(
+pub(super) async fn list_keys(
     context: &mut Context,
     keys: KeyRange,
     options: &ListOptions,
 ) -> Result<u64, Failure> {
-    let count = print_parts(context, keys.clone(), options).await?;
+    let count = print_pages(context, keys.clone(), options).await?;
     if count > 0 {
         return Ok(count);
     }
 
     context.output.flush()?;
     if let Some(hint) = no_match_hint(&keys) {
-        note(hint);
+        print_note(hint);
     } else if let KeyRange::Key(key) = &keys {
         let hint = prefix_hint(key);
-        note(format_args!("there is no key {}; {hint}", DisplayKey(key)));
+        print_note(format_args!("there is no key {}; {hint}", DisplayKey(key)));
     }
     Ok(0)
 }
 
 /// Prints a range, and returns the number of its keys. A large range is read in several pages.
-async fn print_parts(
+async fn print_pages(
     context: &mut Context,
     keys: KeyRange,
     options: &ListOptions,
 ) -> Result<u64, Failure> {
-    let (mut part, mut rest) = request(context, options, keys).first_page().await?;
+    let (mut page, mut rest) = range_request(context, options, keys).first_page().await?;
     // The first page has the number of all keys.
-    let count = part.count;
-    let revision = part.header.revision;
+    let count = page.count;
+    let revision = page.header.revision;
 
     let mut listed: Vec<Value> = Vec::new();
     loop {
-        for kv in &part.kvs {
+        for kv in &page.kvs {
             if context.output.is_json() {
                 listed.push(listed_json(kv, options.keys_only));
             } else if options.keys_only {
-                context.output.fields(&[&kv.key])?;
+                context.output.write_fields(&[&kv.key])?;
             } else {
-                context.output.fields(&[&kv.key, &kv.value])?;
+                context.output.write_fields(&[&kv.key, &kv.value])?;
             }
         }
 
         let Some(range) = rest else { break };
-        (part, rest) = range.first_page().await?;
+        (page, rest) = range.first_page().await?;
     }
 
     if context.output.is_json() {
-        let more = part.more && !options.count;
-        let answer = json!({ "kvs": listed, "count": count, "more": more, "revision": revision });
-        context.output.json(&answer)?;
+        let more = page.more && !options.count;
+        let object = json!({ "kvs": listed, "count": count, "more": more, "revision": revision });
+        context.output.write_json(&object)?;
     } else if options.count {
-        context.output.line(count)?;
+        context.output.write_line(count)?;
     }
     Ok(count)
 }
 
-fn request(context: &Context, options: &ListOptions, keys: KeyRange) -> Range {
+fn range_request(context: &Context, options: &ListOptions, keys: KeyRange) -> Range {
     // Each page gets the full timeout, because the output may go to a slow reader such as a pager.
-    let client = context.patient_client();
+    let client = context.client_without_deadline();
     let mut range = client.range(keys).limit(options.limit.unwrap_or(0));
     if let Some(revision) = options.rev {
         range = range.at(revision);

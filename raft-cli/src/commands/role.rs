@@ -4,10 +4,13 @@ use clap::Subcommand;
 use raft_kv_client::api::{Access, KeyGrant, Role};
 use serde_json::{Value, json};
 
-use super::access::{allow, deny, format_grants, format_quota, grant_parser, read, update};
+use super::access::{
+    add_grants, format_grants, format_quota, grant_parser, read_access, revoke_grants,
+    update_access_and_print,
+};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::table;
+use crate::output::format_table;
 
 /// Manage roles, which give several users the same permissions
 #[derive(Subcommand, Debug)]
@@ -66,48 +69,48 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
             let change = |access: &mut Access| {
                 if access.roles.contains_key(&name) {
                     let message = format!("role {name} already exists");
-                    return Err(Failure::new(Exit::Refused, message)
+                    return Err(Failure::new(Exit::Rejected, message)
                         .hint("change it with `raft-cli role allow` and `role deny`"));
                 }
 
                 let mut role = Role::default();
                 // Grants for the same keys are merged.
-                allow(&mut role.grants, &more);
+                add_grants(&mut role.grants, &more);
                 access.roles.insert(name.clone(), role);
                 Ok(format!("added role {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         RoleCommand::Allow { name, grants } => {
             let change = |access: &mut Access| {
-                allow(&mut find(access, &name)?.grants, &grants);
+                add_grants(&mut find_role(access, &name)?.grants, &grants);
                 Ok(format!("changed role {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         RoleCommand::Deny { name, grants } => {
             let change = |access: &mut Access| {
-                let role = find(access, &name)?;
-                deny(&mut role.grants, &grants, &format!("role {name}"))?;
+                let role = find_role(access, &name)?;
+                revoke_grants(&mut role.grants, &grants, &format!("role {name}"))?;
                 Ok(format!("changed role {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         RoleCommand::Limit { name, percent } => {
             let change = |access: &mut Access| {
-                find(access, &name)?.data_percent = percent;
+                find_role(access, &name)?.data_percent = percent;
                 Ok(format!("changed role {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         RoleCommand::Remove { name } => {
             let change = |access: &mut Access| {
-                find(access, &name)?;
+                find_role(access, &name)?;
                 // The store rejects a document in which a user has a missing role.
                 let mut users = access.users.iter();
                 if let Some((user, _)) = users.find(|(_, user)| user.roles.contains(&name)) {
                     let message = format!("user {user} has the role {name}");
-                    return Err(Failure::new(Exit::Refused, message).hint(format!(
+                    return Err(Failure::new(Exit::Rejected, message).hint(format!(
                         "take it away first: `raft-cli user deny {user} --role {name}`"
                     )));
                 }
@@ -115,19 +118,19 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
                 access.roles.remove(&name);
                 Ok(format!("removed role {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
-        RoleCommand::List => list(context).await,
+        RoleCommand::List => list_roles(context).await,
     }
 }
 
-fn find<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Failure> {
+fn find_role<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Failure> {
     let role = access.roles.get_mut(name);
     role.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no role {name}")))
 }
 
-async fn list(context: &mut Context) -> Outcome {
-    let (_, access) = read(context).await?;
+async fn list_roles(context: &mut Context) -> Outcome {
+    let (_, access) = read_access(context).await?;
     let roles = access.roles.iter();
     let output = &mut context.output;
 
@@ -136,7 +139,7 @@ async fn list(context: &mut Context) -> Outcome {
             let grants: Vec<String> = role.grants.iter().map(KeyGrant::to_string).collect();
             json!({ "name": name, "grants": grants, "data_percent": role.data_percent })
         });
-        output.json(&json!({ "roles": roles.collect::<Vec<Value>>() }))?;
+        output.write_json(&json!({ "roles": roles.collect::<Vec<Value>>() }))?;
         return Ok(());
     }
 
@@ -146,6 +149,6 @@ async fn list(context: &mut Context) -> Outcome {
             vec![name.clone(), format_grants(&role.grants), limit]
         })
         .collect();
-    output.text(table(&["NAME", "GRANTS", "LIMIT"], &[], &rows))?;
+    output.write_text(format_table(&["NAME", "GRANTS", "LIMIT"], &[], &rows))?;
     Ok(())
 }

@@ -18,10 +18,10 @@ use raft_kv_store::backup::{
 };
 use serde_json::json;
 
-use super::backup_directory::BackupDirectory;
+use super::backup_rotation::BackupDirectory;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::note;
+use crate::output::print_note;
 
 /// Save or verify a backup
 ///
@@ -87,12 +87,12 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
         } => {
             let directory = BackupDirectory::open(&file)?;
             let saved = save(context, &directory.new_file, false).await?;
-            note(format_args!("saved {}", directory.new_file.display()));
+            print_note(format_args!("saved {}", directory.new_file.display()));
             // A backup that could not be verified must not replace verified ones.
             if !matches!(saved, Verified::Nothing) {
                 directory.keep_newest(keep)?;
             }
-            print(context, &saved)
+            print_backup_summary(context, &saved)
         }
         SnapshotCommand::Save { file, force, .. } => {
             let to_stdout = is_stdout(&file);
@@ -100,17 +100,19 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
                 // Print nothing else to standard output, because the reader expects only the
                 // backup.
                 Ok(_) if to_stdout => Ok(()),
-                Err(failure) if to_stdout => Err(failure.answered()),
-                saved => print(context, &saved?),
+                Err(failure) if to_stdout => Err(failure.without_json_error()),
+                saved => print_backup_summary(context, &saved?),
             }
         }
         SnapshotCommand::Verify { file } => {
-            context.check_input(&file)?;
-            let report = match blocking(move || Backup::read(&file)).await? {
-                Err(BackupError::Newer(newer)) if newer.intact.is_some() => report_newer(&newer),
+            context.check_not_shell_stdin(&file)?;
+            let report = match run_blocking(move || Backup::read(&file)).await? {
+                Err(BackupError::Newer(newer)) if newer.intact.is_some() => {
+                    report_newer_backup(&newer)
+                }
                 backup => Verified::Content(backup?.summary()),
             };
-            print(context, &report)
+            print_backup_summary(context, &report)
         }
         SnapshotCommand::Restore { .. } => {
             let message = "raft-cli cannot restore a backup into a running cluster; `raft-kv restore` creates a new cluster from it";
@@ -122,26 +124,26 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
 async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verified, Failure> {
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
-    let mut draft = BackupWriter::create(file, force)?;
-    let caught = context.interrupt.catch();
+    let mut writer = BackupWriter::create(file, force)?;
+    let caught = context.interrupt.catch_next_signal();
 
     // The timeout applies to the first response, and then to each chunk of the backup.
     let client = context.client();
     let fetched = async {
         let mut stream = client.backup().await?;
-        fetch(&mut stream, &mut draft, file).await
+        download_backup(&mut stream, &mut writer, file).await
     };
     tokio::select! {
         fetched = fetched => fetched?,
-        () = caught.signal() => return Err(interrupted()),
+        () = caught.wait_for_signal() => return Err(interrupted()),
     }
 
-    let part = BackupWriter::part_of(file);
-    let mut finished = pin!(blocking(move || draft.finish::<BackupState>()));
+    let partial_file = BackupWriter::temp_path_for(file);
+    let mut finished = pin!(run_blocking(move || writer.finish::<BackupState>()));
     let backup = tokio::select! {
         backup = &mut finished => backup?,
         // Until the file has its final name, removing it is enough to stop the other thread.
-        () = caught.signal() => match part.map(std::fs::remove_file) {
+        () = caught.wait_for_signal() => match partial_file.map(std::fs::remove_file) {
             Some(Ok(())) => return Err(interrupted()),
             // The file has its final name already, or the backup is for a pipe. Finish that; a
             // second signal ends the process.
@@ -150,32 +152,32 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verifie
     };
 
     match backup {
-        Err(BackupWriteError::SavedUnverified(newer)) => Ok(report_newer(&newer)),
+        Err(BackupWriteError::SavedUnverified(newer)) => Ok(report_newer_backup(&newer)),
         backup => Ok(Verified::Content(backup?.summary())),
     }
 }
 
 /// Tells the user what could not be verified in the backup of a newer release.
-fn report_newer(newer: &NewerBackup) -> Verified {
+fn report_newer_backup(newer: &NewerBackup) -> Verified {
     let (report, verified) = match newer.intact {
         Some(id) => (Verified::Checksums(id), "only its checksums were verified"),
         None => (Verified::Nothing, "it was not verified"),
     };
-    note(format_args!(
+    print_note(format_args!(
         "the backup is newer than this raft-cli ({}), so {verified}; upgrade raft-cli to verify its content",
         newer.what
     ));
     report
 }
 
-async fn fetch(
+async fn download_backup(
     stream: &mut BackupStream,
-    draft: &mut BackupWriter,
+    writer: &mut BackupWriter,
     file: &Path,
 ) -> Result<(), Failure> {
     let bar = progress_bar();
     while let Some(bytes) = stream.next().await? {
-        draft.write_all(&bytes).map_err(|error| {
+        writer.write_all(&bytes).map_err(|error| {
             let message = format!("cannot write {}: {error}", file.display());
             Failure::new(Exit::Other, message)
         })?;
@@ -201,7 +203,7 @@ fn progress_bar() -> ProgressBar {
 }
 
 /// Runs disk I/O or slow work on a blocking thread.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let done = tokio::task::spawn_blocking(work).await;
@@ -213,7 +215,7 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-fn print(context: &mut Context, report: &Verified) -> Outcome {
+fn print_backup_summary(context: &mut Context, report: &Verified) -> Outcome {
     let (verified, file, content) = match report {
         Verified::Content(summary) => {
             let Summary {
@@ -241,7 +243,7 @@ fn print(context: &mut Context, report: &Verified) -> Outcome {
     let keys = content.and_then(|summary| summary.keys);
 
     if context.output.is_json() {
-        context.output.json(&json!({
+        context.output.write_json(&json!({
             "cluster": cluster,
             "index": file.map(|file| file.last.index.0),
             "term": file.map(|file| file.last.term.0),
@@ -266,7 +268,9 @@ fn print(context: &mut Context, report: &Verified) -> Outcome {
     ];
     for (name, value) in lines {
         if let Some(value) = value {
-            context.output.line(format_args!("{name:<11} {value}"))?;
+            context
+                .output
+                .write_line(format_args!("{name:<11} {value}"))?;
         }
     }
     Ok(())
@@ -276,7 +280,7 @@ impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Failure {
         let exit = match error {
             BackupError::Missing { .. } => Exit::NotFound,
-            _ if error.is_misnamed() => Exit::Usage,
+            _ if error.is_wrong_input() => Exit::Usage,
             _ => Exit::Other,
         };
         let failure = Failure::new(exit, error.to_string());
@@ -289,7 +293,7 @@ impl From<BackupError> for Failure {
 
 impl From<BackupWriteError> for Failure {
     fn from(error: BackupWriteError) -> Failure {
-        let exit = if error.is_misnamed() {
+        let exit = if error.is_unsuitable_path() {
             Exit::Usage
         } else {
             Exit::Other
@@ -307,7 +311,7 @@ impl From<BackupFailure> for Failure {
     fn from(error: BackupFailure) -> Failure {
         match error {
             BackupFailure::NotBegun(error) => Failure::from(error),
-            BackupFailure::Refused {
+            BackupFailure::Rejected {
                 why: RequestError::Conflict(_),
                 ..
             } => Failure::new(Exit::Unavailable, error.to_string()).hint("see `raft-cli status`"),

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::cluster_options::ClusterOptions;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, Outcome, no_answer_hint, rejects_credentials};
-use crate::output::{column_widths, printable, table};
+use crate::failure::{Exit, Failure, Outcome, no_response_hint, rejects_credentials};
+use crate::output::{column_widths, format_table, replace_control_characters};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,7 +21,7 @@ pub(super) const SPLIT_BRAIN_HINT: &str = "check --endpoints; if they are right,
     and keep their data: see \"Split brain\" in docs/operations/recovery.md";
 
 /// Width of the output without `--wide`. Every terminal is at least this wide.
-const WIDTH: usize = 80;
+const NARROW_WIDTH: usize = 80;
 /// The columns without `--wide`.
 const NARROW_COLUMNS: [Column; 6] = [
     Column::Id,
@@ -62,30 +62,30 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             // Each refresh has its own time limit. The next one asks a slow node again.
             context.restart_deadline();
             let deadline = context.deadline.min(started + context.status_timeout());
-            overview_until(context, deadline).await
+            fetch_overview_until(context, deadline).await
         } else {
-            overview_until(context, context.deadline).await
+            fetch_overview_until(context, context.deadline).await
         };
 
         let output = &mut context.output;
         if output.is_json() {
-            output.json(&overview_json(&overview))?;
+            output.write_json(&overview_json(&overview))?;
         } else {
             if args.watch && output.is_terminal() {
                 // Move the cursor to the top left corner, and clear the screen.
-                output.raw(b"\x1b[H\x1b[2J")?;
+                output.write_raw(b"\x1b[H\x1b[2J")?;
             }
-            output.text(render(&overview, args.wide, &output.cluster_options))?;
+            output.write_text(render_status(&overview, args.wide, &output.cluster_options))?;
         }
 
         if !args.watch {
             // One member's status is enough, because it shows what is wrong with the others.
-            let any_answer = overview.members.iter().any(|member| member.status.is_ok());
-            if !any_answer {
-                return Err(no_answer(&overview).answered());
+            let any_responded = overview.members.iter().any(|member| member.status.is_ok());
+            if !any_responded {
+                return Err(no_response_failure(&overview).without_json_error());
             }
             if let Some(message) = overview.split_brain() {
-                let failure = Failure::new(Exit::Unhealthy, message).answered();
+                let failure = Failure::new(Exit::Unhealthy, message).without_json_error();
                 return Err(failure.hint(SPLIT_BRAIN_HINT));
             }
             return Ok(());
@@ -93,8 +93,8 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         output.flush()?;
 
         // Stop refreshing if the client has given up on this cluster for good.
-        if let Some(cause) = context.client().reason_to_stop() {
-            return Err(Failure::unavailable(&cause.into()).answered());
+        if let Some(cause) = context.client().permanent_failure() {
+            return Err(Failure::unavailable(&cause.into()).without_json_error());
         }
         sleep_until(started + REFRESH_INTERVAL).await;
     }
@@ -102,16 +102,16 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
 
 /// Asks all members for their status, as one step of a command. A slow member gets half of the
 /// remaining time.
-pub(super) async fn overview(context: &Context) -> Overview {
+pub(super) async fn fetch_overview(context: &Context) -> Overview {
     let now = Instant::now();
-    let left = context.deadline.saturating_duration_since(now);
-    let timeout = context.status_timeout().max(left / 2);
-    overview_until(context, now + timeout.min(left)).await
+    let remaining = context.deadline.saturating_duration_since(now);
+    let timeout = context.status_timeout().max(remaining / 2);
+    fetch_overview_until(context, now + timeout.min(remaining)).await
 }
 
 /// Asks all members for their status. Waits until the deadline, but not for members that seem to be
 /// down.
-pub(super) async fn overview_until(context: &Context, deadline: Instant) -> Overview {
+pub(super) async fn fetch_overview_until(context: &Context, deadline: Instant) -> Overview {
     let client = context.client().until(deadline);
     raw::overview_of_live_nodes(&client, context.status_timeout()).await
 }
@@ -121,32 +121,32 @@ pub(super) fn advisor(overview: &Overview) -> Advisor {
     if overview.is_store() {
         advice::STORE
     } else {
-        advice::ANY_PROGRAM
+        advice::ANY_APPLICATION
     }
 }
 
 /// Formats a problem of the cluster, with advice on how to fix it.
-pub(super) fn in_words(overview: &Overview, problem: Problem) -> String {
+pub(super) fn describe_problem(overview: &Overview, problem: Problem) -> String {
     advisor(overview).advise(problem).to_string()
 }
 
 /// The leader's notes on the replacement of voters by standbys, one line each.
-pub(super) fn replacements(overview: &Overview) -> impl Iterator<Item = String> {
+pub(super) fn replacement_notes(overview: &Overview) -> impl Iterator<Item = String> {
     overview
-        .replacements()
-        .map(|problem| in_words(overview, problem))
+        .standby_replacement_problems()
+        .map(|problem| describe_problem(overview, problem))
 }
 
 /// The failure of a command to which no member has responded.
-pub(super) fn no_answer(overview: &Overview) -> Failure {
+pub(super) fn no_response_failure(overview: &Overview) -> Failure {
     let members = overview.members.iter();
-    let answers = members.filter_map(|member| member.status.as_ref().err());
-    let exit = if answers.clone().any(rejects_credentials) {
-        Exit::Refused
+    let errors = members.filter_map(|member| member.status.as_ref().err());
+    let exit = if errors.clone().any(rejects_credentials) {
+        Exit::Rejected
     } else {
         Exit::Unavailable
     };
-    Failure::new(exit, overview.no_answer()).hint(no_answer_hint(answers))
+    Failure::new(exit, overview.no_response_message()).hint(no_response_hint(errors))
 }
 
 fn overview_json(overview: &Overview) -> Value {
@@ -162,14 +162,14 @@ fn overview_json(overview: &Overview) -> Value {
         "members": overview.members.iter().map(row).collect::<Vec<_>>(),
         "leader": overview.leader().map(|status| status.id),
         "cluster_version": overview.leader().map(|status| status.cluster_version),
-        "cluster_version_held_back": overview.held_back().map(|(_, why)| why),
+        "cluster_version_held_back": overview.blocked_upgrade().map(|(_, reason)| reason),
         "split_brain": overview.split_brain(),
-        "replacements": replacements(overview).collect::<Vec<_>>(),
+        "replacements": replacement_notes(overview).collect::<Vec<_>>(),
     })
 }
 
-/// Renders the table of members, with the problems below it. Unless `wide`, it fits [`WIDTH`].
-fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
+/// Renders the table of members, with the problems below it. Unless `wide`, it fits [`NARROW_WIDTH`].
+fn render_status(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     let columns = if wide {
         &Column::ALL[..]
     } else {
@@ -180,7 +180,9 @@ fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
             .iter()
             .map(|column| member_cell(overview, member, *column));
         // The text comes from the nodes, and must not control the terminal.
-        cells.map(|cell| printable(&cell)).collect::<Vec<String>>()
+        cells
+            .map(|cell| replace_control_characters(&cell))
+            .collect::<Vec<String>>()
     };
     let mut rows: Vec<Vec<String>> = overview.members.iter().map(row).collect();
     if !wide {
@@ -188,15 +190,15 @@ fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     }
 
     let heading: Vec<&str> = columns.iter().map(|column| column.heading()).collect();
-    let mut text = table(&heading, &Column::NUMBERS.map(Column::heading), &rows);
-    let usage = usage(overview).into_iter();
+    let mut text = format_table(&heading, &Column::NUMBERS.map(Column::heading), &rows);
+    let usage = storage_usage_text(overview).into_iter();
     let notes: Vec<String> = usage.chain(overview.notes(advisor(overview))).collect();
     if !notes.is_empty() {
         text.push('\n');
     }
     for note in notes {
-        let note = printable(&options.complete(&note));
-        text.push_str(&if wide { note } else { wrap(&note) });
+        let note = replace_control_characters(&options.add_to_commands_in(&note));
+        text.push_str(&if wide { note } else { wrap_line(&note) });
         text.push('\n');
     }
     text
@@ -204,11 +206,11 @@ fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
 
 /// Formats how many keys there are, and how full the store is. None if the nodes have no keys to
 /// count, or do not tell this user the size.
-fn usage(overview: &Overview) -> Option<String> {
+fn storage_usage_text(overview: &Overview) -> Option<String> {
     // Prefer the leader's status, because the leader's storage quota is the one in force.
     let members = overview.members.iter();
-    let answers = members.filter_map(|member| member.status.as_ref().ok());
-    let newest = answers.max_by_key(|status| status.applied);
+    let statuses = members.filter_map(|member| member.status.as_ref().ok());
+    let newest = statuses.max_by_key(|status| status.applied);
     let status = overview.leader().or(newest)?;
     if status.state_bytes == 0 {
         return None;
@@ -238,14 +240,14 @@ fn shorten_addresses(rows: &mut [Vec<String>]) {
     let total = widths.iter().sum::<usize>() + 2 * (widths.len() - 1);
     let width = widths.get(column).copied().unwrap_or(0);
     // Only the addresses become shorter, by as much as the table is too wide.
-    let room = width.saturating_sub(total.saturating_sub(WIDTH));
+    let address_width = width.saturating_sub(total.saturating_sub(NARROW_WIDTH));
     for address in rows.iter_mut().filter_map(|row| row.get_mut(column)) {
-        *address = shorten(address, room);
+        *address = shorten_address(address, address_width);
     }
 }
 
 /// Leaves out the end of a long host name, but keeps the port.
-fn shorten(address: &str, width: usize) -> String {
+fn shorten_address(address: &str, width: usize) -> String {
     if address.chars().count() <= width {
         return address.to_owned();
     }
@@ -260,8 +262,8 @@ fn shorten(address: &str, width: usize) -> String {
     format!("{host}…{port}")
 }
 
-/// Wraps a line at [`WIDTH`]. A command in backquotes stays on one line, so that it can be copied.
-fn wrap(line: &str) -> String {
+/// Wraps a line at [`NARROW_WIDTH`]. A command in backquotes stays on one line, so that it can be copied.
+fn wrap_line(line: &str) -> String {
     let mut in_command = false;
     let words = line.split(|c| {
         in_command ^= c == '`';
@@ -272,7 +274,7 @@ fn wrap(line: &str) -> String {
     let mut column = 0;
     for word in words {
         let length = word.chars().count();
-        if column > 0 && column + 1 + length > WIDTH {
+        if column > 0 && column + 1 + length > NARROW_WIDTH {
             text.push_str("\n  ");
             column = 2;
         } else if column > 0 {
@@ -294,8 +296,8 @@ mod tests {
 
     use super::*;
 
-    fn example() -> Overview {
-        let seen = |id: u64, match_index| {
+    fn example_overview() -> Overview {
+        let member_status = |id: u64, match_index| {
             let mut member = MemberStatus::default();
             member.id = id;
             member.address = format!("n{id}:1");
@@ -319,18 +321,21 @@ mod tests {
         leader.certificate_days = Some(364);
         leader.held_back = "node 2 does not answer".into();
         leader.election_timeout_ms = 1000;
-        leader.members = [seen(1, 91), seen(2, 40)].into_iter().flatten().collect();
+        leader.members = [member_status(1, 91), member_status(2, 40)]
+            .into_iter()
+            .flatten()
+            .collect();
         let down = Err(EndpointState::Unreachable("connection refused".into()));
         Overview::from_iter([
-            Member::new("n1:1".into(), Some(1), seen(1, 91), Ok(leader)),
-            Member::new("n2:1".into(), Some(2), seen(2, 40), down.clone()),
+            Member::new("n1:1".into(), Some(1), member_status(1, 91), Ok(leader)),
+            Member::new("n2:1".into(), Some(2), member_status(2, 40), down.clone()),
             Member::new("x:1".into(), None, None, down),
         ])
     }
 
     #[test]
     fn json_has_a_row_for_each_member() {
-        let value = overview_json(&example());
+        let value = overview_json(&example_overview());
         assert_eq!(value["leader"], json!(1));
         assert_eq!(value["cluster_version"], json!(1));
         assert_eq!(
@@ -353,7 +358,7 @@ mod tests {
     #[test]
     fn problems_are_listed_below_the_table() {
         assert_eq!(
-            render(&example(), false, &ClusterOptions::default()),
+            render_status(&example_overview(), false, &ClusterOptions::default()),
             "ID  ADDRESS  ROLE         TERM  APPLIED  LAG\n \
              1  n1:1     leader          3       88    2\n \
              2  n2:1     unreachable     -        -    -\n \
@@ -366,14 +371,14 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_the_store_is_below_the_table() {
+    fn storage_usage_is_shown_below_the_table() {
         let shown = |state_bytes, state_max| {
-            let mut overview = example();
+            let mut overview = example_overview();
             let leader = overview.members[0].status.as_mut().unwrap();
             leader.set_counts(1200, 0, 0);
             leader.state_bytes = state_bytes;
             leader.state_max = state_max;
-            render(&overview, false, &ClusterOptions::default())
+            render_status(&overview, false, &ClusterOptions::default())
                 .lines()
                 .nth(5)
                 .unwrap()
@@ -386,8 +391,8 @@ mod tests {
     }
 
     #[test]
-    fn wide_shows_all_columns() {
-        let text = render(&example(), true, &ClusterOptions::default());
+    fn wide_status_shows_all_columns() {
+        let text = render_status(&example_overview(), true, &ClusterOptions::default());
         let (table, _) = text.split_once("\n\n").unwrap();
         assert_eq!(
             table,
@@ -399,8 +404,8 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_log_and_the_newest_cluster_version_are_plain() {
-        let mut overview = example();
+    fn status_cells_show_an_empty_log_and_an_up_to_date_cluster_version() {
+        let mut overview = example_overview();
         let leader = overview.members[0].status.as_mut().unwrap();
         leader.first = leader.last + 1;
         leader.cluster_version_max = leader.cluster_version;
@@ -412,9 +417,9 @@ mod tests {
 
     /// Seven members with long host names and large numbers. Node 6 is disconnected from the
     /// others.
-    fn large() -> Overview {
+    fn seven_member_overview() -> Overview {
         let address = |id: u64| format!("raft-kv-{id}.raft-kv.production.svc.cluster.local:7101");
-        let known = |id: u64| {
+        let member_status = |id: u64| {
             let mut member = MemberStatus::default();
             member.id = id;
             member.address = address(id);
@@ -434,21 +439,21 @@ mod tests {
             status.commit = 12_345_678_901;
             status.applied = 12_345_678_901 - id;
             status.election_timeout_ms = 1000;
-            status.members = (1..=7).map(known).collect();
+            status.members = (1..=7).map(member_status).collect();
             status.problems = vec![Problem::other(match id {
                 6 => {
                     "cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer within 200ms"
                 }
                 _ => "cannot reach node 6: connection accepted, but no answer within 200ms",
             })];
-            Member::new(address(id), Some(id), Some(known(id)), Ok(status))
+            Member::new(address(id), Some(id), Some(member_status(id)), Ok(status))
         };
         (1..=7).map(member).collect::<Overview>()
     }
 
     #[test]
     fn seven_members_with_long_names_fit_80_columns() {
-        let text = render(&large(), false, &ClusterOptions::default());
+        let text = render_status(&seven_member_overview(), false, &ClusterOptions::default());
         assert!(
             text.lines().all(|line| line.chars().count() <= 80),
             "{text}"
@@ -464,26 +469,26 @@ mod tests {
              node 6: cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer\n  \
              within 200ms\n"
         );
-        let wide = render(&large(), true, &ClusterOptions::default());
+        let wide = render_status(&seven_member_overview(), true, &ClusterOptions::default());
         assert!(wide.contains("cluster.local:7101  follower"), "{wide}");
         assert!(wide.contains("no answer within 200ms\n"), "{wide}");
     }
 
     #[test]
-    fn a_command_stays_on_one_line() {
+    fn wrapping_keeps_a_quoted_command_on_one_line() {
         let start = "node 3 came with another data directory, and does not count:";
         let command = "`raft-cli member add 3 127.0.0.1:7103`";
-        let text = wrap(&format!("{start} {command} takes it in again"));
+        let text = wrap_line(&format!("{start} {command} takes it in again"));
         assert_eq!(text, format!("{start}\n  {command} takes it in again"));
     }
 
     #[test]
     fn control_characters_of_nodes_are_not_printed() {
-        let mut overview = example();
+        let mut overview = example_overview();
         overview.members[1].address = "\x1b[31m:1".into();
         overview.members[1].status = Err(EndpointState::Lost("\x07".into()));
         assert!(
-            !render(&overview, false, &ClusterOptions::default())
+            !render_status(&overview, false, &ClusterOptions::default())
                 .contains(|c: char| c.is_control() && c != '\n')
         );
     }

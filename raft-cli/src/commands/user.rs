@@ -10,11 +10,12 @@ use raft_kv_client::access::{ADMIN, ROOT, Token};
 use serde_json::{Value, json};
 
 use super::access::{
-    allow, deny, format_grants, format_quota, grant_parser, read, replace, update,
+    add_grants, format_grants, format_quota, grant_parser, read_access, revoke_grants,
+    update_access, update_access_and_print,
 };
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::table;
+use crate::output::format_table;
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -95,22 +96,22 @@ pub(crate) struct PermissionArgs {
 
 pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome {
     match command {
-        UserCommand::Add { name, allow, role } => add(context, &name, &allow, role).await,
-        UserCommand::Allow(rights) => {
+        UserCommand::Add { name, allow, role } => add_user(context, &name, &allow, role).await,
+        UserCommand::Allow(args) => {
             let change = |access: &mut Access| {
-                let user = find(access, &rights.name)?;
-                allow(&mut user.grants, &rights.grants);
-                user.roles.extend(rights.role.iter().cloned());
-                Ok(format!("changed user {}", rights.name))
+                let user = find_user(access, &args.name)?;
+                add_grants(&mut user.grants, &args.grants);
+                user.roles.extend(args.role.iter().cloned());
+                Ok(format!("changed user {}", args.name))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
-        UserCommand::Deny(rights) => {
-            let name = &rights.name;
+        UserCommand::Deny(args) => {
+            let name = &args.name;
             let change = |access: &mut Access| {
-                let user = find(access, name)?;
-                deny(&mut user.grants, &rights.grants, &format!("user {name}"))?;
-                for role in &rights.role {
+                let user = find_user(access, name)?;
+                revoke_grants(&mut user.grants, &args.grants, &format!("user {name}"))?;
+                for role in &args.role {
                     if !user.roles.remove(role) {
                         return Err(not_found(format!("user {name} has no role {role}")));
                     }
@@ -119,18 +120,18 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
                 // A role or another grant may still cover the same keys.
                 let roles = user.roles.iter().map(|role| format!("role {role}"));
                 let grants = user.grants.iter().map(KeyGrant::to_string);
-                let left: Vec<String> = grants.chain(roles).collect();
-                Ok(if left.is_empty() {
+                let remaining: Vec<String> = grants.chain(roles).collect();
+                Ok(if remaining.is_empty() {
                     format!("user {name} still has: nothing")
                 } else {
-                    format!("user {name} still has: {}", left.join("  "))
+                    format!("user {name} still has: {}", remaining.join("  "))
                 })
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         UserCommand::Remove { name } => {
             let change = |access: &mut Access| {
-                find(access, &name).map_err(|failure| match failure.exit {
+                find_user(access, &name).map_err(|failure| match failure.exit {
                     Exit::NotFound => failure.hint("to lock out a certificate, add its user first"),
                     _ => failure,
                 })?;
@@ -139,14 +140,14 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
                 access.removed.insert(name.clone());
                 Ok(format!("removed user {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         UserCommand::Limit { name, percent } => {
             let change = |access: &mut Access| {
-                find(access, &name)?.data_percent = percent;
+                find_user(access, &name)?.data_percent = percent;
                 Ok(format!("changed user {name}"))
             };
-            update(context, change).await
+            update_access_and_print(context, change).await
         }
         UserCommand::Token {
             name,
@@ -154,11 +155,11 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
             ..
         } => revoke_token(context, &name, &id).await,
         UserCommand::Token { name, days, .. } => create_token(context, &name, days).await,
-        UserCommand::List => list(context).await,
+        UserCommand::List => list_users(context).await,
     }
 }
 
-async fn add(
+async fn add_user(
     context: &mut Context,
     name: &str,
     grants: &[KeyGrant],
@@ -169,29 +170,29 @@ async fn add(
         // `admin` always exists, even if the document does not list it.
         if name == ADMIN || access.users.contains_key(name) {
             let message = format!("user {name} already exists");
-            return Err(Failure::new(Exit::Refused, message)
+            return Err(Failure::new(Exit::Rejected, message)
                 .hint("change permissions with `raft-cli user allow` and `user deny`"));
         }
         if access.removed.contains(name) {
             let message = format!("user {name} was removed, and its certificate would work again");
-            return Err(Failure::new(Exit::Refused, message).hint("choose another name"));
+            return Err(Failure::new(Exit::Rejected, message).hint("choose another name"));
         }
 
         let mut user = User {
             roles: roles.iter().cloned().collect(),
             ..User::default()
         };
-        allow(&mut user.grants, grants);
+        add_grants(&mut user.grants, grants);
         access.users.insert(name.to_owned(), user);
         Ok(format!("added user {name}"))
     };
-    update(context, change).await
+    update_access_and_print(context, change).await
 }
 
-fn find<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Failure> {
+fn find_user<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Failure> {
     if name == ADMIN {
         let message = format!("the user {ADMIN} always has full access");
-        return Err(Failure::new(Exit::Refused, message));
+        return Err(Failure::new(Exit::Rejected, message));
     }
     let user = access.users.get_mut(name);
     user.ok_or_else(|| not_found(format!("there is no user {name}")))
@@ -207,7 +208,7 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
     let token = Token::generate(name)
         .map_err(|error| Failure::new(Exit::Other, format!("cannot create a token: {error}")))?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let known = AccessToken {
+    let stored_token = AccessToken {
         hash: token.hash(),
         created_seconds: now,
         expires_seconds: days.map(|days| now + days * DAY_SECONDS),
@@ -218,20 +219,20 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
         let user = match name {
             // The user `admin` has no entry before its first token.
             ADMIN => access.users.entry(name.to_owned()).or_default(),
-            name => find(access, name)?,
+            name => find_user(access, name)?,
         };
-        user.tokens.push(known);
+        user.tokens.push(stored_token);
         Ok(())
     };
     // Print the token only after the cluster has stored its hash.
-    replace(context, change).await?;
+    update_access(context, change).await?;
 
     let json = json!({
         "token": token.secret(),
-        "id": known.hash.id(),
-        "expires": known.expires_seconds,
+        "id": stored_token.hash.id(),
+        "expires": stored_token.expires_seconds,
     });
-    Ok(context.output.result(token.secret(), &json)?)
+    Ok(context.output.write_result(token.secret(), &json)?)
 }
 
 async fn revoke_token(context: &mut Context, name: &str, id: &str) -> Outcome {
@@ -243,11 +244,11 @@ async fn revoke_token(context: &mut Context, name: &str, id: &str) -> Outcome {
         tokens.remove(at.ok_or_else(missing)?);
         Ok(format!("revoked token {id} of user {name}"))
     };
-    update(context, change).await
+    update_access_and_print(context, change).await
 }
 
-async fn list(context: &mut Context) -> Outcome {
-    let (reply, mut access) = read(context).await?;
+async fn list_users(context: &mut Context) -> Outcome {
+    let (reply, mut access) = read_access(context).await?;
     // Without tokens, `admin` has no entry, but it always exists.
     access.users.entry(ADMIN.to_owned()).or_default();
     let mut data: BTreeMap<String, u64> = reply.data_bytes.into_iter().collect();
@@ -255,7 +256,7 @@ async fn list(context: &mut Context) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
         let users: Vec<Value> = access.users.iter().map(user_json).collect();
-        output.json(&json!({
+        output.write_json(&json!({
             "users": users,
             "removed": access.removed,
             "data_bytes": data,
@@ -282,7 +283,7 @@ async fn list(context: &mut Context) -> Outcome {
             name.clone(),
             or_dash(roles.join(" ")),
             grants,
-            tokens(user, now),
+            format_token_summary(user, now),
             bytes_text(data.remove(name).unwrap_or(0)),
             format_quota(access.data_percent(name)),
         ]
@@ -301,17 +302,19 @@ async fn list(context: &mut Context) -> Outcome {
     }));
 
     let heading = ["NAME", "ROLES", "GRANTS", "TOKENS", "DATA", "LIMIT"];
-    output.text(table(&heading, &[], &rows))?;
+    output.write_text(format_table(&heading, &[], &rows))?;
     Ok(())
 }
 
 /// Formats the number of a user's valid tokens, and when the first of them expires.
-fn tokens(user: &User, now: u64) -> String {
-    let ends = user.tokens.iter().map(|token| token.expires_seconds);
-    let valid: Vec<Option<u64>> = ends.filter(|end| end.is_none_or(|end| now < end)).collect();
+fn format_token_summary(user: &User, now: u64) -> String {
+    let expiries = user.tokens.iter().map(|token| token.expires_seconds);
+    let valid: Vec<Option<u64>> = expiries
+        .filter(|expiry| expiry.is_none_or(|expiry| now < expiry))
+        .collect();
     match valid.iter().flatten().min() {
-        Some(end) => {
-            let days = (end - now).div_ceil(DAY_SECONDS);
+        Some(expiry) => {
+            let days = (expiry - now).div_ceil(DAY_SECONDS);
             format!("{}, {}", valid.len(), expires_in(days))
         }
         None => valid.len().to_string(),

@@ -13,18 +13,22 @@ use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::watch_command::{self, Batch};
+use super::watch_exec::{self, ChangeBatch};
+use crate::arg_parsers::{
+    args_end_with_double_hyphen, key_range, parse_revision, print_no_match_hint,
+};
+use crate::batching::RangePages;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::many_keys::Pages;
-use crate::output::{DisplayKey, add, bytes_json, kv_json, note, note_at_terminal};
-use crate::review::TextChange;
-use crate::values::{ends_with_separator, key_range, note_no_match, revision};
+use crate::output::{
+    DisplayKey, add_json_field, bytes_json, kv_json, print_note, print_note_at_terminal,
+};
+use crate::value_diff::TextChange;
 
 /// Bounds on the interval at which a watch checks that the cluster responds. Within them, the
 /// interval is --timeout.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+const OUTAGE_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const OUTAGE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The hint for a forgotten `--`: `watch config ./reload` names a range of keys.
 const COMMAND_HINT: &str = "to run a command, put -- before it";
@@ -66,7 +70,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, conflicts_with_all = ["key", "prefix"])]
     all: bool,
     /// Start at this revision [default: now]
-    #[arg(long, value_name = "REVISION", value_parser = revision)]
+    #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     rev: Option<u64>,
     /// Skip the first N changes of the revision given by --rev
     #[arg(long, value_name = "N", requires = "rev", conflicts_with = "initial")]
@@ -103,7 +107,7 @@ impl WatchArgs {
 
     /// Adds a hint to the failure of COMMAND: the command line that resumes the watch with the
     /// given start options, for the `remaining` changes.
-    fn with_continuation(
+    fn with_resume_hint(
         &self,
         failure: Failure,
         context: &Context,
@@ -118,7 +122,7 @@ impl WatchArgs {
         if self.count.is_some() {
             start += &format!(" --count {remaining}");
         }
-        let mut words = vec![context.command_line("watch", keys, &start)];
+        let mut words = vec![context.suggested_command("watch", keys, &start)];
         // If the key starts with a hyphen, the command line already has `--` before it.
         if !matches!(keys, KeyRange::Key(key) if key.starts_with(b"-")) {
             words.push("--".into());
@@ -158,16 +162,16 @@ impl WatchArgs {
 pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome {
     let keys = args.take_keys()?;
     check_command(context, &args)?;
-    check_previous(context, args.prev)?;
+    check_prev_option(context, args.prev)?;
 
     // A watch of the wrong keys is silent, so the user would wait in vain.
-    note_no_match(&keys);
+    print_no_match_hint(&keys);
     if let KeyRange::Range(from, Some(to)) = &keys
         && args.command.is_empty()
     {
         let from = DisplayKey(from);
         let to = DisplayKey(to);
-        note_at_terminal(format!(
+        print_note_at_terminal(format!(
             "watching the keys from {from} up to {to}; {COMMAND_HINT}"
         ));
     }
@@ -177,7 +181,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
         return follow_batches(context, args, keys, remaining).await;
     }
     if args.initial {
-        let mut pages = Pages::new(context.patient_client().range(keys.clone()));
+        let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
         while let Some(page) = pages.next().await? {
             // All pages show the revision of the first.
             args.rev.get_or_insert(page.header.revision + 1);
@@ -185,7 +189,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
             for kv in page.kvs {
                 let revision = kv.mod_revision;
                 let event = Event::Put { kv, previous: None };
-                let delivered = deliver(context, &args, revision, &event).await;
+                let delivered = deliver_event(context, &args, revision, &event).await;
                 delivered.map_err(|failure| failure.hint(INITIAL_HINT))?;
 
                 remaining -= 1;
@@ -196,42 +200,43 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
         }
     }
 
-    follow(context, &args, keys, remaining).await
+    follow_changes(context, &args, keys, remaining).await
 }
 
 /// Delivers the next `remaining` changes.
-async fn follow(
+async fn follow_changes(
     context: &mut Context,
     args: &WatchArgs,
     keys: KeyRange,
     mut remaining: u64,
 ) -> Outcome {
-    let mut watch = start(context, args, &keys).await?;
+    let mut watch = start_watch(context, args, &keys).await?;
     let mut outages = OutageReporter::new(context);
     // Counts the changes of one revision, which may come in several updates.
-    let mut done = 0;
+    let mut seen_in_revision = 0;
     loop {
         // A process that reads from a pipe must see each change at once.
         context.output.flush()?;
-        let update = outages.report_until(watch.next()).await?;
+        let update = outages.report_outages_during(watch.next()).await?;
         let revision = update.revision;
 
         for event in &update.events {
-            let is_skipped = args.rev == Some(revision) && done < args.skip.unwrap_or(0);
+            let is_skipped =
+                args.rev == Some(revision) && seen_in_revision < args.skip.unwrap_or(0);
             if !is_skipped {
-                if let Err(failure) = deliver(context, args, revision, event).await {
-                    let start = format!("--rev {revision} --skip {done}");
-                    return Err(args.with_continuation(failure, context, &keys, start, remaining));
+                if let Err(failure) = deliver_event(context, args, revision, event).await {
+                    let start = format!("--rev {revision} --skip {seen_in_revision}");
+                    return Err(args.with_resume_hint(failure, context, &keys, start, remaining));
                 }
                 remaining -= 1;
             }
             if remaining == 0 {
                 return Ok(());
             }
-            done += 1;
+            seen_in_revision += 1;
         }
         if update.complete {
-            done = 0;
+            seen_in_revision = 0;
         }
     }
 }
@@ -245,8 +250,8 @@ async fn follow_batches(
     mut remaining: u64,
 ) -> Outcome {
     if args.initial {
-        let mut batch = Batch::new()?;
-        let mut pages = Pages::new(context.patient_client().range(keys.clone()));
+        let mut batch = ChangeBatch::new()?;
+        let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
         let mut revision = 0;
         while let Some(page) = pages.next().await? {
             // All pages show the revision of the first.
@@ -268,12 +273,12 @@ async fn follow_batches(
         }
     }
 
-    let mut watch = start(context, &args, &keys).await?;
+    let mut watch = start_watch(context, &args, &keys).await?;
     let mut outages = OutageReporter::new(context);
     for remaining in (1..=remaining).rev() {
-        let mut batch = Batch::new()?;
+        let mut batch = ChangeBatch::new()?;
         let revision = loop {
-            let update = outages.report_until(watch.next()).await?;
+            let update = outages.report_outages_during(watch.next()).await?;
             for event in &update.events {
                 batch.add(&event_json(update.revision, event, false))?;
             }
@@ -284,15 +289,19 @@ async fn follow_batches(
 
         if let Err(failure) = batch.run(context, &args.command, revision).await {
             let start = format!("--batch --rev {revision}");
-            return Err(args.with_continuation(failure, context, &keys, start, remaining));
+            return Err(args.with_resume_hint(failure, context, &keys, start, remaining));
         }
     }
     Ok(())
 }
 
 /// Starts the watch, and says so at a terminal.
-async fn start(context: &mut Context, args: &WatchArgs, keys: &KeyRange) -> Result<Watch, Failure> {
-    let mut watch = context.patient_client().watch(keys.clone());
+async fn start_watch(
+    context: &mut Context,
+    args: &WatchArgs,
+    keys: &KeyRange,
+) -> Result<Watch, Failure> {
+    let mut watch = context.client_without_deadline().watch(keys.clone());
     if let Some(revision) = args.rev {
         watch = watch.from(revision);
     }
@@ -303,22 +312,27 @@ async fn start(context: &mut Context, args: &WatchArgs, keys: &KeyRange) -> Resu
     let watch = watch.await?;
 
     context.output.flush()?;
-    note_at_terminal(format_args!("waiting for changes of {keys}"));
+    print_note_at_terminal(format_args!("waiting for changes of {keys}"));
     Ok(watch)
 }
 
 /// Runs the command for a change, or prints it.
-async fn deliver(context: &mut Context, args: &WatchArgs, revision: u64, event: &Event) -> Outcome {
+async fn deliver_event(
+    context: &mut Context,
+    args: &WatchArgs,
+    revision: u64,
+    event: &Event,
+) -> Outcome {
     if args.command.is_empty() {
         print_event(context, revision, event, args.prev)
     } else {
-        watch_command::run_for_event(context, &args.command, revision, event).await
+        watch_exec::run_for_event(context, &args.command, revision, event).await
     }
 }
 
 fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
     let Some(program) = args.command.first() else {
-        if ends_with_separator() {
+        if args_end_with_double_hyphen() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set"));
         }
@@ -341,11 +355,11 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
         ));
     }
     // Check the executable now: the first change may come days later, when nobody sees the error.
-    watch_command::check_exists(program)
+    watch_exec::check_executable_exists(program)
 }
 
 /// Fails if --prev would have no effect.
-pub(super) fn check_previous(context: &Context, with_previous: bool) -> Outcome {
+pub(super) fn check_prev_option(context: &Context, with_previous: bool) -> Outcome {
     if with_previous && !context.output.is_json() {
         return Err(Failure::usage("only JSON has the previous values").hint("add -o json"));
     }
@@ -360,18 +374,22 @@ pub(super) fn print_event(
 ) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
-        return Ok(output.json(&event_json(revision, event, with_previous))?);
+        return Ok(output.write_json(&event_json(revision, event, with_previous))?);
     }
 
     let revision_text = revision.to_string();
     let revision = revision_text.as_bytes();
     match (event, text_change(event)) {
-        (Event::Deleted { previous }, _) => output.fields(&[revision, b"delete", &previous.key])?,
+        (Event::Deleted { previous }, _) => {
+            output.write_fields(&[revision, b"delete", &previous.key])?;
+        }
         (Event::Put { kv, .. }, Some(change)) if output.is_terminal() => {
-            output.fields(&[revision, b"put", &kv.key])?;
+            output.write_fields(&[revision, b"put", &kv.key])?;
             change.print(output, &kv.key)?;
         }
-        (Event::Put { kv, .. }, _) => output.fields(&[revision, b"put", &kv.key, &kv.value])?,
+        (Event::Put { kv, .. }, _) => {
+            output.write_fields(&[revision, b"put", &kv.key, &kv.value])?;
+        }
     }
     Ok(())
 }
@@ -384,7 +402,7 @@ pub(super) fn text_change(event: &Event) -> Option<TextChange<'_>> {
     if previous.as_ref().is_some_and(KeyValue::is_compacted) {
         return None;
     }
-    TextChange::of(previous.as_ref().map(|kv| &kv.value[..]), Some(&kv.value))
+    TextChange::between(previous.as_ref().map(|kv| &kv.value[..]), Some(&kv.value))
 }
 
 fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
@@ -398,11 +416,11 @@ fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
         ),
     };
 
-    add(&mut object, "type", json!(kind));
-    add(&mut object, "revision", json!(revision));
+    add_json_field(&mut object, "type", json!(kind));
+    add_json_field(&mut object, "revision", json!(revision));
     if with_previous {
         let previous = previous.filter(|previous| !previous.is_compacted());
-        add(
+        add_json_field(
             &mut object,
             "previous",
             previous.map_or(Value::Null, kv_json),
@@ -424,7 +442,7 @@ impl OutageReporter {
         let interval = context
             .global
             .timeout
-            .clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+            .clamp(OUTAGE_CHECK_INTERVAL_MIN, OUTAGE_CHECK_INTERVAL_MAX);
         OutageReporter {
             client: context.client().timeout(interval),
             interval,
@@ -433,20 +451,20 @@ impl OutageReporter {
     }
 
     /// Waits for `next`, and reports outages meanwhile.
-    pub(super) async fn report_until<T>(&mut self, next: impl Future<Output = T>) -> T {
+    pub(super) async fn report_outages_during<T>(&mut self, next: impl Future<Output = T>) -> T {
         let mut next = pin!(next);
         loop {
             let check = async {
                 sleep(self.interval).await;
-                self.client.confirm().await
+                self.client.confirm_quorum().await
             };
-            let (done, outage) = tokio::select! {
+            let (output, outage) = tokio::select! {
                 // A change proves that the cluster responds, even if a check has failed at the same
                 // time.
                 biased;
                 next = &mut next => (Some(next), None),
                 read = check => match read {
-                    Err(ReadError::Unavailable(why)) => (None, Some(why)),
+                    Err(ReadError::Unavailable(reason)) => (None, Some(reason)),
                     _ => (None, None),
                 },
             };
@@ -456,13 +474,13 @@ impl OutageReporter {
             if is_reachable != self.is_reachable {
                 self.is_reachable = is_reachable;
                 match outage {
-                    Some(why) => note(format_args!("waiting for the cluster: {why}")),
-                    None => note("the cluster answers again"),
+                    Some(reason) => print_note(format_args!("waiting for the cluster: {reason}")),
+                    None => print_note("the cluster answers again"),
                 }
             }
 
-            if let Some(done) = done {
-                return done;
+            if let Some(output) = output {
+                return output;
             }
         }
     }

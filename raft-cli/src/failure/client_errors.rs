@@ -1,9 +1,9 @@
 //! Converts each error of the client library to an exit status and a hint.
 
 use raft_kv_client::api::{
-    Denied, DeniedAction, KeyRange, KvError, ProblemKind, Refusal, RequestError, RevisionError,
+    Denied, DeniedAction, KeyRange, KvError, ProblemKind, Rejection, RequestError, RevisionError,
 };
-use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
+use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRejection};
 use raft_kv_command_line::advice;
 use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
@@ -12,12 +12,12 @@ use super::{Exit, Failure};
 use crate::output::{DisplayKey, kv_json};
 
 /// The hint for a client that a node cannot authenticate.
-pub(super) const PROOF_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
+pub(super) const AUTHENTICATION_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
 
 impl Failure {
     /// Creates the failure for a request that a node has rejected.
-    pub(crate) fn refused(error: &RequestError) -> Failure {
-        let failure = Failure::new(Exit::Refused, error.to_string());
+    pub(crate) fn rejected(error: &RequestError) -> Failure {
+        let failure = Failure::new(Exit::Rejected, error.to_string());
         match error {
             RequestError::App(KvError::Forbidden(denied)) => with_denied_hint(failure, denied),
             RequestError::UnknownUser(user) => with_denied_hint(
@@ -27,7 +27,7 @@ impl Failure {
                     action: DeniedAction::Anything,
                 },
             ),
-            RequestError::Unauthenticated => failure.hint(PROOF_HINT),
+            RequestError::Unauthenticated => failure.hint(AUTHENTICATION_HINT),
             RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint_for_admin(format!(
                 "an admin can set a limit in percent of --state-max: raft-cli user limit {user} 60"
             )),
@@ -36,7 +36,9 @@ impl Failure {
             }
             RequestError::DiskFull => failure.hint("see `raft-cli status`"),
             RequestError::NotNow(problem) | RequestError::Conflict(problem) => Failure {
-                hint: advice::ANY_PROGRAM.advice(&problem.kind).map(Into::into),
+                hint: advice::ANY_APPLICATION
+                    .advice(&problem.kind)
+                    .map(Into::into),
                 ..failure
             },
             RequestError::NotFormed(problem) => Failure {
@@ -49,7 +51,7 @@ impl Failure {
 
     /// If access to a key was denied, makes the hint ask for read and write permission on all of
     /// `keys`. A node names only the first key that it has denied.
-    pub(crate) fn needs_read_and_write(self, keys: &KeyRange) -> Failure {
+    pub(crate) fn with_read_write_grant_hint(self, keys: &KeyRange) -> Failure {
         match self.denied_user.clone() {
             Some(user) => with_grant_hint(self, &user, &format!("rw:{keys}")),
             None => self,
@@ -59,7 +61,7 @@ impl Failure {
     /// Creates the failure for a compacted revision. `oldest` is the oldest available revision.
     fn compacted(message: String, oldest: u64) -> Failure {
         Failure {
-            detail: Some(("oldest", json!(oldest))),
+            extra_json_field: Some(("oldest", json!(oldest))),
             ..Failure::new(Exit::Compacted, message)
         }
     }
@@ -81,11 +83,11 @@ impl From<ConnectError> for Failure {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Failure {
         match error {
-            ReadError::Refused(error) => Failure::refused(&error),
+            ReadError::Rejected(error) => Failure::rejected(&error),
             ReadError::Revision(error @ RevisionError::Compacted { oldest }) => {
                 Failure::compacted(error.to_string(), oldest)
             }
-            ReadError::Revision(error) => Failure::new(Exit::Refused, error.to_string()),
+            ReadError::Revision(error) => Failure::new(Exit::Rejected, error.to_string()),
             ReadError::Unavailable(failure) => Failure::unavailable(&failure),
             other => Failure::new(Exit::Other, other.to_string()),
         }
@@ -107,18 +109,18 @@ impl From<WriteError> for Failure {
                 };
                 let current = current.as_ref().map_or(Value::Null, kv_json);
                 Failure {
-                    detail: Some(("current", current)),
+                    extra_json_field: Some(("current", current)),
                     ..Failure::new(Exit::ConditionFailed, message)
                 }
             }
-            WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease)) => {
+            WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease)) => {
                 Failure::new(Exit::NotFound, message)
             }
-            WriteError::Refused(WriteRefusal::Store(Refusal::ReplyTooLarge)) => {
-                Failure::new(Exit::Refused, message)
+            WriteError::Rejected(WriteRejection::Store(Rejection::ReplyTooLarge)) => {
+                Failure::new(Exit::Rejected, message)
                     .hint("use fewer keys at a time, or leave out --prev")
             }
-            WriteError::Refused(refusal) => refused_write(&refusal),
+            WriteError::Rejected(rejection) => rejected_write_failure(&rejection),
             WriteError::NotApplied(failure) => Failure {
                 // Keep the message of the write error, because only it says that nothing was
                 // applied.
@@ -137,7 +139,7 @@ impl From<WatchError> for Failure {
         match error {
             WatchError::Compacted { oldest } => Failure::compacted(message, oldest)
                 .hint("read the current data, then watch again with --rev and the next revision"),
-            WatchError::Refused(error) => Failure::refused(&error),
+            WatchError::Rejected(error) => Failure::rejected(&error),
             WatchError::Unavailable(failure) => Failure::unavailable(&failure),
             other => Failure::new(Exit::Other, other.to_string()),
         }
@@ -148,7 +150,7 @@ impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Failure {
         let message = error.to_string();
         match error {
-            AdminError::Refused(error) => Failure::refused(&error),
+            AdminError::Rejected(error) => Failure::rejected(&error),
             AdminError::NotApplied(failure) => Failure::unavailable(&failure),
             AdminError::Unknown(_) => Failure::new(Exit::Unknown, message)
                 .hint("see `raft-cli member list`; it is safe to run the command again"),
@@ -157,25 +159,25 @@ impl From<AdminError> for Failure {
 }
 
 /// Creates the failure for a write that a node or the store has rejected.
-pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
-    match refusal {
-        WriteRefusal::Request(error) => Failure::refused(error),
-        WriteRefusal::Store(error @ Refusal::AccessChanged { .. }) => {
-            Failure::new(Exit::Refused, error.to_string()).hint(
+pub(crate) fn rejected_write_failure(rejection: &WriteRejection) -> Failure {
+    match rejection {
+        WriteRejection::Request(error) => Failure::rejected(error),
+        WriteRejection::Store(error @ Rejection::AccessChanged { .. }) => {
+            Failure::new(Exit::Rejected, error.to_string()).hint(
                 "compare the file with `access show`, or remove `version` from it to replace everything",
             )
         }
-        WriteRefusal::Store(Refusal::Forbidden(denied)) => {
-            Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
+        WriteRejection::Store(Rejection::Forbidden(denied)) => {
+            Failure::rejected(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
-        WriteRefusal::Store(error @ Refusal::TooManyDeleted) => {
-            Failure::new(Exit::Refused, error.to_string()).hint("`delete --prefix` has no such limit without --prev and --if-lock")
+        WriteRejection::Store(error @ Rejection::TooManyDeleted) => {
+            Failure::new(Exit::Rejected, error.to_string()).hint("`delete --prefix` has no such limit without --prev and --if-lock")
         }
-        WriteRefusal::Store(Refusal::Alarm(_)) => Failure {
+        WriteRejection::Store(Rejection::Alarm(_)) => Failure {
             hint: advice::STORE.advice(&ProblemKind::AlarmRaised).map(Into::into),
-            ..Failure::new(Exit::Refused, refusal.to_string())
+            ..Failure::new(Exit::Rejected, rejection.to_string())
         },
-        refusal => Failure::new(Exit::Refused, refusal.to_string()),
+        rejection => Failure::new(Exit::Rejected, rejection.to_string()),
     }
 }
 
@@ -214,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_in_json_says_whether_the_write_may_have_been_applied() {
+    fn json_error_says_whether_the_write_may_have_been_applied() {
         let failure = ClientFailure {
             cause: Cause::Deadline,
             endpoints: Vec::new(),
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_read_names_the_command_that_allows_it() {
+    fn hint_for_a_denied_read_names_the_grant_command() {
         let hint = |keys| {
             let denied = Denied {
                 user: "web".into(),
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_user_has_a_hint() {
+    fn hint_for_an_unreadable_tls_key_suggests_chown() {
         let denied = "tls.key: Permission denied (os error 13)";
         let failure = Failure::from(ConnectError::TlsPermission(denied.into()));
         assert!(failure.hint.unwrap().contains("chown"));

@@ -9,15 +9,15 @@ use crate::output::DisplayKey;
 
 /// The conditions of a write, to report which one does not hold.
 #[derive(Debug, Default)]
-pub(crate) struct Conditions {
-    pub(crate) absent: bool,
+pub(crate) struct WriteConditions {
+    pub(crate) must_be_absent: bool,
     pub(crate) revision: Option<u64>,
     pub(crate) value: Option<Bytes>,
     /// The key that holds a lock, and the fencing token.
     pub(crate) lock: Option<(Bytes, Token)>,
 }
 
-impl Conditions {
+impl WriteConditions {
     /// Returns the condition that the lock is still held, if the write is fenced by a lock.
     pub(crate) fn lock(&self) -> Option<Condition> {
         let (key, token) = self.lock.clone()?;
@@ -27,7 +27,9 @@ impl Conditions {
     /// Converts the error of a write of `key` to a failure that names the failed condition.
     pub(crate) fn failure(&self, key: &[u8], error: WriteError) -> Failure {
         let reason = match &error {
-            WriteError::ConditionFailed { current, .. } => self.reason(key, current.as_ref()),
+            WriteError::ConditionFailed { current, .. } => {
+                self.describe_failed_condition(key, current.as_ref())
+            }
             _ => None,
         };
 
@@ -40,7 +42,7 @@ impl Conditions {
 
     /// Describes the condition that does not hold. `current` is the key-value that the failed
     /// condition is about.
-    fn reason(&self, key: &[u8], current: Option<&KeyValue>) -> Option<String> {
+    fn describe_failed_condition(&self, key: &[u8], current: Option<&KeyValue>) -> Option<String> {
         // `current` may be the lock's key, if that key was deleted and created again. Then the lock
         // is lost.
         let current = current.filter(|current| current.key == key);
@@ -60,21 +62,27 @@ impl Conditions {
             };
         };
 
-        let at = current.mod_revision;
-        if self.absent || self.revision == Some(0) {
-            return Some(format!("key {key} already exists (revision {at})"));
+        let current_revision = current.mod_revision;
+        if self.must_be_absent || self.revision == Some(0) {
+            return Some(format!(
+                "key {key} already exists (revision {current_revision})"
+            ));
         }
         if let Some(revision) = self.revision
-            && revision != at
+            && revision != current_revision
         {
-            return Some(format!("key {key} is at revision {at}, not {revision}"));
+            return Some(format!(
+                "key {key} is at revision {current_revision}, not {revision}"
+            ));
         }
         if self
             .value
             .as_ref()
             .is_some_and(|value| *value != current.value)
         {
-            return Some(format!("key {key} has another value (revision {at})"));
+            return Some(format!(
+                "key {key} has another value (revision {current_revision})"
+            ));
         }
         None
     }
@@ -85,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_failed_condition_is_named() {
+    fn error_message_names_the_failed_condition() {
         let current = KeyValue {
             key: Bytes::from_static(b"a"),
             value: Bytes::from_static(b"v"),
@@ -123,41 +131,43 @@ mod tests {
             ),
         ];
 
-        for (absent, revision, value, reason) in cases {
-            let conditions = Conditions {
-                absent,
+        for (must_be_absent, revision, value, reason) in cases {
+            let conditions = WriteConditions {
+                must_be_absent,
                 revision,
                 value: value.map(Bytes::from),
                 lock: None,
             };
             assert_eq!(
-                conditions.reason(b"a", Some(&current)).as_deref(),
+                conditions
+                    .describe_failed_condition(b"a", Some(&current))
+                    .as_deref(),
                 Some(reason)
             );
         }
 
-        let conditions = Conditions {
+        let conditions = WriteConditions {
             revision: Some(6),
-            ..Conditions::default()
+            ..WriteConditions::default()
         };
         assert_eq!(
-            conditions.reason(b"a", None).as_deref(),
+            conditions.describe_failed_condition(b"a", None).as_deref(),
             Some("there is no key \"a\"")
         );
 
         let lock = Some((Bytes::from_static(b"l/1f"), 7));
-        let conditions = Conditions { lock, ..conditions };
+        let conditions = WriteConditions { lock, ..conditions };
         assert_eq!(
-            conditions.reason(b"a", None).as_deref(),
+            conditions.describe_failed_condition(b"a", None).as_deref(),
             Some("there is no key \"a\", or key \"l/1f\" does not hold a lock with token 7")
         );
 
-        let conditions = Conditions {
+        let conditions = WriteConditions {
             revision: None,
             ..conditions
         };
         assert_eq!(
-            conditions.reason(b"a", None).as_deref(),
+            conditions.describe_failed_condition(b"a", None).as_deref(),
             Some("key \"l/1f\" does not hold a lock with token 7")
         );
     }

@@ -9,10 +9,10 @@ use std::io::{self, Write};
 
 use serde_json::{Value, json};
 
-pub(crate) use self::client_errors::refused_write;
-pub(crate) use self::conditions::Conditions;
-pub(crate) use self::unavailable::{FORMING_HINT, no_answer_hint, rejects_credentials};
-use crate::output::{Output, add};
+pub(crate) use self::client_errors::rejected_write_failure;
+pub(crate) use self::conditions::WriteConditions;
+pub(crate) use self::unavailable::{BOOTSTRAP_HINT, no_response_hint, rejects_credentials};
+use crate::output::{Output, add_json_field};
 
 /// The exit statuses that `raft-cli --help` lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,13 +26,13 @@ pub(crate) enum Exit {
     Unavailable = 6,
     Unknown = 7,
     Compacted = 8,
-    Refused = 9,
+    Rejected = 9,
     Unhealthy = 10,
 }
 
 impl Exit {
     /// Returns the name of the exit status, for the field `code` of an error in JSON.
-    fn code(self) -> &'static str {
+    fn json_code(self) -> &'static str {
         match self {
             Exit::Done => "done",
             Exit::Other => "other",
@@ -43,7 +43,7 @@ impl Exit {
             Exit::Unavailable => "unavailable",
             Exit::Unknown => "unknown",
             Exit::Compacted => "compacted",
-            Exit::Refused => "refused",
+            Exit::Rejected => "refused",
             Exit::Unhealthy => "unhealthy",
         }
     }
@@ -57,15 +57,15 @@ pub(crate) struct Failure {
     /// A suggested fix, such as a command to run.
     pub(crate) hint: Option<Cow<'static, str>>,
     /// Whether the hint ends with a command for an admin, who has other credentials.
-    is_for_admin: bool,
+    is_hint_for_admin: bool,
     /// The user who lacks the permission to read or write a key, if that is the failure.
     denied_user: Option<String>,
     /// The name and value of an additional field of the error object in JSON.
-    detail: Option<(&'static str, Value)>,
+    extra_json_field: Option<(&'static str, Value)>,
     /// Whether the command has already printed its result in JSON, so that no error object follows.
-    is_answered: bool,
+    has_printed_json_result: bool,
     /// The number of keys that the command has written before it failed.
-    written: u64,
+    keys_written: u64,
 }
 
 /// The result of a command.
@@ -77,11 +77,11 @@ impl Failure {
             exit,
             message: message.into(),
             hint: None,
-            is_for_admin: false,
+            is_hint_for_admin: false,
             denied_user: None,
-            detail: None,
-            is_answered: false,
-            written: 0,
+            extra_json_field: None,
+            has_printed_json_result: false,
+            keys_written: 0,
         }
     }
 
@@ -91,26 +91,26 @@ impl Failure {
 
     pub(crate) fn hint(mut self, hint: impl Into<Cow<'static, str>>) -> Failure {
         self.hint = Some(hint.into());
-        self.is_for_admin = false;
+        self.is_hint_for_admin = false;
         self
     }
 
     fn hint_for_admin(self, hint: String) -> Failure {
         Failure {
-            is_for_admin: true,
+            is_hint_for_admin: true,
             ..self.hint(hint)
         }
     }
 
     /// Prefixes the message with the number of the input line that failed.
-    pub(crate) fn in_line(mut self, number: u64) -> Failure {
+    pub(crate) fn with_line_number(mut self, number: u64) -> Failure {
         self.message = format!("line {number}: {}", self.message);
         self
     }
 
     /// Records how many keys the earlier transactions of a command have written.
-    pub(crate) fn after_writing(mut self, keys: u64) -> Failure {
-        self.written = keys;
+    pub(crate) fn with_keys_written(mut self, keys: u64) -> Failure {
+        self.keys_written = keys;
         // A script takes "unavailable" to mean that nothing was changed.
         if keys > 0 && self.exit == Exit::Unavailable {
             self.exit = Exit::Unknown;
@@ -119,8 +119,8 @@ impl Failure {
     }
 
     /// Leaves out the error object in JSON, because the command has printed its result.
-    pub(crate) fn answered(mut self) -> Failure {
-        self.is_answered = true;
+    pub(crate) fn without_json_error(mut self) -> Failure {
+        self.has_printed_json_result = true;
         self
     }
 
@@ -132,7 +132,7 @@ impl Failure {
 
     /// Turns a broken pipe into a real error, for a command that leaves work undone if standard
     /// output is closed.
-    pub(crate) fn if_output_closed(self, consequence: &str) -> Failure {
+    pub(crate) fn broken_pipe_as_error(self, consequence: &str) -> Failure {
         if !self.is_broken_pipe() {
             return self;
         }
@@ -142,8 +142,8 @@ impl Failure {
 
     /// Prints the failure on standard error and, with `-o json`, on standard output too.
     pub(crate) fn print(&self, output: &mut Output) -> io::Result<()> {
-        let printed = if output.is_json() && !self.is_answered {
-            output.json(&self.json())
+        let printed = if output.is_json() && !self.has_printed_json_result {
+            output.write_json(&self.json())
         } else {
             Ok(())
         };
@@ -153,14 +153,14 @@ impl Failure {
 
         // If standard error cannot be written, there is no other place to report that.
         let mut stderr = io::stderr().lock();
-        let _ = writeln!(stderr, "error: {}", output.advice(&self.message));
+        let _ = writeln!(stderr, "error: {}", output.format_advice(&self.message));
         if let Some(hint) = &self.hint {
-            let hint = if self.is_for_admin {
+            let hint = if self.is_hint_for_admin {
                 &output.cluster_options.append_address_to(hint)
             } else {
                 &**hint
             };
-            let _ = writeln!(stderr, "hint: {}", output.advice(hint));
+            let _ = writeln!(stderr, "hint: {}", output.format_advice(hint));
         }
         printed
     }
@@ -168,15 +168,15 @@ impl Failure {
     /// Returns the error object that `-o json` prints.
     pub(crate) fn json(&self) -> Value {
         let mut error = json!({
-            "code": self.exit.code(),
+            "code": self.exit.json_code(),
             "message": self.message,
-            "maybe_applied": self.exit == Exit::Unknown || self.written > 0,
+            "maybe_applied": self.exit == Exit::Unknown || self.keys_written > 0,
         });
-        if self.written > 0 {
-            add(&mut error, "written", json!(self.written));
+        if self.keys_written > 0 {
+            add_json_field(&mut error, "written", json!(self.keys_written));
         }
-        if let Some((field, value)) = &self.detail {
-            add(&mut error, field, value.clone());
+        if let Some((field, value)) = &self.extra_json_field {
+            add_json_field(&mut error, field, value.clone());
         }
         json!({ "error": error })
     }
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_pipe_is_no_error() {
+    fn broken_pipe_is_not_an_error() {
         assert!(Failure::from(io::Error::from(io::ErrorKind::BrokenPipe)).is_broken_pipe());
         assert!(!Failure::from(io::Error::from(io::ErrorKind::StorageFull)).is_broken_pipe());
     }

@@ -6,11 +6,11 @@ use raft_kv_client::api::RequestError;
 use raft_kv_client::{Cause, EndpointState, Failure as ClientFailure};
 use raft_kv_command_line::advice;
 
-use super::client_errors::PROOF_HINT;
+use super::client_errors::AUTHENTICATION_HINT;
 use super::{Exit, Failure};
 
 /// The hint for a cluster that has not finished its bootstrap.
-pub(crate) const FORMING_HINT: &str = "start all nodes in the --cluster list, with the same list on each; if the cluster already runs, name one of its members with --endpoints";
+pub(crate) const BOOTSTRAP_HINT: &str = "start all nodes in the --cluster list, with the same list on each; if the cluster already runs, name one of its members with --endpoints";
 
 /// The hint for endpoints that now belong to a different cluster.
 const OTHER_CLUSTER_HINT: &str =
@@ -24,48 +24,50 @@ impl Failure {
     /// Creates the failure for a cluster that did not respond in time, and changed nothing. The
     /// hint depends on the states of the endpoints.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
-        if let Cause::Refused(error @ RequestError::Unauthenticated) = &failure.cause {
-            return Failure::refused(error);
+        if let Cause::Rejected(error @ RequestError::Unauthenticated) = &failure.cause {
+            return Failure::rejected(error);
         }
 
-        let any = |is: fn(&EndpointState) -> bool| {
+        let any_endpoint = |predicate: fn(&EndpointState) -> bool| {
             let mut states = failure.endpoints.iter().map(|report| &report.state);
-            states.any(is)
+            states.any(predicate)
         };
 
-        let advice = advice_for_refusals(failure, any(knows_leader));
+        let advice = advice_for_rejections(failure, any_endpoint(knows_leader));
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
         } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
             // For other causes, the states of the endpoints do not explain the failure.
             None
-        } else if any(is_disk_full) {
+        } else if any_endpoint(is_disk_full) {
             // Waiting does not help against a full disk, whatever the other nodes report.
             Some(
                 "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
             )
         } else if advice.is_some() {
             advice.as_deref()
-        } else if any(is_forming) && !any(knows_leader) {
+        } else if any_endpoint(is_bootstrapping) && !any_endpoint(knows_leader) {
             // If another node knew a leader, the cluster would exist, and only this node would be
             // missing.
-            Some(FORMING_HINT)
-        } else if any(knows_leader) && any(is_about_tls) {
+            Some(BOOTSTRAP_HINT)
+        } else if any_endpoint(knows_leader) && any_endpoint(has_tls_mismatch) {
             Some(TLS_HINT)
-        } else if any(knows_leader) {
+        } else if any_endpoint(knows_leader) {
             Some(
                 "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a quorum is running, and that no data file is corrupt",
             )
-        } else if any(refuses_for_now) && any(|state| *state == EndpointState::NotAsked) {
+        } else if any_endpoint(rejects_temporarily)
+            && any_endpoint(|state| *state == EndpointState::NotAsked)
+        {
             // A stale read asks only one node, so nothing is known about a majority.
             Some("name another member first in --endpoints; `raft-cli status` lists them")
-        } else if any(has_answered) {
+        } else if any_endpoint(has_responded) {
             Some(
                 "start enough members for a quorum and check their network, see `raft-cli status`, which also reports corrupt files; if the quorum is lost permanently, see `raft-kv recover --help`",
             )
         } else {
             let states = failure.endpoints.iter().map(|report| &report.state);
-            Some(no_answer_hint(states))
+            Some(no_response_hint(states))
         };
 
         Failure {
@@ -76,7 +78,7 @@ impl Failure {
 }
 
 /// Returns the advice for the first rejection by an endpoint that has any advice.
-fn advice_for_refusals(failure: &ClientFailure, has_leader: bool) -> Option<String> {
+fn advice_for_rejections(failure: &ClientFailure, has_leader: bool) -> Option<String> {
     failure.endpoints.iter().find_map(|report| {
         let problem = match &report.state {
             EndpointState::Error(RequestError::NotNow(problem)) => problem,
@@ -95,7 +97,7 @@ fn knows_leader(state: &EndpointState) -> bool {
     )
 }
 
-fn is_forming(state: &EndpointState) -> bool {
+fn is_bootstrapping(state: &EndpointState) -> bool {
     matches!(state, EndpointState::Error(RequestError::NotFormed(_)))
 }
 
@@ -103,16 +105,16 @@ fn is_disk_full(state: &EndpointState) -> bool {
     matches!(state, EndpointState::Error(RequestError::DiskFull))
 }
 
-fn refuses_for_now(state: &EndpointState) -> bool {
+fn rejects_temporarily(state: &EndpointState) -> bool {
     matches!(state, EndpointState::Error(RequestError::NotNow(_)))
 }
 
-fn is_about_tls(state: &EndpointState) -> bool {
+fn has_tls_mismatch(state: &EndpointState) -> bool {
     matches!(state, EndpointState::TlsMismatch(_))
 }
 
 /// Whether the endpoint has responded with information about the cluster.
-fn has_answered(state: &EndpointState) -> bool {
+fn has_responded(state: &EndpointState) -> bool {
     !matches!(
         state,
         EndpointState::Unreachable(_)
@@ -135,16 +137,18 @@ pub(crate) fn rejects_credentials(state: &EndpointState) -> bool {
 
 /// Returns the hint for the case that no endpoint has responded, based on how the connection
 /// attempts ended.
-pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
+pub(crate) fn no_response_hint<'a>(
+    states: impl Iterator<Item = &'a EndpointState>,
+) -> &'static str {
     let mut is_silent = false;
     let mut is_connecting = false;
-    let mut is_unknown = false;
+    let mut is_unauthenticated = false;
     let mut has_tls_problem = false;
     let mut is_other_cluster = false;
 
     for state in states {
         match state {
-            state if rejects_credentials(state) => is_unknown = true,
+            state if rejects_credentials(state) => is_unauthenticated = true,
             EndpointState::TlsMismatch(_) => has_tls_problem = true,
             EndpointState::OtherCluster => is_other_cluster = true,
             EndpointState::Silent => is_silent = true,
@@ -156,8 +160,8 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
     // From the most specific reason to the most general one.
     if is_other_cluster {
         OTHER_CLUSTER_HINT
-    } else if is_unknown {
-        PROOF_HINT
+    } else if is_unauthenticated {
+        AUTHENTICATION_HINT
     } else if has_tls_problem {
         TLS_HINT
     } else if is_silent {
@@ -177,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hint_depends_on_the_answers_of_the_endpoints() {
+    fn unavailable_hint_depends_on_the_endpoint_states() {
         let cases = [
             (EndpointState::Leads, "use a longer --timeout"),
             (
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_its_own_hint() {
+    fn specific_rejection_overrides_the_generic_unavailable_hint() {
         let hint = |states: [EndpointState; 2]| {
             let endpoints = states.map(|state| EndpointReport {
                 address: "a:1".to_owned(),

@@ -17,23 +17,23 @@ use rustyline::validate::Validator;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::words::{typed_words, unquote};
+use super::word_splitting::{raw_words, unquote};
 use crate::command_line::ShellLine;
 
 /// How long a completion may wait for the cluster to list keys.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The page size of a key lookup, and the number of completions after which the lookup stops.
-const CANDIDATES_MAX: usize = 100;
+const COMPLETIONS_MAX: usize = 100;
 /// The value names, as in `--help`, of the arguments that take a key.
-const KEY_NAMES: [&str; 3] = ["KEY", "PREFIX", "END"];
+const KEY_ARGUMENT_NAMES: [&str; 3] = ["KEY", "PREFIX", "END"];
 
 /// Completes the word before the cursor.
-pub(crate) struct Completions {
+pub(crate) struct TabCompleter {
     pub(super) runtime: Handle,
     pub(super) client: Client,
 }
 
-impl Completer for Completions {
+impl Completer for TabCompleter {
     type Candidate = String;
 
     fn complete(
@@ -46,7 +46,7 @@ impl Completer for Completions {
             let client = self.client.until(Instant::now() + LOOKUP_TIMEOUT);
             // Ignore a failed lookup, because a message would garble the prompt. The command will
             // report the error when it runs.
-            let found = self.runtime.block_on(key_candidates(&client, prefix));
+            let found = self.runtime.block_on(key_completions(&client, prefix));
             found.unwrap_or_default()
         };
         let line = line.get(..position).unwrap_or_default();
@@ -54,21 +54,21 @@ impl Completer for Completions {
     }
 }
 
-impl Hinter for Completions {
+impl Hinter for TabCompleter {
     type Hint = String;
 }
 
-impl Highlighter for Completions {}
+impl Highlighter for TabCompleter {}
 
-impl Validator for Completions {}
+impl Validator for TabCompleter {}
 
-impl Helper for Completions {}
+impl Helper for TabCompleter {}
 
 /// Completes the last word of a line. Returns where the word starts, and the candidates.
 fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<String>) {
-    let mut before: Vec<&str> = typed_words(line).collect();
+    let mut previous_words: Vec<&str> = raw_words(line).collect();
     // After a space, a new word starts.
-    let word = before
+    let word = previous_words
         .pop_if(|last| line.ends_with(*last))
         .unwrap_or_default();
     let start = line.len() - word.len();
@@ -76,16 +76,21 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
     let mut shell = ShellLine::command();
     // Building adds the command `help`, and determines which options take a value.
     shell.build();
-    let (command, arguments) = find_command(&shell, &before);
+    let (command, arguments) = find_command(&shell, &previous_words);
 
-    let mut candidates: Vec<String> = if word.starts_with('-') {
+    let mut completions: Vec<String> = if word.starts_with('-') {
         let options = command.get_arguments().filter_map(Arg::get_long);
         options.map(|long| format!("--{long}")).collect()
-    } else if next_argument(command, arguments).is_some_and(is_key) {
+    } else if next_argument(command, arguments).is_some_and(is_key_argument) {
         let keys = unquote_unfinished(word)
             .map(|prefix| find_keys(&prefix))
             .unwrap_or_default();
-        return (start, keys.iter().map(|key| backslashed(key)).collect());
+        return (
+            start,
+            keys.iter()
+                .map(|key| escape_with_backslashes(key))
+                .collect(),
+        );
     } else if arguments.is_empty() {
         let commands = command.get_subcommands();
         let names = commands.flat_map(Command::get_name_and_visible_aliases);
@@ -95,11 +100,11 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
     };
 
     // `exit` is handled by the shell, so the parser does not list it.
-    if before.is_empty() {
-        candidates.push("exit".to_owned());
+    if previous_words.is_empty() {
+        completions.push("exit".to_owned());
     }
-    candidates.retain(|candidate| candidate.starts_with(word));
-    (start, candidates)
+    completions.retain(|candidate| candidate.starts_with(word));
+    (start, completions)
 }
 
 /// Returns the subcommand that the first words name, such as `lease grant`, and the remaining
@@ -132,9 +137,11 @@ fn next_argument<'a>(command: &'a Command, words: &[&str]) -> Option<&'a Arg> {
     option_without_value.or_else(|| positionals.next())
 }
 
-fn is_key(argument: &Arg) -> bool {
+fn is_key_argument(argument: &Arg) -> bool {
     let names = argument.get_value_names().unwrap_or_default();
-    names.iter().any(|name| KEY_NAMES.contains(&name.as_str()))
+    names
+        .iter()
+        .any(|name| KEY_ARGUMENT_NAMES.contains(&name.as_str()))
 }
 
 /// Unquotes a word whose closing quotation mark may still be missing.
@@ -145,7 +152,7 @@ fn unquote_unfinished(word: &str) -> Option<String> {
 
 /// Escapes the special characters of a key with backslashes. Unlike quotes, backslashes let the
 /// user continue the word.
-fn backslashed(key: &str) -> String {
+fn escape_with_backslashes(key: &str) -> String {
     let mut word = String::new();
     for character in key.chars() {
         if " '\"\\#{[".contains(character) {
@@ -157,23 +164,23 @@ fn backslashed(key: &str) -> String {
 }
 
 /// Lists the keys that start with `prefix`, each cut after the next slash.
-async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, ReadError> {
+async fn key_completions(client: &Client, prefix: &str) -> Result<Vec<String>, ReadError> {
     let mut rest = KeyRange::Prefix(Bytes::copy_from_slice(prefix.as_bytes()));
-    let mut candidates = Vec::new();
+    let mut completions = Vec::new();
 
-    while candidates.len() < CANDIDATES_MAX {
+    while completions.len() < COMPLETIONS_MAX {
         let request = client.range(rest.clone()).keys_only();
-        let (part, _) = request.limit(CANDIDATES_MAX as u64).first_page().await?;
-        let keys = part.kvs.iter();
-        candidates.extend(keys.filter_map(|kv| candidate(&kv.key, prefix)));
-        candidates.dedup();
+        let (page, _) = request.limit(COMPLETIONS_MAX as u64).first_page().await?;
+        let keys = page.kvs.iter();
+        completions.extend(keys.filter_map(|kv| completion_for_key(&kv.key, prefix)));
+        completions.dedup();
 
-        let Some(last) = part.kvs.last().filter(|_| part.more) else {
-            return Ok(candidates);
+        let Some(last) = page.kvs.last().filter(|_| page.more) else {
+            return Ok(completions);
         };
         rest = rest.after(&last.key, false);
         // Skip the other keys of this folder, which may be millions. `0` is the byte after `/`.
-        if let Some([name @ .., b'/']) = folder(&last.key, prefix)
+        if let Some([name @ .., b'/']) = folder_of_key(&last.key, prefix)
             && let KeyRange::Range(from, _) = &mut rest
         {
             *from = [name, b"0"].concat().into();
@@ -182,20 +189,20 @@ async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, Re
 
     // The list is incomplete. Adding the prefix keeps the editor from inserting the common start of
     // only the listed keys.
-    candidates.push(prefix.to_owned());
-    Ok(candidates)
+    completions.push(prefix.to_owned());
+    Ok(completions)
 }
 
 /// Returns the completion for `key`: the key up to the next slash. Returns `None` if that text
 /// cannot be typed, or would control the terminal.
-fn candidate(key: &[u8], prefix: &str) -> Option<String> {
-    let start = folder(key, prefix).unwrap_or(key);
+fn completion_for_key(key: &[u8], prefix: &str) -> Option<String> {
+    let start = folder_of_key(key, prefix).unwrap_or(key);
     let text = str::from_utf8(start).ok()?;
     (escape(start) == text).then(|| text.to_owned())
 }
 
 /// Returns `key` up to and including the first slash after `prefix`.
-fn folder<'a>(key: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
+fn folder_of_key<'a>(key: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
     let rest = key.get(prefix.len()..)?;
     let slash = rest.iter().position(|&byte| byte == b'/')?;
     key.get(..=prefix.len() + slash)
@@ -209,36 +216,36 @@ mod tests {
     use super::*;
 
     /// Completes `line` against a fake store, whose only key for any prefix is that prefix and `!`.
-    fn candidates(line: &str) -> Vec<String> {
+    fn completions_of(line: &str) -> Vec<String> {
         complete(line, |prefix| vec![format!("{prefix}!")]).1
     }
 
     #[test]
     fn commands_and_options_are_completed() {
-        assert_eq!(candidates("pu"), ["put"]);
-        assert_eq!(candidates("se"), ["set"]);
-        assert_eq!(candidates("help ra"), ["range"]);
-        assert_eq!(candidates("lease gr"), ["grant"]);
+        assert_eq!(completions_of("pu"), ["put"]);
+        assert_eq!(completions_of("se"), ["set"]);
+        assert_eq!(completions_of("help ra"), ["range"]);
+        assert_eq!(completions_of("lease gr"), ["grant"]);
         assert_eq!(
-            candidates("put key value --if-"),
+            completions_of("put key value --if-"),
             ["--if-absent", "--if-rev", "--if-value", "--if-lock"]
         );
-        assert!(candidates("").contains(&"exit".to_owned()));
+        assert!(completions_of("").contains(&"exit".to_owned()));
     }
 
     #[test]
     fn keys_are_completed_only_where_a_key_belongs() {
         for line in ["get a", "get --rev 5 -n a", "rm --prefix a", "range 0 a"] {
-            assert_eq!(candidates(line), ["a!"], "{line}");
+            assert_eq!(completions_of(line), ["a!"], "{line}");
         }
-        assert_eq!(candidates("ls "), ["!"]);
+        assert_eq!(completions_of("ls "), ["!"]);
         for line in ["put k a", "get --rev ", "lease grant ", "nonsense "] {
-            assert!(candidates(line).is_empty(), "{line}");
+            assert!(completions_of(line).is_empty(), "{line}");
         }
     }
 
     #[test]
-    fn a_key_with_a_space_stays_one_word() {
+    fn completed_key_with_a_space_stays_one_word() {
         for line in [r"get my\ k", "get 'my k", "get \"my k"] {
             let completed = complete(line, |prefix| vec![format!("{prefix}ey")]);
             assert_eq!(completed, (4, vec![r"my\ key".to_owned()]), "{line}");
@@ -246,19 +253,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_folder_does_not_hide_the_keys_after_it() {
+    async fn completion_lists_the_keys_that_follow_a_large_folder() {
         let cluster = FakeCluster::start(1).await;
         let mut options = Options::default();
         options.timeout = Duration::from_secs(30);
         let client = Client::connect(cluster.endpoints(), options).unwrap();
-        let many = (0..=CANDIDATES_MAX).map(|number| format!("a/many/{number}"));
+        let many = (0..=COMPLETIONS_MAX).map(|number| format!("a/many/{number}"));
         for key in many.chain(["a/many0", "a/\x1b[2J", "b"].map(String::from)) {
             client.put(key, "").await.unwrap();
         }
 
-        let found = async |prefix| key_candidates(&client, prefix).await.unwrap();
-        assert_eq!(found("").await, ["a/", "b"]);
-        assert_eq!(found("a/").await, ["a/many/", "a/many0"]);
-        assert_eq!(found("a/many/").await.last().unwrap(), "a/many/");
+        let completions_for = async |prefix| key_completions(&client, prefix).await.unwrap();
+        assert_eq!(completions_for("").await, ["a/", "b"]);
+        assert_eq!(completions_for("a/").await, ["a/many/", "a/many0"]);
+        assert_eq!(completions_for("a/many/").await.last().unwrap(), "a/many/");
     }
 }

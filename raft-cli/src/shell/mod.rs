@@ -1,7 +1,7 @@
 //! `shell`: runs commands from a prompt or a pipe. All commands share one client and its session.
 
 mod completion;
-mod words;
+mod word_splitting;
 
 use std::io::{self, BufRead, IsTerminal};
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use rustyline::history::FileHistory;
 use rustyline::{Behavior, CompletionType, Config, Editor};
 use tokio::runtime::Runtime;
 
-use self::completion::Completions;
+use self::completion::TabCompleter;
 use crate::cluster_options::ClusterOptions;
-use crate::command_line::{ShellLine, parse_line, usage_failure};
+use crate::command_line::{ShellLine, parse_shell_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::note;
+use crate::output::print_note;
 use crate::system;
 
 const PROMPT: &str = "raft> ";
@@ -25,10 +25,10 @@ const PROMPT: &str = "raft> ";
 /// is quoted.
 const LINE_BYTES_MAX: usize = 8 << 20;
 
-pub(crate) type LineEditor = Editor<Completions, FileHistory>;
+pub(crate) type LineEditor = Editor<TabCompleter, FileHistory>;
 
 /// Whether the shell continues or exits after a line.
-enum Next {
+enum ShellFlow {
     Continue,
     Exit,
 }
@@ -38,37 +38,40 @@ pub(crate) fn run(runtime: &Runtime, context: &mut Context) -> Result<u8, Failur
     context.is_shell = true;
     context.output.cluster_options = ClusterOptions::default();
     if io::stdin().is_terminal() {
-        prompt(runtime, context).map_err(|failure| failure.if_output_closed("the shell ends"))?;
+        run_interactive(runtime, context)
+            .map_err(|failure| failure.broken_pipe_as_error("the shell ends"))?;
         Ok(0)
     } else {
-        pipe(runtime, context)
+        run_piped(runtime, context)
     }
 }
 
 /// Runs the commands from piped standard input. Returns the exit status of the first command that
 /// failed, because later commands often fail only as a consequence.
-fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
-    let mut first_failed = None;
-    let mut number = 0_u64;
+fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
+    let mut first_failure_status = None;
+    let mut line_number = 0_u64;
     let mut is_output_closed = false;
     let mut input = io::stdin().lock();
     let mut line = Vec::new();
 
-    while read_line(&mut input, &mut line, number + 1)? {
-        number += 1;
+    while read_line(&mut input, &mut line, line_number + 1)? {
+        line_number += 1;
         if is_output_closed && !matches!(line.trim_ascii(), [] | [b'#', ..]) {
             let message = "the output was closed; this line and all after it were not run";
-            let failure = Failure::new(first_failed.unwrap_or(Exit::Other), message);
-            return Err(failure.in_line(number).hint("send the output to a file"));
+            let failure = Failure::new(first_failure_status.unwrap_or(Exit::Other), message);
+            return Err(failure
+                .with_line_number(line_number)
+                .hint("send the output to a file"));
         }
 
         let text = str::from_utf8(&line).map(|line| line.trim_end_matches(['\r', '\n']));
-        if text.is_ok_and(words::is_unfinished) {
+        if text.is_ok_and(word_splitting::is_unfinished) {
             // The next lines may be the rest of a value, and must not run as commands.
             let message = "unclosed quotation mark or final backslash; no later line was run";
-            let failure = Failure::new(first_failed.unwrap_or(Exit::Usage), message);
+            let failure = Failure::new(first_failure_status.unwrap_or(Exit::Usage), message);
             return Err(failure
-                .in_line(number)
+                .with_line_number(line_number)
                 .hint("use @FILE for a value with several lines"));
         }
 
@@ -78,46 +81,50 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
                 "it is not UTF-8; use @FILE for binary values",
             )),
         };
-        let outcome = outcome.map_err(|failure| failure.in_line(number));
+        let outcome = outcome.map_err(|failure| failure.with_line_number(line_number));
         if let Err(failure) = &outcome
             && !failure.is_broken_pipe()
         {
-            first_failed.get_or_insert(failure.exit);
+            first_failure_status.get_or_insert(failure.exit);
         }
 
-        match report(context, outcome) {
-            Ok(Next::Continue) => {}
-            Ok(Next::Exit) => break,
+        match report_line_result(context, outcome) {
+            Ok(ShellFlow::Continue) => {}
+            Ok(ShellFlow::Exit) => break,
             // A closed output is an error only if another command follows.
             Err(failure) if failure.is_broken_pipe() => is_output_closed = true,
             Err(failure) => return Err(failure),
         }
     }
-    Ok(first_failed.unwrap_or(Exit::Done) as u8)
+    Ok(first_failure_status.unwrap_or(Exit::Done) as u8)
 }
 
 /// Reads the next line of input, whose `number` appears in errors. Returns false at the end of the
 /// input.
-fn read_line(input: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Result<bool, Failure> {
-    let unreadable =
+fn read_line(
+    input: &mut impl BufRead,
+    line: &mut Vec<u8>,
+    line_number: u64,
+) -> Result<bool, Failure> {
+    let read_failure =
         |error| Failure::new(Exit::Other, format!("cannot read standard input: {error}"));
 
     line.clear();
     // Limit the read, because an endless line would fill the memory.
     let mut limited = io::Read::take(input, LINE_BYTES_MAX as u64);
-    limited.read_until(b'\n', line).map_err(unreadable)?;
+    limited.read_until(b'\n', line).map_err(read_failure)?;
 
     if line.len() >= LINE_BYTES_MAX {
         // The shell ends, because the rest of the line must not run as a command.
         let message = format!("it is longer than {LINE_BYTES_MAX} bytes");
-        return Err(Failure::new(Exit::Other, message).in_line(number));
+        return Err(Failure::new(Exit::Other, message).with_line_number(line_number));
     }
     Ok(!line.is_empty())
 }
 
 /// Runs the interactive prompt until the user leaves, and saves the history.
-fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
-    let unreadable = |error: ReadlineError| {
+fn run_interactive(runtime: &Runtime, context: &mut Context) -> Outcome {
+    let read_failure = |error: ReadlineError| {
         let message = format!("cannot read from the terminal: {error}");
         Failure::new(Exit::Other, message)
     };
@@ -125,7 +132,7 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
         .completion_type(CompletionType::List)
         // Prompts and questions must reach the terminal even if standard output is a pipe.
         .behavior(Behavior::PreferTerm);
-    let mut editor = LineEditor::with_config(config.build()).map_err(unreadable)?;
+    let mut editor = LineEditor::with_config(config.build()).map_err(read_failure)?;
 
     let history = history_file();
     if let Some(history) = &history {
@@ -134,9 +141,9 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
     }
 
     loop {
-        editor.set_helper(Some(Completions {
+        editor.set_helper(Some(TabCompleter {
             runtime: runtime.handle().clone(),
-            client: context.patient_client(),
+            client: context.client_without_deadline(),
         }));
         match editor.readline(PROMPT) {
             Ok(line) => {
@@ -146,19 +153,19 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
                 // Disable completion while the command may ask for a confirmation.
                 editor.set_helper(None);
                 context.editor = Some(editor);
-                let next = run_typed(runtime, context, &line)?;
+                let next = run_entered_text(runtime, context, &line)?;
                 editor = context
                     .editor
                     .take()
                     .expect("commands only borrow the editor");
-                if let Next::Exit = next {
+                if let ShellFlow::Exit = next {
                     break;
                 }
             }
             // Ctrl-C only discards the line, as in other shells.
             Err(ReadlineError::Interrupted) => {}
             Err(ReadlineError::Eof) => break,
-            Err(error) => return Err(unreadable(error)),
+            Err(error) => return Err(read_failure(error)),
         }
     }
 
@@ -169,48 +176,55 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
 }
 
 /// Runs the text that the user has entered at the prompt. Pasted text can have several commands.
-fn run_typed(runtime: &Runtime, context: &mut Context, mut text: &str) -> Result<Next, Failure> {
+fn run_entered_text(
+    runtime: &Runtime,
+    context: &mut Context,
+    mut text: &str,
+) -> Result<ShellFlow, Failure> {
     while !text.is_empty() {
-        let (line, rest) = words::first_command(text);
+        let (line, rest) = word_splitting::split_first_command(text);
         let outcome = run_line(runtime, context, line);
         let has_failed = outcome.is_err();
-        if let Next::Exit = report(context, outcome)? {
-            return Ok(Next::Exit);
+        if let ShellFlow::Exit = report_line_result(context, outcome)? {
+            return Ok(ShellFlow::Exit);
         }
         if has_failed && !rest.trim().is_empty() {
-            note("the rest of the pasted text was not run");
+            print_note("the rest of the pasted text was not run");
             break;
         }
         text = rest;
     }
-    Ok(Next::Continue)
+    Ok(ShellFlow::Continue)
 }
 
 /// Prints the failure of a line. The shell continues, unless standard output is closed.
-fn report(context: &mut Context, outcome: Result<Next, Failure>) -> Result<Next, Failure> {
+fn report_line_result(
+    context: &mut Context,
+    outcome: Result<ShellFlow, Failure>,
+) -> Result<ShellFlow, Failure> {
     let next = match outcome {
         Ok(next) => next,
         // Standard output is closed, so the shell ends.
         Err(failure) if failure.is_broken_pipe() => return Err(failure),
         Err(failure) => {
             failure.print(&mut context.output)?;
-            Next::Continue
+            ShellFlow::Continue
         }
     };
     context.output.flush()?;
     Ok(next)
 }
 
-fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next, Failure> {
-    let mut words = words::split(line)?;
+fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<ShellFlow, Failure> {
+    let mut words = word_splitting::split(line)?;
     // Hints name whole commands, which the user may paste.
     if words.first().is_some_and(|word| word == "raft-cli") {
         words.remove(0);
     }
 
     match words.first().map(|word| word.to_string_lossy()).as_deref() {
-        None => return Ok(Next::Continue),
-        Some("exit" | "quit") if words.len() == 1 => return Ok(Next::Exit),
+        None => return Ok(ShellFlow::Continue),
+        Some("exit" | "quit") if words.len() == 1 => return Ok(ShellFlow::Exit),
         // The parser would only say that there is no such command.
         Some("lock") => {
             return Err(Failure::usage(
@@ -220,7 +234,7 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         Some(_) => {}
     }
 
-    match parse_line(&words) {
+    match parse_shell_line(&words) {
         Ok(ShellLine { command }) => {
             // Each line gets the full `--timeout`.
             context.restart_deadline();
@@ -228,11 +242,11 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         }
         // clap returns the output of `help` as an error.
         Err(error) if !error.use_stderr() => {
-            context.output.text(error.render().to_string())?;
+            context.output.write_text(error.render().to_string())?;
         }
         Err(error) => return Err(usage_failure(&error)),
     }
-    Ok(Next::Continue)
+    Ok(ShellFlow::Continue)
 }
 
 /// Runs a command. At a prompt, Ctrl-C ends the command and not the shell.
@@ -243,7 +257,7 @@ async fn run_command(context: &mut Context, command: ShellCommand) -> Outcome {
         return command.run(context).await;
     }
     // An endless command such as `watch` ends only by an interrupt, so that is no failure.
-    let interrupted = if command.is_endless() {
+    let interrupted = if command.runs_until_interrupted() {
         Ok(())
     } else if command.changes_data() {
         Err(Failure::new(
@@ -254,10 +268,10 @@ async fn run_command(context: &mut Context, command: ShellCommand) -> Outcome {
         Err(Failure::new(Exit::Other, "interrupted"))
     };
 
-    let caught = context.interrupt.catch();
+    let signal_catcher = context.interrupt.catch_next_signal();
     tokio::select! {
         outcome = command.run(context) => outcome,
-        () = caught.signal() => interrupted,
+        () = signal_catcher.wait_for_signal() => interrupted,
     }
 }
 
@@ -278,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_change_may_have_been_applied() {
+    fn only_writing_commands_count_as_changing_data() {
         for (line, changes) in [
             ("put a 1", true),
             ("member remove 2", true),
@@ -288,7 +302,7 @@ mod tests {
             ("get a", false),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let command = parse_line(&words).unwrap().command;
+            let command = parse_shell_line(&words).unwrap().command;
             assert_eq!(command.changes_data(), changes, "{line}");
         }
     }

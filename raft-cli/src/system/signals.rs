@@ -15,10 +15,10 @@ use signal_hook::low_level::emulate_default_handler;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The exit status with which a shell reports that SIGINT has ended a process.
-const INTERRUPTED: u8 = 130;
+const SIGINT_EXIT_STATUS: u8 = 130;
 
 /// Records each SIGINT and its sender, also while no task waits for a signal.
-static INTERRUPTS: Mutex<Option<SignalsInfo<WithRawSiginfo>>> = Mutex::new(None);
+static RECEIVED_SIGINTS: Mutex<Option<SignalsInfo<WithRawSiginfo>>> = Mutex::new(None);
 
 /// The signals that ask the process to stop. SIGHUP is not among them, so that `nohup` works.
 pub(crate) struct StopSignals {
@@ -47,7 +47,9 @@ impl StopSignals {
 
 /// Catches a signal for the rest of the process's life.
 pub(crate) fn catch_signal(number: i32) -> io::Result<Signal> {
-    let mut interrupts = INTERRUPTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut interrupts = RECEIVED_SIGINTS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     if number == SIGINT && interrupts.is_none() {
         *interrupts = Some(SignalsInfo::new([SIGINT])?);
     }
@@ -57,9 +59,12 @@ pub(crate) fn catch_signal(number: i32) -> io::Result<Signal> {
 /// Kills this process with SIGINT if the user has pressed Ctrl-C. After a SIGINT from another
 /// process, does so only if `status` is 130, which a shell would report anyway.
 pub(crate) fn end_if_interrupted(status: u8) {
-    let mut interrupts = INTERRUPTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut interrupts = RECEIVED_SIGINTS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let mut caught = interrupts.iter_mut().flat_map(SignalsInfo::pending);
-    let is_interrupted = caught.any(|signal| is_from_terminal(&signal) || status == INTERRUPTED);
+    let is_interrupted =
+        caught.any(|signal| is_from_terminal(&signal) || status == SIGINT_EXIT_STATUS);
 
     // The kernel does not end process 1 of a container by a signal that has no handler.
     if is_interrupted && std::process::id() != 1 {

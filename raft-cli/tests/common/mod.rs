@@ -20,12 +20,12 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const SHORT_TIMEOUT: &str = "3s";
 
 /// Waits until a condition holds.
-pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(
             started.elapsed() < WAIT_TIMEOUT,
-            "timed out waiting until {what}"
+            "timed out waiting until {description}"
         );
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -41,19 +41,19 @@ pub(crate) fn in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: im
 }
 
 /// A fake cluster, and its runtime.
-pub(crate) struct World {
+pub(crate) struct TestEnv {
     pub(crate) runtime: Runtime,
     pub(crate) cluster: FakeCluster,
 }
 
-impl World {
-    pub(crate) fn new(nodes: u64) -> World {
+impl TestEnv {
+    pub(crate) fn new(nodes: u64) -> TestEnv {
         // The nodes of all tests share the limits of this process.
         xtask_process::raise_soft_limits();
 
         let runtime = Runtime::new().unwrap();
         let cluster = runtime.block_on(FakeCluster::start(nodes));
-        World { runtime, cluster }
+        TestEnv { runtime, cluster }
     }
 
     /// The value of `--endpoints`.
@@ -70,86 +70,105 @@ impl World {
     }
 
     /// Runs `raft-cli` with these arguments.
-    pub(crate) fn cli(&self, arguments: &[&str]) -> Ran {
-        self.run(command().args(arguments), "")
+    pub(crate) fn run_cli(&self, arguments: &[&str]) -> CliOutput {
+        self.run_with_input(cli_command().args(arguments), "")
     }
 
-    pub(crate) fn run(&self, command: &mut Command, input: &str) -> Ran {
-        run(command.env("RAFT_ENDPOINTS", self.endpoints()), input)
+    pub(crate) fn run_with_input(&self, command: &mut Command, input: &str) -> CliOutput {
+        run_with_input(command.env("RAFT_ENDPOINTS", self.endpoints()), input)
     }
 
     /// Creates a `raft-cli` command for this cluster, which the test starts itself.
-    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = command();
+    pub(crate) fn cli_command(&self, arguments: &[&str]) -> Command {
+        let mut command = cli_command();
         command
             .args(arguments)
             .env("RAFT_ENDPOINTS", self.endpoints());
         command
     }
 
-    pub(crate) fn shell(&self, arguments: &[&str], input: &str) -> Ran {
-        self.run(command().args(arguments).arg("shell"), input)
+    pub(crate) fn run_shell(&self, arguments: &[&str], input: &str) -> CliOutput {
+        self.run_with_input(cli_command().args(arguments).arg("shell"), input)
     }
 }
 
 /// The exit status and the output of a finished process.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CliOutput {
     /// The command line, for the message of a failed assertion.
-    command: String,
+    command_line: String,
     pub(crate) status: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
-    pub(crate) raw: Vec<u8>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+    pub(crate) stdout_bytes: Vec<u8>,
 }
 
-impl Ran {
+impl CliOutput {
     /// Parses each line of standard output as JSON.
-    pub(crate) fn json(&self) -> Vec<Value> {
-        self.out
+    pub(crate) fn json_lines(&self) -> Vec<Value> {
+        self.stdout
             .lines()
             .map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}")))
             .collect()
     }
 
     #[track_caller]
-    pub(crate) fn exits(&self, status: i32) -> &Ran {
-        assert_eq!(self.status, status, "{}: {}", self.command, self.err);
+    pub(crate) fn assert_exit_code(&self, status: i32) -> &CliOutput {
+        assert_eq!(
+            self.status, status,
+            "{}: {}",
+            self.command_line, self.stderr
+        );
         self
     }
 
     /// Asserts that the command failed with this status, and without output.
     #[track_caller]
-    pub(crate) fn fails(&self, status: i32) -> &Ran {
-        assert_eq!(self.exits(status).out, "", "{}", self.command);
+    pub(crate) fn assert_fails_with(&self, status: i32) -> &CliOutput {
+        assert_eq!(
+            self.assert_exit_code(status).stdout,
+            "",
+            "{}",
+            self.command_line
+        );
         self
     }
 
     /// Asserts that the command succeeded without output, and with this note on standard error.
     #[track_caller]
-    pub(crate) fn only_notes(&self, text: &str) -> &Ran {
-        self.fails(0).says(text)
+    pub(crate) fn assert_only_note(&self, text: &str) -> &CliOutput {
+        self.assert_fails_with(0).assert_stderr_has(text)
     }
 
     /// Asserts that standard error contains this text.
     #[track_caller]
-    pub(crate) fn says(&self, text: &str) -> &Ran {
-        assert!(self.err.contains(text), "{}: {}", self.command, self.err);
+    pub(crate) fn assert_stderr_has(&self, text: &str) -> &CliOutput {
+        assert!(
+            self.stderr.contains(text),
+            "{}: {}",
+            self.command_line,
+            self.stderr
+        );
         self
     }
 
     /// Asserts that standard error starts with this text.
     #[track_caller]
-    pub(crate) fn says_first(&self, text: &str) -> &Ran {
-        assert!(self.err.starts_with(text), "{}: {}", self.command, self.err);
+    pub(crate) fn assert_stderr_starts_with(&self, text: &str) -> &CliOutput {
+        assert!(
+            self.stderr.starts_with(text),
+            "{}: {}",
+            self.command_line,
+            self.stderr
+        );
         self
     }
 
     /// Asserts that the command succeeded with this output.
     #[track_caller]
-    pub(crate) fn ok(self, out: &str) -> Ran {
+    pub(crate) fn assert_prints(self, out: &str) -> CliOutput {
         assert_eq!(
-            (self.status, self.out.as_str(), self.err.as_str()),
+            (self.status, self.stdout.as_str(), self.stderr.as_str()),
             (0, out, "")
         );
         self
@@ -157,41 +176,41 @@ impl Ran {
 }
 
 /// Creates a command that runs `raft-cli` with a long timeout.
-pub(crate) fn command() -> Command {
+pub(crate) fn cli_command() -> Command {
     let mut command = hermetic_command(env!("CARGO_BIN_EXE_raft-cli"));
     command.env("RAFT_TIMEOUT", format!("{}s", WAIT_TIMEOUT.as_secs()));
     command
 }
 
 /// The path of `raft-cli`, quoted for a shell script.
-pub(crate) fn quoted_program() -> String {
+pub(crate) fn quoted_binary_path() -> String {
     shell_words::quote(env!("CARGO_BIN_EXE_raft-cli")).into_owned()
 }
 
 /// Runs `raft-cli` without a fake cluster.
-pub(crate) fn alone(arguments: &[&str]) -> Ran {
-    run(command().args(arguments), "")
+pub(crate) fn run_without_cluster(arguments: &[&str]) -> CliOutput {
+    run_with_input(cli_command().args(arguments), "")
 }
 
 /// Asserts that `raft-cli check` finds no replica divergence. Retries while a member responds too
 /// late.
-pub(crate) fn assert_equal_states(options: &[&str]) {
+pub(crate) fn assert_no_divergence(options: &[&str]) {
     wait_until("all members were compared", || {
-        let ran = alone(&[options, &["-o", "json", "check"]].concat());
-        if ran.status == 6 {
+        let result = run_without_cluster(&[options, &["-o", "json", "check"]].concat());
+        if result.status == 6 {
             return false;
         }
-        assert_eq!(ran.exits(0).json()[0]["equal"], true);
+        assert_eq!(result.assert_exit_code(0).json_lines()[0]["equal"], true);
         true
     });
 }
 
 /// Splits a command line at its spaces. Quotes have no special meaning.
-pub(crate) fn words(line: &str) -> Vec<&str> {
+pub(crate) fn split_words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
+pub(crate) fn run_with_input(command: &mut Command, input: &str) -> CliOutput {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -205,11 +224,11 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
         stdout,
         stderr,
     } = child.wait_with_output().unwrap();
-    Ran {
-        command: format!("{command:?}"),
+    CliOutput {
+        command_line: format!("{command:?}"),
         status: status.code().expect("a signal ended it"),
-        out: String::from_utf8_lossy(&stdout).into_owned(),
-        err: String::from_utf8(stderr).unwrap(),
-        raw: stdout,
+        stdout: String::from_utf8_lossy(&stdout).into_owned(),
+        stderr: String::from_utf8(stderr).unwrap(),
+        stdout_bytes: stdout,
     }
 }

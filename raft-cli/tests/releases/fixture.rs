@@ -40,7 +40,7 @@ impl Fixture {
         self.0.path().join(name)
     }
 
-    pub(super) fn backup(&self) -> PathBuf {
+    pub(super) fn backup_path(&self) -> PathBuf {
         self.path("backup")
     }
 
@@ -65,14 +65,14 @@ impl Fixture {
 
     /// Waits for a file in the data directory whose name contains `substring`. Returns the last
     /// such file.
-    pub(super) fn data_file(&self, part: &str) -> PathBuf {
+    pub(super) fn wait_for_data_file(&self, substring: &str) -> PathBuf {
         let is_wanted = |file: &PathBuf| {
             let name = file.file_name().unwrap().to_str().unwrap();
-            name.contains(part) && !name.ends_with(".tmp")
+            name.contains(substring) && !name.ends_with(".tmp")
         };
 
         let mut found = None;
-        wait_until(&format!("a file has {part} in its name"), || {
+        wait_until(&format!("a file has {substring} in its name"), || {
             found = files_in(&self.path(DATA_DIR)).into_iter().rfind(is_wanted);
             found.is_some()
         });
@@ -80,7 +80,7 @@ impl Fixture {
     }
 
     /// Saves the replies of this version as JSON lines.
-    pub(super) fn record(&self, name: &str, replies: &[Value]) {
+    pub(super) fn record_replies(&self, name: &str, replies: &[Value]) {
         let lines: Vec<_> = replies.iter().map(Value::to_string).collect();
         fs::write(self.path(name), lines.join("\n") + "\n").unwrap();
     }
@@ -95,7 +95,7 @@ impl Fixture {
         for (line, reply) in lines.lines().zip(replies) {
             let recorded = serde_json::from_str(line).unwrap();
             assert!(
-                extends(reply, &recorded),
+                equals_except_for_new_fields(reply, &recorded),
                 "{file}:\nwas {line}\nis  {reply}"
             );
         }
@@ -104,13 +104,18 @@ impl Fixture {
 }
 
 /// Whether the values are equal, apart from fields that only the new one has.
-fn extends(new: &Value, old: &Value) -> bool {
+fn equals_except_for_new_fields(new: &Value, old: &Value) -> bool {
     match (new, old) {
-        (Value::Object(new), Value::Object(old)) => old
-            .iter()
-            .all(|(name, old)| new.get(name).is_some_and(|new| extends(new, old))),
+        (Value::Object(new), Value::Object(old)) => old.iter().all(|(name, old)| {
+            new.get(name)
+                .is_some_and(|new| equals_except_for_new_fields(new, old))
+        }),
         (Value::Array(new), Value::Array(old)) => {
-            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
+            new.len() == old.len()
+                && new
+                    .iter()
+                    .zip(old)
+                    .all(|(new, old)| equals_except_for_new_fields(new, old))
         }
         _ => new == old,
     }

@@ -15,17 +15,17 @@ use std::path::{Path, PathBuf};
 use self::fixture::{Fixture, copy_tree, files_in};
 
 /// The environment variable that saves the newly written fixtures as this version's fixtures.
-const KEEP: &str = "KEEP_FIXTURES";
+const KEEP_FIXTURES_VARIABLE: &str = "KEEP_FIXTURES";
 
-fn folder() -> PathBuf {
+fn fixtures_folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/fixtures")
 }
 
 /// Returns a copy of the fixture with this name from each release.
-fn released(name: &str) -> Vec<Fixture> {
-    let releases = files_in(&folder());
+fn released_fixtures(name: &str) -> Vec<Fixture> {
+    let releases = files_in(&fixtures_folder());
     for version in ["0.1.0", env!("CARGO_PKG_VERSION")] {
-        let has_fixtures = releases.contains(&folder().join(version));
+        let has_fixtures = releases.contains(&fixtures_folder().join(version));
         assert!(
             has_fixtures,
             "add the fixtures of {version}: see docs/compatibility.md"
@@ -37,30 +37,30 @@ fn released(name: &str) -> Vec<Fixture> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_in_memory_stays_readable() {
-    for fixture in released("store") {
-        store::check(&fixture).await;
+async fn an_in_memory_store_of_each_release_stays_readable() {
+    for fixture in released_fixtures("store") {
+        store::check_fixture(&fixture).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_with_data_files_and_history_files_stays_readable() {
-    for fixture in released("store-files") {
-        store::check(&fixture).await;
+    for fixture in released_fixtures("store-files") {
+        store::check_fixture(&fixture).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_stays_readable() {
-    for fixture in released("state") {
-        state::check(&fixture).await;
+async fn a_custom_state_of_each_release_stays_readable() {
+    for fixture in released_fixtures("state") {
+        state::check_fixture(&fixture).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_sqlite_database_stays_readable() {
-    for fixture in released("sqlite") {
-        sqlite::check(&fixture).await;
+async fn an_sqlite_database_of_each_release_stays_readable() {
+    for fixture in released_fixtures("sqlite") {
+        sqlite::check_fixture(&fixture).await;
     }
 }
 
@@ -69,30 +69,30 @@ async fn an_sqlite_database_stays_readable() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; use cargo xtask test"]
 async fn this_version_writes_fixtures() {
-    let kept = folder().join(env!("CARGO_PKG_VERSION"));
-    let keeps = std::env::var_os(KEEP).is_some();
+    let release_folder = fixtures_folder().join(env!("CARGO_PKG_VERSION"));
+    let should_keep = std::env::var_os(KEEP_FIXTURES_VARIABLE).is_some();
     assert!(
-        !(keeps && kept.exists()),
+        !(should_keep && release_folder.exists()),
         "{} exists, and the fixtures of a release never change; raise the version first",
-        kept.display()
+        release_folder.display()
     );
 
     let home = tempfile::tempdir().unwrap();
     let new = |name| home.path().join(name);
     let in_memory = store::write_in_memory().await;
     in_memory.save(&new("store"));
-    store::write_with_files(&in_memory.backup())
+    store::write_with_files(&in_memory.backup_path())
         .await
         .save(&new("store-files"));
-    state::write().await.save(&new("state"));
-    sqlite::write().await.save(&new("sqlite"));
+    state::write_fixture().await.save(&new("state"));
+    sqlite::write_fixture().await.save(&new("sqlite"));
 
-    store::check(&Fixture::copy_of(&new("store"))).await;
-    store::check(&Fixture::copy_of(&new("store-files"))).await;
-    state::check(&Fixture::copy_of(&new("state"))).await;
-    sqlite::check(&Fixture::copy_of(&new("sqlite"))).await;
+    store::check_fixture(&Fixture::copy_of(&new("store"))).await;
+    store::check_fixture(&Fixture::copy_of(&new("store-files"))).await;
+    state::check_fixture(&Fixture::copy_of(&new("state"))).await;
+    sqlite::check_fixture(&Fixture::copy_of(&new("sqlite"))).await;
 
-    if keeps {
-        copy_tree(home.path(), &kept);
+    if should_keep {
+        copy_tree(home.path(), &release_folder);
     }
 }

@@ -18,7 +18,7 @@ const MIGRATIONS: [&str; 3] = [
 ];
 const ROWS_FILE: &str = "rows.jsonl";
 
-pub(super) async fn write() -> Fixture {
+pub(super) async fn write_fixture() -> Fixture {
     let fixture = Fixture::empty();
     let database = fixture.path(DATA_DIR).join("database");
     let earlier = fixture.path("earlier");
@@ -29,7 +29,7 @@ pub(super) async fn write() -> Fixture {
     for _ in 0..10 {
         insert(&db, "in the main file").await;
     }
-    fixture.data_file(".snap");
+    fixture.wait_for_data_file(".snap");
     stop(&db).await;
 
     let db = start(fixture.config(DATA_DIR)).await;
@@ -38,10 +38,10 @@ pub(super) async fn write() -> Fixture {
     fs::remove_file(earlier.join("data.sqlite-shm")).unwrap();
     assert!(earlier.join("data.sqlite-wal").metadata().unwrap().len() > 0);
 
-    insert_in_vain(&db).await;
+    insert_over_step_limit(&db).await;
     insert(&db, "in the log").await;
-    fixture.record(ROWS_FILE, &rows(&db).await);
-    db.backup(fixture.backup()).await.unwrap();
+    fixture.record_replies(ROWS_FILE, &rows(&db).await);
+    db.backup(fixture.backup_path()).await.unwrap();
     stop(&db).await;
 
     fs::remove_dir_all(&database).unwrap();
@@ -49,9 +49,9 @@ pub(super) async fn write() -> Fixture {
     fixture
 }
 
-pub(super) async fn check(fixture: &Fixture) {
+pub(super) async fn check_fixture(fixture: &Fixture) {
     let restored = fixture.config("restored");
-    raft_sqlite::restore(&restored, fixture.backup()).unwrap();
+    raft_sqlite::restore(&restored, fixture.backup_path()).unwrap();
 
     for config in [fixture.config(DATA_DIR), restored] {
         let db = start(config).await;
@@ -71,7 +71,7 @@ async fn insert(db: &Sqlite, body: &str) {
 }
 
 /// Sends a write that exceeds its step limit. A replay must reject this write again.
-async fn insert_in_vain(db: &Sqlite) {
+async fn insert_over_step_limit(db: &Sqlite) {
     let sql = "INSERT INTO notes (body, weight) VALUES ('in vain', length(zeroblob(1000000)))";
     let result = db.step_limit(20_000).execute(sql, ()).await;
     assert!(matches!(result, Err(Error::Limit(_))), "{result:?}");

@@ -61,31 +61,34 @@ fn items() -> Vec<Item> {
     ]
 }
 
-pub(super) async fn write() -> Fixture {
+pub(super) async fn write_fixture() -> Fixture {
     let fixture = Fixture::empty();
 
     // The snapshot has the first of these items.
     let list = start(fixture.compacting_config()).await;
     push_items(&list).await;
     push_items(&list).await;
-    fixture.data_file(".snap");
+    fixture.wait_for_data_file(".snap");
     stop(list).await;
 
     let list = start(fixture.config(DATA_DIR)).await;
     push_items(&list).await;
-    list.backup(fixture.backup()).await.unwrap();
+    list.backup(fixture.backup_path()).await.unwrap();
     stop(list).await;
     fixture
 }
 
-pub(super) async fn check(fixture: &Fixture) {
+pub(super) async fn check_fixture(fixture: &Fixture) {
     let expected = [items(), items(), items()].concat();
     let restored = fixture.config("restored");
-    raft_node::restore(&restored, fixture.backup()).unwrap();
+    raft_node::restore(&restored, fixture.backup_path()).unwrap();
 
     // A node that cannot read these files would rebuild them from its log, and still have the right
     // content. So check that they stay unchanged.
-    let files = [fixture.data_file("members"), fixture.data_file(".snap")];
+    let files = [
+        fixture.wait_for_data_file("members"),
+        fixture.wait_for_data_file(".snap"),
+    ];
     let read_files = || files.each_ref().map(|file| fs::read(file).ok());
     let before = read_files();
 

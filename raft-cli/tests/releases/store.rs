@@ -17,7 +17,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::fixture::{DATA_DIR, Fixture};
-use crate::common::{Ran, WAIT_TIMEOUT, command, run, wait_until, words};
+use crate::common::{
+    CliOutput, WAIT_TIMEOUT, cli_command, run_with_input, split_words, wait_until,
+};
 
 const CONTENT_FILE: &str = "content.jsonl";
 const HISTORY_FILE: &str = "history.jsonl";
@@ -27,7 +29,7 @@ const TOKEN_FILE: &str = "token";
 /// Writes the fixture of a store whose snapshot contains all its data.
 pub(super) async fn write_in_memory() -> Fixture {
     let fixture = Fixture::empty();
-    fill(&fixture, fixture.compacting_config().into()).await;
+    fill_fixture(&fixture, fixture.compacting_config().into()).await;
     fixture
 }
 
@@ -41,18 +43,25 @@ pub(super) async fn write_with_files(any_backup: &Path) -> Fixture {
 
     // A restore creates a large segment. These entries fill it, so that a snapshot removes it.
     let node = Node::start(fixture.config(DATA_DIR).into()).await;
-    let large = "x".repeat(fixture.data_file("01.seg").metadata().unwrap().len() as usize / 8);
+    let large = "x".repeat(
+        fixture
+            .wait_for_data_file("01.seg")
+            .metadata()
+            .unwrap()
+            .len() as usize
+            / 8,
+    );
     for _ in 0..8 {
-        run(&mut node.command("put absent - --if-rev 1"), &large).exits(4);
+        run_with_input(&mut node.command("put absent - --if-rev 1"), &large).assert_exit_code(4);
     }
     node.stop().await;
 
     let mut config = ServerConfig::from(fixture.compacting_config());
     config.value_memory = 0;
-    fill(&fixture, config).await;
+    fill_fixture(&fixture, config).await;
 
-    fixture.data_file("data-");
-    fixture.data_file("history-");
+    fixture.wait_for_data_file("data-");
+    fixture.wait_for_data_file("history-");
     fixture
 }
 
@@ -79,34 +88,35 @@ fn backup_with_short_history(any_backup: &Path) -> Vec<u8> {
 }
 
 /// Makes the same changes before the last snapshot and after it.
-async fn fill(fixture: &Fixture, compacting: ServerConfig) {
+async fn fill_fixture(fixture: &Fixture, compacting: ServerConfig) {
     let node = Node::start(compacting).await;
-    node.admin("put compacted 1");
-    let oldest = node.admin("put compacted 2")[0]["revision"].take();
-    change(&node, "early");
-    let token = node.admin("user token early")[0]["token"].take();
+    node.run_as_admin("put compacted 1");
+    let oldest = node.run_as_admin("put compacted 2")[0]["revision"].take();
+    run_each_kind_of_command(&node, "early");
+    let token = node.run_as_admin("user token early")[0]["token"].take();
     fs::write(fixture.path(TOKEN_FILE), token.as_str().unwrap()).unwrap();
-    node.admin("access close");
-    node.with_token(fixture, "put early/own value").exits(0);
+    node.run_as_admin("access close");
+    node.run_with_token(fixture, "put early/own value")
+        .assert_exit_code(0);
 
     let last = node.server.status().await.unwrap().last;
     while node.server.status().await.unwrap().first <= last {
-        node.admin("delete absent");
+        node.run_as_admin("delete absent");
     }
     node.stop().await;
 
     let node = Node::start(fixture.config(DATA_DIR).into()).await;
-    change(&node, "late");
-    node.admin(&format!("compact {oldest}"));
-    fixture.record(CONTENT_FILE, &node.content());
-    fixture.record(HISTORY_FILE, &node.history());
-    node.server.backup(fixture.backup()).await.unwrap();
+    run_each_kind_of_command(&node, "late");
+    node.run_as_admin(&format!("compact {oldest}"));
+    fixture.record_replies(CONTENT_FILE, &node.content());
+    fixture.record_replies(HISTORY_FILE, &node.history());
+    node.server.backup(fixture.backup_path()).await.unwrap();
     node.stop().await;
 }
 
 /// Uses each kind of command that raft-cli sends, and lets a lease expire, for
 /// keys and users with this name.
-fn change(node: &Node, name: &str) {
+fn run_each_kind_of_command(node: &Node, name: &str) {
     let large = "0123456789".repeat(60);
     for line in [
         format!("role add {name} --allow rw:{name}/*"),
@@ -120,15 +130,15 @@ fn change(node: &Node, name: &str) {
         format!("put {name}/deleted value --if-absent"),
         format!("delete {name}/deleted"),
     ] {
-        node.admin(&line);
+        node.run_as_admin(&line);
     }
 
-    let lease = node.admin(&format!("put {name}/revoked value --ttl 1d"))[0]["lease"].take();
-    node.admin(&format!("lease revoke {}", lease.as_str().unwrap()));
+    let lease = node.run_as_admin(&format!("put {name}/revoked value --ttl 1d"))[0]["lease"].take();
+    node.run_as_admin(&format!("lease revoke {}", lease.as_str().unwrap()));
 
-    node.admin(&format!("put {name}/expired value --ttl 1s"));
+    node.run_as_admin(&format!("put {name}/expired value --ttl 1s"));
     wait_until("the lease has expired", || {
-        node.admin(&format!("range --prefix {name}/expired"))[0]["kvs"] == json!([])
+        node.run_as_admin(&format!("range --prefix {name}/expired"))[0]["kvs"] == json!([])
     });
 
     let transaction = json!({
@@ -139,20 +149,26 @@ fn change(node: &Node, name: &str) {
         ],
         "else": [{"delete": name, "prefix": true}],
     });
-    run(&mut node.command("txn"), &transaction.to_string()).exits(0);
+    run_with_input(&mut node.command("txn"), &transaction.to_string()).assert_exit_code(0);
 }
 
-pub(super) async fn check(fixture: &Fixture) {
+pub(super) async fn check_fixture(fixture: &Fixture) {
     // Test recovery first, because starting a node changes the directory.
     let recovered = fixture.path("recovered-backup");
-    recover_despite_damage(fixture, &recovered);
+    recover_despite_corruption(fixture, &recovered);
 
     let node = Node::start(fixture.config(DATA_DIR).into()).await;
     fixture.assert_recorded(HISTORY_FILE, &node.history());
-    assert_eq!(node.admin("check --files")[0]["members"][0]["damaged"], 0);
+    assert_eq!(
+        node.run_as_admin("check --files")[0]["members"][0]["damaged"],
+        0
+    );
     check_content(fixture, node).await;
 
-    for (directory, backup) in [("restored", fixture.backup()), ("recovered", recovered)] {
+    for (directory, backup) in [
+        ("restored", fixture.backup_path()),
+        ("recovered", recovered),
+    ] {
         let config = fixture.config(directory);
         restore_into(&config, &backup);
         check_content(fixture, Node::start(config.into()).await).await;
@@ -161,19 +177,23 @@ pub(super) async fn check(fixture: &Fixture) {
 
 /// Recovers a backup from a copy with a corrupt snapshot. Only this case reads a snapshot's
 /// trailer.
-fn recover_despite_damage(fixture: &Fixture, backup: &Path) {
-    let damaged = Fixture::copy_of(&fixture.path(""));
-    let snapshot = File::options().write(true).open(damaged.data_file(".snap"));
+fn recover_despite_corruption(fixture: &Fixture, backup: &Path) {
+    let corrupt = Fixture::copy_of(&fixture.path(""));
+    let snapshot = File::options()
+        .write(true)
+        .open(corrupt.wait_for_data_file(".snap"));
     snapshot.unwrap().write_all_at(&[0xff; 4096], 4096).unwrap();
 
-    recover(&[damaged.path(DATA_DIR)], backup, false).unwrap();
+    recover(&[corrupt.path(DATA_DIR)], backup, false).unwrap();
 }
 
 async fn check_content(fixture: &Fixture, node: Node) {
     fixture.assert_recorded(CONTENT_FILE, &node.content());
 
-    node.with_token(fixture, "put early/new value").exits(0);
-    node.with_token(fixture, "put late/new value").exits(9);
+    node.run_with_token(fixture, "put early/new value")
+        .assert_exit_code(0);
+    node.run_with_token(fixture, "put late/new value")
+        .assert_exit_code(9);
     node.stop().await;
 }
 
@@ -195,12 +215,12 @@ impl Node {
     async fn start(mut config: ServerConfig) -> Self {
         let certificates = tempfile::tempdir().unwrap();
         for line in ["certs ca", "certs node 1", "certs client admin"] {
-            let mut create = command();
+            let mut create = cli_command();
             create
-                .args(words(line))
+                .args(split_words(line))
                 .arg("--dir")
                 .arg(certificates.path());
-            run(&mut create, "").exits(0);
+            run_with_input(&mut create, "").assert_exit_code(0);
         }
         config.node.tls_dir = Some(certificates.path().join("node-1"));
 
@@ -219,35 +239,40 @@ impl Node {
     }
 
     fn command(&self, line: &str) -> std::process::Command {
-        let mut command = command();
+        let mut command = cli_command();
         command.env("RAFT_ENDPOINTS", self.server.local_addr().to_string());
         command.env("RAFT_TLS_DIR", self.certificates.path().join("admin"));
-        command.args(["-o", "json"]).args(words(line));
+        command.args(["-o", "json"]).args(split_words(line));
         command
     }
 
     #[track_caller]
-    fn admin(&self, line: &str) -> Vec<Value> {
-        run(&mut self.command(line), "").exits(0).json()
+    fn run_as_admin(&self, line: &str) -> Vec<Value> {
+        run_with_input(&mut self.command(line), "")
+            .assert_exit_code(0)
+            .json_lines()
     }
 
-    fn with_token(&self, fixture: &Fixture, line: &str) -> Ran {
+    fn run_with_token(&self, fixture: &Fixture, line: &str) -> CliOutput {
         // raft-cli demands this mode, which git does not keep.
         let file = fixture.path(TOKEN_FILE);
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
-        run(self.command(line).env("RAFT_TOKEN_FILE", file), "")
+        run_with_input(self.command(line).env("RAFT_TOKEN_FILE", file), "")
     }
 
     /// The keys, leases, users and roles. A restore keeps these.
     fn content(&self) -> Vec<Value> {
-        let mut content = self.admin("range")[0]["kvs"].as_array().unwrap().clone();
+        let mut content = self.run_as_admin("range")[0]["kvs"]
+            .as_array()
+            .unwrap()
+            .clone();
         for line in ["lease list", "user list", "role list"] {
-            content.extend(self.admin(line));
+            content.extend(self.run_as_admin(line));
         }
         content
     }
 
     fn history(&self) -> Vec<Value> {
-        self.admin("history --all --prev")
+        self.run_as_admin("history --all --prev")
     }
 }

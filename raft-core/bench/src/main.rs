@@ -133,7 +133,11 @@ impl Side {
 }
 
 /// Measures every side in each round, after warming up for a tenth of the time.
-fn measure_rounds(arguments: &Arguments, sides: &mut [Side; 3], batch: usize) -> Result<[Vec<Sample>; 3]> {
+fn measure_rounds(
+    arguments: &Arguments,
+    sides: &mut [Side; 3],
+    batch: usize,
+) -> Result<[Vec<Sample>; 3]> {
     let time = Duration::from_millis(arguments.millis);
     let wanted = |side| arguments.side.as_deref().is_none_or(|only| only == side);
     let mut samples = [const { Vec::new() }; 3];
@@ -177,7 +181,10 @@ fn measure_proposals(arguments: &Arguments) -> Result<()> {
 
 /// How much faster one side was than the other, round by round.
 fn ratios(own: &[Sample], theirs: &[Sample]) -> Spread {
-    Spread::of((own.iter().zip(theirs)).map(|(own, theirs)| own.proposals_per_second / theirs.proposals_per_second))
+    Spread::of(
+        (own.iter().zip(theirs))
+            .map(|(own, theirs)| own.proposals_per_second / theirs.proposals_per_second),
+    )
 }
 
 fn main() -> Result<()> {

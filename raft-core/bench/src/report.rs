@@ -22,11 +22,7 @@ impl Spread {
 
     /// Formats the values as `median (minimum–maximum)`, with this many decimal places.
     pub fn show(self, digits: usize) -> String {
-        let Spread {
-            median,
-            min,
-            max,
-        } = self;
+        let Spread { median, min, max } = self;
         format!("{median:.digits$} ({min:.digits$}–{max:.digits$})")
     }
 }

@@ -164,7 +164,10 @@ impl<N: Node> Cluster<N> {
                 (own.index, own.commands) == (leader.index, leader.commands)
             };
             if leader.index > 0 && self.nodes.iter().all(is_caught_up) {
-                ensure!(self.nodes[self.leader].is_leader(), "the leader was deposed");
+                ensure!(
+                    self.nodes[self.leader].is_leader(),
+                    "the leader was deposed"
+                );
                 return Ok(leader);
             }
             self.tick()?;

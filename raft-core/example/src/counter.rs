@@ -95,7 +95,7 @@ async fn main() -> Result<()> {
             node.raft.tick(1);
         }
         while let Some(effect) = node.raft.next_effect() {
-            node.run(effect)?;
+            node.handle_effect(effect)?;
         }
     }
 }
@@ -161,7 +161,7 @@ impl Node {
 
         if let Err(error) = self.raft.receive(envelope.clone()) {
             eprintln!("rejected an envelope: {error}");
-        } else if let Message::SnapshotRequest { snapshot, .. } = envelope.message {
+        } else if let Message::InstallSnapshot { snapshot, .. } = envelope.message {
             // The file must be durable before the next effect, which may record it.
             let total = total.ok_or("a snapshot has no state")?;
             self.storage.save_snapshot(&snapshot, &to_stdvec(&total)?)?;
@@ -185,7 +185,7 @@ impl Node {
         Ok(state.map(|state| from_bytes(&state)).transpose()?)
     }
 
-    fn run(&mut self, effect: Effect) -> Result<()> {
+    fn handle_effect(&mut self, effect: Effect) -> Result<()> {
         match effect {
             Effect::Send(envelope) => {
                 self.send(&envelope, None)?;
@@ -210,7 +210,7 @@ impl Node {
                 self.raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {
-                if let Message::SnapshotRequest { id, ref snapshot } = envelope.message {
+                if let Message::InstallSnapshot { id, ref snapshot } = envelope.message {
                     let total = self.load_total(snapshot)?;
                     let sent = total.is_some() && self.send(&envelope, total)?;
                     self.raft.snapshot_transfer_ended(id, sent);

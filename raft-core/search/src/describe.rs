@@ -13,13 +13,13 @@ pub fn action(world: &World, state: &State, action: Action) -> String {
             format!("{} arrives{again}", envelope(world.message(message)))
         }
         Action::Lose { message } => format!("{} is lost", envelope(world.message(message))),
-        Action::Hear(at, term) => format!("n{} hears of term {term} in an answer", at + 1),
+        Action::LearnTerm(at, term) => format!("n{} hears of term {term} in an answer", at + 1),
         Action::Silence(at) => format!("n{} hears nothing", at + 1),
         Action::Persist(at) => format!("n{}: its oldest job becomes durable", at + 1),
         Action::Restart(at, kept) => format!(
             "n{} crashes, {kept} of {} jobs having reached its disk, and restarts",
             at + 1,
-            world.facts(state, at).jobs
+            world.facts(state, at).pending_writes
         ),
         Action::Timeout(at) => format!("n{} hears nothing, and asks for pre-votes", at + 1),
         Action::Campaign(at, mask) => {
@@ -42,7 +42,7 @@ pub fn action(world: &World, state: &State, action: Action) -> String {
             at + 1
         ),
         Action::Survey(at, voter) => format!("n{} answers the survey of n{}", voter + 1, at + 1),
-        Action::Damage(at, kept, knows_end) => format!(
+        Action::Corrupt(at, kept, knows_end) => format!(
             "n{} restarts with {kept} entries after damage, and {} how its log ended",
             at + 1,
             if knows_end { "knows" } else { "does not know" }
@@ -88,8 +88,8 @@ pub fn bounds(bounds: &Bounds) -> String {
     if bounds.entries < usize::MAX {
         let _ = write!(text, "; nobody appends to {} entries", bounds.entries);
     }
-    if bounds.damages > 0 {
-        let _ = write!(text, "; {} damaged disks", bounds.damages);
+    if bounds.corruptions > 0 {
+        let _ = write!(text, "; {} damaged disks", bounds.corruptions);
     }
     if let Some(at) = bounds.rollback {
         let _ = write!(text, "; a rollback of n{}", at + 1);
@@ -103,24 +103,28 @@ pub fn bounds(bounds: &Bounds) -> String {
 
 fn envelope(envelope: &Envelope) -> String {
     let message = match &envelope.message {
-        Message::PreVoteRequest { last, .. } => format!("pre-vote request, last {last}"),
-        Message::PreVoteResponse { granted, .. } => format!("pre-vote answer, {}", yes(*granted)),
-        Message::VoteRequest { last, .. } => format!("vote request, last {last}"),
-        Message::VoteResponse { granted, .. } => format!("vote answer, {}", yes(*granted)),
-        Message::AppendRequest {
+        Message::PreVote { last, .. } => format!("pre-vote request, last {last}"),
+        Message::PreVoteResponse { granted, .. } => {
+            format!("pre-vote answer, {}", yes_or_no(*granted))
+        }
+        Message::RequestVote { last, .. } => format!("vote request, last {last}"),
+        Message::RequestVoteResponse { granted, .. } => {
+            format!("vote answer, {}", yes_or_no(*granted))
+        }
+        Message::AppendEntries {
             prev,
             entries,
             commit,
             ..
         } => format!("append behind {prev}: [{}], commit {commit}", ids(entries)),
-        Message::AppendResponse { result, .. } => match result {
+        Message::AppendEntriesResponse { result, .. } => match result {
             AppendResult::Matched(index) => format!("append answer, match_index {index}"),
             AppendResult::Full(index) => format!("append answer, match_index {index}, full"),
             AppendResult::Conflict { prev, hint, .. } => {
                 format!("append answer, no {prev}, hint {hint}")
             }
         },
-        Message::HeartbeatRequest { commit, .. } => format!("heartbeat, commit {commit}"),
+        Message::Heartbeat { commit, .. } => format!("heartbeat, commit {commit}"),
         Message::HeartbeatResponse { match_index, .. } => {
             format!("heartbeat answer, match_index {match_index}")
         }
@@ -148,6 +152,6 @@ fn ids(entries: &[Entry]) -> String {
     all.join(" ")
 }
 
-fn yes(granted: bool) -> &'static str {
+fn yes_or_no(granted: bool) -> &'static str {
     if granted { "yes" } else { "no" }
 }

@@ -8,49 +8,49 @@ use crate::describe;
 use crate::world::{Action, State, World};
 
 /// The result of a search.
-pub struct Explored {
+pub struct SearchResult {
     pub states: usize,
     pub transitions: u64,
     /// The number of actions in the longest path.
     pub depth: u32,
-    pub took: Duration,
+    pub duration: Duration,
     /// The violation, if one was found.
-    pub broken: Option<Broken>,
+    pub violation: Option<Violation>,
     /// Whether all reachable states were visited.
-    pub complete: bool,
+    pub is_complete: bool,
 }
 
 /// A violated property, with a shortest path to it.
-pub struct Broken {
-    pub why: String,
-    pub path: Vec<String>,
+pub struct Violation {
+    pub description: String,
+    pub describe_path: Vec<String>,
 }
 
 /// The visited states in order, each with the state before it. Only a fingerprint of each is
 /// stored. With n states, the probability that two have the same one is about n² / 2^65.
-struct Seen {
-    prints: Vec<u64>,
-    from: Vec<u32>,
+struct VisitedStates {
+    fingerprints: Vec<u64>,
+    parents: Vec<u32>,
     /// A hash table of all fingerprints. 0 marks a free slot.
     table: Vec<u64>,
 }
 
-impl Seen {
+impl VisitedStates {
     fn new() -> Self {
         Self {
-            prints: Vec::new(),
-            from: Vec::new(),
+            fingerprints: Vec::new(),
+            parents: Vec::new(),
             table: vec![0; 1 << 16],
         }
     }
 
     fn len(&self) -> usize {
-        self.prints.len()
+        self.fingerprints.len()
     }
 
     fn contains(&self, state: &State) -> bool {
-        let print = state.fingerprint();
-        self.table[self.place(print)] == print
+        let fingerprint = state.fingerprint();
+        self.table[self.slot_of(fingerprint)] == fingerprint
     }
 
     /// Adds a new state, and returns its number.
@@ -59,31 +59,31 @@ impl Seen {
             self.grow();
         }
 
-        let print = state.fingerprint();
-        let place = self.place(print);
-        self.table[place] = print;
-        self.prints.push(print);
-        self.from.push(from);
+        let fingerprint = state.fingerprint();
+        let slot = self.slot_of(fingerprint);
+        self.table[slot] = fingerprint;
+        self.fingerprints.push(fingerprint);
+        self.parents.push(from);
 
         u32::try_from(self.len() - 1).expect("fewer than 2^32 states")
     }
 
     /// The position of this fingerprint, or where to insert it.
-    fn place(&self, print: u64) -> usize {
+    fn slot_of(&self, fingerprint: u64) -> usize {
         let mask = self.table.len() - 1;
-        let mut place = print as usize & mask;
-        while self.table[place] != 0 && self.table[place] != print {
-            place = (place + 1) & mask;
+        let mut slot = fingerprint as usize & mask;
+        while self.table[slot] != 0 && self.table[slot] != fingerprint {
+            slot = (slot + 1) & mask;
         }
-        place
+        slot
     }
 
     fn grow(&mut self) {
         self.table = vec![0; self.table.len() * 2];
         for at in 0..self.len() {
-            let print = self.prints[at];
-            let place = self.place(print);
-            self.table[place] = print;
+            let fingerprint = self.fingerprints[at];
+            let slot = self.slot_of(fingerprint);
+            self.table[slot] = fingerprint;
         }
     }
 }
@@ -95,10 +95,10 @@ pub fn explore(
     start: State,
     states_max: usize,
     visit: &mut dyn FnMut(State),
-) -> Explored {
+) -> SearchResult {
     let begun = Instant::now();
-    let mut seen = Seen::new();
-    seen.insert(&start, 0);
+    let mut visited = VisitedStates::new();
+    visited.insert(&start, 0);
     visit(start);
 
     // States that were found and not visited yet, by the number of crashes and repeated messages.
@@ -106,23 +106,26 @@ pub fn explore(
     let mut waiting = vec![VecDeque::from([(start, 0, 0_u32)])];
     let mut transitions = 0;
     let mut depth = 0;
-    let mut looked_at = 0_usize;
-    let mut told = Instant::now();
-    let mut broken = world.check(&start).err().map(|why| (why, 0, None));
+    let mut expanded = 0_usize;
+    let mut reported_at = Instant::now();
+    let mut violation = world
+        .check(&start)
+        .err()
+        .map(|description| (description, 0, None));
 
-    while broken.is_none()
-        && seen.len() < states_max
+    while violation.is_none()
+        && visited.len() < states_max
         && let Some((state, at, steps)) = waiting.iter_mut().find_map(VecDeque::pop_front)
     {
         depth = depth.max(steps);
-        looked_at += 1;
+        expanded += 1;
 
-        if looked_at.is_multiple_of(1024) && told.elapsed() > Duration::from_secs(20) {
-            told = Instant::now();
+        if expanded.is_multiple_of(1024) && reported_at.elapsed() > Duration::from_secs(20) {
+            reported_at = Instant::now();
             let left: Vec<usize> = waiting.iter().map(VecDeque::len).collect();
             println!(
                 "   {} states, of them to be looked at: {left:?}, {} s",
-                seen.len(),
+                visited.len(),
                 begun.elapsed().as_secs()
             );
         }
@@ -137,17 +140,17 @@ pub fn explore(
                     transitions += 1;
                     // A state that was reached with fewer crashes and repetitions can do everything
                     // that this one can.
-                    if seen.contains(&state)
+                    if visited.contains(&state)
                         || world
-                            .with_fewer_uses(&state)
-                            .any(|fewer| seen.contains(&fewer))
+                            .with_fewer_faults(&state)
+                            .any(|fewer| visited.contains(&fewer))
                     {
                         continue;
                     }
 
-                    let number = seen.insert(&state, at);
+                    let number = visited.insert(&state, at);
                     visit(state);
-                    let uses = world.uses(&state);
+                    let uses = world.fault_count(&state);
                     while waiting.len() <= uses {
                         waiting.push(VecDeque::new());
                     }
@@ -157,44 +160,45 @@ pub fn explore(
                 Ok(())
             });
 
-            if let Err(why) = checked {
-                broken = Some((why, at, Some(action)));
+            if let Err(description) = checked {
+                violation = Some((description, at, Some(action)));
                 break;
             }
         }
     }
 
-    Explored {
-        states: seen.len(),
+    SearchResult {
+        states: visited.len(),
         transitions,
         depth,
-        took: begun.elapsed(),
-        complete: broken.is_none() && waiting.iter().all(VecDeque::is_empty),
-        broken: broken.map(|(why, at, last)| Broken {
-            why,
-            path: path(world, start, &seen, at, last),
+        duration: begun.elapsed(),
+        is_complete: violation.is_none() && waiting.iter().all(VecDeque::is_empty),
+        violation: violation.map(|(description, at, last)| Violation {
+            description,
+            describe_path: describe_path(world, start, &visited, at, last),
         }),
     }
 }
 
 /// The actions from the start to the state `at`, followed by `last`.
-fn path(
+fn describe_path(
     world: &mut World,
     start: State,
-    seen: &Seen,
+    visited: &VisitedStates,
     at: u32,
     last: Option<Action>,
 ) -> Vec<String> {
-    let mut way = vec![at];
-    while let Some(&at) = way.last().filter(|&&at| at != 0) {
-        way.push(seen.from[at as usize]);
+    let mut state_numbers = vec![at];
+    while let Some(&at) = state_numbers.last().filter(|&&at| at != 0) {
+        state_numbers.push(visited.parents[at as usize]);
     }
 
     let mut before = start;
     let mut lines = Vec::new();
-    for &at in way.iter().rev().skip(1) {
-        let print = seen.prints[at as usize];
-        let (action, after) = step_to(world, &before, print).expect("it was found by one");
+    for &at in state_numbers.iter().rev().skip(1) {
+        let fingerprint = visited.fingerprints[at as usize];
+        let (action, after) =
+            find_action_to(world, &before, fingerprint).expect("it was found by one");
         lines.push(describe::action(world, &before, action));
         lines.push(describe::state(world, &after));
         before = after;
@@ -205,11 +209,12 @@ fn path(
 }
 
 /// The action that leads from `before` to the state with this fingerprint.
-fn step_to(world: &mut World, before: &State, print: u64) -> Option<(Action, State)> {
+fn find_action_to(world: &mut World, before: &State, fingerprint: u64) -> Option<(Action, State)> {
     for action in world.actions(before) {
         let after = world.act(before, action);
-        let found = after
-            .and_then(|after| (after.ok()?.into_iter()).find(|state| state.fingerprint() == print));
+        let found = after.and_then(|after| {
+            (after.ok()?.into_iter()).find(|state| state.fingerprint() == fingerprint)
+        });
         if let Some(after) = found {
             return Some((action, after));
         }

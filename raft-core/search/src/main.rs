@@ -16,7 +16,7 @@
 //! command or a membership change.
 //!
 //! The real core computes each step (`node.rs`). The same input on the same node has the same
-//! result, so each combination is computed once (`tables.rs`). The search is breadth-first, so the
+//! result, so each combination is computed once (`interning.rs`). The search is breadth-first, so the
 //! path to a violation is short (`explore.rs`).
 //!
 //! # Results
@@ -45,7 +45,7 @@
 //!   It never times out. A request and its response are one step, but anything can happen between
 //!   the responses of two voters. A response to a forgotten boot is always recognized.
 //! - **Numbers.** Requests and writes are renamed in their order, and ages are capped
-//!   (`raft-core/src/test_hooks/canonical.rs`). Responses to earlier boots, terms or campaigns have
+//!   (`raft-core/src/test_hooks/canonical_state.rs`). Responses to earlier boots, terms or campaigns have
 //!   no effect, and are lost at once.
 //! - **Duplicates.** Two copies of a message are the same as one that arrives twice.
 //! - **`AppendEntries`.** Each message has one entry, and only one is in flight to each follower.
@@ -58,7 +58,7 @@
 //! for which the safety properties require at least as much.
 //!
 //! - **Node ids.** If all nodes vote and campaign, states that only differ in node ids are
-//!   equivalent (`alike.rs`, `raft-core/src/test_hooks/symmetry.rs`).
+//!   equivalent (`symmetry.rs`, `raft-core/src/test_hooks/symmetry.rs`).
 //! - **Lost messages.** A message stays in flight until there are too many. Then every possible
 //!   selection is lost. A state with fewer messages can do nothing more than the same state with
 //!   more.
@@ -69,12 +69,12 @@
 //!   `RequestVote` deposes it, when it supports another candidate, or when its own entries are not
 //!   durable yet.
 //! - **Later terms.** A response with a later term tells only this term. So a node can learn any
-//!   term on another disk at any time (`Action::Hear`), and messages without another effect are
-//!   lost at once. The core confirms that they have none (`dead.rs`). Searches with rollbacks,
+//!   term on another disk at any time (`Action::LearnTerm`), and messages without another effect are
+//!   lost at once. The core confirms that they have none (`obsolete_messages.rs`). Searches with rollbacks,
 //!   lost disks or membership changes use neither this reduction nor the next one.
 //! - **Rejected votes.** A candidate that was rejected does the same as one that still waits.
 //!
-//! `quotient.rs` compares this with a search that visits every state. `cargo xtask search --bound
+//! `reduction_check.rs` compares this with a search that visits every state. `cargo xtask search --bound
 //! ci` runs it with small limits.
 //!
 //! Only a 64-bit fingerprint of each state is stored. With n states, the probability that two have
@@ -84,17 +84,17 @@
 
 mod describe;
 mod explore;
+mod interning;
+mod mutant_scenarios;
 mod node;
-mod quotient;
+mod reduction_check;
 mod safety;
 mod scenarios;
-mod staged;
-mod tables;
 mod world;
 
 use std::process::ExitCode;
 
-use explore::{Explored, explore};
+use explore::{SearchResult, explore};
 use scenarios::Scenario;
 
 /// The limit for the number of states, which need about 10 GiB of memory. If a search reaches it,
@@ -104,20 +104,27 @@ const STATES_MAX: usize = 300_000_000;
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let good = match words.as_slice() {
+    let passed = match words.as_slice() {
         ["--bound", "combined"] => passes(&scenarios::combined()),
         ["--bound", "full"] => scenarios::full().iter().all(passes),
         ["--bound", "ci"] => {
             scenarios::ci().iter().all(passes)
-                && scenarios::small().iter().all(quotient::agree)
-                && staged::all().iter().all(passes)
-                && staged::all().into_iter().all(needs_its_survey)
+                && scenarios::small()
+                    .iter()
+                    .all(reduction_check::reductions_miss_nothing)
+                && mutant_scenarios::all().iter().all(passes)
+                && mutant_scenarios::all()
+                    .into_iter()
+                    .all(fails_without_survey)
         }
-        ["--staged", name] => match staged::all().iter().find(|staged| staged.name == *name) {
+        ["--staged", name] => match mutant_scenarios::all()
+            .iter()
+            .find(|staged| staged.name == *name)
+        {
             Some(scenario) => passes(scenario),
             None => {
                 eprintln!(
-                    "there is no staged search named `{name}`; see raft-core/search/src/staged.rs"
+                    "there is no staged search named `{name}`; see raft-core/search/src/mutant_scenarios.rs"
                 );
                 false
             }
@@ -128,7 +135,7 @@ fn main() -> ExitCode {
         }
     };
 
-    if good {
+    if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -137,60 +144,63 @@ fn main() -> ExitCode {
 
 /// Runs a search. Returns whether it visited all states and found no violation.
 fn passes(scenario: &Scenario) -> bool {
-    println!("{}: {}", scenario.name, scenario.about);
+    println!("{}: {}", scenario.name, scenario.description);
     println!("   {}", describe::bounds(&scenario.bounds));
     let explored = search(scenario);
-    tell(&explored);
-    explored.complete
+    print_result(&explored);
+    explored.is_complete
 }
 
 /// Repeats a search that has a rollback without the survey. Returns whether it then finds a
 /// violation. Otherwise its limits are too small to test the survey.
-fn needs_its_survey(mut scenario: Scenario) -> bool {
+fn fails_without_survey(mut scenario: Scenario) -> bool {
     if scenario.bounds.rollback.is_none() {
         return true;
     }
 
     println!("{}, without the survey", scenario.name);
     scenario.bounds.surveys = false;
-    let broken = search(&scenario).broken;
-    match &broken {
-        Some(broken) => println!("   fails as it should: {}", broken.why),
+    let violation = search(&scenario).violation;
+    match &violation {
+        Some(violation) => println!("   fails as it should: {}", violation.description),
         None => println!("   NO VIOLATION: raise the limits of this search"),
     }
-    broken.is_some()
+    violation.is_some()
 }
 
-fn search(scenario: &Scenario) -> Explored {
+fn search(scenario: &Scenario) -> SearchResult {
     let (mut world, start) = scenario.world();
     let explored = explore(&mut world, start, STATES_MAX, &mut |_| {});
-    let [nodes, messages, histories] = world.sizes();
+    let [nodes, messages, histories] = world.table_sizes();
     println!("   made of {nodes} nodes, {messages} messages, {histories} histories");
     explored
 }
 
-fn tell(explored: &Explored) {
+fn print_result(explored: &SearchResult) {
     println!(
         "   {} states, {} transitions, depth {}, {:.1} s, {} MiB at most",
         explored.states,
         explored.transitions,
         explored.depth,
-        explored.took.as_secs_f64(),
-        memory_mib()
+        explored.duration.as_secs_f64(),
+        peak_memory_mib()
     );
 
-    match &explored.broken {
-        Some(broken) => {
-            println!("   BROKEN: {}", broken.why);
-            broken.path.iter().for_each(|line| println!("   {line}"));
+    match &explored.violation {
+        Some(violation) => {
+            println!("   BROKEN: {}", violation.description);
+            violation
+                .describe_path
+                .iter()
+                .for_each(|line| println!("   {line}"));
         }
-        None if explored.complete => println!("   nothing left to explore, and nothing broken"),
+        None if explored.is_complete => println!("   nothing left to explore, and nothing broken"),
         None => println!("   GIVEN UP: more states than there is room for"),
     }
 }
 
 /// The highest memory use of this process.
-fn memory_mib() -> u64 {
+fn peak_memory_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = peak.and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());

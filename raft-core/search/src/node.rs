@@ -61,7 +61,7 @@ impl Disk {
     }
 
     /// Keeps the first entries, with the hard state that a repair would store.
-    fn damage(&mut self, kept: usize, knows_end: bool) {
+    fn corrupt(&mut self, kept: usize, knows_end: bool) {
         let last = self.log.last().map_or(LogId::ZERO, |entry| entry.id);
         self.log.truncate(kept);
 
@@ -70,7 +70,7 @@ impl Disk {
         // The real fallback skips many terms. Skipping none is enough, and needs fewer states.
         let term = fallback.term.min(state.term.next());
         self.hard_state = if knows_end {
-            state.after_damage(last)
+            state.after_corruption(last)
         } else {
             HardState {
                 term,
@@ -118,7 +118,7 @@ pub enum Input {
     /// The node is disconnected until it starts an election.
     Timeout,
     /// A response with a later term arrives.
-    Hear(Term),
+    LearnTerm(Term),
     /// The leader sends its next heartbeats.
     Heartbeat,
     Propose,
@@ -127,7 +127,7 @@ pub enum Input {
     /// The node loses its disk, and returns as a new node that waits to be added.
     Wipe,
     /// The node crashes, and corruption leaves this many entries of its log.
-    Damage {
+    Corrupt {
         kept: usize,
         knows_end: bool,
     },
@@ -145,18 +145,18 @@ impl Input {
     pub fn restarts(&self) -> bool {
         matches!(
             self,
-            Self::Restart { .. } | Self::Wipe | Self::Damage { .. } | Self::RollBack { .. }
+            Self::Restart { .. } | Self::Wipe | Self::Corrupt { .. } | Self::RollBack { .. }
         )
     }
 }
 
 /// Parts of a node's state that the search removes.
 #[derive(Clone, Copy)]
-pub struct Forgets {
+pub struct ForgottenState {
     /// That the node has heard from its leader recently.
-    pub leaders_voice: bool,
+    pub leader_contact: bool,
     /// Held rejections of votes, duplicates, and which `AppendEntries` a response belongs to.
-    pub refusals: bool,
+    pub rejections: bool,
 }
 
 /// The result of a step.
@@ -169,7 +169,7 @@ pub struct Output {
     /// The number of reads that were served.
     pub reads: usize,
     /// The violation, if there was one.
-    pub wrong: Option<String>,
+    pub violation: Option<String>,
 }
 
 impl Node {
@@ -202,7 +202,7 @@ impl Node {
     }
 
     /// The earlier contents to which the disk may be rolled back.
-    pub fn copies(&self) -> &[Disk] {
+    pub fn disk_copies(&self) -> &[Disk] {
         match &self.rollback {
             Rollback::Possible(copies) => copies,
             Rollback::Never | Rollback::Done { .. } => &[],
@@ -213,17 +213,17 @@ impl Node {
         self.rollback == Rollback::Done { surveys: true }
     }
 
-    pub fn forget(&mut self, what: Forgets) {
-        if what.leaders_voice {
+    pub fn forget(&mut self, forgotten: ForgottenState) {
+        if forgotten.leader_contact {
             self.raft.forget_leader_contact();
         }
-        if what.refusals {
-            self.raft.forget_refusals();
+        if forgotten.rejections {
+            self.raft.drop_rejections_and_duplicates();
         }
     }
 
     /// This node with its cluster's nodes exchanged.
-    pub fn exchanged(&self, permutation: &Permutation) -> Self {
+    pub fn permuted(&self, permutation: &Permutation) -> Self {
         let mut node = self.clone();
         node.raft.permute(permutation);
 
@@ -245,16 +245,16 @@ impl Node {
         &self,
         input: &Input,
         base: Option<&Membership>,
-        forgets: Forgets,
+        forgets: ForgottenState,
     ) -> Option<Output> {
         let mut node = self.clone();
         let mut effects = Effects::default();
         let ran = catch_unwind(AssertUnwindSafe(|| {
-            let happened = node.take(input, base, &mut effects);
+            let happened = node.handle_input(input, base, &mut effects);
             node.forget(forgets);
             let numbers = happened.then(|| node.canonicalize());
             numbers.inspect(|_| {
-                effects.check_untouched(self, &node, input);
+                effects.check_pre_vote_changes_nothing(self, &node, input);
                 effects.check_disk(self, &node, input);
             })
         }));
@@ -267,7 +267,7 @@ impl Node {
                     .downcast_ref::<String>()
                     .map(String::as_str)
                     .or(panic.downcast_ref::<&str>().copied());
-                effects.wrong = Some(format!("panic: {}", text.unwrap_or("?")));
+                effects.violation = Some(format!("panic: {}", text.unwrap_or("?")));
                 node = self.clone();
                 RequestNumbers::default()
             }
@@ -278,11 +278,16 @@ impl Node {
             numbers,
             sent: effects.sent,
             reads: effects.reads,
-            wrong: effects.wrong,
+            violation: effects.violation,
         })
     }
 
-    fn take(&mut self, input: &Input, base: Option<&Membership>, effects: &mut Effects) -> bool {
+    fn handle_input(
+        &mut self,
+        input: &Input,
+        base: Option<&Membership>,
+        effects: &mut Effects,
+    ) -> bool {
         match input {
             Input::Deliver(envelope) => self.deliver(envelope),
             Input::Persist => {
@@ -303,12 +308,12 @@ impl Node {
                 }
                 self.restart(base);
             }
-            Input::Damage { kept, knows_end } => {
-                self.disk.damage(*kept, *knows_end);
+            Input::Corrupt { kept, knows_end } => {
+                self.disk.corrupt(*kept, *knows_end);
                 self.restart(base);
             }
             Input::RollBack { copy, surveys } => {
-                self.disk = self.copies()[*copy].clone();
+                self.disk = self.disk_copies()[*copy].clone();
                 self.rollback = Rollback::Done { surveys: *surveys };
                 self.restart(base);
             }
@@ -323,7 +328,7 @@ impl Node {
                     return false;
                 }
             }
-            Input::Hear(term) => self.raft.observe_term(*term),
+            Input::LearnTerm(term) => self.raft.observe_term(*term),
             Input::Heartbeat => {
                 if self.raft.status().role != RoleName::Leader {
                     return false;
@@ -447,7 +452,7 @@ impl Node {
                 Effect::ReadReady(_) => effects.reads += 1,
                 Effect::Forked(fork) => {
                     let id = self.member().node;
-                    effects.wrong = Some(format!("n{id} stops, because {fork}"));
+                    effects.violation = Some(format!("n{id} stops, because {fork}"));
                 }
                 _ => {}
             }
@@ -467,7 +472,7 @@ fn identity(member: MemberId) -> Identity {
     Identity {
         cluster: ClusterId([7; 16]),
         member,
-        // `world/naming.rs` tells the boots apart.
+        // `world/request_renaming.rs` tells the boots apart.
         boot: Boot(1),
     }
 }
@@ -495,13 +500,13 @@ fn recover(config: Config, id: MemberId, base: Option<&Membership>, disk: &Disk)
 struct Effects {
     sent: Vec<Envelope>,
     reads: usize,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 impl Effects {
-    fn expect(&mut self, holds: bool, why: impl FnOnce() -> String) {
-        if !holds && self.wrong.is_none() {
-            self.wrong = Some(why());
+    fn require(&mut self, holds: bool, describe_violation: impl FnOnce() -> String) {
+        if !holds && self.violation.is_none() {
+            self.violation = Some(describe_violation());
         }
     }
 
@@ -509,22 +514,22 @@ impl Effects {
     fn check_sent(&mut self, node: &Node, envelope: &Envelope) {
         let id = node.member().node;
         let state = node.disk.hard_state;
-        self.expect(state.term >= envelope.term, || {
+        self.require(state.term >= envelope.term, || {
             format!("n{id} speaks in a term that is not on its disk")
         });
 
         let vote = match &envelope.message {
-            Message::VoteResponse { granted: true, .. } => Some(envelope.to),
-            Message::VoteRequest { .. } => Some(node.member()),
+            Message::RequestVoteResponse { granted: true, .. } => Some(envelope.to),
+            Message::RequestVote { .. } => Some(node.member()),
             _ => None,
         };
         let durable = |vote| state.term > envelope.term || state.voted_for == Some(vote);
-        self.expect(vote.is_none_or(durable), || {
+        self.require(vote.is_none_or(durable), || {
             format!("n{id} says a vote that is not on its disk")
         });
 
         let match_index = match envelope.message {
-            Message::AppendResponse {
+            Message::AppendEntriesResponse {
                 result: AppendResult::Matched(index) | AppendResult::Full(index),
                 ..
             }
@@ -533,7 +538,7 @@ impl Effects {
             } => index,
             _ => Index::ZERO,
         };
-        self.expect(match_index.0 <= node.disk.log.len() as u64, || {
+        self.require(match_index.0 <= node.disk.log.len() as u64, || {
             format!("n{id} acknowledges {match_index}, which is not on its disk")
         });
     }
@@ -545,7 +550,7 @@ impl Effects {
 
         for entry in entries {
             let in_log = disk.log.get(entry.id.index.0 as usize - 1) == Some(entry);
-            self.expect(in_log && entry.id.index <= node.raft.commit(), || {
+            self.require(in_log && entry.id.index <= node.raft.commit(), || {
                 format!(
                     "n{} applies {}, which is not a committed entry of its log",
                     node.member().node,
@@ -566,7 +571,7 @@ impl Effects {
         let new = after.disk.hard_state;
         let kept = old.voted_for.is_none() || old.voted_for == new.voted_for;
         let id = before.member().node;
-        self.expect(new.term > old.term || new.term == old.term && kept, || {
+        self.require(new.term > old.term || new.term == old.term && kept, || {
             let vote = |vote: Option<MemberId>| vote.map_or(0, |member| member.node.0);
             format!(
                 "n{id}'s disk goes from a vote for n{} in term {} to one for n{} in term {}",
@@ -579,17 +584,17 @@ impl Effects {
     }
 
     /// Checks that a pre-vote changes neither the term nor the vote (thesis §9.6).
-    fn check_untouched(&mut self, before: &Node, after: &Node, input: &Input) {
+    fn check_pre_vote_changes_nothing(&mut self, before: &Node, after: &Node, input: &Input) {
         let Input::Deliver(envelope) = input else {
             return;
         };
-        if !matches!(envelope.message, Message::PreVoteRequest { .. }) {
+        if !matches!(envelope.message, Message::PreVote { .. }) {
             return;
         }
 
         let before = before.raft.status();
         let after = after.raft.status();
-        self.expect(
+        self.require(
             (before.term, before.voted_for) == (after.term, after.voted_for),
             || {
                 format!(

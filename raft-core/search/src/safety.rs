@@ -8,13 +8,13 @@
 use raft_core::test_hooks::Permutation;
 use raft_core::{Entry, LogId, MemberId, Membership, Payload, RoleName, Status};
 
+use crate::interning::hash_of;
 use crate::node::{Node, Rollback};
-use crate::tables::hash_of;
 
 /// The term of an entry and a hash of its content.
-pub type Mark = (u64, u64);
+pub type EntryDigest = (u64, u64);
 
-pub fn marks(log: &[Entry]) -> Vec<Mark> {
+pub fn entry_digests(log: &[Entry]) -> Vec<EntryDigest> {
     log.iter()
         .map(|entry| (entry.id.term.0, hash_of(&entry.payload)))
         .collect()
@@ -26,7 +26,7 @@ pub struct History {
     /// The leader of each term.
     pub leaders: Vec<(u64, MemberId)>,
     /// The committed entries, each with the term of the leader that committed it.
-    pub committed: Vec<(Mark, u64)>,
+    pub committed: Vec<(EntryDigest, u64)>,
     /// The open read: its node, and how much was committed when it arrived.
     pub read: Option<(usize, usize)>,
     /// How often each limited action was used.
@@ -36,7 +36,7 @@ pub struct History {
     pub reads: u8,
     pub changes: u8,
     pub wiped: bool,
-    pub damages: u8,
+    pub corruptions: u8,
 }
 
 /// The facts about a node that the properties need.
@@ -44,22 +44,22 @@ pub struct History {
 pub struct Facts {
     pub status: Status,
     /// The log including pending writes, and the log on disk.
-    pub log: Vec<Mark>,
-    pub disk: Vec<Mark>,
+    pub log: Vec<EntryDigest>,
+    pub disk: Vec<EntryDigest>,
     pub disk_term: u64,
     pub disk_claim: Option<LogId>,
     /// The number of the current campaign for votes.
     pub campaign: Option<u64>,
     /// The memberships in the log, in ascending order.
     pub memberships: Vec<Membership>,
-    pub jobs: usize,
+    pub pending_writes: usize,
     /// Whether the node rejects vote requests, because it has heard from a leader recently.
-    pub sticks: bool,
+    pub hears_leader: bool,
     /// The number of earlier contents to which the disk may be rolled back.
-    pub copies: usize,
+    pub disk_copies: usize,
     pub is_rolled_back: bool,
     /// The positions of the voters that the node's survey waits for.
-    pub awaited: Vec<usize>,
+    pub awaited_voters: Vec<usize>,
 }
 
 impl Facts {
@@ -73,17 +73,17 @@ impl Facts {
 
         Self {
             status: node.raft.status(),
-            disk: marks(&node.disk.log),
+            disk: entry_digests(&node.disk.log),
             disk_term: node.disk.hard_state.term.0,
             disk_claim: node.disk.hard_state.claim,
             campaign: node.raft.campaign_number(),
             memberships: memberships.collect(),
-            jobs: node.jobs.len(),
-            sticks: node.raft.hears_leader(),
-            copies: node.copies().len(),
+            pending_writes: node.jobs.len(),
+            hears_leader: node.raft.hears_leader(),
+            disk_copies: node.disk_copies().len(),
             is_rolled_back: matches!(node.rollback, Rollback::Done { .. }),
-            awaited: awaited.map(|voter| voter.node.0 as usize - 1).collect(),
-            log: marks(&log),
+            awaited_voters: awaited.map(|voter| voter.node.0 as usize - 1).collect(),
+            log: entry_digests(&log),
         }
     }
 
@@ -91,20 +91,24 @@ impl Facts {
         self.status.role == RoleName::Leader
     }
 
-    fn committed(&self) -> &[Mark] {
+    fn committed(&self) -> &[EntryDigest] {
         &self.log[..self.status.commit.0 as usize]
     }
 }
 
 type Checked = Result<(), String>;
 
-fn check(holds: bool, why: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err(why()) }
+fn check(holds: bool, describe_violation: impl FnOnce() -> String) -> Checked {
+    if holds {
+        Ok(())
+    } else {
+        Err(describe_violation())
+    }
 }
 
 impl History {
     /// Whether the histories are equal, except that this one has used no more limited actions.
-    pub fn is_at_most(&self, other: &Self) -> bool {
+    pub fn equals_with_no_more_faults(&self, other: &Self) -> bool {
         let same = Self {
             crashes: other.crashes,
             repeats: other.repeats,
@@ -114,7 +118,7 @@ impl History {
     }
 
     /// This history without the used actions.
-    pub fn without_uses(self) -> Self {
+    pub fn without_action_counts(self) -> Self {
         Self {
             leaders: self.leaders,
             committed: self.committed,
@@ -123,21 +127,26 @@ impl History {
     }
 
     /// This history with the nodes exchanged.
-    pub fn exchanged(&self, permutation: &Permutation, places: &[usize]) -> Self {
+    pub fn permuted(&self, permutation: &Permutation, positions: &[usize]) -> Self {
         let mut history = self.clone();
         for (_, leader) in &mut history.leaders {
             *leader = permutation.member(*leader);
         }
         history.leaders.sort_unstable();
         if let Some((at, _)) = &mut history.read {
-            *at = places[*at];
+            *at = positions[*at];
         }
         history
     }
 
     /// Checks the step of node `at`: Election Safety, Leader Completeness, and that committed
     /// entries never change and are on a majority of disks.
-    pub fn note_node(&mut self, at: usize, nodes: &[&Facts], base: &Membership) -> Checked {
+    pub fn check_and_record_step(
+        &mut self,
+        at: usize,
+        nodes: &[&Facts],
+        base: &Membership,
+    ) -> Checked {
         let node = nodes[at];
         let me = node.status.identity.member;
         let term = node.status.term.0;
@@ -160,17 +169,17 @@ impl History {
 
         let committed = node.committed();
         let common = committed.len().min(self.committed.len());
-        let same = |(mine, (mark, _)): (&Mark, &(Mark, u64))| mine == mark;
+        let same = |(mine, (digest, _)): (&EntryDigest, &(EntryDigest, u64))| mine == digest;
         check(committed.iter().zip(&self.committed).all(same), || {
             format!("{me} takes something else for committed than what was committed")
         })?;
 
-        for (index, &mark) in committed.iter().enumerate().skip(common) {
+        for (index, &digest) in committed.iter().enumerate().skip(common) {
             // Acknowledged entries that were lost with a disk are not a fault of the protocol.
             if !self.wiped {
-                check_on_quorum(index, mark, node, nodes, base)?;
+                check_on_quorum(index, digest, node, nodes, base)?;
             }
-            self.committed.push((mark, term));
+            self.committed.push((digest, term));
         }
 
         Ok(())
@@ -184,7 +193,9 @@ impl History {
             let term = node.status.term.0;
             let all = self.committed.iter().enumerate();
             let mut before = all.filter(|(_, (_, committed_in))| *committed_in < term);
-            if let Some((at, _)) = before.find(|&(at, (mark, _))| node.log.get(at) != Some(mark)) {
+            if let Some((at, _)) =
+                before.find(|&(at, (digest, _))| node.log.get(at) != Some(digest))
+            {
                 return Err(format!(
                     "{me} leads term {term} without entry {}, which is committed",
                     at + 1
@@ -198,10 +209,10 @@ impl History {
             }
         }
 
-        let still = nodes.iter().all(|node| node.memberships.is_empty());
-        if still && !self.wiped {
-            for (index, &(mark, _)) in self.committed.iter().enumerate() {
-                check_on_quorum(index, mark, nodes[0], nodes, base)?;
+        let is_membership_fixed = nodes.iter().all(|node| node.memberships.is_empty());
+        if is_membership_fixed && !self.wiped {
+            for (index, &(digest, _)) in self.committed.iter().enumerate() {
+                check_on_quorum(index, digest, nodes[0], nodes, base)?;
             }
         }
 
@@ -231,7 +242,7 @@ fn check_log_matching(a: &Facts, b: &Facts) -> Checked {
 /// one in the same step.
 fn check_on_quorum(
     index: usize,
-    mark: Mark,
+    digest: EntryDigest,
     node: &Facts,
     nodes: &[&Facts],
     base: &Membership,
@@ -240,9 +251,9 @@ fn check_on_quorum(
         let holder = nodes.iter().find(|n| n.status.identity.member == voter);
         // A claim protects the entry in elections, as a copy does. A disk that was rolled back may
         // have had the entry, but the rest of its quorum must still have it.
-        let id = LogId::new(index as u64 + 1, mark.0);
+        let id = LogId::new(index as u64 + 1, digest.0);
         holder.is_some_and(|facts| {
-            facts.disk.get(index) == Some(&mark)
+            facts.disk.get(index) == Some(&digest)
                 || facts.disk_claim >= Some(id)
                 || facts.is_rolled_back
         })

@@ -7,7 +7,7 @@ use raft_core::{
 };
 
 use crate::node::{Disk, Node, Rollback, member};
-use crate::world::{Action, Bounds, MESSAGES_MAX, Reduced, State, World};
+use crate::world::{Action, Bounds, MESSAGES_MAX, Reduction, State, World};
 
 /// The logs of the nodes, and the membership before their first entries.
 pub struct Start {
@@ -27,7 +27,7 @@ pub struct Start {
 /// A search: its start state and its limits.
 pub struct Scenario {
     pub name: &'static str,
-    pub about: &'static str,
+    pub description: &'static str,
     pub start: Start,
     pub bounds: Bounds,
     /// The leader at the start, and the nodes that have elected it.
@@ -57,7 +57,7 @@ impl Scenario {
             Node::start(member(id), &base, disk, rollback)
         });
 
-        let state = world.begin(nodes.collect(), start.committed);
+        let state = world.initial_state(nodes.collect(), start.committed);
         let state = match self.elected {
             Some((leader, by)) if start.is_settled => {
                 // No message is lost before the search begins.
@@ -70,7 +70,7 @@ impl Scenario {
             Some((leader, by)) => elect(&mut world, state, leader, by),
             None => state,
         };
-        let state = world.reduce(Reduced::Yes, &state);
+        let state = world.reduce(Reduction::Full, &state);
         (world, state)
     }
 }
@@ -96,7 +96,7 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
             let wanted = world.messages(&state).find(|(_, envelope)| {
                 let votes = matches!(
                     envelope.message,
-                    Message::VoteRequest { .. } | Message::VoteResponse { .. }
+                    Message::RequestVote { .. } | Message::RequestVoteResponse { .. }
                 );
                 votes && envelope.to.node.0 as usize == to + 1
             });
@@ -130,7 +130,7 @@ fn settle(world: &mut World, mut state: State) -> State {
                 message,
                 stays: false,
             });
-        let writer = (0..world.nodes()).find(|&at| world.facts(&state, at).jobs > 0);
+        let writer = (0..world.nodes()).find(|&at| world.facts(&state, at).pending_writes > 0);
 
         match delivery.or(writer.map(Action::Persist)) {
             Some(action) => state = act(world, &state, action),
@@ -160,7 +160,7 @@ pub fn membership(voters: &[usize], learners: &[usize]) -> Membership {
 }
 
 /// Limits that allow only elections, replication and slow disks.
-pub fn calm(terms: u64) -> Bounds {
+pub fn fault_free_bounds(terms: u64) -> Bounds {
     Bounds {
         terms,
         campaigners: &[0, 1, 2],
@@ -171,28 +171,28 @@ pub fn calm(terms: u64) -> Bounds {
         repeats: 0,
         heartbeats: 0,
         prevotes: false,
-        supporters: &[1],
+        pre_vote_counts: &[1],
         reads: 0,
         readers: &[],
         changes: Vec::new(),
         changes_max: 0,
-        wipes: None,
-        damages: 0,
+        wiped_node: None,
+        corruptions: 0,
         rollback: None,
         surveys: true,
     }
 }
 
-/// Like [`calm`], but with at most this many entries in a log.
-pub fn few(terms: u64, entries: usize) -> Bounds {
+/// Like [`fault_free_bounds`], but with at most this many entries in a log.
+pub fn short_log_bounds(terms: u64, entries: usize) -> Bounds {
     Bounds {
         entries,
-        ..calm(terms)
+        ..fault_free_bounds(terms)
     }
 }
 
 /// A start state in which all logs are empty.
-pub fn empty(nodes: usize) -> Start {
+pub fn empty_start(nodes: usize) -> Start {
     Start {
         voters: &[1, 2, 3],
         learners: &[],
@@ -220,7 +220,7 @@ pub fn ci() -> Vec<Scenario> {
         cluster(1, 3, 1, 1),
         cluster(2, 2, 0, 0),
         joint(1, 2, 1),
-        damage(1, 2, 1),
+        corruption(1, 2, 1),
     ]
 }
 
@@ -238,14 +238,14 @@ pub fn small() -> Vec<Scenario> {
 fn cluster(terms: u64, messages: usize, crashes: u8, repeats: u8) -> Scenario {
     Scenario {
         name: "cluster",
-        about: "three nodes, from empty logs",
-        start: empty(3),
+        description: "three nodes, from empty logs",
+        start: empty_start(3),
         bounds: Bounds {
             proposals: true,
             messages,
             crashes,
             repeats,
-            ..few(terms, 2)
+            ..short_log_bounds(terms, 2)
         },
         elected: None,
     }
@@ -253,13 +253,13 @@ fn cluster(terms: u64, messages: usize, crashes: u8, repeats: u8) -> Scenario {
 
 /// Starts with empty logs. Corruption can destroy the end of any log, or the newest term and vote
 /// too.
-fn damage(terms: u64, messages: usize, damages: u8) -> Scenario {
+fn corruption(terms: u64, messages: usize, corruptions: u8) -> Scenario {
     let cluster = cluster(terms, messages, 0, 0);
     Scenario {
         name: "damage",
-        about: "three nodes, whose disks lose entries and votes",
+        description: "three nodes, whose disks lose entries and votes",
         bounds: Bounds {
-            damages,
+            corruptions,
             ..cluster.bounds
         },
         ..cluster
@@ -270,12 +270,12 @@ fn damage(terms: u64, messages: usize, damages: u8) -> Scenario {
 pub fn rollback(terms: u64, messages: usize) -> Scenario {
     Scenario {
         name: "rollback",
-        about: "three nodes, one of which forgets terms, votes and entries",
-        start: empty(3),
+        description: "three nodes, one of which forgets terms, votes and entries",
+        start: empty_start(3),
         bounds: Bounds {
             rollback: Some(1),
             messages,
-            ..few(terms, 2)
+            ..short_log_bounds(terms, 2)
         },
         elected: None,
     }
@@ -286,18 +286,18 @@ fn joint(terms: u64, messages: usize, crashes: u8) -> Scenario {
     let vote = MembershipChange::of(ChangeStep::Role(member(3), MemberRole::Voter));
     Scenario {
         name: "joint",
-        about: "from two voters to three, through a joint configuration",
+        description: "from two voters to three, through a joint configuration",
         start: Start {
             voters: &[1, 2],
             learners: &[3],
-            ..empty(3)
+            ..empty_start(3)
         },
         bounds: Bounds {
             messages,
             crashes,
             changes: vec![(0, vote.clone()), (1, vote)],
             changes_max: 1,
-            ..calm(terms)
+            ..fault_free_bounds(terms)
         },
         elected: None,
     }

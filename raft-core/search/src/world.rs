@@ -1,19 +1,19 @@
-//! The states of a cluster. `world/happen.rs` defines their transitions, and
-//! `world/naming.rs` how equivalent ones become equal.
+//! The states of a cluster. `world/actions.rs` defines their transitions, and
+//! `world/request_renaming.rs` how equivalent ones become equal.
 
 use raft_core::test_hooks::RequestNumbers;
 use raft_core::{Envelope, MemberId, Membership, Message, RequestId};
 
-mod alike;
-mod dead;
-mod happen;
-mod naming;
+mod actions;
+mod obsolete_messages;
+mod request_renaming;
+mod symmetry;
 
+use crate::interning::{FastMap, Interner};
 use crate::node::{Input, Node};
 use crate::safety::{Facts, History};
-use crate::tables::{QuickMap, Table};
-use alike::{Alike, Images};
-use naming::requests;
+use request_renaming::requests;
+use symmetry::{PermutedCache, Symmetry};
 
 /// The most nodes in a cluster.
 pub const NODES_MAX: usize = 4;
@@ -32,35 +32,35 @@ pub struct State {
 
 impl State {
     /// This state with another history.
-    fn after(self, history: u32) -> Self {
+    fn with_history(self, history: u32) -> Self {
         Self { history, ..self }
     }
 
     /// A 64-bit hash in which each bit depends on the whole state (SplitMix64).
     pub fn fingerprint(&self) -> u64 {
         let parts = self.nodes.iter().chain(&self.messages);
-        let mut print = 0_u64;
+        let mut fingerprint = 0_u64;
         for part in parts.chain([&self.history]) {
-            print = (print ^ u64::from(*part)).wrapping_add(0x9e37_79b9_7f4a_7c15);
-            print = (print ^ (print >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            print = (print ^ (print >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            print ^= print >> 31;
+            fingerprint = (fingerprint ^ u64::from(*part)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+            fingerprint = (fingerprint ^ (fingerprint >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            fingerprint = (fingerprint ^ (fingerprint >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            fingerprint ^= fingerprint >> 31;
         }
 
         // 0 marks a free slot in the hash table.
-        print.max(1)
+        fingerprint.max(1)
     }
 }
 
 /// Which states the search can skip. `main.rs` explains why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reduced {
+pub enum Reduction {
     /// Skips states that can do nothing that a visited one cannot.
-    Yes,
+    Full,
     /// Skips states that only differ in node ids.
-    Exchanged,
+    SymmetryOnly,
     /// Skips no state. This shows that the other searches miss nothing.
-    No,
+    Off,
 }
 
 /// The limits of a search.
@@ -85,7 +85,7 @@ pub struct Bounds {
     /// Whether pre-votes are separate messages. Otherwise, their responses arrive at once.
     pub prevotes: bool,
     /// The possible numbers of nodes that respond to pre-votes at once.
-    pub supporters: &'static [u32],
+    pub pre_vote_counts: &'static [u32],
     /// How many reads may occur, one at a time.
     pub reads: u8,
     /// The nodes that may read although they do not lead.
@@ -94,9 +94,9 @@ pub struct Bounds {
     pub changes: Vec<(usize, raft_core::MembershipChange)>,
     pub changes_max: u8,
     /// The node that loses its disk once.
-    pub wipes: Option<usize>,
+    pub wiped_node: Option<usize>,
     /// How often disks may be corrupted.
-    pub damages: u8,
+    pub corruptions: u8,
     /// The node that restarts once from any earlier content of its disk.
     pub rollback: Option<usize>,
     /// Whether the rolled-back node surveys the voters, in this and in each later restart.
@@ -115,7 +115,7 @@ pub enum Action {
         message: u32,
     },
     /// A response with a later term arrives.
-    Hear(usize, u64),
+    LearnTerm(usize, u64),
     /// A node is disconnected for an election timeout.
     Silence(usize),
     Persist(usize),
@@ -131,7 +131,7 @@ pub enum Action {
     Change(usize),
     Wipe(usize),
     /// A node restarts with this many entries, and may or may not know how its log ended.
-    Damage(usize, usize, bool),
+    Corrupt(usize, usize, bool),
     /// A node restarts from the copy of its disk that has this position.
     RollBack(usize, usize),
     /// The first node asks the second one in its survey, and receives the response at once.
@@ -144,12 +144,12 @@ struct Step {
     sent: Vec<u32>,
     numbers: RequestNumbers,
     reads: usize,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 /// A state that is being computed.
 #[derive(Clone)]
-struct Draft {
+struct DraftState {
     nodes: Vec<u32>,
     messages: Vec<u32>,
     history: History,
@@ -162,7 +162,7 @@ struct NodeFacts {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum MessageKind {
     PreVote,
     Survey,
     Vote,
@@ -173,33 +173,33 @@ enum Kind {
 struct MessageFacts {
     from: MemberId,
     to: usize,
-    asker: MemberId,
+    requester: MemberId,
     request: RequestId,
-    kind: Kind,
+    kind: MessageKind,
     term: u64,
     /// Whether the message requests a vote, or rejects such a request.
     asks_for_vote: bool,
-    refusal: bool,
+    rejects_vote: bool,
 }
 
 /// The tables, and all steps that were computed.
 pub struct World {
     pub bounds: Bounds,
-    pub reduced: Reduced,
+    pub reduction: Reduction,
     pub base: Membership,
     members: Vec<MemberId>,
-    nodes: Table<Node, NodeFacts>,
-    messages: Table<Envelope, MessageFacts>,
-    histories: Table<History, ()>,
+    nodes: Interner<Node, NodeFacts>,
+    messages: Interner<Envelope, MessageFacts>,
+    histories: Interner<History, ()>,
     /// For each history, the ones with one crash less, one repeated message less, or both.
-    fewer: Vec<Option<[u32; 3]>>,
-    inputs: Table<Input, ()>,
-    steps: QuickMap<(u32, u32), Option<Box<Step>>>,
-    renamed_nodes: QuickMap<(u32, usize, Vec<RequestId>), u32>,
-    renamed_messages: QuickMap<(u32, RequestId), u32>,
+    histories_with_fewer_faults: Vec<Option<[u32; 3]>>,
+    inputs: Interner<Input, ()>,
+    steps: FastMap<(u32, u32), Option<Box<Step>>>,
+    renamed_nodes: FastMap<(u32, usize, Vec<RequestId>), u32>,
+    renamed_messages: FastMap<(u32, RequestId), u32>,
     /// The ways to exchange nodes, with their computed results.
-    alike: Vec<Alike>,
-    images: Images,
+    symmetries: Vec<Symmetry>,
+    images: PermutedCache,
 }
 
 /// The states after an action, or the violation.
@@ -210,53 +210,58 @@ impl World {
         Self {
             bounds,
             // Before the search starts, nodes keep their ids.
-            reduced: Reduced::No,
+            reduction: Reduction::Off,
             base,
             members: Vec::new(),
-            nodes: Table::new(),
-            messages: Table::new(),
-            histories: Table::new(),
-            fewer: Vec::new(),
-            inputs: Table::new(),
-            steps: QuickMap::default(),
-            renamed_nodes: QuickMap::default(),
-            renamed_messages: QuickMap::default(),
-            alike: Vec::new(),
-            images: Images::default(),
+            nodes: Interner::new(),
+            messages: Interner::new(),
+            histories: Interner::new(),
+            histories_with_fewer_faults: Vec::new(),
+            inputs: Interner::new(),
+            steps: FastMap::default(),
+            renamed_nodes: FastMap::default(),
+            renamed_messages: FastMap::default(),
+            symmetries: Vec::new(),
+            images: PermutedCache::default(),
         }
     }
 
     /// The state in which these nodes have just started. The first `committed` entries of the first
     /// node are committed.
-    pub fn begin(&mut self, nodes: Vec<Node>, committed: usize) -> State {
+    pub fn initial_state(&mut self, nodes: Vec<Node>, committed: usize) -> State {
         self.members = nodes.iter().map(Node::member).collect();
-        self.alike = alike::all(&self.members, &self.base, &self.bounds);
+        self.symmetries = symmetry::all(&self.members, &self.base, &self.bounds);
 
         let mut history = History::default();
         let log = Facts::of(&nodes[0]).log;
         let first = log[..committed].iter().map(|&mark| (mark, mark.0));
         history.committed.extend(first);
 
-        let draft = Draft {
-            nodes: nodes.into_iter().map(|node| self.node(node)).collect(),
+        let draft = DraftState {
+            nodes: nodes
+                .into_iter()
+                .map(|node| self.intern_node(node))
+                .collect(),
             messages: Vec::new(),
             history,
         };
-        self.state(draft)
+        self.intern_state(draft)
     }
 
     /// The number of crashes and repeated messages.
-    pub fn uses(&self, state: &State) -> usize {
+    pub fn fault_count(&self, state: &State) -> usize {
         let history = self.history(state);
         usize::from(history.crashes) + usize::from(history.repeats)
     }
 
     /// Variants of `state` with fewer crashes and repeated messages. If one of them was visited, it
     /// can do everything that `state` can.
-    pub fn with_fewer_uses(&mut self, state: &State) -> impl Iterator<Item = State> + use<> {
+    pub fn with_fewer_faults(&mut self, state: &State) -> impl Iterator<Item = State> + use<> {
         let state = *state;
         let at = state.history as usize;
-        if self.fewer.len() <= at || self.fewer[at].is_none() {
+        if self.histories_with_fewer_faults.len() <= at
+            || self.histories_with_fewer_faults[at].is_none()
+        {
             let history = self.histories.get(state.history).clone();
             let less = |crashes: u8, repeats: u8| History {
                 crashes: history.crashes.saturating_sub(crashes),
@@ -264,13 +269,13 @@ impl World {
                 ..history.clone()
             };
             let fewer = [less(1, 0), less(0, 1), less(1, 1)]
-                .map(|history| self.histories.number(history, |_| ()));
+                .map(|history| self.histories.intern(history, |_| ()));
 
-            if self.fewer.len() <= at {
-                self.fewer.resize(at + 1, None);
+            if self.histories_with_fewer_faults.len() <= at {
+                self.histories_with_fewer_faults.resize(at + 1, None);
             }
             // Histories that were not reached cannot have been visited.
-            self.fewer[at] = Some(fewer.map(|number| {
+            self.histories_with_fewer_faults[at] = Some(fewer.map(|number| {
                 if number == state.history {
                     NONE
                 } else {
@@ -279,16 +284,16 @@ impl World {
             }));
         }
 
-        let fewer = self.fewer[at].unwrap_or([NONE; 3]);
-        let reduced = self.reduced == Reduced::Yes;
+        let fewer = self.histories_with_fewer_faults[at].unwrap_or([NONE; 3]);
+        let reduced = self.reduction == Reduction::Full;
         let fewer = fewer
             .into_iter()
             .filter(move |&history| reduced && history != NONE);
-        fewer.map(move |history| state.after(history))
+        fewer.map(move |history| state.with_history(history))
     }
 
     /// The number of different nodes, messages and histories.
-    pub fn sizes(&self) -> [usize; 3] {
+    pub fn table_sizes(&self) -> [usize; 3] {
         [self.nodes.len(), self.messages.len(), self.histories.len()]
     }
 
@@ -305,8 +310,8 @@ impl World {
     }
 
     pub fn messages(&self, state: &State) -> impl Iterator<Item = (u32, &Envelope)> + use<'_> {
-        let there = state.messages.into_iter().take_while(|&at| at != NONE);
-        there.map(|at| (at, self.messages.get(at)))
+        let present = state.messages.into_iter().take_while(|&at| at != NONE);
+        present.map(|at| (at, self.messages.get(at)))
     }
 
     pub fn history(&self, state: &State) -> &History {
@@ -315,27 +320,27 @@ impl World {
 
     /// Checks the safety properties.
     pub fn check(&self, state: &State) -> Result<(), String> {
-        let there = state.nodes.iter().take_while(|&&at| at != NONE);
-        let facts: Vec<&Facts> = there.map(|&at| &self.nodes.facts(at).facts).collect();
+        let present = state.nodes.iter().take_while(|&&at| at != NONE);
+        let facts: Vec<&Facts> = present.map(|&at| &self.nodes.facts(at).facts).collect();
         self.history(state).check_all(&facts, &self.base)
     }
 
-    fn draft(&self, state: &State) -> Draft {
-        let there = |at: &u32| *at != NONE;
-        Draft {
-            nodes: state.nodes.into_iter().take_while(there).collect(),
-            messages: state.messages.into_iter().take_while(there).collect(),
+    fn draft(&self, state: &State) -> DraftState {
+        let present = |at: &u32| *at != NONE;
+        DraftState {
+            nodes: state.nodes.into_iter().take_while(present).collect(),
+            messages: state.messages.into_iter().take_while(present).collect(),
             history: self.histories.get(state.history).clone(),
         }
     }
 
     /// Finishes a state. If there are too many messages, every possible selection of them is lost.
-    fn seal(&mut self, mut draft: Draft) -> Vec<State> {
-        self.settle(&mut draft);
+    fn finish_draft(&mut self, mut draft: DraftState) -> Vec<State> {
+        self.drop_useless_messages(&mut draft);
         let count = draft.messages.len();
         let most = self.bounds.messages;
         if count <= most {
-            return vec![self.state(draft)];
+            return vec![self.intern_state(draft)];
         }
 
         let kept = (0..1_u32 << count).filter(|kept| kept.count_ones() as usize == most);
@@ -346,11 +351,11 @@ impl World {
                     .iter()
                     .enumerate()
                     .filter(|(at, _)| kept & (1 << at) != 0);
-                let draft = Draft {
+                let draft = DraftState {
                     messages: messages.map(|(_, &message)| message).collect(),
                     ..draft.clone()
                 };
-                self.state(draft)
+                self.intern_state(draft)
             })
             .collect();
 
@@ -360,18 +365,18 @@ impl World {
     }
 
     /// Drops duplicates, and messages without any effect.
-    fn settle(&mut self, draft: &mut Draft) {
+    fn drop_useless_messages(&mut self, draft: &mut DraftState) {
         let messages = &mut draft.messages;
-        messages.retain(|&message| !self.is_dead(&draft.nodes, message));
+        messages.retain(|&message| !self.is_obsolete(&draft.nodes, message));
         messages.sort_unstable();
         messages.dedup();
     }
 
-    fn state(&mut self, draft: Draft) -> State {
+    fn intern_state(&mut self, draft: DraftState) -> State {
         let mut state = State {
             nodes: [NONE; NODES_MAX],
             messages: [NONE; MESSAGES_MAX],
-            history: self.histories.number(draft.history, |_| ()),
+            history: self.histories.intern(draft.history, |_| ()),
         };
         state.nodes[..draft.nodes.len()].copy_from_slice(&draft.nodes);
         state.messages[..draft.messages.len()].copy_from_slice(&draft.messages);
@@ -380,24 +385,24 @@ impl World {
     }
 
     /// Switches to this kind of reduction. Returns the representative of the given state.
-    pub fn reduce(&mut self, reduced: Reduced, state: &State) -> State {
-        self.reduced = reduced;
+    pub fn reduce(&mut self, reduced: Reduction, state: &State) -> State {
+        self.reduction = reduced;
         self.steps.clear();
 
         let mut draft = self.draft(state);
         for at in &mut draft.nodes {
             let mut node = self.nodes.get(*at).clone();
-            node.forget(self.forgets());
-            *at = self.node(node);
+            node.forget(self.forgotten_state());
+            *at = self.intern_node(node);
         }
 
-        self.settle(&mut draft);
-        self.state(draft)
+        self.drop_useless_messages(&mut draft);
+        self.intern_state(draft)
     }
 
-    fn node(&mut self, node: Node) -> u32 {
+    fn intern_node(&mut self, node: Node) -> u32 {
         let members = &self.members;
-        self.nodes.number(node, |node| NodeFacts {
+        self.nodes.intern(node, |node| NodeFacts {
             facts: Facts::of(node),
             requests: members
                 .iter()
@@ -406,36 +411,38 @@ impl World {
         })
     }
 
-    fn number(&mut self, mut envelope: Envelope) -> u32 {
-        if self.hearsay() {
+    fn intern_message(&mut self, mut envelope: Envelope) -> u32 {
+        if self.can_learn_terms_anytime() {
             envelope.forget_append_number();
         }
 
-        self.messages.number(envelope, |envelope| {
+        self.messages.intern(envelope, |envelope| {
             let mut envelope = envelope.clone();
             let from = envelope.from;
             let to = envelope.to.node.0 as usize - 1;
-            let (asker, id) = envelope.request();
+            let (requester, id) = envelope.request_id_mut();
             let id = *id;
             MessageFacts {
                 from: from.member,
                 to,
-                asker,
+                requester,
                 request: id,
                 kind: match envelope.message {
-                    Message::PreVoteRequest { .. } | Message::PreVoteResponse { .. } => {
-                        Kind::PreVote
+                    Message::PreVote { .. } | Message::PreVoteResponse { .. } => {
+                        MessageKind::PreVote
                     }
-                    Message::SurveyRequest { .. } | Message::SurveyResponse { .. } => Kind::Survey,
-                    Message::VoteResponse { .. } => Kind::Vote,
-                    _ if asker == from.member => Kind::Request,
-                    _ => Kind::Response,
+                    Message::SurveyRequest { .. } | Message::SurveyResponse { .. } => {
+                        MessageKind::Survey
+                    }
+                    Message::RequestVoteResponse { .. } => MessageKind::Vote,
+                    _ if requester == from.member => MessageKind::Request,
+                    _ => MessageKind::Response,
                 },
                 term: envelope.term.0,
-                asks_for_vote: matches!(envelope.message, Message::VoteRequest { .. }),
-                refusal: matches!(
+                asks_for_vote: matches!(envelope.message, Message::RequestVote { .. }),
+                rejects_vote: matches!(
                     envelope.message,
-                    Message::VoteResponse { granted: false, .. }
+                    Message::RequestVoteResponse { granted: false, .. }
                 ),
             }
         })

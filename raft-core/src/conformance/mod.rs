@@ -9,7 +9,7 @@
 //! #     }
 //! # }
 //! let dir = tempfile::tempdir().unwrap();
-//! raft_core::conformance::check(|group| MyStorage::open(dir.path().join(group.to_string())));
+//! raft_core::storage_conformance::check(|group| MyStorage::open(dir.path().join(group.to_string())));
 //! ```
 //!
 //! The suite stores votes, entries, conflicts, memberships and snapshots, and compacts the log.
@@ -20,7 +20,7 @@
 //! is not atomic. It does not test your state machine either.
 
 // This file compares a storage with the model. `call_generator.rs` generates the calls to both.
-mod history;
+mod call_generator;
 
 use alloc::format;
 use alloc::string::String;
@@ -32,7 +32,7 @@ use crate::{
     Config, Entry, FetchId, FetchJob, Identity, Index, LogId, MemoryStorage, Raft, Recovered,
     Snapshot, Storage,
 };
-use history::{History, Step, state_of};
+use call_generator::{CallGenerator, Step, state_of};
 
 /// The numbers of the Raft groups to test. They are not ascending, so that a key range that lacks a
 /// bound on either side hits another group.
@@ -78,7 +78,7 @@ struct Checker {
 impl Checker {
     fn run<S: Storage>(&mut self, open: &mut impl FnMut(u64) -> Result<S, S::Error>) {
         let mut storage = self.reopen(open);
-        for step in History::generate(self.group, CHANGES_PER_GROUP) {
+        for step in CallGenerator::generate(self.group, CHANGES_PER_GROUP) {
             if let Step::Start(_) = step {
                 drop(storage);
                 storage = self.reopen(open);
@@ -178,15 +178,15 @@ impl Checker {
     fn compare_with_log(&self, storage: &mut impl Storage, found: &Recovered) {
         let ends = found.log_ends();
         let mut fetched = Recovered::new(found.identity, found.hard_state, found.snapshot.clone());
-        fetched.log = Some(LogEnds::at(ends.base));
+        fetched.log = Some(LogEnds::empty_after(ends.base));
         for entry in self.fetch_all(storage, ends.base.index.next(), ends.last.index) {
             self.expect_ok("`fetch`", fetched.push(&entry));
         }
 
         self.expect_eq(
             "the start of each term from `load`",
-            &found.runs,
-            &fetched.runs,
+            &found.term_runs,
+            &fetched.term_runs,
         );
         self.expect_eq(
             "the list of memberships from `load`",

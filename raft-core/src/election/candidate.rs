@@ -17,7 +17,7 @@ impl Raft {
         // A pre-vote promises nothing, so the campaign waits for no disk write.
         let number = self.start_campaign(Role::PreCandidate, None);
         let last = self.log.last();
-        self.ask_voters(&Message::PreVoteRequest {
+        self.send_to_voters(&Message::PreVote {
             id: self.request_id(number),
             last,
         });
@@ -35,15 +35,15 @@ impl Raft {
         // A candidate votes for itself, so it cannot vote for another one in this term (paper
         // §5.2).
         self.voted_for = Some(self.me());
-        self.pending_writes.state_changed();
+        self.pending_writes.hard_state_changed();
 
-        let number = self.start_campaign(Role::Candidate, self.pending_writes.state_job());
+        let number = self.start_campaign(Role::Candidate, self.pending_writes.hard_state_job());
         self.request_votes(number, transfer);
     }
 
     fn request_votes(&mut self, number: u64, transfer: bool) {
         let last = self.log.last();
-        self.ask_voters(&Message::VoteRequest {
+        self.send_to_voters(&Message::RequestVote {
             id: self.request_id(number),
             last,
             transfer,
@@ -58,11 +58,11 @@ impl Raft {
         let Role::Candidate(campaign) = &self.role else {
             return false;
         };
-        if !campaign.answers.values().all(|granted| *granted) {
+        if !campaign.votes.values().all(|granted| *granted) {
             return false;
         }
 
-        let number = campaign.number;
+        let number = campaign.request_number;
         self.draw_election_timeout();
         self.request_votes(number, false);
         true
@@ -75,26 +75,26 @@ impl Raft {
             "a leader does not campaign"
         );
 
-        let number = self.next_number();
+        let request_number = self.next_sequence_number();
         self.leader = None;
         // If this campaign fails, the next one starts after another timeout (paper §5.2).
         self.draw_election_timeout();
 
-        let mut answers = BTreeMap::new();
+        let mut votes = BTreeMap::new();
         // A pre-vote changes nothing, so this node's own pre-vote needs no disk write.
         if own_vote_job.is_none() && self.membership().contains(self.me()) {
-            answers.insert(self.me().node, true);
+            votes.insert(self.me().node, true);
         }
 
         self.role = role(Campaign {
-            number,
-            answers,
+            request_number,
+            votes,
             own_vote_job,
         });
-        number
+        request_number
     }
 
-    pub(crate) fn ask_voters(&mut self, request: &Message) {
+    pub(crate) fn send_to_voters(&mut self, request: &Message) {
         let voters: Vec<MemberId> = self.other_voters().collect();
         for voter in voters {
             self.send(voter, request.clone(), None);
@@ -126,7 +126,7 @@ impl Raft {
             // A node that is being removed may still have to lead, but its vote does not count
             // (thesis §4.2.2).
             if membership.contains(me) {
-                campaign.answers.insert(me.node, true);
+                campaign.votes.insert(me.node, true);
             }
 
             // The requests are sent only now, so the voters get a whole timeout from here on.
@@ -145,8 +145,8 @@ impl Raft {
             Role::Candidate(_) | Role::Follower | Role::Leader(_) => return,
         };
 
-        let answer = |node| campaign.answers.get(&node).copied();
-        match quorum::tally(self.membership(), answer) {
+        let vote_of = |node| campaign.votes.get(&node).copied();
+        match quorum::tally(self.membership(), vote_of) {
             // This node's own vote follows the same rules as its vote for another candidate.
             Tally::Won if pre_vote && !self.is_up_to_date(self.log.last()) => {}
             // A majority would vote for this node, so a real election is worth the new term.
@@ -160,16 +160,16 @@ impl Raft {
             // can vote for the next candidate.
             Tally::Lost => self.become_follower(self.term, None),
             // More votes are needed, and may still arrive.
-            Tally::Open => {}
+            Tally::Undecided => {}
         }
     }
 
     pub(crate) fn on_pre_vote_response(&mut self, from: MemberId, id: RequestId, granted: bool) {
         // Responses to an earlier campaign do not count: the voter may have changed its mind.
         if let Role::PreCandidate(campaign) = &mut self.role
-            && campaign.number == id.number
+            && campaign.request_number == id.number
         {
-            campaign.answers.insert(from.node, granted);
+            campaign.votes.insert(from.node, granted);
             self.count_votes();
         }
     }
@@ -182,9 +182,9 @@ impl Raft {
     ) {
         // The election may be over, or this may be a response to an earlier one.
         if let Role::Candidate(campaign) = &mut self.role
-            && campaign.number == id.number
+            && campaign.request_number == id.number
         {
-            campaign.answers.insert(from.node, granted);
+            campaign.votes.insert(from.node, granted);
             if !granted {
                 // The vote is probably split, so this term gets no leader. The paper waits for a
                 // whole timeout (§5.2). The timeout's random part is enough to separate the next
@@ -193,7 +193,7 @@ impl Raft {
                 // If other votes are still on their way, a short delay may lose them. That is rare
                 // when the timeout is much longer than a round trip, and costs one more campaign.
                 // It deposes no leader, because a campaign starts with pre-votes.
-                self.election_timer.deadline = self.now + 1 + self.draw_delay();
+                self.election_timer.deadline = self.now + 1 + self.draw_election_delay();
             }
 
             self.count_votes();

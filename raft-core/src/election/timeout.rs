@@ -8,7 +8,7 @@ use crate::types::NodeId;
 
 /// How many extra election timeouts a voter waits before it campaigns, if its disk or its
 /// replication has stalled. It then campaigns after all voters with lesser problems.
-const STALL_DELAYS: u32 = 4;
+const STALL_PENALTY_TIMEOUTS: u32 = 4;
 
 /// The election timer: when this node starts an election, and until when it ignores other
 /// candidates.
@@ -30,7 +30,7 @@ impl Raft {
     /// §5.2). A node that could not serve all requests as the leader adds multiples of T.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = u64::from(self.config.election_timeout_ticks);
-        self.election_timer.deadline = self.now + timeout + self.draw_delay();
+        self.election_timer.deadline = self.now + timeout + self.draw_election_delay();
     }
 
     /// The tick at which this node starts an election, unless it hears from a leader first.
@@ -46,14 +46,15 @@ impl Raft {
 
     /// Draws the random part of the election timeout from [0, T), and adds the penalty of an
     /// impaired node.
-    pub(crate) fn draw_delay(&mut self) -> u64 {
-        self.added_timeouts() + self.draw_by_priority(self.config.election_timeout_ticks)
+    pub(crate) fn draw_election_delay(&mut self) -> u64 {
+        self.election_penalty_ticks()
+            + self.draw_delay_by_priority(self.config.election_timeout_ticks)
     }
 
     /// Draws a random delay from [0, `span`) ticks. Each priority has its own part of that range,
     /// and higher ones come first. So priorities order the candidates without making the longest
     /// wait any longer.
-    fn draw_by_priority(&mut self, span: u32) -> u64 {
+    fn draw_delay_by_priority(&mut self, span: u32) -> u64 {
         let random = u64::from(self.rng.below(span));
         // Fast path: each message of a leader gets here, and usually there are no priorities.
         let membership = self.membership();
@@ -62,7 +63,7 @@ impl Raft {
         }
 
         let own = membership.priority(self.me().node);
-        let priorities = || self.rivals().map(|node| membership.priority(node));
+        let priorities = || self.rival_voters().map(|node| membership.priority(node));
         let higher = priorities().filter(|&other| other > own).count() as u64;
         let equal = 1 + priorities().filter(|&other| other == own).count() as u64;
         let all = 1 + priorities().count() as u64;
@@ -70,22 +71,24 @@ impl Raft {
     }
 
     /// The other voters that may campaign when the leader fails.
-    fn rivals(&self) -> impl Iterator<Item = NodeId> {
+    fn rival_voters(&self) -> impl Iterator<Item = NodeId> {
         let voters = self.membership().voters().iter().copied();
         voters.filter(|&node| node != self.me().node && Some(node) != self.leader_node())
     }
 
     /// How many ticks longer than a healthy voter this node waits before it campaigns.
-    pub(crate) fn added_timeouts(&self) -> u64 {
-        u64::from(self.config.election_timeout_ticks) * u64::from(self.election_delays())
+    pub(crate) fn election_penalty_ticks(&self) -> u64 {
+        u64::from(self.config.election_timeout_ticks) * u64::from(self.election_penalty_timeouts())
     }
 
     /// How many election timeouts longer than a healthy voter this node waits before it campaigns.
-    fn election_delays(&self) -> u32 {
+    fn election_penalty_timeouts(&self) -> u32 {
         // Each of these problems would keep this node from serving some requests as the leader.
         let has_stalled = self.is_driver_stalled() || self.has_just_failed_to_replicate();
-        let by_stall = STALL_DELAYS * u32::from(has_stalled);
-        by_stall + u32::from(self.disk_full.is_full()) + u32::from(self.usability.is_unusable())
+        let stall_penalty = STALL_PENALTY_TIMEOUTS * u32::from(has_stalled);
+        stall_penalty
+            + u32::from(self.disk_full.is_full())
+            + u32::from(self.usability.is_unusable())
     }
 
     /// Starts an election soon, because the driver has lost its connection to the leader.
@@ -108,19 +111,20 @@ impl Raft {
         }
 
         let quarter = (self.config.election_timeout_ticks / 4).max(1);
-        let turn = if self.leader.is_some() && self.election_timer.is_leader_disconnected {
+        let slot_ticks = if self.leader.is_some() && self.election_timer.is_leader_disconnected {
             // All followers notice the disconnect at the same time. They campaign one heartbeat
             // interval apart, in an order that they all know, so that the vote is not split.
             let is_earlier = |&node: &NodeId| self.campaigns_after(node) && Some(node) != behind;
-            self.rivals().filter(is_earlier).count() as u64 * u64::from(self.config.heartbeat_ticks)
+            self.rival_voters().filter(is_earlier).count() as u64
+                * u64::from(self.config.heartbeat_ticks)
         } else {
-            self.draw_by_priority(quarter)
+            self.draw_delay_by_priority(quarter)
         };
 
         // An impaired voter must campaign later than the healthy voter in the next slot.
         let delay = quarter.max(2 * self.config.heartbeat_ticks);
-        let impairment = u64::from(delay) * u64::from(self.election_delays());
-        let wait = u64::from(least_ticks) + 1 + turn + impairment;
+        let impairment = u64::from(delay) * u64::from(self.election_penalty_timeouts());
+        let wait = u64::from(least_ticks) + 1 + slot_ticks + impairment;
         self.election_timer.deadline = self.election_timer.deadline.min(self.now + wait);
     }
 
@@ -134,7 +138,7 @@ impl Raft {
     pub(crate) fn on_election_timeout(&mut self) {
         // The last term and vote are not on disk yet. Requests of a new campaign would have to wait
         // for them too. If this is a vote for another candidate, give it time to win afterwards.
-        if self.pending_writes.state_job().is_some() {
+        if self.pending_writes.hard_state_job().is_some() {
             self.draw_election_timeout();
             return;
         }
@@ -146,7 +150,7 @@ impl Raft {
 
         // Without its state machine, a leader could not serve clients, so leave the election to
         // another voter.
-        if self.snapshots.replaces_state() {
+        if self.snapshots.is_replacing_state() {
             self.draw_election_timeout();
             return;
         }

@@ -7,7 +7,7 @@ use core::cmp::Reverse;
 
 use crate::effect::{AbortReason, Effect, Event};
 use crate::error::TransferError;
-use crate::extensions::health::succession::SlowLeader;
+use crate::extensions::health::slow_leader_succession::SlowLeader;
 use crate::membership::Membership;
 use crate::message::{Message, RequestId};
 use crate::raft::Raft;
@@ -21,16 +21,16 @@ const RETRY_DOUBLINGS_MAX: u32 = 4;
 
 /// The last attempt to transfer leadership to a member that has not led since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Attempt {
-    at: u64,
+struct TransferAttempt {
+    started_at: u64,
     /// How often the backoff after this attempt is doubled, once for each earlier failed attempt.
-    doublings: u32,
+    backoff_doublings: u32,
 }
 
 /// This node's last attempts to transfer leadership to members that have not led since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TransferAttempts {
-    by_target: SmallMap<MemberId, Attempt>,
+    by_target: SmallMap<MemberId, TransferAttempt>,
 }
 
 impl TransferAttempts {
@@ -38,10 +38,12 @@ impl TransferAttempts {
     fn record(&mut self, target: MemberId, membership: &Membership, now: u64) {
         self.by_target
             .retain(|&member, _| membership.contains(member));
-        let doublings = self.last(target).map_or(0, |last| last.doublings + 1);
-        let attempt = Attempt {
-            at: now,
-            doublings: doublings.min(RETRY_DOUBLINGS_MAX),
+        let doublings = self
+            .last_attempt(target)
+            .map_or(0, |last| last.backoff_doublings + 1);
+        let attempt = TransferAttempt {
+            started_at: now,
+            backoff_doublings: doublings.min(RETRY_DOUBLINGS_MAX),
         };
         self.by_target.insert(target, attempt);
     }
@@ -52,20 +54,20 @@ impl TransferAttempts {
     }
 
     /// Whether any attempt was less than `backoff_ticks` ago.
-    pub(crate) fn has_recent(&self, now: u64, pause_ticks: u64) -> bool {
+    pub(crate) fn has_recent(&self, now: u64, backoff_ticks: u64) -> bool {
         self.by_target
             .values()
-            .any(|last| now - last.at < pause_ticks)
+            .any(|last| now - last.started_at < backoff_ticks)
     }
 
     /// Whether the backoff for `target` is over. It starts at `backoff_ticks`, and doubles with
     /// each failed attempt.
-    pub(crate) fn may_retry(&self, target: MemberId, now: u64, pause_ticks: u64) -> bool {
-        self.last(target)
-            .is_none_or(|last| now - last.at >= pause_ticks << last.doublings)
+    pub(crate) fn may_retry(&self, target: MemberId, now: u64, backoff_ticks: u64) -> bool {
+        self.last_attempt(target)
+            .is_none_or(|last| now - last.started_at >= backoff_ticks << last.backoff_doublings)
     }
 
-    fn last(&self, target: MemberId) -> Option<Attempt> {
+    fn last_attempt(&self, target: MemberId) -> Option<TransferAttempt> {
         self.by_target.get(&target).copied()
     }
 }
@@ -75,11 +77,11 @@ impl TransferAttempts {
 pub(crate) struct Transfer {
     pub(crate) to: MemberId,
     /// The tick at which the leader aborts the transfer.
-    until: u64,
+    deadline: u64,
     /// When the last `TimeoutNow` was sent.
-    requested_at: Option<u64>,
+    timeout_now_sent_at: Option<u64>,
     /// Whether this leader steps down even if the transfer fails, because it has lost its vote.
-    leaving: bool,
+    must_step_down: bool,
 }
 
 impl Raft {
@@ -115,7 +117,7 @@ impl Raft {
             }
 
             let to = match to {
-                Some(node) => raft.transfer_target(node)?,
+                Some(node) => raft.check_transfer_target(node)?,
                 None => raft.best_transfer_target().ok_or(TransferError::NoTarget)?,
             };
             raft.start_transfer(to, false);
@@ -137,9 +139,9 @@ impl Raft {
         voters.filter(move |&node| {
             let is_fit = |peer: &Progress| {
                 peer.member.node == node
-                    && peer.unusable == Some(false)
-                    && !peer.full
-                    && peer.stalls.longest() == 0
+                    && peer.is_unusable == Some(false)
+                    && !peer.is_disk_full
+                    && peer.stalls.longest_ticks() == 0
                     && peer.mode == Mode::Replicate
                     && peer.next_index > self.commit
             };
@@ -152,7 +154,7 @@ impl Raft {
         })
     }
 
-    fn transfer_target(&self, node: NodeId) -> Result<MemberId, TransferError> {
+    fn check_transfer_target(&self, node: NodeId) -> Result<MemberId, TransferError> {
         if node == self.me().node {
             return Err(TransferError::LeadsAlready);
         }
@@ -180,7 +182,11 @@ impl Raft {
     }
 
     /// Records whether too many voters are silent for `peer` to win an election.
-    pub(crate) fn record_reach(&mut self, peer: NodeId, silences: &[(MemberId, u64)]) {
+    pub(crate) fn record_quorum_reachability(
+        &mut self,
+        peer: NodeId,
+        silences: &[(MemberId, u64)],
+    ) {
         let timeout = u64::from(self.config.election_timeout_ticks);
         let is_silent = |node: NodeId| {
             silences
@@ -211,21 +217,27 @@ impl Raft {
         let peers = voters.filter_map(|node| leadership.peers.get(node));
         peers
             // A silent target would only cost the time until the transfer is given up.
-            .filter(|peer| peer.heard && self.now - peer.heard_at < timeout && condition(peer))
+            .filter(|peer| {
+                peer.has_responded && self.now - peer.last_response_at < timeout && condition(peer)
+            })
             // A target that cannot win would only depose this leader.
             .filter(|peer| !peer.lacks_quorum)
             .max_by_key(|peer| {
                 let member = self.membership().member(peer.member.node);
                 (
-                    peer.unusable != Some(true),
-                    !peer.full,
+                    peer.is_unusable != Some(true),
+                    !peer.is_disk_full,
                     // A priority must not select a target that first needs many entries.
                     peer.match_index >= self.commit,
-                    Reverse(peer.stalls.longest()),
+                    Reverse(peer.stalls.longest_ticks()),
                     // After a failed transfer to this peer, try each of the other voters first.
-                    Reverse(self.transfer_attempts.last(peer.member).map(|last| last.at)),
+                    Reverse(
+                        self.transfer_attempts
+                            .last_attempt(peer.member)
+                            .map(|last| last.started_at),
+                    ),
                     member.map_or(0, |member| member.priority),
-                    !leadership.slow.contains(peer.member.node),
+                    !leadership.slow_members.contains(peer.member.node),
                     // A former slow leader may seem fast only because a follower has less work.
                     self.slow_predecessor() != Some(peer.member.node),
                     // A disk that was not measured must not seem to be the fastest.
@@ -240,17 +252,17 @@ impl Raft {
 
     /// Starts a leadership transfer to `to`. With `must_step_down`, this leader steps down even if
     /// the transfer fails.
-    pub(crate) fn start_transfer(&mut self, to: MemberId, leaving: bool) {
+    pub(crate) fn start_transfer(&mut self, to: MemberId, must_step_down: bool) {
         self.transfer_attempts
             .record(to, self.memberships.current(), self.now);
 
-        let until = self.now + u64::from(self.config.election_timeout_ticks);
-        if let Some(leadership) = self.leadership() {
+        let deadline = self.now + u64::from(self.config.election_timeout_ticks);
+        if let Some(leadership) = self.leadership_mut() {
             leadership.transfer = Some(Transfer {
                 to,
-                until,
-                requested_at: None,
-                leaving,
+                deadline,
+                timeout_now_sent_at: None,
+                must_step_down,
             });
         }
         self.outbox
@@ -266,7 +278,7 @@ impl Raft {
 
         match &mut leadership.transfer {
             // The transfer in progress already has a suitable target.
-            Some(transfer) => transfer.leaving = true,
+            Some(transfer) => transfer.must_step_down = true,
             None => match self.best_transfer_target() {
                 Some(to) => self.start_transfer(to, true),
                 // No voter responds, so there is no target for a transfer.
@@ -289,31 +301,32 @@ impl Raft {
 
         let peer = leadership.peers.get(&transfer.to.node);
         // Entries that were proposed before the transfer may still be in flight.
-        if transfer.requested_at.is_some() || peer.is_none_or(|peer| peer.match_index < last) {
+        if transfer.timeout_now_sent_at.is_some() || peer.is_none_or(|peer| peer.match_index < last)
+        {
             return;
         }
 
-        transfer.requested_at = Some(now);
+        transfer.timeout_now_sent_at = Some(now);
         let to = transfer.to;
-        let leaving = transfer.leaving;
+        let must_step_down = transfer.must_step_down;
         self.send_timeout_now(to);
 
         // A leader without a vote has nothing to wait for. Its followers will find the new leader.
-        if leaving {
+        if must_step_down {
             self.become_follower(self.term, None);
         }
     }
 
     fn send_timeout_now(&mut self, to: MemberId) {
-        let number = self.next_number();
+        let number = self.next_sequence_number();
         let id = self.request_id(number);
-        let slow = self.slow_leader();
+        let slow = self.slow_leader_report();
         self.send(to, Message::TimeoutNow { id, slow }, None);
     }
 
     /// Sends `TimeoutNow` to the best voter that has the whole log and meets `condition`, for a
     /// leader that is about to step down. This avoids an election timeout without a leader.
-    pub(crate) fn transfer_at_once(&mut self, condition: impl Fn(&Progress) -> bool) {
+    pub(crate) fn transfer_without_catch_up(&mut self, condition: impl Fn(&Progress) -> bool) {
         let last = self.log.last().index;
         // There is no time to send missing entries.
         let is_ready = |peer: &Progress| peer.match_index >= last && condition(peer);
@@ -334,28 +347,28 @@ impl Raft {
 
         // The target ignores a `TimeoutNow` that arrives after a newer heartbeat. So each heartbeat
         // makes another `TimeoutNow` necessary.
-        let heartbeat_due = self.now >= leadership.heartbeat_at;
+        let heartbeat_due = self.now >= leadership.next_heartbeat_at;
         // Read rounds postpone the regular heartbeat, so the `TimeoutNow` is also repeated by its
         // own age.
         let interval = u64::from(self.config.heartbeat_ticks);
         let request_is_old = transfer
-            .requested_at
+            .timeout_now_sent_at
             .is_some_and(|at| self.now - at >= interval);
 
         // The target may have failed. Clients should not wait longer than an election takes.
-        if self.now >= transfer.until {
+        if self.now >= transfer.deadline {
             self.abort_transfer(AbortReason::TimedOut);
         } else if heartbeat_due || request_is_old {
-            let leadership = self.leadership();
+            let leadership = self.leadership_mut();
             if let Some(transfer) = leadership.and_then(|leadership| leadership.transfer.as_mut()) {
-                transfer.requested_at = None;
+                transfer.timeout_now_sent_at = None;
             }
         }
     }
 
     fn abort_transfer(&mut self, why: AbortReason) {
         let Some(transfer) = self
-            .leadership()
+            .leadership_mut()
             .and_then(|leadership| leadership.transfer.take())
         else {
             return;
@@ -366,19 +379,19 @@ impl Raft {
             .push(Effect::Event(Event::TransferAborted { to, why }));
 
         // Without a vote, this node cannot continue as the leader.
-        if transfer.leaving {
+        if transfer.must_step_down {
             self.become_follower(self.term, None);
         } else {
             // During the transfer, a joint configuration may have been committed, but could not be
             // left.
-            self.continue_change();
+            self.continue_membership_change();
         }
     }
 
     /// Reports a transfer as aborted if this node has stepped down before it sent `TimeoutNow`.
-    pub(crate) fn note_transfer_ended(&mut self, leadership: &Leadership) {
+    pub(crate) fn report_unfinished_transfer(&mut self, leadership: &Leadership) {
         if let Some(transfer) = leadership.transfer
-            && transfer.requested_at.is_none()
+            && transfer.timeout_now_sent_at.is_none()
         {
             let to = transfer.to;
             let why = AbortReason::SteppedDown;
@@ -399,25 +412,27 @@ impl Raft {
         slow: Option<SlowLeader>,
     ) {
         // A later message of the leader shows that it may have given up the transfer.
-        let is_current =
-            term == self.term && self.leader == Some(from) && id.number > self.leader_number;
+        let is_current = term == self.term
+            && self.leader == Some(from)
+            && id.number > self.leader_request_number;
         let me = self.me();
-        let votes = self.membership().contains(me) && self.membership().voters().contains(&me.node);
+        let is_voter =
+            self.membership().contains(me) && self.membership().voters().contains(&me.node);
 
         if is_current
-            && votes
+            && is_voter
             // The leader may not know yet that this node has lost entries.
             && self.is_up_to_date(self.log.last())
             // Without its state machine, a leader could not serve clients.
-            && !self.snapshots.replaces_state()
+            && !self.snapshots.is_replacing_state()
             && !self.is_driver_stalled()
             && matches!(self.role, Role::Follower)
             // With a pending write of the term or vote, `RequestVote` would wait for the disk, and
             // might leave too late.
-            && self.pending_writes.state_job().is_none()
+            && self.pending_writes.hard_state_job().is_none()
         {
             self.become_candidate(true);
-            self.note_takeover(from.node, slow);
+            self.record_takeover(from.node, slow);
         }
     }
 }

@@ -6,9 +6,9 @@ use alloc::collections::{BTreeMap, VecDeque};
 use crate::effect::{Effect, Outcome, ProposalId, ReadId};
 use crate::extensions::health::slow_members::SlowMembers;
 use crate::log::entry::{Entry, Payload};
-use crate::membership::change::OpenChange;
+use crate::membership::change::PendingChange;
 use crate::raft::Raft;
-use crate::read::read_index::Reads;
+use crate::read::read_index::LeaderReads;
 use crate::role::{Leadership, Role};
 use crate::types::{Index, LogId, MemberId, Term};
 use crate::util::small_map::SmallMap;
@@ -23,7 +23,7 @@ const TERM_JUMP_MAX: u64 = 1 << 20;
 impl Raft {
     /// The highest term up to `term` that this node may enter now. See [`TERM_JUMP_MAX`].
     pub(crate) fn limit_term_jump(&self, term: Term) -> Term {
-        let (durable, _) = self.pending_writes.durable_state;
+        let (durable, _) = self.pending_writes.durable_term_and_vote;
         let limit = Term(durable.0.saturating_add(TERM_JUMP_MAX));
         term.min(limit).max(self.term)
     }
@@ -51,16 +51,16 @@ impl Raft {
     /// may still commit the proposals, so their outcome is unknown.
     fn end_leadership(&mut self, leadership: Leadership) {
         let boot = self.identity.boot;
-        self.note_transfer_ended(&leadership);
+        self.report_unfinished_transfer(&leadership);
 
         // The next leader completes a change whose entry is on a majority, and may truncate it
         // otherwise.
-        if let Some(OpenChange { number, .. }) = leadership.change {
+        if let Some(PendingChange { number, .. }) = leadership.pending_change {
             let id = ProposalId { boot, number };
             self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
         }
 
-        for proposal in leadership.open {
+        for proposal in leadership.pending_proposals {
             let id = ProposalId {
                 boot,
                 number: proposal.number,
@@ -68,7 +68,7 @@ impl Raft {
             self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
         }
 
-        for number in leadership.reads.into_unanswered() {
+        for number in leadership.reads.into_local_reads() {
             self.outbox
                 .push(Effect::ReadFailed(ReadId { boot, number }));
         }
@@ -82,14 +82,14 @@ impl Raft {
         // Each term is a new election, with one vote for each node (paper §5.2).
         self.voted_for = None;
         self.leader = None;
-        self.leader_number = 0;
+        self.leader_request_number = 0;
         self.disk_full.forget_rejected_append();
 
         // Even committed entries have to be compared with the new leader's log. Leader Completeness
         // (paper §5.4.3) holds only while no disk forgets.
-        self.verified = Index::ZERO;
+        self.verified_index = Index::ZERO;
 
-        self.pending_writes.state_changed();
+        self.pending_writes.hard_state_changed();
         // Messages that still wait for the disk belong to the old term. Like any message, they may
         // be lost.
         self.outbox.drop_held();
@@ -111,19 +111,19 @@ impl Raft {
         self.role = Role::Leader(Box::new(Leadership {
             peers: SmallMap::default(),
             term_start: last.next(),
-            heartbeat_at: self.now + u64::from(self.config.heartbeat_ticks),
-            open: VecDeque::new(),
-            open_bytes: 0,
-            reads: Reads::new(self.now),
-            change: None,
-            catching_up: BTreeMap::new(),
+            next_heartbeat_at: self.now + u64::from(self.config.heartbeat_ticks),
+            pending_proposals: VecDeque::new(),
+            pending_proposal_bytes: 0,
+            reads: LeaderReads::new(self.now),
+            pending_change: None,
+            catch_up_rounds: BTreeMap::new(),
             transfer: None,
-            slow: SlowMembers::default(),
+            slow_members: SlowMembers::default(),
         }));
 
         // The leader does not know yet how far the other logs match its own (nextIndex and
         // matchIndex, paper fig. 2).
-        self.adopt_membership();
+        self.sync_peers_with_membership();
 
         // A leader can only commit entries of earlier terms together with one of its own term. The
         // no-op is that entry (paper §5.4.2, §8). Sending it also announces the new leader.

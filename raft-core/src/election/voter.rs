@@ -58,7 +58,7 @@ impl Raft {
     /// Whether this node has heard from a leader other than `candidate` within the shortest
     /// election timeout, and is still connected to it. Then it ignores the candidate, which has
     /// only lost its own connection (thesis §4.2.3).
-    fn hears_leader_other_than(&self, candidate: MemberId) -> bool {
+    fn has_live_leader_other_than(&self, candidate: MemberId) -> bool {
         match self.role {
             // A leader without a majority steps down by itself, so until then it counts as alive.
             Role::Leader(_) => true,
@@ -74,13 +74,13 @@ impl Raft {
     /// Whether this node has just voted for another candidate, and gives it time to win. Two
     /// candidates that both get pre-votes depose each other, again and again if writing a vote
     /// takes long.
-    fn waits_for_other_than(&self, candidate: MemberId) -> bool {
+    fn awaits_candidate_other_than(&self, candidate: MemberId) -> bool {
         // An impaired node's own election deadline includes a penalty, which must not delay other
         // candidates.
-        let is_recent = self.now + self.added_timeouts() < self.election_timer.deadline;
+        let is_recent = self.now + self.election_penalty_ticks() < self.election_timer.deadline;
         self.election_timer.has_just_voted
             && self.voted_for != Some(candidate)
-            && (is_recent || self.pending_writes.state_job().is_some())
+            && (is_recent || self.pending_writes.hard_state_job().is_some())
     }
 
     /// The election restriction (paper §5.4.1): whether a log that ends at `last` is at least as
@@ -96,13 +96,13 @@ impl Raft {
         }
 
         // This node may have helped to commit the entries that it has lost or forgotten.
-        if !self.claim.accepts(last) {
+        if !self.claim.allows_vote_for(last) {
             return Err(VoteRejection::BehindLostEntries);
         }
 
-        if self.survey.accepts(last) {
+        if self.survey.allows_vote_for(last) {
             Ok(())
-        } else if self.survey.is_asking() {
+        } else if self.survey.is_awaiting_responses() {
             Err(VoteRejection::SurveyPending)
         } else {
             Err(VoteRejection::BehindSurvey)
@@ -118,10 +118,10 @@ impl Raft {
             return Err(VoteRejection::StaleTerm);
         }
         // While this node hears a leader, the candidate has probably only lost its own connection.
-        if self.hears_leader_other_than(from) {
+        if self.has_live_leader_other_than(from) {
             return Err(VoteRejection::LeaderAlive);
         }
-        if self.waits_for_other_than(from) {
+        if self.awaits_candidate_other_than(from) {
             return Err(VoteRejection::ElectionInProgress);
         }
         self.check_up_to_date(last)
@@ -155,7 +155,7 @@ impl Raft {
         self.check_up_to_date(last)
     }
 
-    fn report_rejection(&mut self, candidate: MemberId, reason: VoteRejection) {
+    fn report_vote_rejection(&mut self, candidate: MemberId, reason: VoteRejection) {
         self.outbox
             .push(Effect::Event(Event::VoteRejected { candidate, reason }));
     }
@@ -173,7 +173,7 @@ impl Raft {
     pub(crate) fn on_pre_vote(&mut self, from: MemberId, term: Term, id: RequestId, last: LogId) {
         let decision = self.check_pre_vote(from, term, last);
         if let Err(reason) = decision {
-            self.report_rejection(from, reason);
+            self.report_vote_rejection(from, reason);
         }
         let granted = decision.is_ok();
 
@@ -209,7 +209,7 @@ impl Raft {
         if matches!(self.role, Role::Follower)
             && last < self.log.last()
             && self.membership().is_voter(voter)
-            && !self.hears_leader_other_than(voter)
+            && !self.has_live_leader_other_than(voter)
             && !self.election_timer.has_just_voted
         {
             self.campaign_soon(0, Some(voter.node));
@@ -227,9 +227,9 @@ impl Raft {
             && last < self.log.last()
             && self.membership().is_voter(voter)
         {
-            let id = self.request_id(campaign.number);
+            let id = self.request_id(campaign.request_number);
             let last = self.log.last();
-            self.send(voter, Message::PreVoteRequest { id, last }, None);
+            self.send(voter, Message::PreVote { id, last }, None);
         }
     }
 
@@ -246,15 +246,15 @@ impl Raft {
         if term > self.term {
             // Even a higher term must not depose a working leader, unless that leader asked for the
             // election (thesis §4.2.3, §3.10).
-            if !transfer && self.hears_leader_other_than(from) {
-                return self.report_rejection(from, VoteRejection::LeaderAlive);
+            if !transfer && self.has_live_leader_other_than(from) {
+                return self.report_vote_rejection(from, VoteRejection::LeaderAlive);
             }
             self.become_follower(self.limit_term_jump(term), None);
         }
 
         let decision = self.check_vote(from, term, last);
         if let Err(reason) = decision {
-            self.report_rejection(from, reason);
+            self.report_vote_rejection(from, reason);
         }
         let granted = decision.is_ok();
 
@@ -262,13 +262,13 @@ impl Raft {
         // postpone the next election either: the responses to this candidate may be lost each time.
         if granted && self.voted_for != Some(from) {
             self.voted_for = Some(from);
-            self.pending_writes.state_changed();
+            self.pending_writes.hard_state_changed();
             // The candidate gets a full timeout to win before this node campaigns.
             self.become_follower(term, None);
             self.draw_election_timeout();
             self.election_timer.has_just_voted = true;
         }
 
-        self.send(from, Message::VoteResponse { id, granted }, None);
+        self.send(from, Message::RequestVoteResponse { id, granted }, None);
     }
 }

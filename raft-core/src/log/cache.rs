@@ -20,7 +20,7 @@ use crate::types::Index;
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// The number of newest chunks that a lookup scans linearly, before it uses binary search.
-const NEAR: usize = 8;
+const LINEAR_SEARCH_CHUNKS: usize = 8;
 
 /// A non-empty run of cached entries that share one allocation.
 #[derive(Clone)]
@@ -35,13 +35,13 @@ struct Chunk {
 pub(crate) struct LogCache {
     chunks: VecDeque<Chunk>,
     /// The entries after the chunks, which will become the next chunk.
-    open: Vec<Entry>,
-    open_bytes: usize,
+    open_chunk: Vec<Entry>,
+    open_chunk_bytes: usize,
     /// The total size of all cached entries.
     bytes: usize,
 }
 
-fn bytes_of(entries: &[Entry]) -> usize {
+fn total_bytes(entries: &[Entry]) -> usize {
     entries.iter().map(Entry::len_bytes).sum()
 }
 
@@ -61,13 +61,13 @@ impl Chunk {
 
     /// Whether the chunk starts at `from`, and neither exceeds `to` nor `bytes_max`.
     #[inline]
-    fn fits(&self, from: Index, to: Index, bytes_max: usize) -> bool {
+    fn is_start_of_slice(&self, from: Index, to: Index, bytes_max: usize) -> bool {
         self.first == from && self.end().0 <= to.0 + 1 && self.bytes <= bytes_max
     }
 
     /// Removes the chunk's first `count` entries, and returns their size.
-    fn skip(&mut self, count: usize) -> usize {
-        let removed = bytes_of(self.entries.get(..count).unwrap_or_default());
+    fn remove_first(&mut self, count: usize) -> usize {
+        let removed = total_bytes(self.entries.get(..count).unwrap_or_default());
         self.first = Index(self.first.0 + count as u64);
         self.entries = core::mem::take(&mut self.entries).skip(count);
         self.bytes -= removed;
@@ -84,24 +84,24 @@ impl LogCache {
     pub(crate) fn push(&mut self, entry: Entry) {
         let bytes = entry.len_bytes();
         // Larger chunks would stay in memory for longer than necessary.
-        if self.open_bytes + bytes > CHUNK_BYTES_MAX {
-            self.close();
+        if self.open_chunk_bytes + bytes > CHUNK_BYTES_MAX {
+            self.seal_open_chunk();
         }
 
         self.bytes += bytes;
-        self.open_bytes += bytes;
-        self.open.push(entry);
+        self.open_chunk_bytes += bytes;
+        self.open_chunk.push(entry);
     }
 
     /// Appends the entries as a separate chunk.
     pub(crate) fn extend(&mut self, entries: Entries) {
-        self.close();
+        self.seal_open_chunk();
         let Some(first) = entries.first() else {
             return;
         };
 
         let first = first.id.index;
-        let bytes = bytes_of(&entries);
+        let bytes = total_bytes(&entries);
         self.bytes += bytes;
         self.chunks.push_back(Chunk {
             first,
@@ -112,37 +112,37 @@ impl LogCache {
 
     /// Turns the individually appended entries into a chunk, if there are any.
     #[inline]
-    fn close(&mut self) {
-        if !self.open.is_empty() {
-            self.close_open();
+    fn seal_open_chunk(&mut self) {
+        if !self.open_chunk.is_empty() {
+            self.seal_nonempty_chunk();
         }
     }
 
     #[inline(never)]
-    fn close_open(&mut self) {
-        let Some(first) = self.open.first().map(|first| first.id.index) else {
+    fn seal_nonempty_chunk(&mut self) {
+        let Some(first) = self.open_chunk.first().map(|first| first.id.index) else {
             return;
         };
 
         // A single entry can be stored without a list.
-        let single = self.open.pop_if(|last| last.id.index == first);
+        let single = self.open_chunk.pop_if(|last| last.id.index == first);
         let entries = match single {
             Some(entry) => Entries::one(entry),
-            None => self.open.drain(..).collect(),
+            None => self.open_chunk.drain(..).collect(),
         };
 
         self.chunks.push_back(Chunk {
             first,
             entries,
-            bytes: core::mem::take(&mut self.open_bytes),
+            bytes: core::mem::take(&mut self.open_chunk_bytes),
         });
     }
 
     /// The position of the chunk that contains `index`.
-    fn position(&self, index: Index) -> Option<usize> {
+    fn chunk_position(&self, index: Index) -> Option<usize> {
         // Fast path: the index is usually in one of the newest chunks.
         let count = self.chunks.len();
-        for at in (count.saturating_sub(NEAR)..count).rev() {
+        for at in (count.saturating_sub(LINEAR_SEARCH_CHUNKS)..count).rev() {
             let chunk = self.chunks.get(at)?;
             if chunk.first <= index {
                 return (index < chunk.end()).then_some(at);
@@ -153,7 +153,7 @@ impl LogCache {
         after.checked_sub(1)
     }
 
-    /// Returns the entries from `from` to `to`, as [`Log::slice`](crate::log::Log::slice)
+    /// Returns the entries from `from` to `to`, as [`Log::slice`](crate::log::MergedLog::slice)
     /// describes. If one chunk has all the entries, nothing is copied.
     #[inline]
     pub(crate) fn slice(
@@ -162,11 +162,11 @@ impl LogCache {
         to: Index,
         bytes_max: usize,
     ) -> Option<(Entries, usize)> {
-        self.close();
+        self.seal_open_chunk();
 
         // Fast path: the slice is usually the newest chunk.
         let newest = self.chunks.back()?;
-        if newest.fits(from, to, bytes_max) {
+        if newest.is_start_of_slice(from, to, bytes_max) {
             return Some((newest.entries.clone(), newest.bytes));
         }
 
@@ -180,16 +180,16 @@ impl LogCache {
         let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
         if let Some(before) = before
             && before.end() > to
-            && before.fits(from, to, bytes_max)
+            && before.is_start_of_slice(from, to, bytes_max)
         {
             return Some((before.entries.clone(), before.bytes));
         }
 
         let combined;
-        let chunk = match self.single_chunk(from, to, bytes_max) {
+        let chunk = match self.exact_chunk(from, to, bytes_max) {
             Some(chunk) => chunk,
             None => {
-                combined = self.combine(from, to, bytes_max)?;
+                combined = self.combine_chunks(from, to, bytes_max)?;
                 &combined
             }
         };
@@ -198,10 +198,10 @@ impl LogCache {
 
     /// The chunk that is exactly the requested slice, unless it is the newest one.
     #[inline(never)]
-    fn single_chunk(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
-        let at = self.position(from)?;
+    fn exact_chunk(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
+        let at = self.chunk_position(from)?;
         let chunk = self.chunks.get(at)?;
-        if !chunk.fits(from, to, bytes_max) {
+        if !chunk.is_start_of_slice(from, to, bytes_max) {
             return None;
         }
 
@@ -217,11 +217,11 @@ impl LogCache {
 
     /// Creates a slice from parts of one or more chunks.
     #[inline(never)]
-    fn combine(&self, from: Index, to: Index, bytes_max: usize) -> Option<Chunk> {
+    fn combine_chunks(&self, from: Index, to: Index, bytes_max: usize) -> Option<Chunk> {
         if from > to {
             return None;
         }
-        let at = self.position(from)?;
+        let at = self.chunk_position(from)?;
         let chunk = self.chunks.get(at)?;
 
         let mut bytes = 0;
@@ -267,14 +267,14 @@ impl LogCache {
     }
 
     pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
-        if let Some(at) = self.position(index) {
+        if let Some(at) = self.chunk_position(index) {
             let chunk = self.chunks.get(at)?;
             return chunk.entries.get(chunk.count_before(index));
         }
 
         // The entry may not belong to a chunk yet.
-        let nth = index.0.checked_sub(self.open.first()?.id.index.0)?;
-        self.open.get(usize::try_from(nth).ok()?)
+        let nth = index.0.checked_sub(self.open_chunk.first()?.id.index.0)?;
+        self.open_chunk.get(usize::try_from(nth).ok()?)
     }
 
     /// The size of the entries after `index`.
@@ -283,19 +283,22 @@ impl LogCache {
         for chunk in self.chunks.iter().rev() {
             if chunk.first <= index {
                 let after = chunk.entries.get(chunk.count_before(index.next())..);
-                bytes += bytes_of(after.unwrap_or_default());
+                bytes += total_bytes(after.unwrap_or_default());
                 break;
             }
             bytes += chunk.bytes;
         }
 
-        let open = self.open.iter().filter(|entry| entry.id.index > index);
+        let open = self
+            .open_chunk
+            .iter()
+            .filter(|entry| entry.id.index > index);
         bytes + open.map(Entry::len_bytes).sum::<usize>()
     }
 
     /// Removes the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: Index) {
-        self.close();
+        self.seal_open_chunk();
 
         // First remove the chunks that lie completely after the index.
         while let Some(chunk) = self.chunks.back()
@@ -308,7 +311,7 @@ impl LogCache {
         // The index may be in the middle of the last remaining chunk.
         if let Some(chunk) = self.chunks.back_mut() {
             let kept = chunk.count_before(from);
-            let removed = bytes_of(chunk.entries.get(kept..).unwrap_or_default());
+            let removed = total_bytes(chunk.entries.get(kept..).unwrap_or_default());
             chunk.entries = core::mem::take(&mut chunk.entries).take(kept);
             chunk.bytes -= removed;
             self.bytes -= removed;
@@ -317,17 +320,17 @@ impl LogCache {
 
     /// Removes the entries up to `up_to`.
     pub(crate) fn compact(&mut self, up_to: Index) {
-        self.trim(up_to, 0);
+        self.evict(up_to, 0);
     }
 
     /// Evicts the oldest entries until the rest has at most `bytes_max` bytes. Keeps everything
     /// after `up_to`.
-    pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
+    pub(crate) fn evict(&mut self, up_to: Index, bytes_max: usize) {
         if self.bytes <= bytes_max {
             return;
         }
 
-        self.close();
+        self.seal_open_chunk();
         while self.bytes > bytes_max
             && let Some(oldest) = self.chunks.front_mut()
             && oldest.first <= up_to
@@ -348,7 +351,7 @@ impl LogCache {
                 remove
             });
             let count = removed.count();
-            self.bytes -= oldest.skip(count);
+            self.bytes -= oldest.remove_first(count);
 
             // The rest of this chunk has to stay, and so do all later ones.
             if !oldest.entries.is_empty() {
@@ -360,7 +363,7 @@ impl LogCache {
 
     fn iter(&self) -> impl Iterator<Item = &Entry> {
         let closed = self.chunks.iter().flat_map(|chunk| &chunk.entries);
-        closed.chain(&self.open)
+        closed.chain(&self.open_chunk)
     }
 }
 
@@ -405,51 +408,51 @@ mod tests {
 
     /// A slice of one chunk shares its memory. A slice of several chunks is a copy.
     #[test]
-    fn a_chunk_is_shared() {
-        let mut tail = LogCache::default();
-        (1..=3).for_each(|index| tail.push(entry(index)));
-        let (chunk, _) = tail.slice(Index(1), Index(3), usize::MAX).unwrap();
-        let (again, _) = tail.slice(Index(1), Index(9), usize::MAX).unwrap();
-        let (part, _) = tail.slice(Index(2), Index(3), usize::MAX).unwrap();
+    fn slices_of_one_chunk_share_its_memory() {
+        let mut cache = LogCache::default();
+        (1..=3).for_each(|index| cache.push(entry(index)));
+        let (chunk, _) = cache.slice(Index(1), Index(3), usize::MAX).unwrap();
+        let (again, _) = cache.slice(Index(1), Index(9), usize::MAX).unwrap();
+        let (part, _) = cache.slice(Index(2), Index(3), usize::MAX).unwrap();
         assert_eq!(chunk.as_ptr(), again.as_ptr());
         assert_eq!(chunk.get(1..).unwrap().as_ptr(), part.as_ptr());
-        tail.push(entry(4));
-        let (all, _) = tail.slice(Index(1), Index(4), usize::MAX).unwrap();
+        cache.push(entry(4));
+        let (all, _) = cache.slice(Index(1), Index(4), usize::MAX).unwrap();
         assert_eq!(all.len(), 4);
         assert_ne!(all.as_ptr(), chunk.as_ptr());
     }
 
     #[test]
-    fn a_chunk_is_closed_when_it_is_large() {
-        let mut tail = LogCache::default();
+    fn open_chunk_is_sealed_at_the_size_limit() {
+        let mut cache = LogCache::default();
         let large = |index| Entry {
             id: LogId::new(index, 1),
             payload: Payload::Command(Bytes::from(vec![0; CHUNK_BYTES_MAX / 2])),
         };
-        (1..=3).for_each(|index| tail.push(large(index)));
-        assert_eq!(tail.chunks.len(), 2);
-        let (first, bytes) = tail.slice(Index(1), Index(3), CHUNK_BYTES_MAX).unwrap();
+        (1..=3).for_each(|index| cache.push(large(index)));
+        assert_eq!(cache.chunks.len(), 2);
+        let (first, bytes) = cache.slice(Index(1), Index(3), CHUNK_BYTES_MAX).unwrap();
         assert_eq!((first.len(), bytes), (1, CHUNK_BYTES_MAX / 2 + 32));
     }
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum CacheOp {
         Push,
         Extend(usize),
         Truncate(u64),
-        CutFront(u64),
-        Trim(u64, usize),
+        Compact(u64),
+        Evict(u64, usize),
         Slice(u64, u64, usize),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = CacheOp> {
         prop_oneof![
-            4 => Just(Step::Push),
-            4 => (0usize..20).prop_map(Step::Extend),
-            1 => (1u64..60).prop_map(Step::Truncate),
-            1 => (0u64..60).prop_map(Step::CutFront),
-            2 => (0u64..60, 0usize..2000).prop_map(|(up_to, bytes)| Step::Trim(up_to, bytes)),
-            6 => (0u64..60, 0u64..60, 0usize..1000).prop_map(|(from, to, bytes)| Step::Slice(from, to, bytes)),
+            4 => Just(CacheOp::Push),
+            4 => (0usize..20).prop_map(CacheOp::Extend),
+            1 => (1u64..60).prop_map(CacheOp::Truncate),
+            1 => (0u64..60).prop_map(CacheOp::Compact),
+            2 => (0u64..60, 0usize..2000).prop_map(|(up_to, bytes)| CacheOp::Evict(up_to, bytes)),
+            6 => (0u64..60, 0u64..60, 0usize..1000).prop_map(|(from, to, bytes)| CacheOp::Slice(from, to, bytes)),
         ]
     }
 
@@ -457,41 +460,41 @@ mod tests {
         /// Compares the cache with a plain list.
         #[test]
         #[ignore = "slow; use cargo xtask test"]
-        fn as_a_plain_list(steps in prop::collection::vec(step(), 0..60)) {
-            let mut tail = LogCache::default();
+        fn cache_behaves_like_a_list_of_entries(steps in prop::collection::vec(step(), 0..60)) {
+            let mut cache = LogCache::default();
             let mut list: Vec<Entry> = Vec::new();
             let mut next = 1;
             for step in steps {
                 match step {
-                    Step::Push => {
+                    CacheOp::Push => {
                         list.push(entry(next));
-                        tail.push(entry(next));
+                        cache.push(entry(next));
                         next += 1;
                     }
-                    Step::Extend(count) => {
+                    CacheOp::Extend(count) => {
                         let more: Vec<Entry> = (next..).take(count).map(entry).collect();
                         list.extend(more.iter().cloned());
-                        tail.extend(more.into());
+                        cache.extend(more.into());
                         next += count as u64;
                     }
-                    Step::Truncate(from) => {
+                    CacheOp::Truncate(from) => {
                         // Truncating entries that were already trimmed would leave a gap.
                         let from = from.max(list.first().map_or(next, |first| first.id.index.0));
                         list.retain(|entry| entry.id.index.0 < from);
-                        tail.truncate(Index(from));
+                        cache.truncate(Index(from));
                         next = next.min(from);
                     }
-                    Step::CutFront(up_to) => {
+                    CacheOp::Compact(up_to) => {
                         list.retain(|entry| entry.id.index.0 > up_to);
-                        tail.compact(Index(up_to));
+                        cache.compact(Index(up_to));
                     }
-                    Step::Trim(up_to, bytes_max) => {
-                        while bytes_of(&list) > bytes_max && list.first().is_some_and(|first| first.id.index.0 <= up_to) {
+                    CacheOp::Evict(up_to, bytes_max) => {
+                        while total_bytes(&list) > bytes_max && list.first().is_some_and(|first| first.id.index.0 <= up_to) {
                             list.remove(0);
                         }
-                        tail.trim(Index(up_to), bytes_max);
+                        cache.evict(Index(up_to), bytes_max);
                     }
-                    Step::Slice(from, to, bytes_max) => {
+                    CacheOp::Slice(from, to, bytes_max) => {
                         let mut bytes = 0;
                         let expected: Vec<Entry> = list.iter().skip_while(|entry| entry.id.index.0 < from)
                             .take_while(|entry| {
@@ -501,20 +504,20 @@ mod tests {
                             .cloned().collect();
                         let held = list.first().is_some_and(|first| first.id.index.0 <= from);
                         let expected = (held && !expected.is_empty()).then(|| {
-                            let bytes = bytes_of(&expected);
+                            let bytes = total_bytes(&expected);
                             (Entries::from(expected), bytes)
                         });
-                        prop_assert_eq!(tail.slice(Index(from), Index(to), bytes_max), expected);
+                        prop_assert_eq!(cache.slice(Index(from), Index(to), bytes_max), expected);
                     }
                 }
-                prop_assert!(tail.iter().eq(&list));
-                prop_assert_eq!(tail.bytes(), bytes_of(&list));
+                prop_assert!(cache.iter().eq(&list));
+                prop_assert_eq!(cache.bytes(), total_bytes(&list));
                 for index in 0..next + 2 {
                     let expected = list.iter().find(|entry| entry.id.index.0 == index);
-                    prop_assert_eq!(tail.get(Index(index)), expected);
+                    prop_assert_eq!(cache.get(Index(index)), expected);
                     let after = list.iter().filter(|entry| entry.id.index.0 > index);
                     let after: usize = after.map(Entry::len_bytes).sum();
-                    prop_assert_eq!(tail.bytes_after(Index(index)), after);
+                    prop_assert_eq!(cache.bytes_after(Index(index)), after);
                 }
             }
         }

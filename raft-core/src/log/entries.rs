@@ -16,17 +16,17 @@ use crate::log::entry::Entry;
 // The type is only two words large, because every envelope contains it.
 #[derive(Clone)]
 pub struct Entries {
-    all: Option<Arc<Memory>>,
+    shared: Option<Arc<SharedEntries>>,
     /// The range of the shared entries that belongs to this list.
-    part: Part,
+    range: PackedRange,
 }
 
 /// The start and the end of a range, packed into one word. That keeps `Entries` at two words, which
 /// are passed in registers. With three, it would go through memory, which was measurably slower.
 #[derive(Clone, Copy)]
-struct Part(u64);
+struct PackedRange(u64);
 
-impl Part {
+impl PackedRange {
     const NONE: Self = Self::new(0, 0);
 
     const fn new(start: u32, end: u32) -> Self {
@@ -44,12 +44,12 @@ impl Part {
 
 /// The entries that several lists share. A single entry, the most common case, needs no separate
 /// allocation.
-enum Memory {
+enum SharedEntries {
     One(Entry),
     Many(Box<[Entry]>),
 }
 
-impl Memory {
+impl SharedEntries {
     fn entries(&self) -> &[Entry] {
         match self {
             Self::One(entry) => core::slice::from_ref(entry),
@@ -61,17 +61,17 @@ impl Memory {
 impl Entries {
     /// The empty list.
     pub const NONE: Self = Self {
-        all: None,
-        part: Part::NONE,
+        shared: None,
+        range: PackedRange::NONE,
     };
 
     /// Removes the first `count` entries.
     #[must_use]
     pub fn skip(mut self, count: usize) -> Self {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let start = self.part.start();
-        let end = self.part.end();
-        self.part = Part::new(end.min(start.saturating_add(count)), end);
+        let start = self.range.start();
+        let end = self.range.end();
+        self.range = PackedRange::new(end.min(start.saturating_add(count)), end);
         self
     }
 
@@ -79,26 +79,26 @@ impl Entries {
     #[must_use]
     pub fn take(mut self, count: usize) -> Self {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let start = self.part.start();
-        let end = self.part.end();
-        self.part = Part::new(start, end.min(start.saturating_add(count)));
+        let start = self.range.start();
+        let end = self.range.end();
+        self.range = PackedRange::new(start, end.min(start.saturating_add(count)));
         self
     }
 
     pub(crate) fn one(entry: Entry) -> Self {
         Self {
-            all: Some(Arc::new(Memory::One(entry))),
-            part: Part::new(0, 1),
+            shared: Some(Arc::new(SharedEntries::One(entry))),
+            range: PackedRange::new(0, 1),
         }
     }
 
     /// Returns the number of entries like `len`, but without looking at the entries.
     #[inline]
     pub(crate) fn count(&self) -> usize {
-        self.part.end().saturating_sub(self.part.start()) as usize
+        self.range.end().saturating_sub(self.range.start()) as usize
     }
 
-    fn of(mut entries: Vec<Entry>) -> Self {
+    fn from_vec(mut entries: Vec<Entry>) -> Self {
         // A single entry does not need a list.
         if entries.len() <= 1 {
             return entries.pop().map_or(Self::NONE, Self::one);
@@ -107,8 +107,8 @@ impl Entries {
         // 2^32 entries would need more than 200 GB of memory.
         let end = u32::try_from(entries.len()).expect("fewer than 2^32 entries");
         Self {
-            all: Some(Arc::new(Memory::Many(entries.into_boxed_slice()))),
-            part: Part::new(0, end),
+            shared: Some(Arc::new(SharedEntries::Many(entries.into_boxed_slice()))),
+            range: PackedRange::new(0, end),
         }
     }
 }
@@ -118,9 +118,9 @@ impl Deref for Entries {
 
     #[inline]
     fn deref(&self) -> &[Entry] {
-        let part = self.part.start() as usize..self.part.end() as usize;
-        match &self.all {
-            Some(all) => all.entries().get(part).unwrap_or_default(),
+        let range = self.range.start() as usize..self.range.end() as usize;
+        match &self.shared {
+            Some(shared) => shared.entries().get(range).unwrap_or_default(),
             None => &[],
         }
     }
@@ -134,13 +134,13 @@ impl Default for Entries {
 
 impl From<Vec<Entry>> for Entries {
     fn from(entries: Vec<Entry>) -> Self {
-        Self::of(entries)
+        Self::from_vec(entries)
     }
 }
 
 impl FromIterator<Entry> for Entries {
     fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        Self::of(entries.into_iter().collect())
+        Self::from_vec(entries.into_iter().collect())
     }
 }
 
@@ -171,8 +171,8 @@ impl Iterator for EntriesIntoIter {
 
     fn next(&mut self) -> Option<Entry> {
         let entry = self.0.first().cloned()?;
-        let part = self.0.part;
-        self.0.part = Part::new(part.start() + 1, part.end());
+        let range = self.0.range;
+        self.0.range = PackedRange::new(range.start() + 1, range.end());
         Some(entry)
     }
 

@@ -13,7 +13,7 @@
 pub(crate) mod cache;
 pub(crate) mod entries;
 pub(crate) mod entry;
-pub(crate) mod sizes;
+pub(crate) mod entry_sizes;
 
 use alloc::vec::Vec;
 
@@ -33,7 +33,7 @@ pub(crate) struct Log {
     last: LogId,
     /// The first index and the term of each run of entries with equal terms, in ascending order.
     /// They cover all entries after the base.
-    runs: Vec<(Index, Term)>,
+    term_runs: Vec<(Index, Term)>,
     /// The first known entry of each of the last terms that this process has compacted.
     compacted_terms: Vec<LogId>,
     /// The newest entries, up to `last`.
@@ -46,7 +46,7 @@ impl Log {
         Self {
             base,
             last: base,
-            runs: Vec::new(),
+            term_runs: Vec::new(),
             compacted_terms: Vec::new(),
             cache: LogCache::default(),
         }
@@ -58,7 +58,7 @@ impl Log {
     /// before it.
     pub(crate) fn from_runs(
         base: LogId,
-        runs: Vec<(Index, Term)>,
+        term_runs: Vec<(Index, Term)>,
         last: Index,
     ) -> Result<Self, (Index, Index)> {
         if last < base.index {
@@ -67,7 +67,7 @@ impl Log {
 
         // The first entry of the previous run.
         let mut before = base;
-        for (position, &(first, term)) in runs.iter().enumerate() {
+        for (position, &(first, term)) in term_runs.iter().enumerate() {
             // The first run starts right after the base. It may continue the base's term.
             let follows = if position == 0 {
                 first == base.index.next() && term >= before.term
@@ -81,7 +81,7 @@ impl Log {
         }
 
         // Entries without a run would have no known term.
-        if runs.is_empty() && last != base.index {
+        if term_runs.is_empty() && last != base.index {
             return Err((last, base.index));
         }
 
@@ -91,7 +91,7 @@ impl Log {
                 index: last,
                 term: before.term,
             },
-            runs,
+            term_runs,
             compacted_terms: Vec::new(),
             cache: LogCache::default(),
         })
@@ -129,14 +129,14 @@ impl Log {
         }
 
         // Most other lookups are for entries of the current term.
-        if let Some(&(first, term)) = self.runs.last()
+        if let Some(&(first, term)) = self.term_runs.last()
             && first <= index
         {
             return Some(term);
         }
 
-        let position = self.runs.partition_point(|&(first, _)| first <= index);
-        self.runs
+        let position = self.term_runs.partition_point(|&(first, _)| first <= index);
+        self.term_runs
             .get(position.checked_sub(1)?)
             .map(|&(_, term)| term)
     }
@@ -150,20 +150,23 @@ impl Log {
     ///
     /// After a conflict, no later entry can be in both logs. So the follower suggests this entry,
     /// and the leader continues its search there (paper §5.3).
-    pub(crate) fn last_at_or_below(&self, index: Index, term: Term) -> LogId {
+    pub(crate) fn last_possible_match(&self, index: Index, term: Term) -> LogId {
         // A follower's log may be shorter than the leader's.
         let index = index.min(self.last.index);
         let position = self
-            .runs
+            .term_runs
             .partition_point(|&(first, run)| first <= index && run <= term);
 
         // All entries of this log are too new. The logs can only match up to the base.
-        let Some(&(_, run_term)) = position.checked_sub(1).and_then(|at| self.runs.get(at)) else {
+        let Some(&(_, run_term)) = position
+            .checked_sub(1)
+            .and_then(|at| self.term_runs.get(at))
+        else {
             return self.base;
         };
 
         let run_end = self
-            .runs
+            .term_runs
             .get(position)
             .map_or(self.last.index, |&(next, _)| next.previous());
         LogId {
@@ -173,16 +176,18 @@ impl Log {
     }
 
     pub(crate) fn append(&mut self, entry: Entry) {
-        self.extend_runs(entry.id);
+        self.extend_term_runs(entry.id);
         self.cache.push(entry);
     }
 
     pub(crate) fn append_all(&mut self, entries: Entries) {
-        entries.iter().for_each(|entry| self.extend_runs(entry.id));
+        entries
+            .iter()
+            .for_each(|entry| self.extend_term_runs(entry.id));
         self.cache.extend(entries);
     }
 
-    fn extend_runs(&mut self, id: LogId) {
+    fn extend_term_runs(&mut self, id: LogId) {
         let last = self.last;
         assert!(
             id.index == last.index.next(),
@@ -191,8 +196,8 @@ impl Log {
         assert!(id.term >= last.term, "terms decrease from {last} to {id}");
 
         // A leader usually appends many entries in its term. They need no further memory here.
-        if id.term != last.term || self.runs.is_empty() {
-            self.runs.push((id.index, id.term));
+        if id.term != last.term || self.term_runs.is_empty() {
+            self.term_runs.push((id.index, id.term));
         }
         self.last = id;
     }
@@ -205,13 +210,20 @@ impl Log {
         );
 
         self.cache.truncate(from);
-        while self.runs.last().is_some_and(|&(first, _)| first >= from) {
-            self.runs.pop();
+        while self
+            .term_runs
+            .last()
+            .is_some_and(|&(first, _)| first >= from)
+        {
+            self.term_runs.pop();
         }
 
         self.last = LogId {
             index: self.last.index.min(from.previous()),
-            term: self.runs.last().map_or(self.base.term, |&(_, term)| term),
+            term: self
+                .term_runs
+                .last()
+                .map_or(self.base.term, |&(_, term)| term),
         };
     }
 
@@ -221,22 +233,22 @@ impl Log {
             return;
         };
 
-        let passed = self.runs.partition_point(|&(first, _)| first <= up_to);
-        self.remember_terms(passed);
-        self.runs.drain(..passed.saturating_sub(1));
+        let passed = self.term_runs.partition_point(|&(first, _)| first <= up_to);
+        self.remember_compacted_terms(passed);
+        self.term_runs.drain(..passed.saturating_sub(1));
 
         // The run that contains `up_to` may continue after it.
         let next_run = self
-            .runs
+            .term_runs
             .get(1)
             .map_or(self.last.index.next(), |&(first, _)| first);
-        if let Some((first, _)) = self.runs.first_mut()
+        if let Some((first, _)) = self.term_runs.first_mut()
             && *first <= up_to
         {
             if next_run > up_to.next() {
                 *first = up_to.next();
             } else {
-                self.runs.remove(0);
+                self.term_runs.remove(0);
             }
         }
 
@@ -245,9 +257,9 @@ impl Log {
     }
 
     /// Remembers the first entries of the first `count` runs, which are about to be compacted.
-    fn remember_terms(&mut self, count: usize) {
+    fn remember_compacted_terms(&mut self, count: usize) {
         let terms = &mut self.compacted_terms;
-        let runs = self.runs.iter().take(count);
+        let runs = self.term_runs.iter().take(count);
         terms.extend(runs.map(|&(index, term)| LogId { index, term }));
         terms.dedup_by_key(|first| first.term);
         terms.drain(..terms.len().saturating_sub(COMPACTED_TERMS_MAX));
@@ -286,7 +298,7 @@ impl Log {
 
     /// Whether the entries from `first` on have at most `bytes_max` bytes. Entries that are not in
     /// memory do not count.
-    pub(crate) fn fits(&self, first: Index, bytes_max: usize) -> bool {
+    pub(crate) fn suffix_fits_in(&self, first: Index, bytes_max: usize) -> bool {
         let mut bytes = 0;
         let mut index = first;
         while index <= self.last().index {
@@ -308,8 +320,8 @@ impl Log {
 
     /// Evicts the oldest entries from the cache until the rest has at most `bytes_max` bytes. Keeps
     /// everything after `up_to`.
-    pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
-        self.cache.trim(up_to, bytes_max);
+    pub(crate) fn evict_from_cache(&mut self, up_to: Index, bytes_max: usize) {
+        self.cache.evict(up_to, bytes_max);
     }
 }
 
@@ -333,7 +345,7 @@ mod tests {
 
     /// After a conflict, the follower's hint is the last entry that the leader may have.
     #[test]
-    fn conflict_search() {
+    fn conflict_hint_is_the_last_entry_that_may_match() {
         let log = log(&[3, 3, 4, 4, 4]);
         for (index, term, expected) in [
             (5, 9, (5, 4)),
@@ -344,21 +356,21 @@ mod tests {
             (1, 3, (1, 3)),
         ] {
             assert_eq!(
-                log.last_at_or_below(Index(index), Term(term)),
+                log.last_possible_match(Index(index), Term(term)),
                 LogId::new(expected.0, expected.1)
             );
         }
     }
 
     #[test]
-    fn runs_that_do_not_add_up_are_refused() {
+    fn inconsistent_term_runs_are_rejected() {
         let base = LogId::new(10, 3);
         let run = |first, term| (Index(first), Term(term));
-        let good = Log::from_runs(base, vec![run(11, 3), run(13, 5)], Index(14)).unwrap();
-        assert_eq!(good.last(), LogId::new(14, 5));
-        assert_eq!(good.term_at(Index(12)), Some(Term(3)));
-        assert_eq!(good.term_at(Index(10)), Some(Term(3)));
-        assert_eq!(good.term_at(Index(9)), None);
+        let valid = Log::from_runs(base, vec![run(11, 3), run(13, 5)], Index(14)).unwrap();
+        assert_eq!(valid.last(), LogId::new(14, 5));
+        assert_eq!(valid.term_at(Index(12)), Some(Term(3)));
+        assert_eq!(valid.term_at(Index(10)), Some(Term(3)));
+        assert_eq!(valid.term_at(Index(9)), None);
 
         for (runs, last) in [
             (vec![run(12, 3)], 14),
@@ -374,10 +386,10 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_is_limited_and_keeps_newer_entries() {
+    fn cache_eviction_keeps_newer_entries_and_all_terms() {
         let mut log = log(&[1; 10]);
         let each = 1 + Entry::OVERHEAD_BYTES;
-        log.trim(Index(4), 2 * each);
+        log.evict_from_cache(Index(4), 2 * each);
         assert_eq!(
             log.slice(Index(4), Index(10), usize::MAX),
             None,
@@ -408,7 +420,7 @@ mod tests {
     proptest! {
         /// Compares the log with a plain list of terms.
         #[test]
-        fn as_a_plain_list(
+        fn log_behaves_like_a_list_of_terms(
             mut terms in prop::collection::vec(1u64..5, 0..12), front in 0u64..13,
             cut in 1u64..14, index in 0u64..14, term in 0u64..6, more in prop::collection::vec(5u64..7, 0..3),
         ) {
@@ -427,8 +439,8 @@ mod tests {
             view.compact(Index(front));
             let term_of = |i: u64| if i == 0 { 0 } else { terms[i as usize - 1] };
             prop_assert_eq!(view.base(), LogId::new(front, term_of(front)));
-            let rebuilt = Log::from_runs(view.base(), view.runs.clone(), view.last.index);
-            prop_assert_eq!(rebuilt.map(|log| (log.runs, log.last)), Ok((view.runs.clone(), view.last)), "runs add up");
+            let rebuilt = Log::from_runs(view.base(), view.term_runs.clone(), view.last.index);
+            prop_assert_eq!(rebuilt.map(|log| (log.term_runs, log.last)), Ok((view.term_runs.clone(), view.last)), "runs add up");
             let kept = terms.len() as u64 - front;
             prop_assert_eq!(view.slice(Index(front + 1), view.last.index, usize::MAX).map_or(0, |(kept, _)| kept.len()) as u64, kept);
             prop_assert_eq!(view.last(), LogId::new(terms.len() as u64, terms.last().copied().unwrap_or(0)));
@@ -438,7 +450,7 @@ mod tests {
             }
             let best = (front + 1..=terms.len() as u64).rev().find(|&i| i <= index && terms[i as usize - 1] <= term);
             let expected = best.map_or(view.base(), |i| LogId::new(i, terms[i as usize - 1]));
-            prop_assert_eq!(view.last_at_or_below(Index(index), Term(term)), expected);
+            prop_assert_eq!(view.last_possible_match(Index(index), Term(term)), expected);
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::effect::{Effect, Event, Outcome, ProposalId};
 use crate::error::ChangeError;
 use crate::invariants;
 use crate::log::entry::{Entry, Payload};
-use crate::membership::promotion::CatchUp;
+use crate::membership::promotion::CatchUpRound;
 use crate::membership::quorum;
-use crate::membership::{Member, Membership, MembershipParts, forget_oldest};
+use crate::membership::{Member, Membership, MembershipParts, limit_removed_nodes};
 use crate::raft::Raft;
 use crate::replication::progress::Progress;
 use crate::role::Role;
@@ -116,7 +116,7 @@ impl MembershipChange {
         // Between two steps, the parts may be invalid: the old incarnation of a node may be gone,
         // and the new one not there yet.
         for step in self.steps {
-            parts.apply(step)?;
+            parts.apply_step(step)?;
         }
 
         Membership::from_parts(parts).map_err(ChangeError::Membership)
@@ -124,7 +124,7 @@ impl MembershipChange {
 }
 
 impl MembershipParts {
-    fn apply(&mut self, step: ChangeStep) -> Result<(), ChangeError> {
+    fn apply_step(&mut self, step: ChangeStep) -> Result<(), ChangeError> {
         match step {
             ChangeStep::Add {
                 member,
@@ -134,11 +134,13 @@ impl MembershipParts {
             } => {
                 match self.members.iter().find(|(node, _)| *node == member.node) {
                     // A client may repeat a request that was successful.
-                    Some((_, found)) if found.incarnation == member.incarnation => return Ok(()),
-                    Some((node, found)) => {
+                    Some((_, existing)) if existing.incarnation == member.incarnation => {
+                        return Ok(());
+                    }
+                    Some((node, existing)) => {
                         return Err(ChangeError::NodeTaken(MemberId {
                             node: *node,
-                            incarnation: found.incarnation,
+                            incarnation: existing.incarnation,
                         }));
                     }
                     None => {}
@@ -152,17 +154,17 @@ impl MembershipParts {
             }
             ChangeStep::Remove(member) => {
                 // Another incarnation with this node id must stay.
-                if self.find(member).is_ok() {
+                if self.member_mut(member).is_ok() {
                     self.members.retain(|(node, _)| *node != member.node);
                     self.voters.retain(|node| *node != member.node);
                     self.removed.push(member.node);
-                    forget_oldest(&mut self.removed);
+                    limit_removed_nodes(&mut self.removed);
                 }
             }
             ChangeStep::Role(member, role) => self.set_role(member, role)?,
             // Addresses do not affect majorities, but all nodes learn them from the log.
-            ChangeStep::Context(member, context) => self.find(member)?.context = context,
-            ChangeStep::Priority(member, priority) => self.find(member)?.priority = priority,
+            ChangeStep::Context(member, context) => self.member_mut(member)?.context = context,
+            ChangeStep::Priority(member, priority) => self.member_mut(member)?.priority = priority,
         }
         Ok(())
     }
@@ -175,7 +177,7 @@ impl MembershipParts {
             role => role,
         };
 
-        self.find(id)?.promote = role == MemberRole::Promotable;
+        self.member_mut(id)?.promote = role == MemberRole::Promotable;
         self.voters.retain(|node| *node != id.node);
         if role == MemberRole::Voter {
             self.voters.push(id.node);
@@ -183,7 +185,7 @@ impl MembershipParts {
         Ok(())
     }
 
-    fn find(&mut self, id: MemberId) -> Result<&mut Member, ChangeError> {
+    fn member_mut(&mut self, id: MemberId) -> Result<&mut Member, ChangeError> {
         self.members
             .iter_mut()
             .find(|(node, member)| *node == id.node && member.incarnation == id.incarnation)
@@ -194,7 +196,7 @@ impl MembershipParts {
 
 /// A membership change that this leader has accepted, and not completed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct OpenChange {
+pub(crate) struct PendingChange {
     pub(crate) number: u64,
     /// The newest log entry of the change: the joint configuration, or the final one.
     at: LogId,
@@ -224,10 +226,10 @@ impl Raft {
             raft.check_may_change(expect)?;
             let next = raft.next_membership(change)?;
 
-            let number = raft.next_number();
+            let number = raft.next_sequence_number();
             let at = raft.append_membership(next);
-            if let Some(leadership) = raft.leadership() {
-                leadership.change = Some(OpenChange { number, at });
+            if let Some(leadership) = raft.leadership_mut() {
+                leadership.pending_change = Some(PendingChange { number, at });
             }
 
             Ok(ProposalId {
@@ -328,7 +330,7 @@ impl Raft {
 
     /// Appends a membership on the leader. It is in force at once (thesis §4.1).
     pub(crate) fn append_membership(&mut self, membership: Membership) -> LogId {
-        invariants::check_change(self);
+        invariants::check_may_append_membership(self);
 
         let id = LogId {
             index: self.log.last().index.next(),
@@ -343,16 +345,16 @@ impl Raft {
             id,
             payload: Payload::Membership(membership),
         });
-        self.adopt_membership();
+        self.sync_peers_with_membership();
 
         // CheckQuorum counts the new voters from now on. They get a full timeout to respond.
         let now = self.now;
         for voter in new_voters {
             if let Some(peer) = self
-                .leadership()
+                .leadership_mut()
                 .and_then(|leadership| leadership.peers.get_mut(&voter.node))
             {
-                peer.heard_at = now;
+                peer.last_response_at = now;
             }
         }
 
@@ -363,7 +365,7 @@ impl Raft {
 
     /// Adds and removes the leader's replication progress and catch-up rounds to match the
     /// membership in force. Nodes that have left it receive nothing more (`removed_members.rs`).
-    pub(crate) fn adopt_membership(&mut self) {
+    pub(crate) fn sync_peers_with_membership(&mut self) {
         let me = self.me();
         let now = self.now;
         let last = self.log.last().index;
@@ -376,31 +378,31 @@ impl Raft {
             .peers
             .retain(|_, peer| membership.contains(peer.member));
         for (id, _) in membership.members().filter(|&(id, _)| id != me) {
-            let known = leadership.peers.get(&id.node);
+            let existing = leadership.peers.get(&id.node);
             // A new member starts without any known entries, even if its id was used before.
-            if known.is_none_or(|peer| peer.member != id) {
+            if existing.is_none_or(|peer| peer.member != id) {
                 let progress = Progress::new(id, last, now);
                 leadership.peers.insert(id.node, progress);
                 // A new incarnation starts with an empty log.
-                leadership.catching_up.remove(&id.node);
+                leadership.catch_up_rounds.remove(&id.node);
             }
         }
 
         let is_promotable = |node| membership.member(node).is_some_and(|member| member.promote);
         leadership
-            .catching_up
+            .catch_up_rounds
             .retain(|&node, _| is_promotable(node));
         // A new leader continues the promotions of its predecessor.
         for (&node, member) in membership.member_map().iter() {
             if member.promote && node != me.node {
-                let begin = || CatchUp::begin(last, now);
-                leadership.catching_up.entry(node).or_insert_with(begin);
+                let begin = || CatchUpRound::begin(last, now);
+                leadership.catch_up_rounds.entry(node).or_insert_with(begin);
             }
         }
     }
 
     /// Takes the next step of a membership change, when the commit index has advanced.
-    pub(crate) fn continue_change(&mut self) {
+    pub(crate) fn continue_membership_change(&mut self) {
         let commit = self.commit;
         let boot = self.identity.boot;
         let at = self.memberships.current_at();
@@ -430,8 +432,8 @@ impl Raft {
             let left_at = self.append_membership(next);
             // The change is complete when this second entry is committed.
             if let Some(change) = self
-                .leadership()
-                .and_then(|leadership| leadership.change.as_mut())
+                .leadership_mut()
+                .and_then(|leadership| leadership.pending_change.as_mut())
             {
                 change.at = left_at;
             }
@@ -441,7 +443,7 @@ impl Raft {
         // Report the outcome only for the final membership. The joint configuration could still
         // have been truncated.
         if let Some(change) = leadership
-            .change
+            .pending_change
             .take_if(|change| change.at.index <= commit)
         {
             let number = change.number;
@@ -458,7 +460,7 @@ impl Raft {
     }
 
     /// Reports the memberships that were committed since the commit index was `before`.
-    pub(crate) fn note_committed_memberships(&mut self, before: Index) {
+    pub(crate) fn report_committed_memberships(&mut self, before: Index) {
         let committed = self.memberships.committed_since(before, self.commit);
         if committed.is_empty() {
             return;

@@ -21,7 +21,7 @@ impl MembershipLog {
     pub(crate) fn new(entries: Vec<(LogId, Membership)>) -> Self {
         let mut log = Self {
             entries,
-            current: (LogId::ZERO, Membership::none()),
+            current: (LogId::ZERO, Membership::empty()),
         };
         log.update_current();
         log
@@ -30,7 +30,7 @@ impl MembershipLog {
     fn update_current(&mut self) {
         self.current = match self.entries.last() {
             Some(last) => last.clone(),
-            None => (LogId::ZERO, Membership::none()),
+            None => (LogId::ZERO, Membership::empty()),
         };
     }
 
@@ -52,7 +52,7 @@ impl MembershipLog {
     }
 
     /// Whether `id` belongs to a membership that may be in force.
-    pub(crate) fn may_hold(&self, id: MemberId, commit: Index) -> bool {
+    pub(crate) fn may_contain(&self, id: MemberId, commit: Index) -> bool {
         self.may_be_in_force(commit)
             .any(|(_, membership)| membership.contains(id))
     }
@@ -65,9 +65,9 @@ impl MembershipLog {
 
     /// The entry of the newest committed membership, if `id` belongs neither to it nor to a later
     /// one.
-    pub(crate) fn left_out_at(&self, id: MemberId, commit: Index) -> Option<LogId> {
+    pub(crate) fn excluded_at(&self, id: MemberId, commit: Index) -> Option<LogId> {
         let &(at, _) = self.in_force_at(commit)?;
-        (!self.may_hold(id, commit)).then_some(at)
+        (!self.may_contain(id, commit)).then_some(at)
     }
 
     /// The newest committed membership, and all later ones. Other nodes may have truncated the
@@ -78,7 +78,7 @@ impl MembershipLog {
     }
 
     /// The number of memberships after `commit`.
-    pub(crate) fn uncommitted(&self, commit: Index) -> usize {
+    pub(crate) fn uncommitted_count(&self, commit: Index) -> usize {
         if self.current.0.index <= commit {
             return 0;
         }
@@ -117,7 +117,7 @@ impl MembershipLog {
     /// Whether memberships before the current one are stored, which
     /// [`forget_before`](Self::forget_before) may remove.
     #[inline]
-    pub(crate) fn holds_older(&self) -> bool {
+    pub(crate) fn has_older_memberships(&self) -> bool {
         self.entries.len() > 1
     }
 

@@ -73,11 +73,11 @@ impl fmt::Debug for Member {
 /// Cloning is cheap, because clones share their data.
 #[doc(alias = "configuration", alias = "ConfState")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Membership(Arc<Lists>);
+pub struct Membership(Arc<MembershipData>);
 
 /// The content of a [`Membership`], which its clones share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Lists {
+struct MembershipData {
     members: SmallMap<NodeId, Member>,
     voters: Vec<NodeId>,
     outgoing: Vec<NodeId>,
@@ -165,7 +165,7 @@ impl Membership {
     pub const CONTEXT_BYTES_MAX: usize = 1024;
 
     /// The empty membership of a joining node that has not received one yet.
-    pub(crate) fn none() -> Self {
+    pub(crate) fn empty() -> Self {
         Self(Arc::default())
     }
 
@@ -213,7 +213,7 @@ impl Membership {
             return Err(MembershipError::NoVoter);
         }
 
-        let mut lists = Lists {
+        let mut data = MembershipData {
             priority_max: priority_max(&members),
             members,
             voters: parts.voters,
@@ -224,20 +224,20 @@ impl Membership {
         };
 
         // Sort the lists, so that memberships with the same content are equal.
-        lists.replaced.sort_unstable();
-        lists.voters.sort_unstable();
-        lists.outgoing.sort_unstable();
-        lists.demoted.sort_unstable();
-        let replaced: Vec<NodeId> = lists.replaced.iter().map(|id| id.node).collect();
+        data.replaced.sort_unstable();
+        data.voters.sort_unstable();
+        data.outgoing.sort_unstable();
+        data.demoted.sort_unstable();
+        let replaced: Vec<NodeId> = data.replaced.iter().map(|id| id.node).collect();
 
-        let membership = Self(Arc::new(lists));
-        membership.check_list(&replaced)?;
+        let membership = Self(Arc::new(data));
+        membership.check_node_list(&replaced)?;
         for list in [
             membership.voters(),
             membership.outgoing(),
             membership.demoted(),
         ] {
-            membership.check_list(list)?;
+            membership.check_node_list(list)?;
         }
 
         membership.check_roles()?;
@@ -248,19 +248,19 @@ impl Membership {
     /// The parts from which [`Membership::from_parts`] creates this membership again.
     #[must_use]
     pub fn to_parts(&self) -> MembershipParts {
-        let lists = &self.0;
+        let data = &self.0;
         MembershipParts {
-            members: lists.members.clone().into_iter().collect(),
-            voters: lists.voters.clone(),
-            outgoing: lists.outgoing.clone(),
-            demoted: lists.demoted.clone(),
-            replaced: lists.replaced.clone(),
-            removed: lists.removed.clone(),
+            members: data.members.clone().into_iter().collect(),
+            voters: data.voters.clone(),
+            outgoing: data.outgoing.clone(),
+            demoted: data.demoted.clone(),
+            replaced: data.replaced.clone(),
+            removed: data.removed.clone(),
         }
     }
 
     /// Checks that a sorted list contains only members, each once.
-    fn check_list(&self, list: &[NodeId]) -> Result<(), MembershipError> {
+    fn check_node_list(&self, list: &[NodeId]) -> Result<(), MembershipError> {
         // A node that occurs twice would count twice in a majority.
         if let Some(pair) = list.windows(2).find(|pair| pair.first() == pair.last()) {
             return Err(MembershipError::BadNode(
@@ -276,23 +276,23 @@ impl Membership {
 
     /// Checks that the lists do not contradict each other.
     fn check_roles(&self) -> Result<(), MembershipError> {
-        let lists = &self.0;
+        let data = &self.0;
 
         let is_promotable = |node: NodeId| self.member(node).is_some_and(|member| member.promote);
-        if let Some(&node) = lists.voters.iter().find(|&&node| is_promotable(node)) {
+        if let Some(&node) = data.voters.iter().find(|&&node| is_promotable(node)) {
             return Err(MembershipError::Contradiction(node));
         }
 
         // Only a voter that is leaving the voters can become a learner.
-        for node in &lists.demoted {
-            if lists.voters.contains(node) || !lists.outgoing.contains(node) {
+        for node in &data.demoted {
+            if data.voters.contains(node) || !data.outgoing.contains(node) {
                 return Err(MembershipError::Contradiction(*node));
             }
         }
 
         // A replaced voter's id must belong to another incarnation now.
-        for &id in &lists.replaced {
-            if self.contains(id) || lists.outgoing.contains(&id.node) {
+        for &id in &data.replaced {
+            if self.contains(id) || data.outgoing.contains(&id.node) {
                 return Err(MembershipError::Contradiction(id.node));
             }
         }
@@ -474,14 +474,14 @@ impl Membership {
 
         let mut removed = self.0.removed.clone();
         removed.extend(self.0.members.keys().filter(|node| leaves(node)));
-        forget_oldest(&mut removed);
+        limit_removed_nodes(&mut removed);
 
-        Self(Arc::new(Lists {
+        Self(Arc::new(MembershipData {
             priority_max: priority_max(&members),
             members,
             removed,
             voters: self.0.voters.clone(),
-            ..Lists::default()
+            ..MembershipData::default()
         }))
     }
 
@@ -511,7 +511,7 @@ impl Membership {
 }
 
 /// Drops the oldest removed nodes beyond [`Membership::REMOVED_MAX`].
-pub(crate) fn forget_oldest(removed: &mut Vec<NodeId>) {
+pub(crate) fn limit_removed_nodes(removed: &mut Vec<NodeId>) {
     removed.drain(..removed.len().saturating_sub(Membership::REMOVED_MAX));
 }
 

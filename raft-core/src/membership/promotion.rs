@@ -17,37 +17,37 @@ use crate::types::Index;
 
 /// A learner's current catch-up round (thesis §4.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct CatchUp {
+pub(crate) struct CatchUpRound {
     /// The index that the learner must reach to end the round.
-    target: Index,
+    target_index: Index,
     pub(crate) began_at: u64,
     /// Whether the learner's last round took less than an election timeout.
-    caught_up: bool,
+    is_caught_up: bool,
 }
 
-impl CatchUp {
+impl CatchUpRound {
     /// Starts the first round, for a leader whose log ends at `last`.
     pub(crate) const fn begin(last: Index, now: u64) -> Self {
         Self {
-            target: last,
+            target_index: last,
             began_at: now,
-            caught_up: false,
+            is_caught_up: false,
         }
     }
 
     /// Starts the next round if the learner's `match_index` has reached the target, and updates
     /// whether the learner has caught up. The leader's log ends at `last`.
-    fn note(&mut self, match_index: Index, last: Index, now: u64, timeout: u64) {
+    fn record_progress(&mut self, match_index: Index, last: Index, now: u64, timeout: u64) {
         let ticks = now - self.began_at;
-        if match_index >= self.target {
+        if match_index >= self.target_index {
             *self = Self {
-                target: last,
+                target_index: last,
                 began_at: now,
-                caught_up: ticks < timeout,
+                is_caught_up: ticks < timeout,
             };
         } else if ticks >= timeout {
             // The learner was fast enough in the last round, but has fallen behind since.
-            self.caught_up = false;
+            self.is_caught_up = false;
         }
     }
 }
@@ -56,14 +56,15 @@ impl Raft {
     /// Promotes the learners that have caught up, all in one change, which saves a joint
     /// configuration for each.
     pub(crate) fn promote_learners(&mut self) {
-        if matches!(&self.role, Role::Leader(leadership) if !leadership.catching_up.is_empty()) {
-            self.note_catching_up();
+        if matches!(&self.role, Role::Leader(leadership) if !leadership.catch_up_rounds.is_empty())
+        {
+            self.promote_caught_up_learners();
         }
     }
 
     // Not inlined: this is rare, and its caller runs all the time.
     #[inline(never)]
-    fn note_catching_up(&mut self) {
+    fn promote_caught_up_learners(&mut self) {
         let now = self.now;
         let last = self.log.last().index;
         let timeout = u64::from(self.config.election_timeout_ticks);
@@ -72,15 +73,15 @@ impl Raft {
         };
 
         let mut steps = Vec::new();
-        for (node, catch_up) in &mut leadership.catching_up {
+        for (node, catch_up) in &mut leadership.catch_up_rounds {
             // A learner that has not responded yet cannot have caught up.
-            let Some(peer) = leadership.peers.get(node).filter(|peer| peer.heard) else {
+            let Some(peer) = leadership.peers.get(node).filter(|peer| peer.has_responded) else {
                 continue;
             };
 
-            catch_up.note(peer.match_index, last, now, timeout);
-            let alive = now - peer.heard_at < timeout;
-            if catch_up.caught_up && alive {
+            catch_up.record_progress(peer.match_index, last, now, timeout);
+            let alive = now - peer.last_response_at < timeout;
+            if catch_up.is_caught_up && alive {
                 steps.push(ChangeStep::Role(peer.member, MemberRole::Voter));
             }
         }

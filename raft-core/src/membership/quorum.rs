@@ -13,7 +13,7 @@ pub(crate) enum Tally {
     /// No majority can agree any more.
     Lost,
     /// The outstanding votes can still decide either way.
-    Open,
+    Undecided,
 }
 
 /// The number of voters that are a majority of `n`.
@@ -23,11 +23,11 @@ pub(crate) fn majority(n: usize) -> usize {
 
 /// The highest value that a majority has reached. For match indexes, this is the index up to which
 /// entries are on a majority of disks.
-pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) -> u64 {
+pub(crate) fn majority_value(membership: &Membership, value: impl Fn(NodeId) -> u64) -> u64 {
     let half = |voters: &[NodeId], replaced: usize| {
         // Fast path for clusters of three.
         if let (&[a, b, c], 0) = (voters, replaced) {
-            return of_three([value(a), value(b), value(c)]);
+            return median_of_three([value(a), value(b), value(c)]);
         }
 
         // This function runs for each acknowledgement, so it does not allocate. Clearing the large
@@ -65,7 +65,7 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
 }
 
 /// The median of three values, which is the highest value that a majority has reached.
-fn of_three([a, b, c]: [u64; 3]) -> Option<u64> {
+fn median_of_three([a, b, c]: [u64; 3]) -> Option<u64> {
     let low = a.min(b);
     let high = a.max(b);
     let ascending = [low.min(c), high.min(low.max(c)), high.max(c)];
@@ -73,13 +73,13 @@ fn of_three([a, b, c]: [u64; 3]) -> Option<u64> {
 }
 
 /// Counts the votes of the voters. `vote_of` returns `None` for a node that has not responded yet.
-pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<bool>) -> Tally {
+pub(crate) fn tally(membership: &Membership, vote_of: impl Fn(NodeId) -> Option<bool>) -> Tally {
     let half = |voters: &[NodeId], replaced: usize| {
         // Replaced voters count, but never respond.
         let all = voters.len() + replaced;
         let needed = majority(all);
         let count = |wanted: bool| {
-            let matching = voters.iter().filter(|&&node| answer(node) == Some(wanted));
+            let matching = voters.iter().filter(|&&node| vote_of(node) == Some(wanted));
             matching.count()
         };
         let yes = count(true);
@@ -91,7 +91,7 @@ pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<b
             // The remaining voters are no majority, so waiting for them is useless.
             Tally::Lost
         } else {
-            Tally::Open
+            Tally::Undecided
         }
     };
 
@@ -105,7 +105,7 @@ pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<b
         // The old or the new voters alone can prevent a decision, but cannot make it.
         (Tally::Won, Tally::Won) => Tally::Won,
         (Tally::Lost, _) | (_, Tally::Lost) => Tally::Lost,
-        _ => Tally::Open,
+        _ => Tally::Undecided,
     }
 }
 
@@ -148,9 +148,9 @@ mod tests {
 
     /// Joint decisions need a majority of both the old and the new voters.
     #[test]
-    fn joint_halves() {
+    fn joint_quorum_needs_both_majorities() {
         let joint = membership(&[1, 2, 3], &[4, 5], &[]);
-        let acked = |values: [u64; 5]| reached(&joint, |node| values[node.0 as usize - 1]);
+        let acked = |values: [u64; 5]| majority_value(&joint, |node| values[node.0 as usize - 1]);
         assert_eq!(acked([100, 101, 99, 100, 100]), 100);
         assert_eq!(
             acked([100, 101, 99, 0, 100]),
@@ -160,22 +160,22 @@ mod tests {
         assert_eq!(acked([100, 101, 99, 50, 70]), 50);
 
         let joint = membership(&[1, 2], &[3, 4], &[]);
-        let votes = |answers: [Option<bool>; 4]| tally(&joint, |node| answers[node.0 as usize - 1]);
+        let votes = |ballots: [Option<bool>; 4]| tally(&joint, |node| ballots[node.0 as usize - 1]);
         let y = Some(true);
         let n = Some(false);
         let o = None;
         assert_eq!(votes([y, y, y, y]), Tally::Won);
         assert_eq!(votes([y, y, y, n]), Tally::Lost);
-        assert_eq!(votes([y, y, o, o]), Tally::Open);
+        assert_eq!(votes([y, y, o, o]), Tally::Undecided);
         assert_eq!(votes([y, n, o, o]), Tally::Lost);
     }
 
     proptest! {
         /// Compares the results with the definition of a majority. F-P6.
         #[test]
-        fn as_counted_by_hand(
+        fn quorum_results_match_the_definition_of_a_majority(
             values in prop::collection::vec(0u64..6, 7),
-            answers in prop::collection::vec(prop::option::of(any::<bool>()), 7),
+            votes in prop::collection::vec(prop::option::of(any::<bool>()), 7),
             voters in prop::sample::subsequence(vec![1u64, 2, 3, 4, 5, 6, 7], 1..=7),
             outgoing in prop::sample::subsequence(vec![1u64, 2, 3, 4, 5, 6, 7], 0..=7),
             gone in prop::sample::subsequence(vec![1u64, 2, 3, 4, 5, 6, 7], 0..=3),
@@ -187,19 +187,19 @@ mod tests {
             let halves: Vec<&Vec<u64>> = [&voters, &old].into_iter().filter(|h| !h.is_empty()).collect();
             let of = |n: u64| n as usize - 1;
             let mut values = values;
-            let mut answers = answers;
+            let mut votes = votes;
             values.push(0);
-            answers.push(None);
+            votes.push(None);
 
             let is_reached = |v: u64| halves.iter().all(|half| 2 * half.iter().filter(|&&n| values[of(n)] >= v).count() > half.len());
             let best = (0..6).rev().find(|&v| is_reached(v)).unwrap_or(0);
-            prop_assert_eq!(reached(&config, |node| values[of(node.0)]), best);
+            prop_assert_eq!(majority_value(&config, |node| values[of(node.0)]), best);
 
             let won = |open_counts: bool| halves.iter().all(|half| {
-                2 * half.iter().filter(|&&n| answers[of(n)].unwrap_or(open_counts)).count() > half.len()
+                2 * half.iter().filter(|&&n| votes[of(n)].unwrap_or(open_counts)).count() > half.len()
             });
-            let expected = if won(false) { Tally::Won } else if won(true) { Tally::Open } else { Tally::Lost };
-            prop_assert_eq!(tally(&config, |node| answers[of(node.0)]), expected);
+            let expected = if won(false) { Tally::Won } else if won(true) { Tally::Undecided } else { Tally::Lost };
+            prop_assert_eq!(tally(&config, |node| votes[of(node.0)]), expected);
         }
     }
 }

@@ -52,8 +52,8 @@ impl RemovalReports {
 
 impl Raft {
     /// Sends `NotAMember` to a candidate that a committed membership no longer contains.
-    pub(crate) fn tell_if_removed(&mut self, from: MemberId, id: RequestId) {
-        if let Some(at) = self.memberships.left_out_at(from, self.commit) {
+    pub(crate) fn notify_if_removed(&mut self, from: MemberId, id: RequestId) {
+        if let Some(at) = self.memberships.excluded_at(from, self.commit) {
             self.send(from, Message::NotAMember { id, at }, None);
         }
     }
@@ -86,8 +86,8 @@ impl Raft {
     /// changes nothing for them, and ignores their votes.
     pub(crate) fn ask_whether_removed(&mut self) {
         // No campaign uses this number, so granted pre-votes are ignored.
-        let number = self.next_number();
-        self.ask_voters(&Message::PreVoteRequest {
+        let number = self.next_sequence_number();
+        self.send_to_voters(&Message::PreVote {
             id: self.request_id(number),
             last: self.log.last(),
         });
@@ -101,7 +101,7 @@ impl Raft {
         if self.claim.is_active() {
             return false;
         }
-        let commit = self.known_commit();
+        let commit = self.known_commit_index();
         commit.is_some_and(|commit| self.memberships.may_campaign(self.me(), commit))
     }
 
@@ -116,23 +116,23 @@ impl Raft {
 
     /// Whether this node belongs to a membership that may be in force.
     pub(crate) fn may_be_member(&self) -> bool {
-        let commit = self.known_commit();
-        commit.is_some_and(|commit| self.memberships.may_hold(self.me(), commit))
+        let commit = self.known_commit_index();
+        commit.is_some_and(|commit| self.memberships.may_contain(self.me(), commit))
     }
 
     /// The highest index of this log that is known to be committed. None if the log lacks the
     /// committed entry that removed this node.
-    fn known_commit(&self) -> Option<Index> {
+    fn known_commit_index(&self) -> Option<Index> {
         let reports = &self.removal_reports.by_voter;
         let Some(newest) = reports.values().max() else {
             return Some(self.commit);
         };
 
-        let refuses = |node| reports.contains_key(&node).then_some(false);
-        match quorum::tally(self.membership(), refuses) {
+        let vote_of = |node| reports.contains_key(&node).then_some(false);
+        match quorum::tally(self.membership(), vote_of) {
             // The voters have named a committed entry, so everything before it is committed too.
             Tally::Lost => self.log.contains(*newest).then_some(newest.index),
-            Tally::Won | Tally::Open => Some(self.commit),
+            Tally::Won | Tally::Undecided => Some(self.commit),
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::error::StartError;
 use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
+use crate::extensions::health::slow_leader_succession::Succession;
 use crate::extensions::health::slow_members::OwnDelays;
-use crate::extensions::health::succession::Succession;
-use crate::extensions::health::unusable::Usability;
-use crate::extensions::rollback::claim::Claim;
+use crate::extensions::health::unreachable_by_clients::Usability;
 use crate::extensions::rollback::fork::ForkState;
-use crate::extensions::rollback::survey::Survey;
-use crate::invariants::Checked;
+use crate::extensions::rollback::lost_entry_claim::Claim;
+use crate::extensions::rollback::restart_survey::Survey;
+use crate::invariants::CheckedState;
 use crate::log::Log;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::log::MembershipLog;
@@ -54,7 +54,7 @@ impl Raft {
     ) -> Result<Self, StartError> {
         check_bootstrap(&config, identity, &membership)?;
 
-        let mut raft = Self::start(
+        let mut raft = Self::from_stored_state(
             config,
             identity,
             HardState::default(),
@@ -65,7 +65,7 @@ impl Raft {
 
         raft.term = Self::BOOTSTRAP_ENTRY.term;
         // The term of the first entry must be durable before or with it.
-        raft.pending_writes.state_changed();
+        raft.pending_writes.hard_state_changed();
 
         // Every log begins with a membership, so that new nodes receive it like any other entry.
         raft.append(Entry {
@@ -73,8 +73,8 @@ impl Raft {
             payload: Payload::Membership(membership),
         });
 
-        raft.reported = raft.role_to_report();
-        raft.checked = Checked::of(&raft);
+        raft.reported_role = raft.role_to_report();
+        raft.last_checked = CheckedState::of(&raft);
         Ok(raft)
     }
 
@@ -99,7 +99,7 @@ impl Raft {
             return Err(StartError::BadSnapshot(last));
         }
 
-        let mut raft = Self::start(
+        let mut raft = Self::from_stored_state(
             config,
             identity,
             HardState::default(),
@@ -109,7 +109,7 @@ impl Raft {
         );
 
         raft.term = last.term;
-        raft.pending_writes.state_changed();
+        raft.pending_writes.hard_state_changed();
         // Nothing is durable until the snapshot is recorded, as for a received snapshot.
         raft.pending_writes.log_changed(Index::ZERO.next());
         raft.snapshots.bootstrap(last.index);
@@ -118,8 +118,8 @@ impl Raft {
             replaces_log: true,
         });
 
-        raft.reported = raft.role_to_report();
-        raft.checked = Checked::of(&raft);
+        raft.reported_role = raft.role_to_report();
+        raft.last_checked = CheckedState::of(&raft);
         Ok(raft)
     }
 
@@ -136,7 +136,7 @@ impl Raft {
             return Err(StartError::NoCluster);
         }
 
-        Ok(Self::start(
+        Ok(Self::from_stored_state(
             config,
             identity,
             HardState::default(),
@@ -147,7 +147,7 @@ impl Raft {
     }
 
     /// Creates a follower from its stored state. All public constructors call this.
-    pub(crate) fn start(
+    pub(crate) fn from_stored_state(
         config: Config,
         identity: Identity,
         hard_state: HardState,
@@ -182,33 +182,33 @@ impl Raft {
 
             leader: None,
             election_timer: ElectionTimer::default(),
-            leader_number: 0,
+            leader_request_number: 0,
             transfer_attempts: TransferAttempts::default(),
 
-            verified: Index::ZERO,
+            verified_index: Index::ZERO,
             pending_writes: PendingWrites::new(last.index, (hard_state.term, hard_state.voted_for)),
             stored_commit: hard_state.commit,
 
             memberships: MembershipLog::new(memberships),
             removal_reports: RemovalReports::default(),
             snapshots: Snapshots::new(None, applied),
-            forwarded: ForwardedReads::default(),
+            forwarded_reads: ForwardedReads::default(),
 
             config,
             identity,
             now: 0,
             rng: Rng::new(&seed),
-            last_number: 0,
+            last_sequence_number: 0,
             outbox: Outbox::default(),
 
-            reported: ReportedRole {
+            reported_role: ReportedRole {
                 term: hard_state.term,
                 role: RoleName::Follower,
                 leader: None,
             },
-            reported_at: LogId::ZERO,
+            reported_membership_at: LogId::ZERO,
             reported_incarnations: BTreeMap::new(),
-            checked: Checked::default(),
+            last_checked: CheckedState::default(),
 
             claim: Claim::new(hard_state.claim, last),
             survey: Survey::default(),
@@ -222,9 +222,9 @@ impl Raft {
             usability: Usability::default(),
         };
 
-        raft.reported.role = raft.role_name();
+        raft.reported_role.role = raft.role_name();
         raft.draw_election_timeout();
-        raft.checked = Checked::of(&raft);
+        raft.last_checked = CheckedState::of(&raft);
         raft
     }
 }

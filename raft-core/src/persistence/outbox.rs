@@ -14,9 +14,9 @@ use crate::types::{Index, JobId, MemberId};
 
 /// An outgoing message that is held until the state that it reports is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Held {
+pub(crate) struct HeldMessage {
     /// The write that the message waits for.
-    pub(crate) until: JobId,
+    pub(crate) awaited_job: JobId,
     /// The highest log entry that the message acknowledges.
     acknowledges: Option<Index>,
     pub(crate) envelope: Envelope,
@@ -24,13 +24,13 @@ pub(crate) struct Held {
 
 /// The maximum number of held messages. Beyond it, the oldest is dropped, because messages may be
 /// lost anyway. A disk that hangs must not fill the memory.
-const HELD_MAX: usize = 4096;
+const HELD_MESSAGES_MAX: usize = 4096;
 
 /// Effects for the driver, and messages that wait for the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
     ready: VecDeque<Effect>,
-    pub(crate) held: VecDeque<Held>,
+    pub(crate) held: VecDeque<HeldMessage>,
 }
 
 impl Raft {
@@ -42,19 +42,20 @@ impl Raft {
     // there.
     #[inline(always)]
     pub(crate) fn send(&mut self, to: MemberId, message: Message, acknowledges: Option<Index>) {
-        let state = self.pending_writes.state_job();
-        let entries = acknowledges.and_then(|index| self.pending_writes.job_reaching(index));
+        let state = self.pending_writes.hard_state_job();
+        let entries =
+            acknowledges.and_then(|index| self.pending_writes.job_for_entries_up_to(index));
         // Later writes include the earlier ones, so waiting for the newest is enough.
-        let until = state.max(entries);
+        let awaited_job = state.max(entries);
 
         let envelope = self.envelope(to, message);
-        match until {
-            Some(until) => self.outbox.hold(until, acknowledges, envelope),
+        match awaited_job {
+            Some(awaited_job) => self.outbox.hold(awaited_job, acknowledges, envelope),
             None => {
                 self.outbox.push(Effect::Send(envelope));
                 // Check the envelope in the queue, which avoids a copy.
-                if let Some(Effect::Send(envelope)) = self.outbox.newest() {
-                    invariants::check_sent(self, envelope);
+                if let Some(Effect::Send(envelope)) = self.outbox.newest_effect() {
+                    invariants::check_durable_before_send(self, envelope);
                 }
             }
         }
@@ -80,11 +81,11 @@ impl Raft {
         // Messages may wait for different writes, so each is checked once. The others keep their
         // order.
         for _ in 0..self.outbox.held_count() {
-            if let Some(envelope) = self.outbox.oldest_held(job) {
-                invariants::check_sent(self, envelope);
-                self.outbox.release();
+            if let Some(envelope) = self.outbox.oldest_if_releasable(job) {
+                invariants::check_durable_before_send(self, envelope);
+                self.outbox.release_oldest_held();
             } else {
-                self.outbox.keep_holding();
+                self.outbox.requeue_oldest_held();
             }
         }
 
@@ -102,7 +103,7 @@ impl Outbox {
     }
 
     #[inline]
-    pub(crate) fn newest(&self) -> Option<&Effect> {
+    pub(crate) fn newest_effect(&self) -> Option<&Effect> {
         self.ready.back()
     }
 
@@ -113,32 +114,37 @@ impl Outbox {
 
     /// Holds a message until all writes up to `awaited_job` are complete.
     #[inline]
-    pub(crate) fn hold(&mut self, until: JobId, acknowledges: Option<Index>, envelope: Envelope) {
-        if self.held.len() >= HELD_MAX {
+    pub(crate) fn hold(
+        &mut self,
+        awaited_job: JobId,
+        acknowledges: Option<Index>,
+        envelope: Envelope,
+    ) {
+        if self.held.len() >= HELD_MESSAGES_MAX {
             self.held.pop_front();
         }
-        self.held.push_back(Held {
-            until,
+        self.held.push_back(HeldMessage {
+            awaited_job,
             acknowledges,
             envelope,
         });
     }
 
     /// The oldest held message, if it only waits for writes up to `id`.
-    pub(crate) fn oldest_held(&self, id: JobId) -> Option<&Envelope> {
-        let oldest = self.held.front().filter(|oldest| oldest.until <= id);
+    pub(crate) fn oldest_if_releasable(&self, id: JobId) -> Option<&Envelope> {
+        let oldest = self.held.front().filter(|oldest| oldest.awaited_job <= id);
         oldest.map(|oldest| &oldest.envelope)
     }
 
     /// Sends the oldest held message.
-    pub(crate) fn release(&mut self) {
+    pub(crate) fn release_oldest_held(&mut self) {
         if let Some(oldest) = self.held.pop_front() {
             self.ready.push_back(Effect::Send(oldest.envelope));
         }
     }
 
     /// Moves the oldest held message to the end of the queue.
-    pub(crate) fn keep_holding(&mut self) {
+    pub(crate) fn requeue_oldest_held(&mut self) {
         self.held.rotate_left(1.min(self.held.len()));
     }
 
@@ -181,23 +187,23 @@ mod tests {
             from: Sender { member, boot },
             to: member,
             term: Term(1),
-            message: Message::ReadRequest {
+            message: Message::ReadIndex {
                 id: RequestId { boot, number },
             },
         }
     }
 
     /// The numbers of the messages that are sent when all writes up to `job` are complete.
-    fn ready(outbox: &mut Outbox, job: u64) -> Vec<u64> {
+    fn release_up_to(outbox: &mut Outbox, job: u64) -> Vec<u64> {
         for _ in 0..outbox.held_count() {
-            match outbox.oldest_held(JobId(job)) {
-                Some(_) => outbox.release(),
-                None => outbox.keep_holding(),
+            match outbox.oldest_if_releasable(JobId(job)) {
+                Some(_) => outbox.release_oldest_held(),
+                None => outbox.requeue_oldest_held(),
             }
         }
         let number = |effect| match effect {
             Effect::Send(Envelope {
-                message: Message::ReadRequest { id },
+                message: Message::ReadIndex { id },
                 ..
             }) => id.number,
             other => panic!("{other:?}"),
@@ -208,14 +214,14 @@ mod tests {
     /// A message does not wait for the messages before it, and messages that still wait keep their
     /// order.
     #[test]
-    fn each_waits_for_its_own_job() {
+    fn held_message_waits_only_for_its_own_write() {
         let mut outbox = Outbox::default();
-        for (number, until) in [(1, 2), (2, 1), (3, 3), (4, 1), (5, 2)] {
-            outbox.hold(JobId(until), None, envelope(number));
+        for (number, awaited_job) in [(1, 2), (2, 1), (3, 3), (4, 1), (5, 2)] {
+            outbox.hold(JobId(awaited_job), None, envelope(number));
         }
-        assert_eq!(ready(&mut outbox, 1), [2, 4]);
-        assert_eq!(ready(&mut outbox, 2), [1, 5]);
-        assert_eq!(ready(&mut outbox, 3), [3]);
-        assert_eq!(ready(&mut outbox, 4), []);
+        assert_eq!(release_up_to(&mut outbox, 1), [2, 4]);
+        assert_eq!(release_up_to(&mut outbox, 2), [1, 5]);
+        assert_eq!(release_up_to(&mut outbox, 3), [3]);
+        assert_eq!(release_up_to(&mut outbox, 4), []);
     }
 }

@@ -12,10 +12,10 @@ use crate::util::queue::Dequeue;
 
 /// A write that the driver has received, and not completed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Pending {
+pub(crate) struct IssuedWrite {
     pub(crate) id: JobId,
     /// The lowest index that the write appends or truncates.
-    from: Option<Index>,
+    first_index: Option<Index>,
     pub(crate) issued_at: u64,
 }
 
@@ -30,38 +30,38 @@ pub(crate) struct SnapshotRecord {
 /// The writes that the driver has not completed, and the open write that collects new changes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingWrites {
-    pub(crate) pending: VecDeque<Pending>,
+    pub(crate) issued_writes: VecDeque<IssuedWrite>,
     /// The lowest index that any pending write touches, including the open one. It is cached,
     /// because every input needs it.
-    lowest: Option<Index>,
+    lowest_pending_index: Option<Index>,
     /// The term and the vote on disk.
-    pub(crate) durable_state: (Term, Option<MemberId>),
+    pub(crate) durable_term_and_vote: (Term, Option<MemberId>),
     /// The terms and votes in pending writes, oldest first.
-    pub(crate) pending_states: VecDeque<(JobId, (Term, Option<MemberId>))>,
+    pub(crate) pending_terms_and_votes: VecDeque<(JobId, (Term, Option<MemberId>))>,
     /// The newest write that was handed out.
-    pub(crate) issued: JobId,
-    open_state: bool,
+    pub(crate) last_issued_job: JobId,
+    open_has_hard_state: bool,
     /// Whether the open write stores the commit index even if nothing else has changed. No message
     /// waits for that.
-    open_commit: bool,
-    open_from: Option<Index>,
+    open_has_commit: bool,
+    open_first_index: Option<Index>,
     open_snapshot: Option<SnapshotRecord>,
     /// The tick at which the driver last completed a write.
-    pub(crate) completed_at: u64,
+    pub(crate) last_completed_at: u64,
     /// The last index of the log on disk when all pending writes are complete.
-    issued_last: Index,
+    issued_last_index: Index,
 }
 
 /// The content of a write that is about to be handed out.
 pub(crate) struct SealedWrite {
     pub(crate) id: JobId,
     /// Whether the write must contain the hard state, because the term, vote or claim has changed.
-    pub(crate) state: bool,
+    pub(crate) has_hard_state: bool,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) replaces_log: bool,
     pub(crate) truncate_from: Option<Index>,
     /// The index of the first entry to write.
-    pub(crate) from: Option<Index>,
+    pub(crate) first_index: Option<Index>,
 }
 
 impl PendingWrites {
@@ -69,34 +69,37 @@ impl PendingWrites {
     /// the durable term and vote.
     pub(crate) fn new(last: Index, state: (Term, Option<MemberId>)) -> Self {
         Self {
-            pending: VecDeque::new(),
-            lowest: None,
-            durable_state: state,
-            pending_states: VecDeque::new(),
-            issued: JobId::ZERO,
-            open_state: false,
-            open_commit: false,
-            open_from: None,
+            issued_writes: VecDeque::new(),
+            lowest_pending_index: None,
+            durable_term_and_vote: state,
+            pending_terms_and_votes: VecDeque::new(),
+            last_issued_job: JobId::ZERO,
+            open_has_hard_state: false,
+            open_has_commit: false,
+            open_first_index: None,
             open_snapshot: None,
-            completed_at: 0,
-            issued_last: last,
+            last_completed_at: 0,
+            issued_last_index: last,
         }
     }
 
     /// Adds the hard state to the open write, because the term, the vote or the claim has changed.
-    pub(crate) fn state_changed(&mut self) {
-        self.open_state = true;
+    pub(crate) fn hard_state_changed(&mut self) {
+        self.open_has_hard_state = true;
     }
 
     /// Opens a write for the commit index.
     pub(crate) fn record_commit(&mut self) {
-        self.open_commit = true;
+        self.open_has_commit = true;
     }
 
     /// Adds the entries from `index` on to the open write, because they were appended or truncated.
     pub(crate) fn log_changed(&mut self, index: Index) {
-        self.open_from = Some(self.open_from.map_or(index, |from| from.min(index)));
-        self.lowest = Some(self.lowest.map_or(index, |from| from.min(index)));
+        self.open_first_index = Some(self.open_first_index.map_or(index, |from| from.min(index)));
+        self.lowest_pending_index = Some(
+            self.lowest_pending_index
+                .map_or(index, |from| from.min(index)),
+        );
     }
 
     /// Adds the record of a snapshot. It replaces an earlier record in the open write, because a
@@ -105,16 +108,16 @@ impl PendingWrites {
         self.open_snapshot = Some(record);
     }
 
-    fn open_id(&self) -> JobId {
-        self.issued.next()
+    fn open_job_id(&self) -> JobId {
+        self.last_issued_job.next()
     }
 
     /// Whether the open write has any content.
     #[inline]
     pub(crate) fn has_open_write(&self) -> bool {
-        self.open_state
-            || self.open_commit
-            || self.open_from.is_some()
+        self.open_has_hard_state
+            || self.open_has_commit
+            || self.open_first_index.is_some()
             || self.open_snapshot.is_some()
     }
 
@@ -140,39 +143,41 @@ impl PendingWrites {
             None => (None, None),
         };
 
-        let has_state = core::mem::take(&mut self.open_state);
-        let from = self.open_from.take();
-        self.open_commit = false;
+        let has_state = core::mem::take(&mut self.open_has_hard_state);
+        let first_index = self.open_first_index.take();
+        self.open_has_commit = false;
 
-        self.issued = self.issued.next();
+        self.last_issued_job = self.last_issued_job.next();
         if has_state {
-            self.pending_states.push_back((self.issued, state));
+            self.pending_terms_and_votes
+                .push_back((self.last_issued_job, state));
         }
-        self.pending.push_back(Pending {
-            id: self.issued,
-            from,
+        self.issued_writes.push_back(IssuedWrite {
+            id: self.last_issued_job,
+            first_index,
             issued_at: now,
         });
 
         // A snapshot that replaces the log also removes the entries after it. The log on disk may
         // contain the snapshot's last entry, and would keep them otherwise.
-        let truncate_from = log_start.or(from.filter(|&from| from <= self.issued_last));
+        let truncate_from =
+            log_start.or(first_index.filter(|&first_index| first_index <= self.issued_last_index));
 
         // Writes without entries leave the log on disk as it is.
-        if from.is_some() {
-            self.issued_last = last;
+        if first_index.is_some() {
+            self.issued_last_index = last;
         }
 
         Some(SealedWrite {
-            id: self.issued,
-            state: has_state,
+            id: self.last_issued_job,
+            has_hard_state: has_state,
             snapshot,
             replaces_log: log_start.is_some(),
             truncate_from,
             // Entries that the snapshot covers are not written.
-            from: match log_start {
-                Some(start) => from.map(|from| from.max(start)),
-                None => from,
+            first_index: match log_start {
+                Some(start) => first_index.map(|first_index| first_index.max(start)),
+                None => first_index,
             },
         })
     }
@@ -182,61 +187,81 @@ impl PendingWrites {
     #[inline]
     pub(crate) fn complete(&mut self, id: JobId, now: u64) -> bool {
         // The write was completed before, or never handed out.
-        if self.pending.front().is_none_or(|oldest| id < oldest.id) || id > self.issued {
+        if self
+            .issued_writes
+            .front()
+            .is_none_or(|oldest| id < oldest.id)
+            || id > self.last_issued_job
+        {
             return false;
         }
 
         // Any progress shows that the disk works.
-        self.completed_at = now;
-        while self.pending.front().is_some_and(|oldest| oldest.id <= id) {
-            self.pending.pop_front();
+        self.last_completed_at = now;
+        while self
+            .issued_writes
+            .front()
+            .is_some_and(|oldest| oldest.id <= id)
+        {
+            self.issued_writes.pop_front();
         }
 
-        self.lowest = self.open_from;
-        for from in self.pending.iter().filter_map(|write| write.from) {
-            self.lowest = Some(self.lowest.map_or(from, |lowest| lowest.min(from)));
+        self.lowest_pending_index = self.open_first_index;
+        for from in self
+            .issued_writes
+            .iter()
+            .filter_map(|write| write.first_index)
+        {
+            self.lowest_pending_index = Some(
+                self.lowest_pending_index
+                    .map_or(from, |lowest| lowest.min(from)),
+            );
         }
 
         // The newest completed write determines the durable term and vote.
-        while let Some((_, state)) = self.pending_states.dequeue_if(|(job, _)| *job <= id) {
-            self.durable_state = state;
+        while let Some((_, state)) = self
+            .pending_terms_and_votes
+            .dequeue_if(|(job, _)| *job <= id)
+        {
+            self.durable_term_and_vote = state;
         }
         true
     }
 
     /// The write that makes the current term and vote durable. `None` if they are durable already.
-    pub(crate) fn state_job(&self) -> Option<JobId> {
-        if self.open_state {
-            return Some(self.open_id());
+    pub(crate) fn hard_state_job(&self) -> Option<JobId> {
+        if self.open_has_hard_state {
+            return Some(self.open_job_id());
         }
-        self.pending_states.back().map(|&(job, ..)| job)
+        self.pending_terms_and_votes.back().map(|&(job, ..)| job)
     }
 
     /// The write that makes the entries up to `index` durable. `None` if they are durable already.
-    pub(crate) fn job_reaching(&self, index: Index) -> Option<JobId> {
+    pub(crate) fn job_for_entries_up_to(&self, index: Index) -> Option<JobId> {
         // The newest write decides: an earlier one may have written entries that were replaced
         // since.
-        if self.open_from.is_some_and(|from| from <= index) {
-            return Some(self.open_id());
+        if self.open_first_index.is_some_and(|from| from <= index) {
+            return Some(self.open_job_id());
         }
 
-        self.pending
+        self.issued_writes
             .iter()
             .rev()
-            .find(|write| write.from.is_some_and(|from| from <= index))
+            .find(|write| write.first_index.is_some_and(|from| from <= index))
             .map(|write| write.id)
     }
 
     /// The last durable index of a log that ends at `last`.
     pub(crate) fn durable_index(&self, last: Index) -> Index {
-        self.lowest.map_or(last, |from| from.previous().min(last))
+        self.lowest_pending_index
+            .map_or(last, |from| from.previous().min(last))
     }
 
     /// The tick since which a write has been pending without the disk completing any. A slow disk
     /// that still makes progress does not count as stalled.
     pub(crate) fn waiting_since(&self) -> Option<u64> {
-        let oldest = self.pending.front()?;
-        Some(oldest.issued_at.max(self.completed_at))
+        let oldest = self.issued_writes.front()?;
+        Some(oldest.issued_at.max(self.last_completed_at))
     }
 }
 
@@ -249,7 +274,7 @@ mod tests {
 
     /// The completion of an old write does not count for an index that was written again. F-P18.
     #[test]
-    fn rewritten_index_waits_for_the_newer_job() {
+    fn rewritten_index_is_durable_only_after_the_newer_job() {
         let mut pending_writes = PendingWrites::new(Index(11), STATE);
         pending_writes.log_changed(Index(12));
         assert_eq!(
@@ -274,7 +299,10 @@ mod tests {
             Index(11),
             "write 2 wrote 12 again"
         );
-        assert_eq!(pending_writes.job_reaching(Index(12)), Some(JobId(2)));
+        assert_eq!(
+            pending_writes.job_for_entries_up_to(Index(12)),
+            Some(JobId(2))
+        );
         assert!(pending_writes.complete(JobId(2), 0));
         assert_eq!(pending_writes.durable_index(Index(12)), Index(12));
         assert!(!pending_writes.complete(JobId(2), 0), "completed before");
@@ -283,7 +311,7 @@ mod tests {
 
     /// An index is not durable while any write that truncates it is pending. F-P10.
     #[test]
-    fn a_newer_job_that_reaches_lower_counts_too() {
+    fn pending_truncation_lowers_the_durable_index() {
         let mut pending_writes = PendingWrites::new(Index(11), STATE);
         pending_writes.log_changed(Index(12));
         pending_writes.seal(Index(12), STATE, 0).unwrap();
@@ -299,20 +327,23 @@ mod tests {
             Index(9),
             "write 2 truncates from 10"
         );
-        assert_eq!(pending_writes.job_reaching(Index(10)), Some(JobId(2)));
-        assert_eq!(pending_writes.job_reaching(Index(9)), None);
+        assert_eq!(
+            pending_writes.job_for_entries_up_to(Index(10)),
+            Some(JobId(2))
+        );
+        assert_eq!(pending_writes.job_for_entries_up_to(Index(9)), None);
     }
 
     /// If the log was truncated and extended within one write, the write truncates the disk too.
     #[test]
-    fn truncated_in_the_open_write() {
+    fn truncation_in_the_open_write_truncates_the_disk() {
         let mut pending_writes = PendingWrites::new(Index(5), STATE);
         pending_writes.log_changed(Index(6));
         pending_writes.log_changed(Index(4));
         pending_writes.log_changed(Index(4));
         let sealed = pending_writes.seal(Index(7), STATE, 0).unwrap();
         assert_eq!(
-            (sealed.truncate_from, sealed.from),
+            (sealed.truncate_from, sealed.first_index),
             (Some(Index(4)), Some(Index(4)))
         );
         assert!(pending_writes.seal(Index(7), STATE, 0).is_none());
@@ -320,7 +351,7 @@ mod tests {
 
     /// Entries that were not handed out yet are not durable.
     #[test]
-    fn what_is_not_handed_out_is_not_durable() {
+    fn entries_in_the_open_write_are_not_durable() {
         let mut pending_writes = PendingWrites::new(Index(11), STATE);
         pending_writes.log_changed(Index(12));
         pending_writes.seal(Index(12), STATE, 0).unwrap();
@@ -332,12 +363,12 @@ mod tests {
     proptest! {
         /// Compares the cached index with a search through all writes.
         #[test]
-        fn as_found_in_the_jobs(steps in prop::collection::vec((0u8..4, 1u64..12), 0..40)) {
+        fn cached_durable_index_matches_a_scan_of_all_writes(steps in prop::collection::vec((0u8..4, 1u64..12), 0..40)) {
             let mut pending_writes = PendingWrites::new(Index(11), STATE);
-            for (what, number) in steps {
-                match what {
+            for (operation, number) in steps {
+                match operation {
                     0 => pending_writes.log_changed(Index(number)),
-                    1 => pending_writes.state_changed(),
+                    1 => pending_writes.hard_state_changed(),
                     2 => {
                         pending_writes.seal(Index(11), STATE, 0);
                     }
@@ -345,8 +376,8 @@ mod tests {
                         pending_writes.complete(JobId(number), 0);
                     }
                 }
-                let jobs = || pending_writes.pending.iter();
-                let written = jobs().filter_map(|job| job.from).chain(pending_writes.open_from);
+                let jobs = || pending_writes.issued_writes.iter();
+                let written = jobs().filter_map(|job| job.first_index).chain(pending_writes.open_first_index);
                 let durable = written.min().map_or(Index(11), Index::previous);
                 prop_assert_eq!(pending_writes.durable_index(Index(11)), durable);
             }

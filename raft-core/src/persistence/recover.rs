@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use crate::config::{Config, StateMachineKind};
 use crate::error::RecoverError;
-use crate::invariants::Checked;
+use crate::invariants::CheckedState;
 use crate::log::Log;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::Membership;
@@ -26,7 +26,7 @@ pub struct Recovered {
     pub(crate) snapshot: Option<Snapshot>,
     /// The base and the last entry of the log. `None` until the first entry is pushed.
     pub(crate) log: Option<LogEnds>,
-    pub(crate) runs: Vec<(Index, Term)>,
+    pub(crate) term_runs: Vec<(Index, Term)>,
     pub(crate) memberships: Vec<(LogId, Membership)>,
 }
 
@@ -47,7 +47,7 @@ impl Recovered {
             hard_state,
             snapshot,
             log: None,
-            runs: Vec::new(),
+            term_runs: Vec::new(),
             memberships: Vec::new(),
         }
     }
@@ -61,11 +61,11 @@ impl Recovered {
         let snapshot_end = self.snapshot_end();
         let LogEnds { base, last } = match self.log {
             Some(log) => log,
-            None if id.index == Index(1) => LogEnds::at(LogId::ZERO),
-            None if id.index > snapshot_end.index => LogEnds::at(snapshot_end),
+            None if id.index == Index(1) => LogEnds::empty_after(LogId::ZERO),
+            None if id.index > snapshot_end.index => LogEnds::empty_after(snapshot_end),
             // The term before this entry is not known any more, so the entry serves as the base.
             None => {
-                self.log = Some(LogEnds::at(id));
+                self.log = Some(LogEnds::empty_after(id));
                 return Ok(());
             }
         };
@@ -78,8 +78,12 @@ impl Recovered {
         }
 
         self.log = Some(LogEnds { base, last: id });
-        if self.runs.last().is_none_or(|&(_, term)| term != id.term) {
-            self.runs.push((id.index, id.term));
+        if self
+            .term_runs
+            .last()
+            .is_none_or(|&(_, term)| term != id.term)
+        {
+            self.term_runs.push((id.index, id.term));
         }
         if let Payload::Membership(membership) = &entry.payload {
             self.memberships.push((id, membership.clone()));
@@ -102,7 +106,8 @@ impl Recovered {
     }
 
     pub(crate) fn log_ends(&self) -> LogEnds {
-        self.log.unwrap_or(LogEnds::at(self.snapshot_end()))
+        self.log
+            .unwrap_or(LogEnds::empty_after(self.snapshot_end()))
     }
 
     /// Checks that the storage belongs to the node that starts, and that this is a later boot.
@@ -142,7 +147,7 @@ impl Recovered {
 
 impl LogEnds {
     /// The ends of an empty log that starts after `base`.
-    pub(crate) const fn at(base: LogId) -> Self {
+    pub(crate) const fn empty_after(base: LogId) -> Self {
         Self { base, last: base }
     }
 }
@@ -208,7 +213,7 @@ impl Raft {
             hard_state: recovered.hard_state,
             base,
             snapshot: recovered.snapshot,
-            runs: recovered.runs,
+            runs: recovered.term_runs,
             last: last.index,
             memberships: recovered.memberships,
             applied: applied.index,
@@ -254,7 +259,7 @@ impl Raft {
         let memberships = collect_memberships(&log, disk.snapshot.as_ref(), disk.memberships)?;
         let covered = disk.snapshot.as_ref().map(|snapshot| snapshot.last.index);
 
-        let mut raft = Self::start(
+        let mut raft = Self::from_stored_state(
             config,
             disk.identity,
             disk.hard_state,
@@ -273,7 +278,7 @@ impl Raft {
         // The stored commit index is only a hint. Snapshots cover only committed entries.
         raft.commit_to(covered.unwrap_or_default());
         raft.begin_survey();
-        raft.checked = Checked::of(&raft);
+        raft.last_checked = CheckedState::of(&raft);
         Ok(raft)
     }
 }

@@ -26,32 +26,32 @@ pub(crate) struct ForwardedReads {
     /// Reads that arrived after the last request to the leader.
     pub(crate) waiting: Vec<u64>,
     /// The reads that wait for the leader's response, the oldest first.
-    pub(crate) asked: VecDeque<Asked>,
+    pub(crate) requested: VecDeque<RequestedReads>,
     /// Reads that wait until their index is applied.
-    pub(crate) confirmed: VecDeque<Confirmed>,
+    pub(crate) confirmed: VecDeque<ConfirmedReads>,
 }
 
 /// A batch of reads for which this node has sent a `ReadIndex` request to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Asked {
+pub(crate) struct RequestedReads {
     pub(crate) reads: Vec<u64>,
     /// The number of the first request after these reads had arrived. A response to that request,
     /// or to any later one, confirms them.
-    pub(crate) number: u64,
+    pub(crate) request_number: u64,
     /// The tick at which the `ReadIndex` request was last sent.
-    pub(crate) asked_at: u64,
+    pub(crate) sent_at: u64,
     /// The tick at which the reads time out.
-    pub(crate) until: u64,
+    pub(crate) deadline: u64,
 }
 
 /// A batch of reads that has its read index, and waits until that entry is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Confirmed {
+pub(crate) struct ConfirmedReads {
     /// The read index. Its entry always has the term of the leader that has confirmed the reads.
-    at: LogId,
+    read_index: LogId,
     pub(crate) reads: Vec<u64>,
     /// The tick at which the reads time out.
-    pub(crate) until: u64,
+    pub(crate) deadline: u64,
 }
 
 impl ForwardedReads {
@@ -63,9 +63,13 @@ impl ForwardedReads {
 
     /// The number of pending reads.
     pub(crate) fn count(&self) -> usize {
-        let asked: usize = self.asked.iter().map(|asked| asked.reads.len()).sum();
+        let requested: usize = self
+            .requested
+            .iter()
+            .map(|requested| requested.reads.len())
+            .sum();
         let confirmed: usize = self.confirmed.iter().map(|batch| batch.reads.len()).sum();
-        self.waiting.len() + asked + confirmed
+        self.waiting.len() + requested + confirmed
     }
 
     pub(crate) fn push(&mut self, read: u64) {
@@ -73,21 +77,27 @@ impl ForwardedReads {
     }
 
     fn take_unconfirmed(&mut self) -> Vec<u64> {
-        let asked = self.asked.drain(..).flat_map(|asked| asked.reads);
-        asked.chain(self.waiting.drain(..)).collect()
+        let requested = self
+            .requested
+            .drain(..)
+            .flat_map(|requested| requested.reads);
+        requested.chain(self.waiting.drain(..)).collect()
     }
 
-    fn take_late(&mut self, now: u64) -> Vec<u64> {
-        let mut late = Vec::new();
-        while let Some(asked) = self.asked.dequeue_if(|asked| asked.until <= now) {
-            late.extend(asked.reads);
+    fn take_expired(&mut self, now: u64) -> Vec<u64> {
+        let mut expired = Vec::new();
+        while let Some(requested) = self
+            .requested
+            .dequeue_if(|requested| requested.deadline <= now)
+        {
+            expired.extend(requested.reads);
         }
 
         // The state machine of this node may hang, or lag far behind.
-        while let Some(batch) = self.confirmed.dequeue_if(|batch| batch.until <= now) {
-            late.extend(batch.reads);
+        while let Some(batch) = self.confirmed.dequeue_if(|batch| batch.deadline <= now) {
+            expired.extend(batch.reads);
         }
-        late
+        expired
     }
 }
 
@@ -96,7 +106,7 @@ impl Raft {
     pub(crate) fn flush_forwarded_reads(&mut self) {
         let applied = self.apply.applied;
         // While a snapshot replaces the state machine, the driver may have nothing to read from.
-        let installs = self.snapshots.replaces_state();
+        let is_installing = self.snapshots.is_replacing_state();
         // After a fork, this node may have applied other entries than the leader.
         let log = &self.log;
         let is_applied = |at: LogId| {
@@ -105,9 +115,9 @@ impl Raft {
         };
 
         while let Some(batch) = self
-            .forwarded
+            .forwarded_reads
             .confirmed
-            .dequeue_if(|batch| is_applied(batch.at) && !installs)
+            .dequeue_if(|batch| is_applied(batch.read_index) && !is_installing)
         {
             let boot = self.identity.boot;
             for read in batch.reads {
@@ -124,51 +134,51 @@ impl Raft {
 
         // Reads that arrive during a request must wait for the next one: its index may be older
         // than they are.
-        let until = self.read_deadline();
-        let newest = self.forwarded.asked.back();
-        let may_ask = newest.is_none_or(|newest| newest.until < until);
-        if may_ask && !self.forwarded.waiting.is_empty() {
-            let number = self.next_number();
-            self.forwarded.asked.push_back(Asked {
-                reads: core::mem::take(&mut self.forwarded.waiting),
-                number,
-                asked_at: self.now,
-                until,
+        let deadline = self.read_deadline();
+        let newest = self.forwarded_reads.requested.back();
+        let may_ask = newest.is_none_or(|newest| newest.deadline < deadline);
+        if may_ask && !self.forwarded_reads.waiting.is_empty() {
+            let request_number = self.next_sequence_number();
+            self.forwarded_reads.requested.push_back(RequestedReads {
+                reads: core::mem::take(&mut self.forwarded_reads.waiting),
+                request_number,
+                sent_at: self.now,
+                deadline,
             });
-            self.ask_for_read_index(leader, number);
+            self.request_read_index(leader, request_number);
         }
     }
 
-    fn ask_for_read_index(&mut self, leader: MemberId, number: u64) {
+    fn request_read_index(&mut self, leader: MemberId, number: u64) {
         let id = self.request_id(number);
-        self.send(leader, Message::ReadRequest { id }, None);
+        self.send(leader, Message::ReadIndex { id }, None);
     }
 
     /// Fails expired reads, and repeats a `ReadIndex` request that may have been lost.
     pub(crate) fn on_forwarded_reads_tick(&mut self) {
         // The leader may be unable to confirm reads, without a change of the role.
-        let late = self.forwarded.take_late(self.now);
-        self.fail_reads(late);
+        let expired = self.forwarded_reads.take_expired(self.now);
+        self.fail_reads(expired);
 
         let now = self.now;
-        let number = self.last_number + 1;
+        let number = self.last_sequence_number + 1;
         // The leader may need a round of heartbeats before it can respond.
         let retry_ticks = 2 * u64::from(self.config.heartbeat_ticks);
-        if let Some(asked) = self.forwarded.asked.back_mut()
-            && now - asked.asked_at >= retry_ticks
+        if let Some(requested) = self.forwarded_reads.requested.back_mut()
+            && now - requested.sent_at >= retry_ticks
             && let Some(leader) = self.leader
         {
             // The first response still counts, because it may only be slow.
-            asked.asked_at = now;
-            self.last_number = number;
-            self.ask_for_read_index(leader, number);
+            requested.sent_at = now;
+            self.last_sequence_number = number;
+            self.request_read_index(leader, number);
         }
     }
 
     /// Fails all reads that no leader has confirmed. Called when the leader, the term or the role
     /// changes: the leader that was asked may never respond.
     pub(crate) fn fail_unconfirmed_reads(&mut self) {
-        let reads = self.forwarded.take_unconfirmed();
+        let reads = self.forwarded_reads.take_unconfirmed();
         self.fail_reads(reads);
     }
 
@@ -194,25 +204,25 @@ impl Raft {
         }
 
         // A response to an earlier request has an index from before these reads.
-        let is_answered = |asked: &mut Asked| asked.number <= id.number;
-        while let Some(asked) = self.forwarded.asked.dequeue_if(is_answered) {
+        let is_covered = |requested: &mut RequestedReads| requested.request_number <= id.number;
+        while let Some(requested) = self.forwarded_reads.requested.dequeue_if(is_covered) {
             // The leader has rejected the request. The client should not wait until the request
             // times out.
             let Some(index) = index else {
-                self.fail_reads(asked.reads);
+                self.fail_reads(requested.reads);
                 continue;
             };
 
             // Commit up to the read index now, or the reads would wait for the next `AppendEntries`
             // or heartbeat. Entries after the verified index may differ from the leader's.
-            self.commit_to(index.min(self.verified));
-            self.forwarded.confirmed.push_back(Confirmed {
-                at: LogId {
+            self.commit_to(index.min(self.verified_index));
+            self.forwarded_reads.confirmed.push_back(ConfirmedReads {
+                read_index: LogId {
                     index,
                     term: self.term,
                 },
-                reads: asked.reads,
-                until: asked.until,
+                reads: requested.reads,
+                deadline: requested.deadline,
             });
         }
     }
@@ -221,35 +231,37 @@ impl Raft {
     pub(crate) fn on_read_index(&mut self, from: MemberId, term: Term, id: RequestId) {
         // A leader must not confirm reads for a later term: it may have been replaced there.
         let accepted = term == self.term && self.membership().contains(from);
-        if accepted && self.may_skip_round(from) {
+        if accepted && self.may_skip_heartbeat_round(from) {
             let index = Some(self.commit);
-            return self.send(from, Message::ReadResponse { id, index }, None);
+            return self.send(from, Message::ReadIndexResponse { id, index }, None);
         }
 
-        let until = self.read_deadline();
+        let deadline = self.read_deadline();
 
         match &mut self.role {
             Role::Leader(leadership)
                 if accepted && leadership.reads.count() < self.config.reads_max =>
             {
-                leadership.reads.push(ReadOrigin::Remote(from, id), until);
+                leadership
+                    .reads
+                    .push(ReadOrigin::Remote(from, id), deadline);
             }
             // Reject at once, so that the member does not wait for its timeout.
-            _ => self.send(from, Message::ReadResponse { id, index: None }, None),
+            _ => self.send(from, Message::ReadIndexResponse { id, index: None }, None),
         }
     }
 
     /// Whether a `ReadIndex` request of `requester` in this term confirms this node's leadership
     /// without a heartbeat round, because the two nodes are a quorum.
-    fn may_skip_round(&self, asker: MemberId) -> bool {
+    fn may_skip_heartbeat_round(&self, requester: MemberId) -> bool {
         let Role::Leader(leadership) = &self.role else {
             return false;
         };
 
         // A later leader needs the vote of one of the two, so none was elected before the request
         // was sent. Only voters count, and this node may no longer be one.
-        let is_in_term = |node| u64::from(node == asker.node || node == self.me().node);
-        let are_majority = quorum::reached(self.membership(), is_in_term) == 1;
-        are_majority && self.knows_commit(leadership)
+        let is_in_term = |node| u64::from(node == requester.node || node == self.me().node);
+        let are_majority = quorum::majority_value(self.membership(), is_in_term) == 1;
+        are_majority && self.has_committed_in_term(leadership)
     }
 }

@@ -30,7 +30,7 @@ pub(crate) enum ReadOrigin {
 }
 
 impl ReadOrigin {
-    fn local(self) -> Option<u64> {
+    fn local_number(self) -> Option<u64> {
         match self {
             Self::Local(number) => Some(number),
             Self::Remote(..) => None,
@@ -40,42 +40,42 @@ impl ReadOrigin {
 
 /// The pending ReadIndex reads of a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Reads {
+pub(crate) struct LeaderReads {
     /// Reads that wait for the next round, each with its deadline.
     pub(crate) waiting: Vec<(u64, ReadOrigin)>,
     /// The rounds in progress, the oldest first. At most one has started in each tick.
-    pub(crate) rounds: VecDeque<Round>,
+    pub(crate) rounds: VecDeque<ReadRound>,
     /// Reads that wait until their index is applied, in ascending order.
     pub(crate) confirmed: VecDeque<(Index, Vec<u64>)>,
     count: usize,
-    pub(crate) moved: Moved,
+    pub(crate) apply_progress: ApplyProgress,
 }
 
 /// The last observed advance of the applied index, which shows whether the state machine hangs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Moved {
+pub(crate) struct ApplyProgress {
     pub(crate) applied: Index,
-    pub(crate) at: u64,
+    pub(crate) changed_at: u64,
 }
 
 /// A heartbeat round that confirms the leadership for some reads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Round {
+pub(crate) struct ReadRound {
     /// The request number of the round's heartbeats.
-    pub(crate) number: u64,
+    pub(crate) request_number: u64,
     /// The read index: the commit index when the round started.
-    index: Index,
+    read_index: Index,
     pub(crate) reads: Vec<(u64, ReadOrigin)>,
     /// The tick at which the round's reads fail, unless it is confirmed.
-    pub(crate) until: u64,
+    pub(crate) deadline: u64,
 }
 
-impl Reads {
+impl LeaderReads {
     pub(crate) fn new(now: u64) -> Self {
         Self {
-            moved: Moved {
+            apply_progress: ApplyProgress {
                 applied: Index::ZERO,
-                at: now,
+                changed_at: now,
             },
             ..Self::default()
         }
@@ -93,33 +93,42 @@ impl Reads {
     }
 
     /// Adds a read, which fails if no round has started for it by `deadline`.
-    pub(crate) fn push(&mut self, read: ReadOrigin, until: u64) {
-        self.waiting.push((until, read));
+    pub(crate) fn push(&mut self, read: ReadOrigin, deadline: u64) {
+        self.waiting.push((deadline, read));
         self.count += 1;
     }
 
     /// Whether a new round should start, whose reads would fail at `deadline`. While a round is in
     /// progress, the next one starts only in a later tick.
-    pub(crate) fn wants_round(&self, until: u64) -> bool {
-        !self.waiting.is_empty() && self.rounds.back().is_none_or(|newest| newest.until < until)
+    pub(crate) fn wants_round(&self, deadline: u64) -> bool {
+        !self.waiting.is_empty()
+            && self
+                .rounds
+                .back()
+                .is_none_or(|newest| newest.deadline < deadline)
     }
 
     /// Starts round `request_number` for all waiting reads. They fail if it is not confirmed by
     /// `deadline`.
-    pub(crate) fn begin(&mut self, number: u64, commit: Index, until: u64) {
-        assert!(self.wants_round(until), "no read round is due");
-        self.rounds.push_back(Round {
-            number,
-            index: commit,
+    pub(crate) fn begin_round(&mut self, request_number: u64, commit: Index, deadline: u64) {
+        assert!(self.wants_round(deadline), "no read round is due");
+        self.rounds.push_back(ReadRound {
+            request_number,
+            read_index: commit,
             reads: core::mem::take(&mut self.waiting),
-            until,
+            deadline,
         });
     }
 
     /// Ends the oldest round if a majority has acknowledged round `number`, which may be a later
     /// one. Returns its read index and the remote reads, which are complete now.
-    pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
-        let round = self.rounds.dequeue_if(|round| round.number <= number)?;
+    pub(crate) fn confirm_round(
+        &mut self,
+        number: u64,
+    ) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
+        let round = self
+            .rounds
+            .dequeue_if(|round| round.request_number <= number)?;
 
         let mut local = Vec::new();
         let mut remote = Vec::new();
@@ -134,10 +143,10 @@ impl Reads {
         self.count -= remote.len();
         // Local reads still have to wait until this node's state machine has caught up.
         if !local.is_empty() {
-            self.confirmed.push_back((round.index, local));
+            self.confirmed.push_back((round.read_index, local));
         }
 
-        Some((round.index, remote))
+        Some((round.read_index, remote))
     }
 
     /// Removes the next reads whose index has been applied.
@@ -149,14 +158,21 @@ impl Reads {
 
     /// Removes the reads that were not confirmed in time. Also removes the confirmed ones if the
     /// state machine has applied nothing for `timeout_ticks`. Returns the local reads among them.
-    pub(crate) fn take_late(&mut self, now: u64, applied: Index, timeout_ticks: u64) -> Vec<u64> {
+    pub(crate) fn take_expired(
+        &mut self,
+        now: u64,
+        applied: Index,
+        timeout_ticks: u64,
+    ) -> Vec<u64> {
         // Reads wait in the order of their arrival, so the late ones come first.
-        let late = self.waiting.partition_point(|(until, _)| *until <= now);
-        let late_rounds = self.rounds.partition_point(|round| round.until <= now);
-        let rounds = self.rounds.drain(..late_rounds);
+        let expired = self
+            .waiting
+            .partition_point(|(deadline, _)| *deadline <= now);
+        let expired_rounds = self.rounds.partition_point(|round| round.deadline <= now);
+        let rounds = self.rounds.drain(..expired_rounds);
         let unconfirmed: Vec<ReadOrigin> = rounds
             .flat_map(|round| round.reads)
-            .chain(self.waiting.drain(..late))
+            .chain(self.waiting.drain(..expired))
             .map(|(_, origin)| origin)
             .collect();
         self.count -= unconfirmed.len();
@@ -164,13 +180,16 @@ impl Reads {
         // Expired remote reads need no response. Their members use timeouts of their own.
         let mut reads: Vec<u64> = unconfirmed
             .into_iter()
-            .filter_map(ReadOrigin::local)
+            .filter_map(ReadOrigin::local_number)
             .collect();
 
         // A slow state machine is no reason to fail reads, as long as it makes progress.
-        if self.confirmed.is_empty() || applied > self.moved.applied {
-            self.moved = Moved { applied, at: now };
-        } else if now - self.moved.at >= timeout_ticks {
+        if self.confirmed.is_empty() || applied > self.apply_progress.applied {
+            self.apply_progress = ApplyProgress {
+                applied,
+                changed_at: now,
+            };
+        } else if now - self.apply_progress.changed_at >= timeout_ticks {
             let confirmed: Vec<u64> = self
                 .confirmed
                 .drain(..)
@@ -185,12 +204,12 @@ impl Reads {
 
     /// Returns the numbers of all pending local reads. Members with remote reads notice the change
     /// of leader by themselves.
-    pub(crate) fn into_unanswered(self) -> Vec<u64> {
+    pub(crate) fn into_local_reads(self) -> Vec<u64> {
         let confirmed = self.confirmed.into_iter().flat_map(|(_, reads)| reads);
         let in_rounds = self.rounds.into_iter().flat_map(|round| round.reads);
         let unconfirmed = in_rounds
             .chain(self.waiting)
-            .filter_map(|(_, origin)| origin.local());
+            .filter_map(|(_, origin)| origin.local_number());
         confirmed.chain(unconfirmed).collect()
     }
 }
@@ -202,7 +221,7 @@ impl Raft {
             return false;
         };
 
-        leadership.reads.wants_round(self.read_deadline()) && self.knows_commit(leadership)
+        leadership.reads.wants_round(self.read_deadline()) && self.has_committed_in_term(leadership)
     }
 
     /// The deadline for a read that starts to wait now: one election timeout ahead.
@@ -214,33 +233,33 @@ impl Raft {
     pub(crate) fn has_reads_for_next_tick(&self) -> bool {
         match &self.role {
             Role::Leader(leadership) => !leadership.reads.waiting.is_empty(),
-            _ => !self.forwarded.waiting.is_empty(),
+            _ => !self.forwarded_reads.waiting.is_empty(),
         }
     }
 
     /// Whether this leader has committed an entry of its own term. Only then does it know which of
     /// its entries are committed (thesis §6.4).
-    pub(crate) fn knows_commit(&self, leadership: &Leadership) -> bool {
+    pub(crate) fn has_committed_in_term(&self, leadership: &Leadership) -> bool {
         self.commit >= leadership.term_start
     }
 
     /// Fails the reads that would otherwise wait forever. A majority that acknowledges heartbeats
     /// may still be unable to commit, and this node's state machine may hang.
-    pub(crate) fn fail_late_reads(&mut self) {
+    pub(crate) fn fail_expired_reads(&mut self) {
         let now = self.now;
         let applied = self.apply.applied;
         let timeout_ticks = u64::from(self.config.election_timeout_ticks);
-        let Some(leadership) = self.leadership() else {
+        let Some(leadership) = self.leadership_mut() else {
             return;
         };
 
-        let late = leadership.reads.take_late(now, applied, timeout_ticks);
-        self.fail_reads(late);
+        let expired = leadership.reads.take_expired(now, applied, timeout_ticks);
+        self.fail_reads(expired);
     }
 
     /// Ends the rounds that a majority has acknowledged, and serves the reads whose index is
     /// applied.
-    pub(crate) fn answer_reads(&mut self) {
+    pub(crate) fn serve_reads(&mut self) {
         let me = self.me().node;
         let Role::Leader(leadership) = &self.role else {
             return;
@@ -252,13 +271,13 @@ impl Raft {
 
         // The leader counts itself as having acknowledged every round.
         let round = |node: NodeId| match leadership.peers.get(&node) {
-            Some(peer) => peer.round,
+            Some(peer) => peer.acknowledged_round,
             None if node == me => u64::MAX,
             None => 0,
         };
         // Each voter's response shows that it had not elected another leader when it received the
         // heartbeat.
-        let confirmed = quorum::reached(self.membership(), round);
+        let confirmed = quorum::majority_value(self.membership(), round);
 
         let boot = self.identity.boot;
         let applied = self.apply.applied;
@@ -266,7 +285,7 @@ impl Raft {
             return;
         };
         let mut remote = Vec::new();
-        while let Some((index, requests)) = leadership.reads.confirm(confirmed) {
+        while let Some((index, requests)) = leadership.reads.confirm_round(confirmed) {
             remote.extend(requests.into_iter().map(|(peer, id)| (peer, id, index)));
         }
 
@@ -281,7 +300,7 @@ impl Raft {
         // The other members wait for their own state machines to reach the index.
         for (peer, id, index) in remote {
             let index = Some(index);
-            self.send(peer, Message::ReadResponse { id, index }, None);
+            self.send(peer, Message::ReadIndexResponse { id, index }, None);
         }
     }
 }

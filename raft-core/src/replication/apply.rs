@@ -15,23 +15,23 @@ use crate::util::queue::Dequeue;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ApplyState {
     /// The last entry that was handed to the driver.
-    pub(crate) handed: Index,
+    pub(crate) handed_out: Index,
     /// The last entry that the driver has applied.
     pub(crate) applied: Index,
     /// The last index and the size of each apply job that the driver has not completed.
-    pending: VecDeque<(Index, usize)>,
+    pending_jobs: VecDeque<(Index, usize)>,
     pending_bytes: usize,
     /// Entries that the driver is reading from the log, each with their purpose and first index.
-    pub(crate) fetches: BTreeMap<FetchId, (Purpose, Index)>,
+    pub(crate) fetches: BTreeMap<FetchId, (FetchPurpose, Index)>,
     /// Whether one of the fetches is for the state machine.
-    fetching: bool,
+    is_fetching: bool,
     /// The earliest tick at which entries may be fetched for the state machine again.
     pub(crate) fetch_not_before: u64,
 }
 
 /// Why entries are fetched from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Purpose {
+pub(crate) enum FetchPurpose {
     /// The entries are for this node's state machine.
     Apply,
     /// The entries are for replication to this peer.
@@ -41,27 +41,30 @@ pub(crate) enum Purpose {
 impl ApplyState {
     pub(crate) fn new(applied: Index) -> Self {
         Self {
-            handed: applied,
+            handed_out: applied,
             applied,
-            pending: VecDeque::new(),
+            pending_jobs: VecDeque::new(),
             pending_bytes: 0,
             fetches: BTreeMap::new(),
-            fetching: false,
+            is_fetching: false,
             fetch_not_before: 0,
         }
     }
 
     /// Records that the driver has applied everything up to `index`. Returns false if `index` was
     /// not handed out, or is below the applied index.
-    pub(crate) fn complete(&mut self, index: Index) -> bool {
-        let last = self.pending.back().map_or(self.applied, |&(last, _)| last);
+    pub(crate) fn record_applied(&mut self, index: Index) -> bool {
+        let last = self
+            .pending_jobs
+            .back()
+            .map_or(self.applied, |&(last, _)| last);
         // A driver that reports the wrong index could skip entries or apply them twice.
         if index < self.applied || index > last {
             return false;
         }
 
         self.applied = index;
-        while let Some((_, bytes)) = self.pending.dequeue_if(|(last, _)| *last <= index) {
+        while let Some((_, bytes)) = self.pending_jobs.dequeue_if(|(last, _)| *last <= index) {
             self.pending_bytes -= bytes;
         }
         true
@@ -69,15 +72,15 @@ impl ApplyState {
 
     /// Records that a snapshot that ends at `index` has replaced the state machine, and forgets the
     /// pending apply jobs.
-    pub(crate) fn replaced(&mut self, index: Index) {
+    pub(crate) fn reset_to_snapshot(&mut self, index: Index) {
         self.applied = index;
-        self.pending.clear();
+        self.pending_jobs.clear();
         self.pending_bytes = 0;
     }
 
-    fn note_handed_out(&mut self, last: Index, bytes: usize) {
-        self.handed = last;
-        self.pending.push_back((last, bytes));
+    fn record_handed_out(&mut self, last: Index, bytes: usize) {
+        self.handed_out = last;
+        self.pending_jobs.push_back((last, bytes));
         self.pending_bytes += bytes;
     }
 }
@@ -86,24 +89,24 @@ impl Raft {
     /// Hands out the committed entries that may be applied now.
     pub(crate) fn flush_apply(&mut self) {
         // A snapshot that is being installed covers these entries, or comes before them.
-        if self.apply.handed >= self.commit || self.snapshots.replaces_state() {
+        if self.apply.handed_out >= self.commit || self.snapshots.is_replacing_state() {
             return;
         }
 
         let to = self.applicable_index();
         // The limit keeps a slow state machine from collecting all entries in memory.
-        while self.apply.handed < to
+        while self.apply.handed_out < to
             && self.apply.pending_bytes < self.config.apply_bytes_max
-            && !self.apply.fetching
+            && !self.apply.is_fetching
         {
-            let from = self.apply.handed.next();
+            let from = self.apply.handed_out.next();
             if let Some((entries, bytes)) = self.log.slice(from, to, self.config.batch_bytes_max) {
-                self.hand_out(entries, bytes);
+                self.hand_out_to_apply(entries, bytes);
             } else if self.now >= self.apply.fetch_not_before {
                 // The entries are not in memory any more, for example after a restart. Entries that
                 // are not durable yet are always cached, so the fetch ends before them.
-                self.apply.fetching = true;
-                self.fetch(Purpose::Apply, from, to.min(self.durable_index()));
+                self.apply.is_fetching = true;
+                self.request_fetch(FetchPurpose::Apply, from, to.min(self.durable_index()));
             } else {
                 return;
             }
@@ -122,18 +125,19 @@ impl Raft {
 
     /// Emits an [`Effect::Apply`] with these entries. If one of them is a snapshot point, stops
     /// there and requests a snapshot.
-    fn hand_out(&mut self, entries: Entries, bytes: usize) {
-        let point = self.snapshot_point(&entries, bytes);
+    fn hand_out_to_apply(&mut self, entries: Entries, bytes: usize) {
+        let point = self.find_snapshot_point(&entries, bytes);
         let (entries, bytes) = match point {
             Some((count, bytes)) => (entries.take(count), bytes),
             None => (entries, bytes),
         };
 
         let Some(last) = entries.last() else { return };
-        self.apply.note_handed_out(last.id.index, bytes);
+        self.apply.record_handed_out(last.id.index, bytes);
         // The next snapshot depends on how much was applied since the last one.
         if let Some(policy) = &self.config.snapshots {
-            self.snapshots.note_applying(last.id.index, bytes, policy);
+            self.snapshots
+                .count_applied_bytes(last.id.index, bytes, policy);
         }
 
         self.outbox.push(Effect::Apply(ApplyJob { entries }));
@@ -143,8 +147,8 @@ impl Raft {
     }
 
     /// Asks the driver to read entries from the log.
-    pub(crate) fn fetch(&mut self, purpose: Purpose, from: Index, to: Index) {
-        let id = FetchId(self.next_number());
+    pub(crate) fn request_fetch(&mut self, purpose: FetchPurpose, from: Index, to: Index) {
+        let id = FetchId(self.next_sequence_number());
         self.apply.fetches.insert(id, (purpose, from));
         self.outbox.push(Effect::FetchLog(FetchJob {
             id,
@@ -177,14 +181,14 @@ impl Raft {
         };
 
         match purpose {
-            Purpose::Apply => {
-                self.apply.fetching = false;
+            FetchPurpose::Apply => {
+                self.apply.is_fetching = false;
                 self.apply.fetch_not_before = retry_at;
-                if !self.snapshots.replaces_state() {
+                if !self.snapshots.is_replacing_state() {
                     self.hand_out_fetched(valid);
                 }
             }
-            Purpose::Peer(node) => self.on_fetched_for_peer(node, from, valid, retry_at),
+            FetchPurpose::Peer(node) => self.on_fetched_for_peer(node, from, valid, retry_at),
         }
     }
 
@@ -192,7 +196,7 @@ impl Raft {
     fn hand_out_fetched(&mut self, entries: Vec<Entry>) {
         // Some of the fetched entries may not be committed yet.
         let to = self.applicable_index();
-        let next = self.apply.handed.next();
+        let next = self.apply.handed_out.next();
         let entries: Vec<Entry> = entries
             .into_iter()
             .filter(|entry| entry.id.index >= next && entry.id.index <= to)
@@ -201,7 +205,7 @@ impl Raft {
         // A gap would make the state machine skip entries.
         if entries.first().is_some_and(|first| first.id.index == next) {
             let bytes = entries.iter().map(Entry::len_bytes).sum();
-            self.hand_out(entries.into(), bytes);
+            self.hand_out_to_apply(entries.into(), bytes);
         }
     }
 }

@@ -28,13 +28,13 @@ impl Raft {
             None => 0,
         };
 
-        let on_majority = Index(quorum::reached(self.membership(), match_index));
+        let on_majority = Index(quorum::majority_value(self.membership(), match_index));
         let has_own_term = self.log.term_at(on_majority) == Some(self.term);
         if on_majority > self.commit && has_own_term {
             self.commit_to(on_majority);
             self.report_outcomes();
             // A committed joint configuration can now be left.
-            self.continue_change();
+            self.continue_membership_change();
         }
     }
 
@@ -53,7 +53,7 @@ impl Raft {
 
         let before = core::mem::replace(&mut self.commit, commit);
         // A node only believes that it was removed when the change is committed.
-        self.note_committed_memberships(before);
+        self.report_committed_memberships(before);
     }
 
     /// Reports the proposals that have been committed.
@@ -66,10 +66,10 @@ impl Raft {
 
         // Proposals are in log order, so the committed ones come first.
         while let Some(proposal) = leadership
-            .open
+            .pending_proposals
             .dequeue_if(|proposal| proposal.index <= commit)
         {
-            leadership.open_bytes -= proposal.bytes;
+            leadership.pending_proposal_bytes -= proposal.bytes;
             let at = LogId {
                 index: proposal.index,
                 term: self.term,
@@ -94,7 +94,7 @@ impl Raft {
         // A follower that lacks entries learns the commit index with the next `AppendEntries`.
         let last = self.log.last().index;
         let mut peers = leadership.peers.values();
-        peers.any(|peer| peer.sent_commit < self.commit && peer.has_all(last))
+        peers.any(|peer| peer.sent_commit < self.commit && peer.was_sent_up_to(last))
     }
 
     /// Sends the commit index to all followers now, if [`Raft::needs_commit_broadcast`] is true.

@@ -7,35 +7,38 @@ use crate::raft::Raft;
 use crate::role::{Leadership, Role};
 
 /// The largest log cache, in bytes, for which the debug check [`Raft::is_flushed`] clones the node.
-const COMPARED_BYTES_MAX: usize = 1 << 14;
+const FLUSH_CHECK_BYTES_MAX: usize = 1 << 14;
 
 impl Raft {
     /// Whether [`Raft::flush`] may have work to do. Usually it has none, and this check is much
     /// cheaper than a flush.
     #[inline]
-    pub(crate) fn may_flush(&self) -> bool {
-        let leads = match &self.role {
-            Role::Leader(leadership) => self.may_flush_leadership(leadership),
+    pub(crate) fn may_need_flush(&self) -> bool {
+        let has_leader_work = match &self.role {
+            Role::Leader(leadership) => self.leader_may_need_flush(leadership),
             _ => false,
         };
 
-        leads
+        has_leader_work
             || self.pending_writes.has_open_write()
-            || self.apply.handed < self.commit
-            || self.memberships.holds_older()
+            || self.apply.handed_out < self.commit
+            || self.memberships.has_older_memberships()
             || self.log.cache_bytes() > self.config.log_cache_bytes_max
-            || !self.forwarded.is_idle()
-            || self.snapshots.may_flush()
+            || !self.forwarded_reads.is_idle()
+            || self.snapshots.has_snapshot_to_install()
             || self.is_snapshot_due()
     }
 
-    fn may_flush_leadership(&self, leadership: &Leadership) -> bool {
+    fn leader_may_need_flush(&self, leadership: &Leadership) -> bool {
         let last = self.log.last().index;
         !leadership.reads.is_idle()
             || !leadership.reads.waiting.is_empty()
             || leadership.transfer.is_some()
-            || !leadership.catching_up.is_empty()
-            || !leadership.peers.values().all(|peer| peer.has_all(last))
+            || !leadership.catch_up_rounds.is_empty()
+            || !leadership
+                .peers
+                .values()
+                .all(|peer| peer.was_sent_up_to(last))
     }
 
     /// Whether [`Raft::flush`] would leave the state unchanged. Builds with debug assertions
@@ -45,7 +48,7 @@ impl Raft {
         // three of four calls, and states with many entries in memory. An error remains visible
         // while time passes. The choice depends only on the state, so that a run can be repeated.
         let number = self.now ^ self.log.last().index.0;
-        if !number.is_multiple_of(4) || self.log.cache_bytes() > COMPARED_BYTES_MAX {
+        if !number.is_multiple_of(4) || self.log.cache_bytes() > FLUSH_CHECK_BYTES_MAX {
             return true;
         }
 
@@ -73,8 +76,8 @@ impl Raft {
         self.flush_install_snapshot();
         self.flush_apply();
         // A snapshot needs the membership at the last entry that was handed out, but no older one.
-        if self.memberships.holds_older() {
-            self.memberships.forget_before(self.apply.handed);
+        if self.memberships.has_older_memberships() {
+            self.memberships.forget_before(self.apply.handed_out);
         }
 
         // Take a snapshot after applying, so that it contains as much as possible.
@@ -82,29 +85,30 @@ impl Raft {
             self.take_snapshot();
         }
 
-        if !self.forwarded.is_idle() {
+        if !self.forwarded_reads.is_idle() {
             self.flush_forwarded_reads();
         }
 
         // Evict last, because all steps above may need cached entries.
-        self.trim_log_cache();
+        self.evict_from_log_cache();
     }
 
     /// Evicts old entries from the log cache. The driver can read them from the log again.
-    fn trim_log_cache(&mut self) {
+    fn evict_from_log_cache(&mut self) {
         let bytes_max = self.config.log_cache_bytes_max;
         if self.log.cache_bytes() <= bytes_max {
             return;
         }
 
         let durable = self.durable_index();
-        self.log.trim(self.apply.handed.min(durable), bytes_max);
+        self.log
+            .evict_from_cache(self.apply.handed_out.min(durable), bytes_max);
 
         // Entries that were not applied yet may use the same space again. If the state machine is
         // slower than that, it has to read from disk.
         let hard_limit = bytes_max.saturating_mul(2);
         if self.log.cache_bytes() > hard_limit {
-            self.log.trim(durable, hard_limit);
+            self.log.evict_from_cache(durable, hard_limit);
         }
     }
 
@@ -116,7 +120,7 @@ impl Raft {
             return;
         };
 
-        let entries = match write.from {
+        let entries = match write.first_index {
             Some(from) if from <= last => {
                 let (entries, _) = self
                     .log
@@ -129,7 +133,7 @@ impl Raft {
         };
         assert!(
             write
-                .from
+                .first_index
                 .is_none_or(|from| from.0 + entries.len() as u64 == last.0 + 1),
             "a write has a gap"
         );
@@ -137,12 +141,12 @@ impl Raft {
         // The commit index is only a hint for the next start. It is stored when there is something
         // else to write.
         let hard_state =
-            (write.state || self.commit > self.stored_commit).then(|| self.hard_state());
+            (write.has_hard_state || self.commit > self.stored_commit).then(|| self.hard_state());
         self.stored_commit = self.commit;
 
         // The log may only be compacted when the snapshot's record is durable.
         if let Some(snapshot) = &write.snapshot {
-            self.snapshots.note_recording(write.id, snapshot.clone());
+            self.snapshots.track_record_job(write.id, snapshot.clone());
         }
 
         let job = PersistJob {

@@ -27,11 +27,11 @@ impl Raft {
         }
 
         // The consistency check will fail, so the new entries need no further checks.
-        if !self.matches_at(prev) {
+        if !self.log_matches_at(prev) {
             return Ok(());
         }
 
-        match entries.iter().find(|entry| !self.is_known(entry)) {
+        match entries.iter().find(|entry| !self.has_entry(entry)) {
             Some(first) if !self.keeps_membership(first) => Err(Rejected::Malformed),
             _ => Ok(()),
         }
@@ -40,11 +40,11 @@ impl Raft {
     /// Whether this log contains the entry `prev`. A compacted entry counts, because `check_append`
     /// has compared it as far as possible. That is exact for the entries of the leader's own term,
     /// and only those decide a commit.
-    fn matches_at(&self, prev: LogId) -> bool {
+    fn log_matches_at(&self, prev: LogId) -> bool {
         prev.index < self.log.base().index || self.log.contains(prev)
     }
 
-    fn is_known(&self, entry: &Entry) -> bool {
+    fn has_entry(&self, entry: &Entry) -> bool {
         entry.id.index <= self.log.base().index || self.log.contains(entry.id)
     }
 
@@ -62,34 +62,34 @@ impl Raft {
 
         // The consistency check. The hint lets the leader skip a whole term instead of one entry
         // (paper §5.3).
-        if !self.matches_at(prev) {
-            let hint = self.log.last_at_or_below(prev.index, prev.term);
+        if !self.log_matches_at(prev) {
+            let hint = self.log.last_possible_match(prev.index, prev.term);
             let result = AppendResult::Conflict {
                 prev: prev.index,
                 hint,
                 has_claim: self.claim.is_active(),
             };
-            self.send(from, Message::AppendResponse { id, result }, None);
+            self.send(from, Message::AppendEntriesResponse { id, result }, None);
             return;
         }
 
         // With `prev`, all entries up to the last new one match the leader's log (Log Matching,
         // paper §5.3).
         let verified = entries.last().map_or(prev.index, |last| last.id.index);
-        let new = self.skip_known(prev, entries);
+        let new = self.skip_existing_entries(prev, entries);
         let (new, rejected_from) = self.reject_commands_if_full(id, new);
 
         // Rejected entries do not count as part of this log.
         let verified = rejected_from.map_or(verified, Index::previous);
-        self.append_new(new);
+        self.append_new_entries(new);
 
         // A delayed request may verify less of the log than an earlier one.
-        self.verified = self.verified.max(verified);
+        self.verified_index = self.verified_index.max(verified);
         // Entries after the verified index may differ from the leader's, even if they have been
         // committed there.
-        self.commit_to(commit.min(self.verified));
+        self.commit_to(commit.min(self.verified_index));
 
-        let match_index = verified.max(self.commit.min(self.verified));
+        let match_index = verified.max(self.commit.min(self.verified_index));
         // The leader stops sending commands until this node reports free space.
         let result = if self.disk_full.is_full() {
             AppendResult::Full(match_index)
@@ -100,7 +100,7 @@ impl Raft {
         // The response waits until the entries that it acknowledges are on disk.
         self.send(
             from,
-            Message::AppendResponse { id, result },
+            Message::AppendEntriesResponse { id, result },
             Some(match_index),
         );
     }
@@ -108,19 +108,19 @@ impl Raft {
     /// Skips the entries that this log already has. A delayed or repeated `AppendEntries` therefore
     /// truncates nothing.
     #[inline]
-    pub(crate) fn skip_known(&self, prev: LogId, entries: Entries) -> Entries {
+    pub(crate) fn skip_existing_entries(&self, prev: LogId, entries: Entries) -> Entries {
         if prev.index >= self.log.last().index {
             return entries;
         }
 
-        let known = entries.iter().take_while(|entry| self.is_known(entry));
-        let count = known.count();
+        let existing = entries.iter().take_while(|entry| self.has_entry(entry));
+        let count = existing.count();
         entries.skip(count)
     }
 
     /// Appends entries that this log does not have yet, after truncating any conflicting entries.
     #[inline]
-    pub(crate) fn append_new(&mut self, new: Entries) {
+    pub(crate) fn append_new_entries(&mut self, new: Entries) {
         let Some(first) = new.first().map(|first| first.id.index) else {
             return;
         };
@@ -145,17 +145,17 @@ impl Raft {
     /// Handles a heartbeat of the current leader. Commits only entries that are known to match the
     /// leader's log.
     pub(crate) fn on_heartbeat(&mut self, from: MemberId, id: RequestId, commit: Index) {
-        self.commit_to(commit.min(self.verified));
+        self.commit_to(commit.min(self.verified_index));
 
         // Report only durable entries, so that the response does not wait for the disk. The leader
         // needs it at once to confirm its leadership.
-        let match_index = self.verified.min(self.durable_index());
+        let match_index = self.verified_index.min(self.durable_index());
         let response = Message::HeartbeatResponse {
             id,
             match_index,
             full: self.disk_full.is_full(),
             unusable: self.usability.is_unusable(),
-            stalls: self.stalls(),
+            stalls: self.own_stalls(),
             delays: self.own_delays.latest(),
         };
         self.send(from, response, Some(match_index));
@@ -170,7 +170,7 @@ impl Raft {
             self.commit
         );
         assert!(
-            self.leadership().is_none(),
+            self.leadership_mut().is_none(),
             "a leader never truncates its own log (paper §5.3)"
         );
 
@@ -182,12 +182,12 @@ impl Raft {
         self.outbox.drop_acknowledgements(from);
         self.pending_writes.log_changed(from);
         // The replaced entries came from another leader.
-        self.verified = self.verified.min(from.previous());
+        self.verified_index = self.verified_index.min(from.previous());
     }
 
     fn append_all(&mut self, entries: Entries) {
         for entry in &entries {
-            self.note_appended(entry);
+            self.on_entry_appended(entry);
         }
         self.log.append_all(entries);
     }
@@ -195,15 +195,15 @@ impl Raft {
     /// Appends an entry on the leader.
     pub(crate) fn append(&mut self, entry: Entry) {
         debug_assert!(
-            self.leadership()
+            self.leadership_mut()
                 .is_none_or(|leadership| leadership.transfer.is_none()),
             "a leader appends nothing during a leadership transfer (thesis §3.10)"
         );
-        self.note_appended(&entry);
+        self.on_entry_appended(&entry);
         self.log.append(entry);
     }
 
-    fn note_appended(&mut self, entry: &Entry) {
+    fn on_entry_appended(&mut self, entry: &Entry) {
         self.pending_writes.log_changed(entry.id.index);
         // A membership is in force as soon as it is appended, not when it is committed (thesis
         // §4.1).

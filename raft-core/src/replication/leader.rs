@@ -4,14 +4,14 @@
 use alloc::vec::Vec;
 
 use crate::effect::{Effect, Event};
-use crate::extensions::health::disk_full::COMMAND_BYTES_MAX;
+use crate::extensions::health::disk_full::RESERVE_COMMAND_BYTES_MAX;
 use crate::extensions::health::slow_members::Delays;
 use crate::log::entries::Entries;
 use crate::log::entry::Entry;
 use crate::membership::quorum;
 use crate::message::{AppendResult, Message, RequestId};
 use crate::raft::Raft;
-use crate::replication::apply::Purpose;
+use crate::replication::apply::FetchPurpose;
 use crate::replication::progress::{Mode, Progress};
 use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, NodeId};
@@ -36,9 +36,9 @@ impl Raft {
 
         let now = self.now;
         let heartbeat_due = self
-            .leadership()
-            .is_some_and(|leadership| now >= leadership.heartbeat_at);
-        self.fail_late_reads();
+            .leadership_mut()
+            .is_some_and(|leadership| now >= leadership.next_heartbeat_at);
+        self.fail_expired_reads();
         self.on_transfer_tick();
 
         // The steps above may have ended the leadership. Then `send_heartbeats` does nothing.
@@ -56,43 +56,43 @@ impl Raft {
         // This node is not among its peers, and always hears itself.
         let heard_at = |node: NodeId| {
             let peer = leadership.peers.get(&node);
-            peer.map_or(self.now, |peer| peer.heard_at)
+            peer.map_or(self.now, |peer| peer.last_response_at)
         };
-        self.now - quorum::reached(self.membership(), heard_at)
+        self.now - quorum::majority_value(self.membership(), heard_at)
     }
 
     /// Sends a heartbeat to all peers. If reads are waiting, the round also confirms the leadership
     /// for them (thesis §6.4).
     pub(crate) fn send_heartbeats(&mut self) {
-        let number = self.next_number();
+        let number = self.next_sequence_number();
         let heartbeat_at = self.now + u64::from(self.config.heartbeat_ticks);
         let sent_commit = self.commit_to_send();
         // The read index must not be older than the reads that it confirms.
         let commit = self.commit;
         let starts_reads = self.wants_read_round();
-        let reads_until = self.read_deadline();
-        let Some(leadership) = self.leadership() else {
+        let reads_deadline = self.read_deadline();
+        let Some(leadership) = self.leadership_mut() else {
             return;
         };
 
         // Read rounds count as heartbeats too, so the next regular one is postponed.
-        leadership.heartbeat_at = heartbeat_at;
+        leadership.next_heartbeat_at = heartbeat_at;
         for peer in leadership.peers.values_mut() {
             peer.sent_commit = commit;
         }
 
         // The reads are confirmed when a majority has responded to this round.
         if starts_reads {
-            leadership.reads.begin(number, commit, reads_until);
+            leadership.reads.begin_round(number, commit, reads_deadline);
         }
 
         // Iterate by position, because `send` needs the whole node and must not hold a reference to
         // the peers.
         for nth in 0.. {
-            let Some(peer) = self.peer_at(nth) else {
+            let Some(peer) = self.nth_peer(nth) else {
                 return;
             };
-            let message = Message::HeartbeatRequest {
+            let message = Message::Heartbeat {
                 id: self.request_id(number),
                 commit: sent_commit,
             };
@@ -112,7 +112,7 @@ impl Raft {
         let now = self.now;
         let base = self.log.base().index;
         let last = self.log.last().index;
-        let newest = self.last_number;
+        let newest_request = self.last_sequence_number;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
@@ -120,24 +120,24 @@ impl Raft {
             return;
         };
 
-        peer.note_heard(now);
+        peer.record_response(now);
         // Responses can arrive out of order. An older one must not take back a confirmation.
-        peer.round = peer.round.max(id.number);
-        peer.full = full;
-        peer.unusable = Some(unusable);
+        peer.acknowledged_round = peer.acknowledged_round.max(id.number);
+        peer.is_disk_full = full;
+        peer.is_unusable = Some(unusable);
         peer.delays = delays;
 
-        let advanced = peer.note_matched(match_index, last, newest);
+        let advanced = peer.record_match(match_index, last, newest_request);
         // The response to the snapshot may be lost. A heartbeat response also shows that the
         // snapshot has arrived.
         if matches!(peer.mode, Mode::Snapshot { .. }) {
-            peer.note_agreement(match_index, base);
+            peer.replicate_if_matched(match_index, base);
         }
-        let is_overdue = peer.note_heartbeat_answered(id.number, match_index, now, &self.config);
+        let is_overdue = peer.record_heartbeat_response(id.number, match_index, now, &self.config);
         let sent = peer.next_index.previous();
 
         if is_overdue {
-            self.ask_about_appends(from, sent);
+            self.check_for_lost_appends(from, sent);
         }
         // The `AppendEntries` response that acknowledged these entries may have been lost.
         if advanced {
@@ -148,15 +148,15 @@ impl Raft {
     /// Sends an empty `AppendEntries` to check that a peer has received the entries up to `sent`.
     /// It travels behind the requests in flight, so the peer rejects it only if one of them is
     /// lost. Sending the entries again would make a slow link slower.
-    fn ask_about_appends(&mut self, peer: MemberId, sent: Index) {
+    fn check_for_lost_appends(&mut self, peer: MemberId, sent: Index) {
         let Some(term) = self.log.term_at(sent) else {
             // The entries in flight are compacted, so the peer needs a snapshot in any case.
             self.with_peer(peer.node, |peer| peer.become_probing(sent));
             return;
         };
 
-        let number = self.next_number();
-        let message = Message::AppendRequest {
+        let number = self.next_sequence_number();
+        let message = Message::AppendEntries {
             id: self.request_id(number),
             prev: LogId { index: sent, term },
             entries: Entries::NONE,
@@ -174,7 +174,7 @@ impl Raft {
         let now = self.now;
         let base = self.log.base().index;
         let last = self.log.last().index;
-        let newest = self.last_number;
+        let newest_request = self.last_sequence_number;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
@@ -182,18 +182,18 @@ impl Raft {
             return;
         };
 
-        peer.note_heard(now);
+        peer.record_response(now);
         match result {
             AppendResult::Matched(index) | AppendResult::Full(index) => {
                 // An old response counts too: entries that match once in a term match until its
                 // end.
-                peer.note_agreement(index, base);
+                peer.replicate_if_matched(index, base);
                 // A heartbeat may have overtaken the entries. Then its commit index came too early.
-                if index > peer.match_index && peer.round > id.number {
+                if index > peer.match_index && peer.acknowledged_round > id.number {
                     peer.sent_commit = peer.sent_commit.min(peer.match_index);
                 }
-                let advanced = peer.note_matched(index, last, newest);
-                peer.note_full(matches!(result, AppendResult::Full(_)), id.number);
+                let advanced = peer.record_match(index, last, newest_request);
+                peer.record_disk_full(matches!(result, AppendResult::Full(_)), id.number);
                 // Another replica of an already committed entry cannot advance the commit index.
                 if advanced && index > self.commit {
                     self.advance_commit();
@@ -204,24 +204,24 @@ impl Raft {
             // counts. Other responses are stale.
             AppendResult::Conflict { prev, hint, .. }
                 if prev > peer.match_index
-                    && (peer.is_under_way(id.number) || peer.is_asked(prev)) =>
+                    && (peer.awaits_response_to(id.number) || peer.is_probing_at(prev)) =>
             {
                 // The follower's log ends before the compacted part. Nothing in this log can match,
                 // so the follower will be sent a snapshot.
                 let agreed = if hint.index < base {
                     hint
                 } else {
-                    self.log.last_at_or_below(hint.index, hint.term)
+                    self.log.last_possible_match(hint.index, hint.term)
                 };
 
-                let next = peer.next_after_conflict(prev, agreed);
+                let next = peer.next_index_after_conflict(prev, agreed);
                 peer.become_probing(next);
             }
             // This conflict is stale, but the rejected `AppendEntries` may have to be sent again.
             AppendResult::Conflict { .. } => {
-                let has_lost_entries = peer.note_overtaken(id.number);
+                let has_lost_entries = peer.on_stale_rejection(id.number);
                 if has_lost_entries {
-                    peer.forget_match();
+                    peer.reset_match_index();
                     self.outbox
                         .push(Effect::Event(Event::EntriesLost { member: from }));
                 }
@@ -245,11 +245,11 @@ impl Raft {
             };
 
             // Fast path: most peers are up to date.
-            if !peer.has_all(last) {
+            if !peer.was_sent_up_to(last) {
                 let node = peer.member.node;
                 // Send until the peer is up to date, or the limits on requests in flight are
                 // reached.
-                while self.send_next(node) {}
+                while self.send_next_append(node) {}
             }
         }
 
@@ -257,12 +257,12 @@ impl Raft {
         if wants_round {
             self.send_heartbeats();
         }
-        self.answer_reads();
+        self.serve_reads();
     }
 
     /// Sends the next `AppendEntries` to a peer, if the peer needs one and flow control allows it.
     /// Returns whether another one may follow.
-    fn send_next(&mut self, node: NodeId) -> bool {
+    fn send_next_append(&mut self, node: NodeId) -> bool {
         let last = self.log.last().index;
         let Role::Leader(leadership) = &self.role else {
             return false;
@@ -273,7 +273,8 @@ impl Raft {
 
         // A probe needs no new entries, because it only finds out where the logs match.
         let probing = peer.mode != Mode::Replicate;
-        if !peer.may_send(&self.config) || peer.fetching || (!probing && peer.next_index > last) {
+        if !peer.may_send(&self.config) || peer.is_fetching || (!probing && peer.next_index > last)
+        {
             return false;
         }
 
@@ -282,7 +283,7 @@ impl Raft {
             // The entry has been compacted, so the peer needs a snapshot (paper §7). Don't start
             // the transfer before the peer is reachable.
             let timeout = u64::from(self.config.election_timeout_ticks);
-            if peer.heard && self.now - peer.heard_at < timeout {
+            if peer.has_responded && self.now - peer.last_response_at < timeout {
                 self.send_snapshot(node);
             }
             return false;
@@ -294,7 +295,10 @@ impl Raft {
 
         // A peer with a full disk gets no commands, unless nothing can be committed without it. A
         // probe still finds out where the logs match, which needs no entries.
-        if peer.full && next <= last && self.log.may_be_command(next) && !self.needs_full_peer(peer)
+        if peer.is_disk_full
+            && next <= last
+            && self.log.may_be_command(next)
+            && !self.needs_full_peer(peer)
         {
             if probing {
                 self.send_append(node, prev, Entries::NONE, 0);
@@ -316,8 +320,8 @@ impl Raft {
                 // The entries are only on disk. They are sent when the driver has read them. If the
                 // last read gave nothing useful, wait before the next one, to avoid a busy loop.
                 if self.now >= peer.fetch_not_before {
-                    self.with_peer(node, |peer| peer.fetching = true);
-                    self.fetch(Purpose::Peer(node), next, last);
+                    self.with_peer(node, |peer| peer.is_fetching = true);
+                    self.request_fetch(FetchPurpose::Peer(node), next, last);
                 }
                 return false;
             }
@@ -332,23 +336,23 @@ impl Raft {
     /// Sends an `AppendEntries` with `entries`, which follow `prev` and have `bytes` in total. A
     /// probe may have no entries.
     fn send_append(&mut self, node: NodeId, prev: LogId, entries: Entries, bytes: usize) {
-        let number = self.next_number();
+        let number = self.next_sequence_number();
         let last = entries.last().map_or(prev.index, |entry| entry.id.index);
         let now = self.now;
         let commit = self.commit;
         let sent_commit = self.commit_to_send();
-        let Some(leadership) = self.leadership() else {
+        let Some(leadership) = self.leadership_mut() else {
             return;
         };
         let Some(peer) = leadership.peers.get_mut(&node) else {
             return;
         };
 
-        peer.note_sent(number, last, bytes, now);
+        peer.record_append_sent(number, last, bytes, now);
         peer.sent_commit = commit;
 
         let member = peer.member;
-        let message = Message::AppendRequest {
+        let message = Message::AppendEntries {
             id: self.request_id(number),
             prev,
             entries,
@@ -386,8 +390,8 @@ impl Raft {
         let wanted = self.with_peer(node, |peer| {
             // A peer with a full disk can only store a few commands. If there are more, it has to
             // wait until it has space again.
-            let fits = !peer.full || bytes <= COMMAND_BYTES_MAX;
-            peer.fetching = false;
+            let fits = !peer.is_disk_full || bytes <= RESERVE_COMMAND_BYTES_MAX;
+            peer.is_fetching = false;
             peer.fetch_not_before = if fits { retry_at } else { later };
             // The peer may have moved on while the driver was reading.
             fits && peer.mode == Mode::Replicate && peer.next_index == from
@@ -404,7 +408,7 @@ impl Raft {
         }
     }
 
-    fn peer_at(&self, nth: usize) -> Option<MemberId> {
+    fn nth_peer(&self, nth: usize) -> Option<MemberId> {
         match &self.role {
             Role::Leader(leadership) => leadership.peers.values().nth(nth).map(|peer| peer.member),
             _ => None,
@@ -418,6 +422,6 @@ impl Raft {
         node: NodeId,
         act: impl FnOnce(&mut Progress) -> T,
     ) -> Option<T> {
-        self.leadership()?.peers.get_mut(&node).map(act)
+        self.leadership_mut()?.peers.get_mut(&node).map(act)
     }
 }

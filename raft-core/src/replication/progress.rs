@@ -7,42 +7,42 @@ use alloc::collections::VecDeque;
 
 use crate::config::Config;
 use crate::extensions::health::disk_stall::Stalls;
-use crate::extensions::health::replication_stall::Interruptions;
+use crate::extensions::health::replication_stall::ConnectionLosses;
 use crate::extensions::health::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 use crate::util::queue::Dequeue;
 
 /// An `AppendEntries` request that the peer has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct InFlight {
-    pub(crate) number: u64,
-    last: Index,
+pub(crate) struct InFlightAppend {
+    pub(crate) request_number: u64,
+    last_index: Index,
     bytes: usize,
     pub(crate) sent_at: u64,
 }
 
 /// A probe to which the peer has not responded yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct ProbeSent {
-    pub(crate) number: u64,
+pub(crate) struct PendingProbe {
+    pub(crate) request_number: u64,
     pub(crate) sent_at: u64,
 }
 
 /// The entries that compaction retains for a peer, so that it can catch up after a long snapshot
 /// transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct CatchUp {
+pub(crate) struct SnapshotCatchUp {
     /// The last entry of the snapshot that the peer has received.
-    pub(crate) from: Index,
+    pub(crate) snapshot_index: Index,
     /// When a snapshot ends after this index, compaction no longer waits for the peer.
-    pub(crate) until: Index,
+    pub(crate) deadline_index: Index,
 }
 
 /// How the leader sends entries to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mode {
     /// The leader looks for the last common entry, with one `AppendEntries` at a time.
-    Probe(Option<ProbeSent>),
+    Probe(Option<PendingProbe>),
     /// The logs match up to `next_index`. `AppendEntries` requests are pipelined.
     Replicate,
     /// The peer receives a snapshot. Until the transfer ends, it gets only heartbeats.
@@ -65,36 +65,36 @@ pub(crate) struct Progress {
     pub(crate) match_index: Index,
     /// The number of the leader's newest request when a response last confirmed `match_index`.
     /// Older requests cannot prove that the peer has lost entries since.
-    pub(crate) shown_at: u64,
+    pub(crate) match_confirmed_at_request: u64,
     /// The next entry to send (nextIndex, paper fig. 2).
     pub(crate) next_index: Index,
     pub(crate) mode: Mode,
     /// How many probes in a row have timed out, up to [`PROBE_DOUBLINGS_MAX`].
     pub(crate) probes_lost: u32,
-    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: usize,
     /// The tick of the peer's last response. Before the first response, the tick at which the
     /// leader began to track the peer.
-    pub(crate) heard_at: u64,
+    pub(crate) last_response_at: u64,
     /// Whether the peer has responded in this term.
-    pub(crate) heard: bool,
+    pub(crate) has_responded: bool,
     /// The newest heartbeat round that the peer has acknowledged.
-    pub(crate) round: u64,
+    pub(crate) acknowledged_round: u64,
     /// The commit index that was last sent to the peer.
     pub(crate) sent_commit: Index,
     /// Whether the driver is reading entries for this peer.
-    pub(crate) fetching: bool,
+    pub(crate) is_fetching: bool,
     /// The earliest tick at which entries may be fetched for this peer again.
     pub(crate) fetch_not_before: u64,
     /// Set while the peer catches up after a long snapshot transfer.
-    pub(crate) catch_up: Option<CatchUp>,
+    pub(crate) catch_up: Option<SnapshotCatchUp>,
 
     // The health of the peer, for our extensions.
     /// Whether the peer last reported a full disk.
-    pub(crate) full: bool,
+    pub(crate) is_disk_full: bool,
     /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
     /// before the first one.
-    pub(crate) unusable: Option<bool>,
+    pub(crate) is_unusable: Option<bool>,
     /// Whether the peer last reported that too many voters are silent for it to win an election.
     pub(crate) lacks_quorum: bool,
     /// The disk stalls that the peer has reported in its last heartbeat response.
@@ -102,7 +102,7 @@ pub(crate) struct Progress {
     /// The fsync latency and CPU wait that the peer has reported in its last heartbeat response.
     pub(crate) delays: Delays,
     /// Set if the connection for entries has broken since `match_index` last rose.
-    pub(crate) interruptions: Option<Interruptions>,
+    pub(crate) connection_losses: Option<ConnectionLosses>,
 }
 
 impl Progress {
@@ -112,36 +112,36 @@ impl Progress {
         Self {
             member,
             match_index: Index::ZERO,
-            shown_at: 0,
+            match_confirmed_at_request: 0,
             next_index: last.next(),
             mode: Mode::Probe(None),
             probes_lost: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            heard_at: now,
-            heard: false,
-            round: 0,
+            last_response_at: now,
+            has_responded: false,
+            acknowledged_round: 0,
             sent_commit: Index::ZERO,
-            fetching: false,
+            is_fetching: false,
             fetch_not_before: 0,
             catch_up: None,
-            full: false,
-            unusable: None,
+            is_disk_full: false,
+            is_unusable: None,
             lacks_quorum: false,
             stalls: Stalls::default(),
             delays: Delays::default(),
-            interruptions: None,
+            connection_losses: None,
         }
     }
 
-    pub(crate) fn note_heard(&mut self, now: u64) {
-        self.heard_at = now;
-        self.heard = true;
+    pub(crate) fn record_response(&mut self, now: u64) {
+        self.last_response_at = now;
+        self.has_responded = true;
     }
 
     /// Asserts the invariants, for a leader whose log ends at `last`.
-    pub(crate) fn check(&self, last: Index) {
-        self.check_next();
+    pub(crate) fn assert_invariants(&self, last: Index) {
+        self.assert_next_above_match();
         assert!(
             self.match_index <= last,
             "{} is said to have {} of a log that ends at {last}",
@@ -150,7 +150,7 @@ impl Progress {
         );
     }
 
-    fn check_next(&self) {
+    fn assert_next_above_match(&self) {
         assert!(
             self.match_index < self.next_index,
             "{}: match index {} and next index {}",
@@ -167,7 +167,7 @@ impl Progress {
 
     /// Whether the peer was sent the whole log up to `last`, and nothing seems to be lost.
     #[inline]
-    pub(crate) fn has_all(&self, last: Index) -> bool {
+    pub(crate) fn was_sent_up_to(&self, last: Index) -> bool {
         self.mode == Mode::Replicate && self.next_index > last
     }
 
@@ -188,31 +188,37 @@ impl Progress {
 
     /// Records that `AppendEntries` request `request_number` was sent. `last_index` is the index of
     /// its last entry, or of `prev` if it has none.
-    pub(crate) fn note_sent(&mut self, number: u64, last: Index, bytes: usize, now: u64) {
+    pub(crate) fn record_append_sent(
+        &mut self,
+        request_number: u64,
+        last_index: Index,
+        bytes: usize,
+        now: u64,
+    ) {
         match &mut self.mode {
             // `next_index` stays until the peer confirms that the logs match there.
             Mode::Probe(sent) => {
-                *sent = Some(ProbeSent {
-                    number,
+                *sent = Some(PendingProbe {
+                    request_number,
                     sent_at: now,
                 });
             }
             Mode::Replicate => {
                 assert!(
-                    last >= self.next_index,
-                    "an append must start at {}, not at {last}",
+                    last_index >= self.next_index,
+                    "an append must start at {}, not at {last_index}",
                     self.next_index
                 );
-                self.in_flight.push_back(InFlight {
-                    number,
-                    last,
+                self.in_flight.push_back(InFlightAppend {
+                    request_number,
+                    last_index,
                     bytes,
                     sent_at: now,
                 });
                 self.in_flight_bytes += bytes;
                 // Assume success. The next request can follow at once.
-                self.next_index = last.next();
-                self.check_next();
+                self.next_index = last_index.next();
+                self.assert_next_above_match();
             }
             Mode::Snapshot { .. } => {}
         }
@@ -220,37 +226,45 @@ impl Progress {
 
     /// Records a response that shows that the logs match up to `index`. The leader's log ends at
     /// `last`, and its newest request is `newest`. Returns whether this raised `match_index`.
-    pub(crate) fn note_matched(&mut self, index: Index, last: Index, newest: u64) -> bool {
+    pub(crate) fn record_match(&mut self, index: Index, last: Index, newest: u64) -> bool {
         // One response acknowledges all earlier `AppendEntries` requests too. Their own responses
         // may be lost.
-        while let Some(oldest) = self.in_flight.dequeue_if(|oldest| oldest.last <= index) {
+        while let Some(oldest) = self
+            .in_flight
+            .dequeue_if(|oldest| oldest.last_index <= index)
+        {
             self.in_flight_bytes -= oldest.bytes;
         }
 
         let advanced = index > self.match_index;
         if advanced {
             self.match_index = index;
-            self.interruptions = None;
+            self.connection_losses = None;
         }
         // The peer still has everything that it has acknowledged before.
         if index == self.match_index {
-            self.shown_at = newest;
+            self.match_confirmed_at_request = newest;
         }
 
         // A peer may acknowledge more than was sent in this mode, for example after a snapshot.
         self.next_index = self.next_index.max(self.match_index.next());
-        self.check(last);
+        self.assert_invariants(last);
         advanced
     }
 
     /// Stores whether the peer's disk is full, according to its response to `AppendEntries` request
     /// `number`.
-    pub(crate) fn note_full(&mut self, full: bool, number: u64) {
-        self.full = full;
+    pub(crate) fn record_disk_full(&mut self, full: bool, number: u64) {
+        self.is_disk_full = full;
 
         // The peer has rejected the commands of this request. They must be sent again when it has
         // space.
-        if full && self.in_flight.iter().any(|append| append.number == number) {
+        if full
+            && self
+                .in_flight
+                .iter()
+                .any(|append| append.request_number == number)
+        {
             self.resend_unmatched();
         }
     }
@@ -258,22 +272,22 @@ impl Progress {
     /// Handles the rejection of `AppendEntries` request `number`, if the rejection seems stale: for
     /// example, the peer has acknowledged the request's `prev` entry. Returns whether the peer has
     /// lost entries since.
-    pub(crate) fn note_overtaken(&mut self, number: u64) -> bool {
-        let counts = self.is_under_way(number);
+    pub(crate) fn on_stale_rejection(&mut self, number: u64) -> bool {
+        let is_awaited = self.awaits_response_to(number);
         // The rejected request was sent before the acknowledgement, so it has only overtaken an
         // earlier request.
-        if counts && number <= self.shown_at {
+        if is_awaited && number <= self.match_confirmed_at_request {
             self.resend_unmatched();
         }
 
         // A peer that has lost entries would reject every copy. So a heartbeat response has to show
         // where the logs match now.
-        counts && number > self.shown_at
+        is_awaited && number > self.match_confirmed_at_request
     }
 
     /// Resets `match_index` and probes again, because the peer has lost entries that it had
     /// acknowledged.
-    pub(crate) fn forget_match(&mut self) {
+    pub(crate) fn reset_match_index(&mut self) {
         let next = self.match_index.next();
         self.match_index = Index::ZERO;
         self.become_probing(next);
@@ -291,7 +305,7 @@ impl Progress {
         if self.mode != Mode::Replicate {
             self.mode = Mode::Replicate;
             self.next_index = self.match_index.next();
-            self.check_next();
+            self.assert_next_above_match();
         }
     }
 
@@ -302,7 +316,7 @@ impl Progress {
 
         // Entries up to `match_index` are known to match until the term ends.
         self.next_index = next.max(self.match_index.next());
-        self.check_next();
+        self.assert_next_above_match();
 
         // The requests in flight were based on a wrong `next_index`. Their responses are ignored.
         self.in_flight.clear();
@@ -323,8 +337,8 @@ impl Progress {
             self.become_probing(if sent { last.next() } else { Index::ZERO });
             // The next `AppendEntries` waits for a heartbeat round. After a success, the response
             // may still be on its way. After a failure, this limits how often a snapshot is sent.
-            self.mode = Mode::Probe(Some(ProbeSent {
-                number: newest,
+            self.mode = Mode::Probe(Some(PendingProbe {
+                request_number: newest,
                 sent_at: now,
             }));
         }
@@ -332,7 +346,7 @@ impl Progress {
 
     /// Starts to replicate if an acknowledgement up to `index` shows that the logs match far
     /// enough. `base` is the last entry that the leader has compacted.
-    pub(crate) fn note_agreement(&mut self, index: Index, base: Index) {
+    pub(crate) fn replicate_if_matched(&mut self, index: Index, base: Index) {
         let agreed = match self.mode {
             Mode::Replicate => false,
             Mode::Probe(_) => index >= self.next_index.previous(),
@@ -346,13 +360,13 @@ impl Progress {
     }
 
     /// Whether a response to `AppendEntries` request `number` is still expected.
-    pub(crate) fn is_under_way(&self, number: u64) -> bool {
+    pub(crate) fn awaits_response_to(&self, number: u64) -> bool {
         match self.mode {
-            Mode::Probe(sent) => sent.is_some_and(|probe| probe.number == number),
+            Mode::Probe(sent) => sent.is_some_and(|probe| probe.request_number == number),
             // Requests after the oldest are in flight too, or are empty and check for lost
             // requests.
             Mode::Replicate => {
-                (self.in_flight.front()).is_some_and(|oldest| oldest.number <= number)
+                (self.in_flight.front()).is_some_and(|oldest| oldest.request_number <= number)
             }
             Mode::Snapshot { .. } => false,
         }
@@ -361,18 +375,18 @@ impl Progress {
     /// The next index to probe after a failed consistency check. The peer has rejected the index
     /// `rejected`, and `agreed` is the last entry of the leader that may match, according to the
     /// peer's hint.
-    pub(crate) fn next_after_conflict(&self, refused: Index, agreed: LogId) -> Index {
+    pub(crate) fn next_index_after_conflict(&self, rejected: Index, agreed: LogId) -> Index {
         // The search must go backwards, whatever the peer says. Otherwise it might never end.
         agreed
             .index
-            .min(refused.previous())
+            .min(rejected.previous())
             .next()
             .max(self.match_index.next())
     }
 
     /// Whether the current probe tests the entry at `index`. On a slow link, several copies of a
     /// probe may be in flight, and a response to any of them is valid.
-    pub(crate) fn is_asked(&self, index: Index) -> bool {
+    pub(crate) fn is_probing_at(&self, index: Index) -> bool {
         matches!(self.mode, Mode::Probe(_)) && index == self.next_index.previous()
     }
 
@@ -380,7 +394,7 @@ impl Progress {
     /// whether the oldest `AppendEntries` in flight is overdue, so that the leader should check for
     /// its loss. While no entries are sent, only heartbeats reveal a lost request or a restarted
     /// peer.
-    pub(crate) fn note_heartbeat_answered(
+    pub(crate) fn record_heartbeat_response(
         &mut self,
         number: u64,
         match_index: Index,
@@ -398,7 +412,7 @@ impl Progress {
             Mode::Probe(Some(probe)) => {
                 let pause = config.heartbeat_ticks << self.probes_lost;
                 let wait_ticks = pause.min(config.election_timeout_ticks);
-                if is_overdue(probe.number, probe.sent_at, wait_ticks) {
+                if is_overdue(probe.request_number, probe.sent_at, wait_ticks) {
                     self.mode = Mode::Probe(None);
                     self.probes_lost = (self.probes_lost + 1).min(PROBE_DOUBLINGS_MAX);
                 }
@@ -408,7 +422,7 @@ impl Progress {
             Mode::Replicate => {
                 let wait_ticks = config.election_timeout_ticks / 2;
                 if let Some(oldest) = self.in_flight.front_mut()
-                    && is_overdue(oldest.number, oldest.sent_at, wait_ticks)
+                    && is_overdue(oldest.request_number, oldest.sent_at, wait_ticks)
                 {
                     // The empty `AppendEntries` that checks for the loss may be lost too, and is
                     // repeated after the same time.
@@ -419,7 +433,7 @@ impl Progress {
                 // A restarted peer no longer knows how far its log matches. A probe tells it.
                 let restarted = self.in_flight.is_empty()
                     && match_index < self.match_index
-                    && number > self.shown_at;
+                    && number > self.match_confirmed_at_request;
                 if restarted {
                     self.become_probing(self.match_index.next());
                 }
@@ -449,10 +463,10 @@ mod tests {
 
     /// Late responses never decrease the match index or the next index. F-P9.
     #[test]
-    fn late_answers_move_nothing_back() {
+    fn late_responses_never_lower_match_or_next_index() {
         let mut progress = replicating_progress();
-        assert!(progress.note_matched(Index(5), Index(9), 1));
-        assert!(!progress.note_matched(Index(3), Index(9), 1));
+        assert!(progress.record_match(Index(5), Index(9), 1));
+        assert!(!progress.record_match(Index(3), Index(9), 1));
         assert_eq!(
             (progress.match_index, progress.next_index),
             (Index(5), Index(6))
@@ -460,11 +474,11 @@ mod tests {
         progress.become_probing(Index(2));
         assert_eq!(progress.next_index, Index(6));
         assert_eq!(
-            progress.next_after_conflict(Index(4), LogId::new(3, 1)),
+            progress.next_index_after_conflict(Index(4), LogId::new(3, 1)),
             Index(6)
         );
         assert_eq!(
-            progress.next_after_conflict(Index(9), LogId::new(20, 1)),
+            progress.next_index_after_conflict(Index(9), LogId::new(20, 1)),
             Index(9),
             "a hint never leads forwards"
         );
@@ -473,7 +487,7 @@ mod tests {
     /// Probes back off while the peer's disk hangs, and the peer responds only to heartbeats.
     /// F-P24.
     #[test]
-    fn unanswered_probes_become_rare() {
+    fn probes_back_off_while_the_peer_does_not_respond() {
         let config = Config::new(0);
         let mut progress = replicating_progress();
         progress.become_probing(Index(2));
@@ -481,10 +495,10 @@ mod tests {
         for heartbeat in 1..=200 {
             let now = heartbeat * u64::from(config.heartbeat_ticks);
             if progress.may_send(&config) {
-                progress.note_sent(heartbeat, Index(2), 100, now);
+                progress.record_append_sent(heartbeat, Index(2), 100, now);
                 sent += 1;
             }
-            progress.note_heartbeat_answered(heartbeat + 1, Index::ZERO, now, &config);
+            progress.record_heartbeat_response(heartbeat + 1, Index::ZERO, now, &config);
         }
         assert!((20..30).contains(&sent), "{sent}");
     }
@@ -492,19 +506,19 @@ mod tests {
     /// Flow control limits the number and the size of the requests in flight. One response can
     /// acknowledge several.
     #[test]
-    fn windows() {
+    fn flow_control_limits_requests_and_bytes_in_flight() {
         let mut config = Config::new(0);
         config.inflight_appends_max = 2;
         config.inflight_bytes_max = 100;
         let mut progress = replicating_progress();
-        progress.note_sent(1, Index(2), 10, 0);
+        progress.record_append_sent(1, Index(2), 10, 0);
         assert!(progress.may_send(&config));
-        progress.note_sent(2, Index(3), 10, 0);
+        progress.record_append_sent(2, Index(3), 10, 0);
         assert!(!progress.may_send(&config), "two requests are in flight");
-        progress.note_matched(Index(3), Index(3), 2);
+        progress.record_match(Index(3), Index(3), 2);
         assert!(progress.may_send(&config));
-        progress.note_sent(3, Index(4), 100, 0);
+        progress.record_append_sent(3, Index(4), 100, 0);
         assert!(!progress.may_send(&config), "100 bytes are in flight");
-        assert!(progress.is_under_way(3) && !progress.is_under_way(2));
+        assert!(progress.awaits_response_to(3) && !progress.awaits_response_to(2));
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::effect::Effect;
 use crate::raft::Raft;
-use crate::replication::progress::{CatchUp, Mode};
+use crate::replication::progress::{Mode, SnapshotCatchUp};
 use crate::role::Role;
 use crate::types::{Index, JobId};
 use crate::util::queue::Dequeue;
@@ -39,8 +39,8 @@ impl Raft {
     }
 
     pub(crate) fn on_request_compaction(&mut self, up_to: Index) {
-        let unwanted_to = &mut self.snapshots.unwanted_to;
-        *unwanted_to = up_to.max(*unwanted_to);
+        let requested = &mut self.snapshots.requested_compaction;
+        *requested = up_to.max(*requested);
         // The newest snapshot may already cover these entries.
         self.compact_log(Index::ZERO);
     }
@@ -55,10 +55,10 @@ impl Raft {
 
         // Some entries before a snapshot stay, because sending a few entries to a slow follower is
         // cheaper than sending the snapshot.
-        let sizes = &self.snapshots.sizes;
+        let sizes = &self.snapshots.log_sizes;
         let retained_from = |end: Index| {
             let by_entries = Index(end.0.saturating_sub(policy.retained_entries));
-            by_entries.max(sizes.first_within(end, policy.retained_bytes))
+            by_entries.max(sizes.lowest_index_within(end, policy.retained_bytes))
         };
         let end = snapshot.last.index;
         let mut up_to = retained_from(end);
@@ -69,8 +69,10 @@ impl Raft {
             for peer in leadership.peers.values_mut() {
                 // Stop retaining entries for a peer that took too long to catch up, or if its disk
                 // or this node's is full.
-                if peer.catch_up.is_some_and(|catch_up| end > catch_up.until)
-                    || peer.full
+                if peer
+                    .catch_up
+                    .is_some_and(|catch_up| end > catch_up.deadline_index)
+                    || peer.is_disk_full
                     || self.disk_full.is_full()
                 {
                     peer.catch_up = None;
@@ -78,11 +80,11 @@ impl Raft {
 
                 // Keep what live followers still need. The previous snapshot limits this, so that a
                 // slow follower cannot make the log grow forever.
-                if peer.heard && self.now - peer.heard_at < timeout {
+                if peer.has_responded && self.now - peer.last_response_at < timeout {
                     let retained = retained_from(previous);
                     let limit = peer
                         .catch_up
-                        .map_or(retained, |catch_up| retained.min(catch_up.from));
+                        .map_or(retained, |catch_up| retained.min(catch_up.snapshot_index));
                     up_to = up_to.min(peer.match_index.max(limit));
                 }
 
@@ -91,21 +93,24 @@ impl Raft {
                 if let Mode::Snapshot { last, .. } = peer.mode {
                     up_to = up_to.min(last);
                     let backlog = end.0.saturating_sub(last.0);
-                    let until = Index(end.0 + CATCH_UP_FACTOR * backlog);
-                    peer.catch_up = Some(CatchUp { from: last, until });
+                    let deadline_index = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                    peer.catch_up = Some(SnapshotCatchUp {
+                        snapshot_index: last,
+                        deadline_index,
+                    });
                 }
             }
         }
 
         // Compact as far as the driver has requested. These entries help no follower, and corrupt
         // ones would make the next start lose the log.
-        let up_to = up_to.max(self.snapshots.unwanted_to.min(end));
+        let up_to = up_to.max(self.snapshots.requested_compaction.min(end));
 
         // The earlier snapshot may already have allowed more than this one.
         if up_to > self.log.base().index {
             self.log.compact(up_to);
             let up_to = self.log.base();
-            self.snapshots.sizes.forget_before(up_to.index);
+            self.snapshots.log_sizes.forget_before(up_to.index);
             self.outbox.push(Effect::CompactLog { up_to });
         }
     }

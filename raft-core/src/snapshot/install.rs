@@ -3,7 +3,7 @@
 use crate::effect::{Effect, Event};
 use crate::error::{CompletionError, Rejected};
 use crate::log::Log;
-use crate::log::sizes::LogSizes;
+use crate::log::entry_sizes::LogSizes;
 use crate::message::{AppendResult, Message, RequestId};
 use crate::persistence::pending_writes::SnapshotRecord;
 use crate::raft::Raft;
@@ -55,14 +55,14 @@ impl Raft {
         }
 
         // Everything that a snapshot covers is committed, so it matches the leader's log.
-        self.verified = self.verified.max(last.index);
+        self.verified_index = self.verified_index.max(last.index);
         self.commit_to(last.index);
 
-        let match_index = self.commit.min(self.verified);
+        let match_index = self.commit.min(self.verified_index);
         let result = AppendResult::Matched(match_index);
         self.send(
             from,
-            Message::AppendResponse { id, result },
+            Message::AppendEntriesResponse { id, result },
             Some(match_index),
         );
     }
@@ -71,7 +71,7 @@ impl Raft {
     /// index conflict with the leader's log, or follow one that does. Term and vote stay.
     pub(crate) fn replace_log(&mut self, snapshot: Snapshot) {
         assert!(
-            self.leadership().is_none(),
+            self.leadership_mut().is_none(),
             "a leader never replaces its own log"
         );
         let before = self.commit;
@@ -91,7 +91,7 @@ impl Raft {
         });
 
         self.log = Log::empty(snapshot.last);
-        self.verified = self.verified.min(before);
+        self.verified_index = self.verified_index.min(before);
         let was_member = self.was_member_at(before);
         self.memberships
             .reset(snapshot.membership_at, snapshot.membership.clone());
@@ -105,10 +105,10 @@ impl Raft {
             self.report_if_removed(was_member);
         }
 
-        self.snapshots.newest = snapshot.last.index;
-        self.snapshots.bytes_since = 0;
-        self.snapshots.damaged = false;
-        self.snapshots.sizes = LogSizes::after(snapshot.last.index);
+        self.snapshots.newest_index = snapshot.last.index;
+        self.snapshots.bytes_since_snapshot = 0;
+        self.snapshots.is_newest_corrupt = false;
+        self.snapshots.log_sizes = LogSizes::starting_after(snapshot.last.index);
         // The snapshot replaces the state machine when the new log is durable.
         self.snapshots.to_install = Some(snapshot);
     }
@@ -127,7 +127,7 @@ impl Raft {
         if let Some(snapshot) = self.snapshots.to_install.take_if(recorded) {
             self.snapshots.installing = Some(snapshot.last);
             // Applying continues after the snapshot.
-            self.apply.handed = snapshot.last.index;
+            self.apply.handed_out = snapshot.last.index;
             self.outbox.push(Effect::InstallSnapshot(snapshot));
         }
     }
@@ -141,7 +141,7 @@ impl Raft {
         self.snapshots.installing = None;
         // A local snapshot that the driver has abandoned for this installation need not be retried.
         self.snapshots.is_wanted = false;
-        self.apply.replaced(last.index);
+        self.apply.reset_to_snapshot(last.index);
         Ok(())
     }
 }

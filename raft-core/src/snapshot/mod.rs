@@ -19,12 +19,12 @@ mod take;
 use alloc::collections::VecDeque;
 
 use crate::config::SnapshotPolicy;
-use crate::log::sizes::LogSizes;
+use crate::log::entry_sizes::LogSizes;
 use crate::membership::Membership;
 use crate::types::{Index, JobId, LogId};
 
 /// The precision of [`SnapshotPolicy::retained_bytes`]: it is divided into this many steps.
-const RETAINED_STEPS: usize = 16;
+const RETAINED_BYTES_STEPS: usize = 16;
 
 /// The metadata of a snapshot. The snapshot holds the state machine after the entry `last`, and
 /// replaces the log up to that entry.
@@ -60,24 +60,24 @@ pub(crate) struct Snapshots {
     /// Snapshots whose record is being written, in ascending order.
     pub(crate) recording: VecDeque<(JobId, Snapshot)>,
     /// The last index of the newest snapshot, recorded or not.
-    newest: Index,
+    newest_index: Index,
     /// The snapshot that the driver is taking, and the part of `bytes_since_snapshot` that it
     /// covers.
     taking: Option<(Snapshot, usize)>,
     /// The number of consecutive failures to take a snapshot.
-    failed: u32,
+    failed_attempts: u32,
     /// Whether a snapshot is due before the next snapshot point: the driver has asked for one, or
     /// the last attempt has failed.
     pub(crate) is_wanted: bool,
     /// The earliest tick at which a failed snapshot may be retried.
     pub(crate) retry_at: u64,
     /// Whether the newest snapshot file is corrupt and must be replaced.
-    damaged: bool,
+    is_newest_corrupt: bool,
     /// The index up to which the driver has requested compaction.
-    pub(crate) unwanted_to: Index,
-    pub(crate) sizes: LogSizes,
+    pub(crate) requested_compaction: Index,
+    pub(crate) log_sizes: LogSizes,
     /// Size of the entries that were applied since the newest snapshot, in bytes.
-    bytes_since: usize,
+    bytes_since_snapshot: usize,
     /// The factor on the snapshot interval of the policy. 0 counts as 1.
     interval_factor: u32,
     /// A received snapshot that replaces the state machine as soon as it is recorded.
@@ -87,18 +87,20 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(found: Option<Snapshot>, applied: Index) -> Self {
+    pub(crate) fn new(stored: Option<Snapshot>, applied: Index) -> Self {
         Self {
-            sizes: LogSizes::after(applied),
-            newest: found.as_ref().map_or(Index::ZERO, |found| found.last.index),
-            durable: found,
+            log_sizes: LogSizes::starting_after(applied),
+            newest_index: stored
+                .as_ref()
+                .map_or(Index::ZERO, |stored| stored.last.index),
+            durable: stored,
             ..Self::default()
         }
     }
 
     /// Records that the cluster bootstraps from a snapshot that ends at `last`.
     pub(crate) fn bootstrap(&mut self, last: Index) {
-        self.newest = last;
+        self.newest_index = last;
     }
 
     /// The last entry of the snapshot that the driver is taking.
@@ -113,30 +115,35 @@ impl Snapshots {
     }
 
     /// Counts entries up to `last` that were handed out to apply.
-    pub(crate) fn note_applying(&mut self, last: Index, bytes: usize, policy: &SnapshotPolicy) {
-        self.bytes_since = self.bytes_since.saturating_add(bytes);
-        self.sizes
-            .add(last, bytes, policy.retained_bytes / RETAINED_STEPS);
+    pub(crate) fn count_applied_bytes(
+        &mut self,
+        last: Index,
+        bytes: usize,
+        policy: &SnapshotPolicy,
+    ) {
+        self.bytes_since_snapshot = self.bytes_since_snapshot.saturating_add(bytes);
+        self.log_sizes
+            .add(last, bytes, policy.retained_bytes / RETAINED_BYTES_STEPS);
     }
 
     /// Cancels the backoff after a failed snapshot, because the cause of the failure is gone.
-    pub(crate) fn retry_at_once(&mut self) {
-        self.failed = 0;
+    pub(crate) fn cancel_backoff(&mut self) {
+        self.failed_attempts = 0;
         self.retry_at = 0;
     }
 
     /// Whether a snapshot is about to replace the state machine. Nothing is applied until then.
-    pub(crate) fn replaces_state(&self) -> bool {
+    pub(crate) fn is_replacing_state(&self) -> bool {
         self.to_install.is_some() || self.installing.is_some()
     }
 
     #[inline]
-    pub(crate) fn may_flush(&self) -> bool {
+    pub(crate) fn has_snapshot_to_install(&self) -> bool {
         self.to_install.is_some()
     }
 
     /// Remembers that the pending write `job` records `snapshot`.
-    pub(crate) fn note_recording(&mut self, job: JobId, snapshot: Snapshot) {
+    pub(crate) fn track_record_job(&mut self, job: JobId, snapshot: Snapshot) {
         self.recording.push_back((job, snapshot));
     }
 }

@@ -16,10 +16,10 @@ impl Raft {
         if !self.config.snapshots.is_some_and(|policy| policy.on_demand) {
             return self.snapshots.durable.clone();
         }
-        if self.snapshots.replaces_state() {
+        if self.snapshots.is_replacing_state() {
             return None;
         }
-        self.snapshot_at(self.apply.handed)
+        self.snapshot_at(self.apply.handed_out)
     }
 
     /// Starts to send a snapshot to a peer that needs compacted entries.
@@ -36,13 +36,13 @@ impl Raft {
         self.send_compacted_terms(member);
 
         // Until the transfer ends, the peer gets only heartbeats.
-        let number = self.next_number();
+        let number = self.next_sequence_number();
         let last = snapshot.last.index;
         self.with_peer(node, |peer| peer.become_snapshot(number, last));
 
         let id = self.request_id(number);
-        let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });
-        crate::invariants::check_sent(self, &envelope);
+        let envelope = self.envelope(member, Message::InstallSnapshot { id, snapshot });
+        crate::invariants::check_durable_before_send(self, &envelope);
         // The message need not wait for the disk: the snapshot is committed, and a leader's term is
         // durable.
         self.outbox.push(Effect::SendSnapshot(envelope));
@@ -55,7 +55,7 @@ impl Raft {
         }
 
         let now = self.now;
-        let newest = self.last_number;
+        let newest = self.last_sequence_number;
         // Without leadership, the transfer does not matter any more.
         let Role::Leader(leadership) = &mut self.role else {
             return;

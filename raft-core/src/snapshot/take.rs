@@ -20,7 +20,7 @@ impl Raft {
         let snapshots = &self.snapshots;
         let factor = snapshots.interval_factor.max(1);
         let may_begin = snapshots.taking.is_none()
-            && !snapshots.replaces_state()
+            && !snapshots.is_replacing_state()
             && self.now >= snapshots.retry_at;
 
         if !may_begin {
@@ -38,9 +38,13 @@ impl Raft {
     ///
     /// Snapshots at the same entry are equal files, which can repair each other. So all nodes
     /// prefer the same round indexes, wherever their last snapshots were.
-    pub(crate) fn snapshot_point(&self, entries: &[Entry], bytes: usize) -> Option<(usize, usize)> {
+    pub(crate) fn find_snapshot_point(
+        &self,
+        entries: &[Entry],
+        bytes: usize,
+    ) -> Option<(usize, usize)> {
         let (entries_max, bytes_max) = self.snapshot_interval()?;
-        let before = self.snapshots.bytes_since;
+        let before = self.snapshots.bytes_since_snapshot;
         let last = entries.last()?.id.index.0;
 
         // Fast path: most batches are far from a snapshot point.
@@ -52,7 +56,7 @@ impl Raft {
         let is_point = |entry: &Entry| {
             since += entry.len_bytes();
             let index = entry.id.index.0;
-            let count = index.saturating_sub(self.snapshots.newest.0).max(1);
+            let count = index.saturating_sub(self.snapshots.newest_index.0).max(1);
             // The size of the entries between two indexes that are as round as this one.
             let period = (since as u64 / count).saturating_mul(1 << index.trailing_zeros());
             index.is_multiple_of(entries_max)
@@ -72,15 +76,20 @@ impl Raft {
         };
 
         let snapshots = &self.snapshots;
-        let entries = self.apply.handed.0.saturating_sub(snapshots.newest.0);
+        let entries = self
+            .apply
+            .handed_out
+            .0
+            .saturating_sub(snapshots.newest_index.0);
         // Snapshot points have passed while the last snapshot was being taken.
         let due = entries / 2 >= entries_max
-            || snapshots.bytes_since / 2 >= bytes_max
+            || snapshots.bytes_since_snapshot / 2 >= bytes_max
             || snapshots.is_wanted
-            || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.unwanted_to);
+            || (snapshots.newest_index.next()..=self.apply.handed_out)
+                .contains(&snapshots.requested_compaction);
 
         // A corrupt file is replaced even if nothing was applied since.
-        (due && entries > 0) || snapshots.damaged
+        (due && entries > 0) || snapshots.is_newest_corrupt
     }
 
     /// Describes a snapshot of the state after the entry `index`. Returns none if that entry is not
@@ -110,55 +119,60 @@ impl Raft {
     /// none of the later ones.
     #[inline(never)]
     pub(crate) fn take_snapshot(&mut self) {
-        let Some(snapshot) = self.snapshot_at(self.apply.handed) else {
+        let Some(snapshot) = self.snapshot_at(self.apply.handed_out) else {
             return;
         };
 
         // Compaction will measure from the end of this snapshot.
-        self.snapshots.sizes.store_position();
-        self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since));
+        self.snapshots.log_sizes.store_position();
+        self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since_snapshot));
         self.outbox.push(Effect::TakeSnapshot(snapshot));
     }
 
     /// Ends the snapshot in progress. Returns it, and the part of `bytes_since_snapshot` that it
     /// covers.
-    fn end_taking(&mut self, last: LogId) -> Result<(Snapshot, usize), CompletionError> {
+    fn finish_snapshot_attempt(
+        &mut self,
+        last: LogId,
+    ) -> Result<(Snapshot, usize), CompletionError> {
         let taking = &mut self.snapshots.taking;
         let ended = taking.take_if(|(snapshot, _)| snapshot.last == last);
         ended.ok_or(CompletionError::UnknownSnapshot(last))
     }
 
     pub(crate) fn on_snapshot_failed(&mut self, last: LogId) -> Result<(), CompletionError> {
-        self.end_taking(last)?;
+        self.finish_snapshot_attempt(last)?;
 
         // The delay doubles, because a failed attempt can cost the disk as much as a successful
         // one.
-        let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed;
-        self.snapshots.failed = (self.snapshots.failed + 1).min(RETRY_DOUBLINGS_MAX);
+        let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed_attempts;
+        self.snapshots.failed_attempts =
+            (self.snapshots.failed_attempts + 1).min(RETRY_DOUBLINGS_MAX);
         self.snapshots.retry_at = self.now + delay;
         self.snapshots.is_wanted = true;
         Ok(())
     }
 
     pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
-        let (snapshot, bytes) = self.end_taking(last)?;
-        self.snapshots.failed = 0;
+        let (snapshot, bytes) = self.finish_snapshot_attempt(last)?;
+        self.snapshots.failed_attempts = 0;
         self.snapshots.is_wanted = false;
 
         // A newer snapshot has arrived from the leader in the meantime. The local snapshot is
         // obsolete.
-        if last.index < self.snapshots.newest {
+        if last.index < self.snapshots.newest_index {
             return Ok(());
         }
 
         // The newest file may have been corrupt, and is replaced now.
-        self.snapshots.damaged = false;
+        self.snapshots.is_newest_corrupt = false;
         // Entries that were applied while the file was written belong to the next snapshot.
-        self.snapshots.bytes_since = self.snapshots.bytes_since.saturating_sub(bytes);
+        self.snapshots.bytes_since_snapshot =
+            self.snapshots.bytes_since_snapshot.saturating_sub(bytes);
 
         // A snapshot that only replaces a corrupt file needs no new record.
-        if last.index > self.snapshots.newest {
-            self.snapshots.newest = last.index;
+        if last.index > self.snapshots.newest_index {
+            self.snapshots.newest_index = last.index;
             self.pending_writes.record_snapshot(SnapshotRecord {
                 snapshot,
                 replaces_log: false,
@@ -167,13 +181,13 @@ impl Raft {
         Ok(())
     }
 
-    pub(crate) fn on_snapshot_damaged(&mut self, last: LogId) {
+    pub(crate) fn on_snapshot_corrupted(&mut self, last: LogId) {
         let newest = self.snapshots.durable.as_ref();
-        let is_newest =
-            newest.is_some_and(|newest| newest.last == last) && last.index == self.snapshots.newest;
+        let is_newest = newest.is_some_and(|newest| newest.last == last)
+            && last.index == self.snapshots.newest_index;
         // An older file is about to be deleted.
         if is_newest {
-            self.snapshots.damaged = true;
+            self.snapshots.is_newest_corrupt = true;
         }
     }
 }

@@ -5,8 +5,8 @@
 //! - `canonical_state.rs`: maps states that behave alike to one representative.
 //! - `symmetry.rs`: exchanges node ids in a state.
 
-mod canonical;
+mod canonical_state;
 mod symmetry;
 
-pub use canonical::RequestNumbers;
+pub use canonical_state::RequestNumbers;
 pub use symmetry::Permutation;

@@ -7,8 +7,8 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::canonical::origins;
-use crate::invariants::Checked;
+use super::canonical_state::read_origins_mut;
+use crate::invariants::CheckedState;
 use crate::message::{Envelope, Message};
 use crate::raft::Raft;
 use crate::read::read_index::ReadOrigin;
@@ -24,16 +24,16 @@ impl Permutation {
     /// The member that replaces `member`.
     #[must_use]
     pub fn member(&self, member: MemberId) -> MemberId {
-        let found = self.0.iter().find(|(old, _)| *old == member);
-        found.map_or(member, |&(_, new)| new)
+        let pair = self.0.iter().find(|(old, _)| *old == member);
+        pair.map_or(member, |&(_, new)| new)
     }
 
     fn node(&self, node: NodeId) -> NodeId {
-        let found = self.0.iter().find(|(old, _)| old.node == node);
-        found.map_or(node, |(_, new)| new.node)
+        let pair = self.0.iter().find(|(old, _)| old.node == node);
+        pair.map_or(node, |(_, new)| new.node)
     }
 
-    fn keys<V>(&self, map: &mut BTreeMap<NodeId, V>) {
+    fn permute_keys<V>(&self, map: &mut BTreeMap<NodeId, V>) {
         let old = core::mem::take(map).into_iter();
         *map = old.map(|(node, value)| (self.node(node), value)).collect();
     }
@@ -61,15 +61,15 @@ impl Raft {
 
         self.identity.member = permutation.member(self.identity.member);
         optional(&mut self.voted_for);
-        optional(&mut self.pending_writes.durable_state.1);
-        for (_, (_, vote)) in &mut self.pending_writes.pending_states {
+        optional(&mut self.pending_writes.durable_term_and_vote.1);
+        for (_, (_, vote)) in &mut self.pending_writes.pending_terms_and_votes {
             optional(vote);
         }
         optional(&mut self.leader);
 
-        permutation.keys(&mut self.reported_incarnations);
-        permutation.keys(self.removal_reports.by_voter_mut());
-        let reported = &mut self.reported.leader;
+        permutation.permute_keys(&mut self.reported_incarnations);
+        permutation.permute_keys(self.removal_reports.by_voter_mut());
+        let reported = &mut self.reported_role.leader;
         *reported = reported.map(|node| permutation.node(node));
 
         if let Some(responders) = self.survey.responders_mut() {
@@ -83,27 +83,27 @@ impl Raft {
             held.envelope.permute(permutation);
         }
         // The messages are sorted by their receivers, which have changed.
-        self.sort_held();
+        self.sort_held_messages();
 
         match &mut self.role {
             Role::Follower => {}
-            Role::PreCandidate(Campaign { answers, .. })
-            | Role::Candidate(Campaign { answers, .. }) => permutation.keys(answers),
+            Role::PreCandidate(Campaign { votes, .. })
+            | Role::Candidate(Campaign { votes, .. }) => permutation.permute_keys(votes),
             Role::Leader(leadership) => {
                 for (node, mut peer) in core::mem::take(&mut leadership.peers) {
                     peer.member = permutation.member(peer.member);
                     leadership.peers.insert(permutation.node(node), peer);
                 }
-                permutation.keys(&mut leadership.catching_up);
-                for origin in origins(&mut leadership.reads) {
-                    if let ReadOrigin::Remote(asker, _) = origin {
-                        *asker = permutation.member(*asker);
+                permutation.permute_keys(&mut leadership.catch_up_rounds);
+                for origin in read_origins_mut(&mut leadership.reads) {
+                    if let ReadOrigin::Remote(requester, _) = origin {
+                        *requester = permutation.member(*requester);
                     }
                 }
             }
         }
 
         // The next check must not report the exchange as a violation.
-        self.checked = Checked::of(self);
+        self.last_checked = CheckedState::of(self);
     }
 }

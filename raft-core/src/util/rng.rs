@@ -8,10 +8,10 @@ pub(crate) struct Rng {
 
 impl Rng {
     /// Creates a generator from several seeds. Changing any of them changes all numbers.
-    pub(crate) fn new(parts: &[u64]) -> Self {
+    pub(crate) fn new(seeds: &[u64]) -> Self {
         let mut rng = Self { state: 0 };
-        for &part in parts {
-            rng.state ^= part;
+        for &seed in seeds {
+            rng.state ^= seed;
             rng.state = rng.next();
         }
         rng
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stays_below_and_reaches_every_value() {
+    fn below_yields_every_value_under_the_bound() {
         let mut rng = Rng::new(&[1, 2, 3]);
         let mut seen = [false; 10];
         for _ in 0..1000 {
@@ -49,8 +49,8 @@ mod tests {
     }
 
     #[test]
-    fn any_part_changes_the_stream() {
-        let draw = |parts: &[u64]| Rng::new(parts).next();
+    fn each_seed_and_their_order_change_the_output() {
+        let draw = |seeds: &[u64]| Rng::new(seeds).next();
         assert_eq!(draw(&[1, 2, 3]), draw(&[1, 2, 3]));
         assert_ne!(draw(&[1, 2, 3]), draw(&[1, 2, 4]));
         assert_ne!(draw(&[1, 2, 3]), draw(&[2, 1, 3]));

@@ -24,13 +24,13 @@ impl<K: Ord + Copy, V> SmallMap<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        let found = self.0.iter().find(|(other, _)| other == key);
-        found.map(|(_, value)| value)
+        let pair = self.0.iter().find(|(other, _)| other == key);
+        pair.map(|(_, value)| value)
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let found = self.0.iter_mut().find(|(other, _)| other == key);
-        found.map(|(_, value)| value)
+        let pair = self.0.iter_mut().find(|(other, _)| other == key);
+        pair.map(|(_, value)| value)
     }
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
@@ -108,11 +108,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_btree_map(steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60)) {
+        fn small_map_behaves_like_a_btree_map(steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60)) {
             let mut small = SmallMap::default();
             let mut map = BTreeMap::new();
-            for (what, key, value) in steps {
-                match what {
+            for (operation, key, value) in steps {
+                match operation {
                     0 => prop_assert_eq!(small.insert(key, value), map.insert(key, value)),
                     1 => prop_assert_eq!(small.remove(&key), map.remove(&key)),
                     _ => {

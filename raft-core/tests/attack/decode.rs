@@ -10,9 +10,9 @@ use super::{CLUSTER, Fetched, Input, member};
 const INPUTS_MAX: usize = 400;
 
 /// The remaining bytes, followed by zeros.
-struct Source<'a>(&'a [u8]);
+struct FuzzBytes<'a>(&'a [u8]);
 
-impl Source<'_> {
+impl FuzzBytes<'_> {
     fn byte(&mut self) -> u8 {
         let (first, rest) = self.0.split_first().unwrap_or((&0, &[]));
         self.0 = rest;
@@ -86,7 +86,7 @@ impl Source<'_> {
             outgoing: half,
             demoted,
         };
-        Membership::from_parts(parts).unwrap_or_else(|_| super::of_nobody())
+        Membership::from_parts(parts).unwrap_or_else(|_| super::empty_membership())
     }
 
     fn payload(&mut self) -> Payload {
@@ -124,27 +124,27 @@ impl Source<'_> {
         };
         let granted = self.below(2) == 1;
         match self.below(14) {
-            0 => Message::PreVoteRequest {
+            0 => Message::PreVote {
                 id,
                 last: self.log_id(),
             },
             1 => Message::PreVoteResponse { id, granted },
-            2 => Message::VoteRequest {
+            2 => Message::RequestVote {
                 id,
                 last: self.log_id(),
                 transfer: granted,
             },
-            3 => Message::VoteResponse { id, granted },
+            3 => Message::RequestVoteResponse { id, granted },
             4..=6 => {
                 let prev = self.log_id();
-                Message::AppendRequest {
+                Message::AppendEntries {
                     id,
                     prev,
                     entries: self.entries(prev).into(),
                     commit: self.index(),
                 }
             }
-            7 => Message::AppendResponse {
+            7 => Message::AppendEntriesResponse {
                 id,
                 result: match self.below(4) {
                     0 => AppendResult::Matched(self.index()),
@@ -156,7 +156,7 @@ impl Source<'_> {
                     },
                 },
             },
-            8 => Message::HeartbeatRequest {
+            8 => Message::Heartbeat {
                 id,
                 commit: self.index(),
             },
@@ -169,12 +169,12 @@ impl Source<'_> {
                 delays: delays(id.number),
             },
             10 if id.number % 4 == 3 => Message::SurveyRequest { id },
-            10 => Message::ReadRequest { id },
-            11 => Message::ReadResponse {
+            10 => Message::ReadIndex { id },
+            11 => Message::ReadIndexResponse {
                 id,
                 index: granted.then(|| self.index()),
             },
-            12 => Message::SnapshotRequest {
+            12 => Message::InstallSnapshot {
                 id,
                 snapshot: Snapshot {
                     last: self.log_id(),
@@ -197,22 +197,22 @@ impl Source<'_> {
     }
 
     fn envelope(&mut self) -> Envelope {
-        let strange = self.byte();
-        let sender = match strange {
+        let anomaly = self.byte();
+        let sender = match anomaly {
             0..=7 => self.member(),
-            _ => member(2 + u64::from(strange % 2), 2 + u64::from(strange % 2)),
+            _ => member(2 + u64::from(anomaly % 2), 2 + u64::from(anomaly % 2)),
         };
         Envelope {
-            cluster: if strange == 8 {
+            cluster: if anomaly == 8 {
                 ClusterId::UNKNOWN
             } else {
                 CLUSTER
             },
             from: Sender {
                 member: sender,
-                boot: Boot(if strange == 9 { self.number() } else { 1 }),
+                boot: Boot(if anomaly == 9 { self.number() } else { 1 }),
             },
-            to: if strange == 10 {
+            to: if anomaly == 10 {
                 self.member()
             } else {
                 member(1, 1)
@@ -251,7 +251,7 @@ impl Source<'_> {
             7..=10 => {
                 let node = 2 + self.below(2);
                 let ahead = self.below(4) / 3;
-                Input::Hear(node.into(), ahead.into(), self.message())
+                Input::ReceiveFromMember(node.into(), ahead.into(), self.message())
             }
             11 => Input::Propose(self.below(4).into(), self.byte().into()),
             12 => Input::Read,
@@ -262,9 +262,9 @@ impl Source<'_> {
             }
             14 => Input::Transfer((self.below(2) == 0).then(|| self.below(6).into())),
             15 => match self.below(4) {
-                0 => Input::Nobody(self.below(4).into()),
-                3 => Input::Tell,
-                full => Input::Full(full == 1),
+                0 => Input::LeaderPresumedDead(self.below(4).into()),
+                3 => Input::BroadcastCommit,
+                full => Input::DiskFull(full == 1),
             },
             16..=18 => Input::Drain(usize::MAX),
             19 => Input::Drain(self.below(4).into()),
@@ -275,20 +275,20 @@ impl Source<'_> {
                 0 => Fetched::Nothing,
                 1 => {
                     let prev = self.log_id();
-                    Fetched::Lies(self.entries(prev))
+                    Fetched::Arbitrary(self.entries(prev))
                 }
                 2 => Fetched::One,
                 _ => Fetched::All,
             }),
-            25 => Input::Taken(self.below(4) > 0),
-            26 => Input::Installed,
-            27 => Input::Sent(self.below(2) == 0),
-            28 => Input::Agree(usize::MAX),
+            25 => Input::SnapshotTaken(self.below(4) > 0),
+            26 => Input::SnapshotInstalled,
+            27 => Input::SnapshotSent(self.below(2) == 0),
+            28 => Input::PeersAccept(usize::MAX),
             29 => match self.below(4) {
-                3 => Input::Refuse,
-                count => Input::Agree(count.into()),
+                3 => Input::PeerRejects,
+                count => Input::PeersAccept(count.into()),
             },
-            30 => Input::WrongAnswer(self.number()),
+            30 => Input::UnrequestedResults(self.number()),
             _ => Input::Restart(self.below(3).into()),
         }
     }
@@ -296,7 +296,7 @@ impl Source<'_> {
 
 /// Decodes the inputs.
 pub fn decode(bytes: &[u8]) -> Vec<Input> {
-    let mut source = Source(bytes);
+    let mut source = FuzzBytes(bytes);
     let mut inputs = Vec::new();
     while !source.0.is_empty() && inputs.len() < INPUTS_MAX {
         inputs.push(source.input());
@@ -308,7 +308,7 @@ pub fn decode(bytes: &[u8]) -> Vec<Input> {
 fn delays(number: u64) -> raft_core::Delays {
     raft_core::Delays {
         sync_micros: u32::MAX.checked_shr((number % 40) as u32),
-        processor: raft_core::ProcessorWait {
+        cpu: raft_core::CpuWait {
             time_percent: u8::MAX >> (number % 7),
             slowdown_percent: u16::MAX >> (number % 15),
         },

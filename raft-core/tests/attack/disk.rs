@@ -21,7 +21,7 @@ impl Disk {
     }
 
     /// The last index that the snapshot covers.
-    pub fn covered(&self) -> Index {
+    pub fn snapshot_index(&self) -> Index {
         self.snapshot
             .as_ref()
             .map_or(Index::ZERO, |snapshot| snapshot.last.index)
@@ -35,7 +35,10 @@ impl Disk {
             self.hard_state = state;
         }
         if let Some(snapshot) = job.snapshot {
-            assert!(snapshot.last.index > self.covered(), "an older snapshot");
+            assert!(
+                snapshot.last.index > self.snapshot_index(),
+                "an older snapshot"
+            );
             let holds = self.base == snapshot.last
                 || self.log.iter().any(|entry| entry.id == snapshot.last);
             if !holds {
@@ -57,9 +60,9 @@ impl Disk {
     }
 
     /// Compacts the log.
-    pub fn cut(&mut self, up_to: Index) {
+    pub fn compact(&mut self, up_to: Index) {
         assert!(
-            up_to <= self.covered(),
+            up_to <= self.snapshot_index(),
             "no snapshot covers the compacted entries"
         );
         while self

@@ -33,7 +33,7 @@ pub fn member(node: u64, incarnation: u64) -> MemberId {
 }
 
 /// The membership of a node that does not know any. No correct peer sends it.
-pub fn of_nobody() -> Membership {
+pub fn empty_membership() -> Membership {
     let identity = Identity {
         cluster: CLUSTER,
         member: member(1, 1),
@@ -49,18 +49,18 @@ pub enum Input {
     Tick(u32),
     Receive(Envelope),
     /// A member sends this message, in the node's term plus this number.
-    Hear(u64, u64, Message),
+    ReceiveFromMember(u64, u64, Message),
     /// Propose this many commands of this size.
     Propose(usize, usize),
     Read,
     /// Change the membership in this entry. If none is given, use the one in force.
     Change(Vec<ChangeStep>, Option<LogId>),
     Transfer(Option<u64>),
-    Full(bool),
+    DiskFull(bool),
     /// The driver presumes that the leader is dead.
-    Nobody(u32),
+    LeaderPresumedDead(u32),
     /// Broadcast the commit index.
-    Tell,
+    BroadcastCommit,
     /// Take at most this many effects.
     Drain(usize),
     /// This many of the oldest writes become durable.
@@ -69,16 +69,16 @@ pub enum Input {
     Apply(usize),
     Fetched(Fetched),
     /// The requested snapshot was taken, or could not be.
-    Taken(bool),
-    Installed,
+    SnapshotTaken(bool),
+    SnapshotInstalled,
     /// The oldest snapshot transfer has ended.
-    Sent(bool),
+    SnapshotSent(bool),
     /// Peers give positive responses to this many of the oldest messages.
-    Agree(usize),
+    PeersAccept(usize),
     /// A peer that has lost its log rejects the oldest message, if that is possible.
-    Refuse,
+    PeerRejects,
     /// Report results that the core did not ask for.
-    WrongAnswer(u64),
+    UnrequestedResults(u64),
     /// Crash after this many pending writes have reached the disk, and restart.
     Restart(usize),
 }
@@ -93,45 +93,45 @@ pub enum Fetched {
     /// No entries, because the log was compacted.
     Nothing,
     /// These entries, which may be wrong.
-    Lies(Vec<Entry>),
+    Arbitrary(Vec<Entry>),
 }
 
 /// A situation that a run has reached. Milestones show whether a generator of inputs is useful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mark {
+pub enum Milestone {
     Led,
     Committed,
     Restarted,
-    Cut,
+    Truncated,
     Fetched,
-    Took,
+    TookSnapshot,
     SentSnapshot,
-    Installed,
-    Answered,
-    Changed,
+    InstalledSnapshot,
+    ServedRead,
+    ChangedMembership,
     Transfer,
     Removed,
     Rejected,
 }
 
 /// The attacked node, with its driver.
-struct Victim {
+struct AttackedNode {
     raft: Raft,
     boot: u64,
     disk: Disk,
     jobs: VecDeque<PersistJob>,
     applying: VecDeque<Index>,
     /// The last entry that was handed out to apply.
-    handed: Index,
+    handed_out: Index,
     fetches: VecDeque<FetchJob>,
     taking: Option<LogId>,
     installing: VecDeque<LogId>,
     sending: VecDeque<RequestId>,
-    mail: VecDeque<Envelope>,
+    sent_messages: VecDeque<Envelope>,
     /// Accepted proposals and reads that have not ended yet.
-    open: BTreeSet<u64>,
+    open_requests: BTreeSet<u64>,
     effects: Vec<Effect>,
-    marks: BTreeSet<Mark>,
+    milestones: BTreeSet<Milestone>,
 }
 
 fn config() -> Config {
@@ -166,35 +166,35 @@ fn identity(boot: u64) -> Identity {
 ///
 /// # Panics
 /// If the core panics, or asks for something impossible.
-pub fn run(inputs: &[Input]) -> (Vec<Effect>, BTreeSet<Mark>) {
+pub fn run(inputs: &[Input]) -> (Vec<Effect>, BTreeSet<Milestone>) {
     let voters = [1, 2, 3].map(|node| (member(node, node), Bytes::new()));
     let members = Membership::of_voters(voters).expect("three");
-    let mut victim = Victim {
+    let mut victim = AttackedNode {
         raft: Raft::bootstrap(config(), identity(1), members).expect("a founder"),
         boot: 1,
         disk: Disk::default(),
         jobs: VecDeque::new(),
         applying: VecDeque::new(),
-        handed: Index::ZERO,
+        handed_out: Index::ZERO,
         fetches: VecDeque::new(),
         taking: None,
         installing: VecDeque::new(),
         sending: VecDeque::new(),
-        mail: VecDeque::new(),
-        open: BTreeSet::new(),
+        sent_messages: VecDeque::new(),
+        open_requests: BTreeSet::new(),
         effects: Vec::new(),
-        marks: BTreeSet::new(),
+        milestones: BTreeSet::new(),
     };
     for input in inputs {
-        victim.take(input.clone());
+        victim.handle_input(input.clone());
         victim.check();
     }
     victim.drain(usize::MAX);
     victim.check();
-    (victim.effects, victim.marks)
+    (victim.effects, victim.milestones)
 }
 
-impl Victim {
+impl AttackedNode {
     /// Checks that a rejected envelope changes nothing, except for an event about the peer.
     fn receive(&mut self, envelope: Envelope) {
         let mut before = self.raft.clone();
@@ -207,7 +207,7 @@ impl Victim {
             }
             return;
         }
-        self.marks.insert(Mark::Rejected);
+        self.milestones.insert(Milestone::Rejected);
         let mut after = self.raft.clone();
         // Each input also checks for a change of the role, even if the input is ignored.
         before.fetched(FetchId(u64::MAX), vec![]);
@@ -221,11 +221,11 @@ impl Victim {
         assert!(before == after, "a rejected envelope left something behind");
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
             Input::Tick(ticks) => self.raft.tick(ticks),
             Input::Receive(envelope) => self.receive(envelope),
-            Input::Hear(node, ahead, message) => {
+            Input::ReceiveFromMember(node, ahead, message) => {
                 let from = Sender {
                     member: member(node, node),
                     boot: Boot(1),
@@ -242,40 +242,43 @@ impl Victim {
                 let batch = vec![Bytes::from(vec![b'v'; bytes]); count];
                 if let Ok(ids) = self.raft.propose(batch) {
                     assert_eq!(ids.count as usize, count);
-                    self.open.extend(ids.iter().map(|id| id.number));
+                    self.open_requests.extend(ids.iter().map(|id| id.number));
                 }
             }
-            Input::Read => self.open.extend(self.raft.read().map(|read| read.number)),
+            Input::Read => self
+                .open_requests
+                .extend(self.raft.read().map(|read| read.number)),
             Input::Change(steps, at) => {
                 let expect = at.unwrap_or_else(|| self.raft.status().membership_at);
                 if let Ok(id) = self
                     .raft
                     .change_membership(MembershipChange { steps }, expect)
                 {
-                    self.marks.insert(Mark::Changed);
-                    self.open.insert(id.number);
+                    self.milestones.insert(Milestone::ChangedMembership);
+                    self.open_requests.insert(id.number);
                 }
             }
             Input::Transfer(to) => {
                 if self.raft.transfer_leadership(to.map(NodeId)).is_ok() {
-                    self.marks.insert(Mark::Transfer);
+                    self.milestones.insert(Milestone::Transfer);
                 }
             }
-            Input::Full(full) => self.raft.storage_full(full),
-            Input::Nobody(least) => self.raft.leader_presumed_dead(least),
-            Input::Tell => self.raft.broadcast_commit(),
+            Input::DiskFull(full) => self.raft.storage_full(full),
+            Input::LeaderPresumedDead(delay_ticks) => self.raft.leader_presumed_dead(delay_ticks),
+            Input::BroadcastCommit => self.raft.broadcast_commit(),
             Input::Drain(count) => self.drain(count),
-            Input::Agree(count) => (0..count.min(self.mail.len())).for_each(|_| self.reply(true)),
-            Input::Refuse => self.reply(false),
-            Input::WrongAnswer(number) => self.answer_wrongly(number),
+            Input::PeersAccept(count) => (0..count.min(self.sent_messages.len()))
+                .for_each(|_| self.respond_to_oldest_message(true)),
+            Input::PeerRejects => self.respond_to_oldest_message(false),
+            Input::UnrequestedResults(number) => self.report_unrequested_results(number),
             Input::Restart(kept) => self.restart(kept),
-            answer => self.answer(answer),
+            completion => self.complete_effect(completion),
         }
     }
 
     /// Reports the result of an effect, if one is pending.
-    fn answer(&mut self, answer: Input) {
-        match answer {
+    fn complete_effect(&mut self, completion: Input) {
+        match completion {
             Input::Persist(count) => {
                 let count = count.min(self.jobs.len());
                 let mut last = None;
@@ -295,34 +298,34 @@ impl Victim {
             }
             Input::Fetched(fetched) => {
                 if let Some(job) = self.fetches.pop_front() {
-                    let there = self.disk.read(job.from, job.to);
+                    let on_disk = self.disk.read(job.from, job.to);
                     let entries = match fetched {
-                        Fetched::All => there,
-                        Fetched::One => there.into_iter().take(1).collect(),
+                        Fetched::All => on_disk,
+                        Fetched::One => on_disk.into_iter().take(1).collect(),
                         Fetched::Nothing => Vec::new(),
-                        Fetched::Lies(entries) => entries,
+                        Fetched::Arbitrary(entries) => entries,
                     };
-                    self.marks.insert(Mark::Fetched);
+                    self.milestones.insert(Milestone::Fetched);
                     self.raft.fetched(job.id, entries);
                 }
             }
-            Input::Taken(taken) => {
+            Input::SnapshotTaken(taken) => {
                 if let Some(last) = self.taking.take() {
-                    let answer = if taken {
+                    let completion = if taken {
                         self.raft.snapshot_taken(last)
                     } else {
                         self.raft.snapshot_failed(last)
                     };
-                    answer.expect("asked for");
+                    completion.expect("asked for");
                 }
             }
-            Input::Installed => {
+            Input::SnapshotInstalled => {
                 if let Some(last) = self.installing.pop_front() {
                     self.applying.clear();
                     self.raft.snapshot_installed(last).expect("asked for");
                 }
             }
-            Input::Sent(sent) => {
+            Input::SnapshotSent(sent) => {
                 if let Some(id) = self.sending.pop_front() {
                     self.raft.snapshot_transfer_ended(id, sent);
                 }
@@ -339,81 +342,81 @@ impl Victim {
             };
             budget -= 1;
             assert!(budget > 0, "there is no end of effects");
-            self.note(&effect);
+            self.check_and_record_effect(&effect);
             self.effects.push(effect);
         }
     }
 
     /// Checks an effect, and stores it.
-    fn note(&mut self, effect: &Effect) {
+    fn check_and_record_effect(&mut self, effect: &Effect) {
         match effect {
-            Effect::Send(envelope) => self.mail.push_back(envelope.clone()),
+            Effect::Send(envelope) => self.sent_messages.push_back(envelope.clone()),
             Effect::SendSnapshot(envelope) => {
-                self.marks.insert(Mark::SentSnapshot);
-                if let Message::SnapshotRequest { id, .. } = envelope.message {
+                self.milestones.insert(Milestone::SentSnapshot);
+                if let Message::InstallSnapshot { id, .. } = envelope.message {
                     self.sending.push_back(id);
                 }
-                self.mail.push_back(envelope.clone());
+                self.sent_messages.push_back(envelope.clone());
             }
             Effect::Persist(job) => {
                 let before = self.jobs.back().map_or(self.disk.last_job, |job| job.id);
                 assert_eq!(job.id, before.next(), "jobs are numbered");
                 if job.truncate_from.is_some() {
-                    self.marks.insert(Mark::Cut);
+                    self.milestones.insert(Milestone::Truncated);
                 }
                 self.jobs.push_back(job.clone());
             }
             Effect::Apply(job) => {
                 for entry in &job.entries {
-                    assert_eq!(entry.id.index, self.handed.next(), "each entry once");
-                    self.handed = entry.id.index;
+                    assert_eq!(entry.id.index, self.handed_out.next(), "each entry once");
+                    self.handed_out = entry.id.index;
                 }
-                self.applying.push_back(self.handed);
+                self.applying.push_back(self.handed_out);
             }
             Effect::FetchLog(job) => {
                 assert!(job.from <= job.to && job.bytes_max > 0);
                 self.fetches.push_back(*job);
             }
             Effect::TakeSnapshot(snapshot) => {
-                assert_eq!(snapshot.last.index, self.handed, "of this very state");
+                assert_eq!(snapshot.last.index, self.handed_out, "of this very state");
                 assert_eq!(self.taking, None, "one at a time");
-                self.marks.insert(Mark::Took);
+                self.milestones.insert(Milestone::TookSnapshot);
                 self.taking = Some(snapshot.last);
             }
             Effect::InstallSnapshot(snapshot) => {
-                assert!(snapshot.last.index >= self.handed, "it never goes back");
-                self.marks.insert(Mark::Installed);
-                self.handed = snapshot.last.index;
+                assert!(snapshot.last.index >= self.handed_out, "it never goes back");
+                self.milestones.insert(Milestone::InstalledSnapshot);
+                self.handed_out = snapshot.last.index;
                 self.installing.push_back(snapshot.last);
             }
-            Effect::CompactLog { up_to } => self.disk.cut(up_to.index),
+            Effect::CompactLog { up_to } => self.disk.compact(up_to.index),
             Effect::Outcome(id, outcome) => {
-                self.end(id.boot, id.number);
+                self.end_request(id.boot, id.number);
                 if matches!(outcome, Outcome::Committed(_)) {
-                    self.marks.insert(Mark::Committed);
+                    self.milestones.insert(Milestone::Committed);
                 }
             }
             Effect::ReadReady(id) => {
-                self.marks.insert(Mark::Answered);
-                self.end(id.boot, id.number);
+                self.milestones.insert(Milestone::ServedRead);
+                self.end_request(id.boot, id.number);
             }
-            Effect::ReadFailed(id) => self.end(id.boot, id.number),
+            Effect::ReadFailed(id) => self.end_request(id.boot, id.number),
             Effect::Event(Event::Removed { .. }) => {
-                self.marks.insert(Mark::Removed);
+                self.milestones.insert(Milestone::Removed);
             }
             _ => {}
         }
     }
 
-    fn end(&mut self, boot: Boot, number: u64) {
+    fn end_request(&mut self, boot: Boot, number: u64) {
         assert_eq!(boot.0, self.boot);
-        assert!(self.open.remove(&number), "{number} ends twice");
+        assert!(self.open_requests.remove(&number), "{number} ends twice");
     }
 
     fn check(&mut self) {
         let status = self.raft.status();
         if status.role == RoleName::Leader {
-            self.marks.insert(Mark::Led);
+            self.milestones.insert(Milestone::Led);
         }
         assert!(self.raft.ticks_until_deadline() >= 1, "a driver would spin");
         assert!(status.applied <= status.commit && status.commit <= status.last.index);
@@ -421,14 +424,14 @@ impl Victim {
     }
 
     /// Lets the receiver of the oldest message respond to it.
-    fn reply(&mut self, granted: bool) {
-        let Some(asked) = self.mail.pop_front() else {
+    fn respond_to_oldest_message(&mut self, granted: bool) {
+        let Some(request) = self.sent_messages.pop_front() else {
             return;
         };
-        let message = match asked.message {
-            Message::PreVoteRequest { id, .. } => Message::PreVoteResponse { id, granted },
-            Message::VoteRequest { id, .. } => Message::VoteResponse { id, granted },
-            Message::AppendRequest { id, prev, .. } if !granted => Message::AppendResponse {
+        let message = match request.message {
+            Message::PreVote { id, .. } => Message::PreVoteResponse { id, granted },
+            Message::RequestVote { id, .. } => Message::RequestVoteResponse { id, granted },
+            Message::AppendEntries { id, prev, .. } if !granted => Message::AppendEntriesResponse {
                 id,
                 result: AppendResult::Conflict {
                     prev: prev.index,
@@ -436,19 +439,19 @@ impl Victim {
                     has_claim: false,
                 },
             },
-            Message::AppendRequest {
+            Message::AppendEntries {
                 id, prev, entries, ..
-            } => Message::AppendResponse {
+            } => Message::AppendEntriesResponse {
                 id,
                 result: AppendResult::Matched(
                     entries.last().map_or(prev.index, |entry| entry.id.index),
                 ),
             },
-            Message::SnapshotRequest { id, snapshot } => Message::AppendResponse {
+            Message::InstallSnapshot { id, snapshot } => Message::AppendEntriesResponse {
                 id,
                 result: AppendResult::Matched(snapshot.last.index),
             },
-            Message::HeartbeatRequest { id, commit } => Message::HeartbeatResponse {
+            Message::Heartbeat { id, commit } => Message::HeartbeatResponse {
                 id,
                 match_index: if granted { commit } else { Index::ZERO },
                 full: false,
@@ -464,61 +467,73 @@ impl Victim {
                 } else {
                     LogId {
                         index,
-                        term: asked.term,
+                        term: request.term,
                     }
                 };
                 let report = raft_core::LogReport {
                     last,
                     committed: last,
                     acknowledged: last.index,
-                    leader: Some(asked.to.node),
+                    leader: Some(request.to.node),
                 };
                 Message::SurveyResponse {
                     id,
                     report: Box::new(report),
                 }
             }
-            Message::ReadRequest { id } => Message::ReadResponse {
+            Message::ReadIndex { id } => Message::ReadIndexResponse {
                 id,
                 index: granted.then(|| self.raft.status().commit),
             },
             _ => return,
         };
         let from = Sender {
-            member: asked.to,
+            member: request.to,
             boot: Boot(1),
         };
-        let answer = Envelope {
+        let response = Envelope {
             from,
-            to: asked.from.member,
+            to: request.from.member,
             message,
-            ..asked
+            ..request
         };
-        let _ = self.raft.receive(answer);
+        let _ = self.raft.receive(response);
     }
 
     /// Reports impossible results. The core must reject them, or ignore them.
-    fn answer_wrongly(&mut self, number: u64) {
+    fn report_unrequested_results(&mut self, number: u64) {
         let raft = &mut self.raft;
-        let far = number.max(100_000);
-        assert!(raft.persisted(JobId(far)).is_err(), "no such job");
+        let unknown_number = number.max(100_000);
+        assert!(
+            raft.persisted(JobId(unknown_number)).is_err(),
+            "no such job"
+        );
         assert!(raft.persisted(JobId(0)).is_err(), "no such job");
         // An invented snapshot may have any index.
         assert!(
-            raft.applied(Index(far)).is_err() || raft.commit() >= Index(far),
+            raft.applied(Index(unknown_number)).is_err() || raft.commit() >= Index(unknown_number),
             "not handed out"
         );
         // No invented snapshot has this term, so the core cannot have asked for this one.
-        let nowhere = LogId::new(far, 12_345);
-        assert!(raft.snapshot_taken(nowhere).is_err(), "not asked for");
-        assert!(raft.snapshot_failed(nowhere).is_err(), "not asked for");
-        assert!(raft.snapshot_installed(nowhere).is_err(), "not asked for");
+        let unknown_snapshot = LogId::new(unknown_number, 12_345);
+        assert!(
+            raft.snapshot_taken(unknown_snapshot).is_err(),
+            "not asked for"
+        );
+        assert!(
+            raft.snapshot_failed(unknown_snapshot).is_err(),
+            "not asked for"
+        );
+        assert!(
+            raft.snapshot_installed(unknown_snapshot).is_err(),
+            "not asked for"
+        );
         let former = RequestId {
             boot: Boot(self.boot + 1),
             number,
         };
         raft.snapshot_transfer_ended(former, number.is_multiple_of(2));
-        raft.fetched(FetchId(far), Vec::new());
+        raft.fetched(FetchId(unknown_number), Vec::new());
     }
 
     /// Restarts from the disk. This must always work, because only the core has written to it.
@@ -532,7 +547,7 @@ impl Victim {
         }
         self.boot += 1;
         self.disk.last_job = JobId(0);
-        self.handed = self.disk.covered();
+        self.handed_out = self.disk.snapshot_index();
         self.raft = self
             .disk
             .recover(config(), identity(self.boot))
@@ -543,7 +558,7 @@ impl Victim {
         self.taking = None;
         self.installing.clear();
         self.sending.clear();
-        self.open.clear();
-        self.marks.insert(Mark::Restarted);
+        self.open_requests.clear();
+        self.milestones.insert(Milestone::Restarted);
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use raft_core::{Effect, Entry, Envelope, Event, Membership, Message, Outcome, Payload, Snapshot};
 
-use super::list;
+use super::format_nodes;
 
 /// Formats an effect.
 pub fn describe(id: u64, effect: &Effect) -> String {
@@ -32,13 +32,15 @@ pub fn describe(id: u64, effect: &Effect) -> String {
                 let _ = write!(line, " truncate={from}");
             }
             if !job.entries.is_empty() {
-                let _ = write!(line, " entries={}", ids(&job.entries));
+                let _ = write!(line, " entries={}", describe_entries(&job.entries));
             }
             line
         }
-        Effect::Apply(job) => format!("n{id} applies {}", ids(&job.entries)),
+        Effect::Apply(job) => format!("n{id} applies {}", describe_entries(&job.entries)),
         Effect::FetchLog(job) => format!("n{id} fetches {}..{}", job.from, job.to),
-        Effect::TakeSnapshot(snapshot) => format!("n{id} takes a snapshot: {}", members(snapshot)),
+        Effect::TakeSnapshot(snapshot) => {
+            format!("n{id} takes a snapshot: {}", describe_snapshot(snapshot))
+        }
         Effect::SendSnapshot(envelope) => {
             format!("{} (with its file)", describe_envelope(envelope))
         }
@@ -66,17 +68,19 @@ pub fn describe(id: u64, effect: &Effect) -> String {
 
 pub fn describe_envelope(envelope: &Envelope) -> String {
     let what = match &envelope.message {
-        Message::PreVoteRequest { last, .. } => format!("PreVote last={last}"),
+        Message::PreVote { last, .. } => format!("PreVote last={last}"),
         Message::PreVoteResponse { granted, .. } => format!("PreVoteResponse granted={granted}"),
-        Message::VoteRequest { last, transfer, .. } => {
+        Message::RequestVote { last, transfer, .. } => {
             let transfer = if *transfer { " transfer" } else { "" };
             format!("RequestVote last={last}{transfer}")
         }
         Message::TimeoutNow { slow: Some(_), .. } => "TimeoutNow slow".into(),
         Message::TimeoutNow { .. } => "TimeoutNow".into(),
         Message::NotAMember { at, .. } => format!("NotAMember at={at}"),
-        Message::VoteResponse { granted, .. } => format!("RequestVoteResponse granted={granted}"),
-        Message::AppendRequest {
+        Message::RequestVoteResponse { granted, .. } => {
+            format!("RequestVoteResponse granted={granted}")
+        }
+        Message::AppendEntries {
             prev,
             entries,
             commit,
@@ -84,22 +88,22 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
         } => {
             format!(
                 "AppendEntries prev={prev} entries=[{}] commit={commit}",
-                ids(entries)
+                describe_entries(entries)
             )
         }
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result: raft_core::AppendResult::Matched(index),
             ..
         } => {
             format!("AppendEntriesResponse match_index={index}")
         }
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result: raft_core::AppendResult::Full(index),
             ..
         } => {
             format!("AppendEntriesResponse match_index={index} full")
         }
-        Message::AppendResponse {
+        Message::AppendEntriesResponse {
             result:
                 raft_core::AppendResult::Conflict {
                     prev,
@@ -111,17 +115,17 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             let claim = if *has_claim { " has_claim" } else { "" };
             format!("AppendEntriesResponse refused prev={prev} hint={hint}{claim}")
         }
-        Message::SnapshotRequest { snapshot, .. } => {
-            format!("InstallSnapshot {}", members(snapshot))
+        Message::InstallSnapshot { snapshot, .. } => {
+            format!("InstallSnapshot {}", describe_snapshot(snapshot))
         }
-        Message::HeartbeatRequest { commit, .. } => format!("Heartbeat commit={commit}"),
+        Message::Heartbeat { commit, .. } => format!("Heartbeat commit={commit}"),
         Message::SurveyRequest { .. } => "SurveyRequest".into(),
         Message::SurveyResponse { report, .. } => format!(
             "SurveyResponse last={} committed={} acknowledged={}",
             report.last, report.committed, report.acknowledged
         ),
-        Message::ReadRequest { .. } => "ReadIndex".into(),
-        Message::ReadResponse { index, .. } => {
+        Message::ReadIndex { .. } => "ReadIndex".into(),
+        Message::ReadIndexResponse { index, .. } => {
             let index = index.map_or("none".into(), |index| index.to_string());
             format!("ReadIndexResponse index={index}")
         }
@@ -142,7 +146,7 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
     )
 }
 
-fn members(snapshot: &Snapshot) -> String {
+fn describe_snapshot(snapshot: &Snapshot) -> String {
     let voters = snapshot.membership.voters().iter();
     let voters: Vec<String> = voters.map(|node| format!("n{node}")).collect();
     format!(
@@ -153,7 +157,7 @@ fn members(snapshot: &Snapshot) -> String {
     )
 }
 
-fn ids(entries: &[Entry]) -> String {
+fn describe_entries(entries: &[Entry]) -> String {
     let entry = |entry: &Entry| match &entry.payload {
         Payload::Membership(membership) => {
             format!("{}={}", entry.id, describe_membership(membership))
@@ -167,7 +171,7 @@ fn ids(entries: &[Entry]) -> String {
 /// learner. `^` marks a learner that will be promoted, `!` a replaced voter, and `+` an old voter
 /// that will be a learner.
 pub fn describe_membership(membership: &Membership) -> String {
-    let mut text = format!("({})", list(membership.voters().iter().copied()));
+    let mut text = format!("({})", format_nodes(membership.voters().iter().copied()));
     if membership.is_joint() {
         let outgoing = membership.outgoing().iter().map(|node| {
             let demoted = membership.demoted().contains(node);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft_core::{Entry, HardState, Index, LogId, PersistJob, Snapshot};
 
 /// The content of a snapshot: all entries that the state machine has applied.
-pub type Content = Arc<Vec<Entry>>;
+pub type SnapshotContent = Arc<Vec<Entry>>;
 
 /// The durable data of a node.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Disk {
     /// The snapshot that was recorded last.
     pub snapshot: Option<Snapshot>,
     /// All snapshot files.
-    pub files: BTreeMap<LogId, Content>,
+    pub snapshot_files: BTreeMap<LogId, SnapshotContent>,
 }
 
 impl Disk {
@@ -28,7 +28,7 @@ impl Disk {
             self.hard_state = hard_state;
         }
         if let Some(snapshot) = &job.snapshot {
-            self.mark(snapshot, job.replaces_log);
+            self.record_snapshot(snapshot, job.replaces_log);
         }
         if let Some(from) = job.truncate_from {
             assert!(
@@ -42,17 +42,17 @@ impl Disk {
         for entry in &job.entries {
             assert_eq!(
                 entry.id.index.0,
-                self.last() + 1,
+                self.last_index() + 1,
                 "a job leaves a gap on disk"
             );
             self.log.push(entry.clone());
         }
     }
 
-    fn mark(&mut self, snapshot: &Snapshot, replaces_log: bool) {
+    fn record_snapshot(&mut self, snapshot: &Snapshot, replaces_log: bool) {
         let last = snapshot.last;
         assert!(
-            self.files.contains_key(&last),
+            self.snapshot_files.contains_key(&last),
             "a snapshot at {last} is marked without a file"
         );
         let newest = self.snapshot.as_ref().map_or(LogId::ZERO, |old| old.last);
@@ -65,15 +65,15 @@ impl Disk {
             self.log.clear();
             self.base = last;
         }
-        self.files.retain(|id, _| id.index >= last.index);
+        self.snapshot_files.retain(|id, _| id.index >= last.index);
         self.snapshot = Some(snapshot.clone());
     }
 
     /// Keeps the entries up to `kept`, or nothing if these do not reach the snapshot.
-    pub fn damage(&mut self, kept: u64, knows_end: bool) {
+    pub fn corrupt(&mut self, kept: u64, knows_end: bool) {
         let last = self.log.last().map_or(self.base, |entry| entry.id);
         self.hard_state = if knows_end {
-            self.hard_state.after_damage(last)
+            self.hard_state.after_corruption(last)
         } else {
             self.hard_state.fallback()
         };
@@ -92,7 +92,7 @@ impl Disk {
     }
 
     /// Compacts the log.
-    pub fn cut(&mut self, up_to: Index) {
+    pub fn compact(&mut self, up_to: Index) {
         let covered = self.snapshot.as_ref().map_or(0, |mark| mark.last.index.0);
         assert!(
             up_to.0 <= covered,
@@ -105,20 +105,20 @@ impl Disk {
     }
 
     /// The last index of the log.
-    pub fn last(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.base.index.0 + self.log.len() as u64
     }
 
     /// The content of the recorded snapshot.
-    pub fn content(&self) -> Option<&Content> {
-        self.files.get(&self.snapshot.as_ref()?.last)
+    pub fn snapshot_content(&self) -> Option<&SnapshotContent> {
+        self.snapshot_files.get(&self.snapshot.as_ref()?.last)
     }
 
     /// The entry at an index, from the log or the snapshot.
     pub fn entry(&self, index: u64) -> Option<&Entry> {
         match index.checked_sub(self.base.index.0 + 1) {
             Some(at) => self.log.get(at as usize),
-            None => self.content()?.get(index.checked_sub(1)? as usize),
+            None => self.snapshot_content()?.get(index.checked_sub(1)? as usize),
         }
     }
 

@@ -4,11 +4,11 @@
 
 #![allow(unreachable_pub)]
 
-mod checker;
 mod describe;
 mod disk;
-pub mod handwritten;
-mod steps;
+pub mod injected_messages;
+mod membership_steps;
+mod safety_checker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -20,11 +20,11 @@ use raft_core::{
     PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
 };
 
-pub use checker::Checker;
 use describe::describe;
 pub use describe::{describe_envelope, describe_membership};
-pub use disk::{Content, Disk};
-pub use steps::{list, parse_step};
+pub use disk::{Disk, SnapshotContent};
+pub use membership_steps::{format_nodes, parse_step};
+pub use safety_checker::Checker;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -87,11 +87,11 @@ pub fn scripted_entry(id: LogId) -> Entry {
 }
 
 /// Snapshot work that the driver has not done yet.
-pub enum Chore {
+pub enum SnapshotWork {
     /// Write a snapshot file with this content.
-    Take(Snapshot, Content),
+    Take(Snapshot, SnapshotContent),
     /// Install a snapshot with this content. The file was opened when the core asked for it.
-    Install(Snapshot, Content),
+    Install(Snapshot, SnapshotContent),
 }
 
 /// A copy of the disk and the boot number of a node, which a rollback restores.
@@ -109,11 +109,11 @@ pub struct Node {
     pub raft: Option<Raft>,
     pub disk: Disk,
     /// Writes that are not durable yet.
-    pub jobs: VecDeque<PersistJob>,
-    pub hold: bool,
+    pub pending_writes: VecDeque<PersistJob>,
+    pub holds_writes: bool,
     /// Snapshot work that waits, because the driver is slow. Otherwise it is done at once.
-    pub chores: VecDeque<Chore>,
-    pub slow: bool,
+    pub snapshot_work: VecDeque<SnapshotWork>,
+    pub delays_snapshot_work: bool,
     pub applied: Vec<Entry>,
     /// The outcomes of proposals since the last start.
     pub outcomes: BTreeMap<u64, Outcome>,
@@ -123,20 +123,20 @@ pub struct Node {
     /// Whether the node has stopped because of a fork.
     pub is_forked: bool,
     /// The error of the last request.
-    pub refused: Option<String>,
+    pub last_rejection: Option<String>,
 }
 
 pub struct Cluster {
     pub config: Config,
     /// The membership before the first entry of a scripted log. None for a cluster that was
     /// bootstrapped.
-    pub base: Option<Membership>,
+    pub base_membership: Option<Membership>,
     pub nodes: BTreeMap<u64, Node>,
-    pub net: VecDeque<Envelope>,
+    pub in_flight: VecDeque<Envelope>,
     /// The snapshot files in the network.
-    pub cargo: BTreeMap<(u64, RequestId), Content>,
+    pub snapshots_in_flight: BTreeMap<(u64, RequestId), SnapshotContent>,
     /// Links that lose everything, as pairs of sender and receiver.
-    pub cut: BTreeSet<(u64, u64)>,
+    pub cut_links: BTreeSet<(u64, u64)>,
     pub checker: Checker,
     traces_effects: bool,
     /// The effects and events since the last call of `take_trace`.
@@ -170,7 +170,7 @@ impl Cluster {
     }
 
     /// Bootstraps a cluster with the nodes 1 to `count`.
-    pub fn founded(config: Config, count: u64) -> Self {
+    pub fn bootstrap_voters(config: Config, count: u64) -> Self {
         Self::bootstrap(config, count, 0)
     }
 
@@ -189,19 +189,19 @@ impl Cluster {
                 Raft::bootstrap(cluster.config.clone(), node.identity(), first.clone()).unwrap();
             node.raft = Some(raft);
             cluster.nodes.insert(id, node);
-            cluster.drain(id);
+            cluster.drain_effects(id);
         }
         cluster
     }
 
-    fn empty(config: Config, base: Option<Membership>) -> Self {
+    fn empty(config: Config, base_membership: Option<Membership>) -> Self {
         Self {
             config,
-            base,
+            base_membership,
             nodes: BTreeMap::new(),
-            net: VecDeque::new(),
-            cargo: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            in_flight: VecDeque::new(),
+            snapshots_in_flight: BTreeMap::new(),
+            cut_links: BTreeSet::new(),
             checker: Checker::default(),
             traces_effects: true,
             trace: String::new(),
@@ -253,12 +253,12 @@ impl Cluster {
         node.boot = 1;
         node.raft = Some(Raft::join(self.config.clone(), node.identity()).unwrap());
         self.nodes.insert(id, node);
-        self.drain(id);
+        self.drain_effects(id);
     }
 
     /// A node loses its disk, and returns with another incarnation.
     pub fn wipe(&mut self, id: u64, incarnation: u64) {
-        self.checker.forget(id);
+        self.checker.forget_node(id);
         self.nodes.remove(&id);
         self.join(id, incarnation);
     }
@@ -266,19 +266,22 @@ impl Cluster {
     /// Starts a node from its disk.
     pub fn start(&mut self, id: u64) {
         let config = self.config.clone();
-        let base = self.base.clone().filter(|base| base.contains(member(id)));
+        let base = self
+            .base_membership
+            .clone()
+            .filter(|base| base.contains(member(id)));
         let node = self.node(id);
         assert!(node.raft.is_none(), "n{id} is up");
         let stored = node.identity();
         node.boot += 1;
         node.applied = node
             .disk
-            .content()
+            .snapshot_content()
             .map_or(Vec::new(), |content| content.to_vec());
         node.outcomes.clear();
         node.reads.clear();
         node.events.clear();
-        node.refused = None;
+        node.last_rejection = None;
         node.is_forked = false;
 
         let snapshot = node.disk.snapshot.clone().or_else(|| {
@@ -294,7 +297,7 @@ impl Cluster {
         }
         let applied = recovered.snapshot_end();
         node.raft = Some(Raft::recover(config, node.identity(), recovered, applied).unwrap());
-        self.drain(id);
+        self.drain_effects(id);
     }
 
     /// Crashes a node. The first `kept` pending writes reach the disk, each of them completely
@@ -302,29 +305,29 @@ impl Cluster {
     pub fn crash(&mut self, id: u64, kept: usize) {
         let node = self.node(id);
         node.raft = None;
-        for job in node.jobs.drain(..).take(kept) {
+        for job in node.pending_writes.drain(..).take(kept) {
             node.disk.write(&job);
         }
-        node.hold = false;
-        node.slow = false;
-        node.chores.clear();
+        node.holds_writes = false;
+        node.delays_snapshot_work = false;
+        node.snapshot_work.clear();
         let _ = writeln!(self.trace, "n{id} crashes");
-        self.checker.forget(id);
+        self.checker.forget_node(id);
     }
 
     /// Corrupts the disk of a node that is down. The disk keeps the entries up to `kept`. If these
     /// do not reach its snapshot, it loses everything.
-    pub fn damage(&mut self, id: u64, kept: u64, knows_end: bool) {
+    pub fn corrupt_disk(&mut self, id: u64, kept: u64, knows_end: bool) {
         let node = self.node(id);
         assert!(node.raft.is_none(), "n{id} is up");
         let member = node.member();
         let before = node.disk.clone();
-        node.disk.damage(kept, knows_end);
-        self.checker.damaged.push((member, before));
+        node.disk.corrupt(kept, knows_end);
+        self.checker.disks_before_corruption.push((member, before));
     }
 
     /// Copies the disk of a node, as a snapshot of its virtual machine does.
-    pub fn copy(&self, id: u64) -> DiskCopy {
+    pub fn copy_disk(&self, id: u64) -> DiskCopy {
         let node = &self.nodes[&id];
         DiskCopy {
             disk: node.disk.clone(),
@@ -342,7 +345,7 @@ impl Cluster {
 
         let terms = self.nodes.values().map(|node| node.disk.hard_state.term);
         let latest = terms.max().unwrap();
-        self.checker.note_rollback(member, before, latest);
+        self.checker.record_rollback(member, before, latest);
 
         // A real driver draws a seed at each start.
         self.config.seed = self.config.seed.wrapping_add(1);
@@ -351,7 +354,7 @@ impl Cluster {
     /// Offers a node the entry at `index` of a disk, or the snapshot that covers it. Returns
     /// whether the node took it.
     pub fn repair(&mut self, id: u64, from: &Disk, index: u64) -> bool {
-        let is_taken = match (from.entry(index), &from.snapshot, from.content()) {
+        let is_taken = match (from.entry(index), &from.snapshot, from.snapshot_content()) {
             (Some(entry), ..) => {
                 let prev = from.entry(index - 1).map_or(from.base, |prev| prev.id);
                 self.raft(id)
@@ -362,20 +365,20 @@ impl Cluster {
                 if is_taken {
                     self.node(id)
                         .disk
-                        .files
+                        .snapshot_files
                         .insert(snapshot.last, content.clone());
                 }
                 is_taken
             }
             _ => false,
         };
-        self.drain(id);
+        self.drain_effects(id);
         is_taken
     }
 
     pub fn tick(&mut self, id: u64, ticks: u32) {
         self.raft(id).tick(ticks);
-        self.drain(id);
+        self.drain_effects(id);
     }
 
     pub fn propose(
@@ -389,21 +392,21 @@ impl Cluster {
             .collect();
         let ids = self.raft(id).propose(batch)?;
         for proposal in ids.iter() {
-            self.checker.note_proposal(id, proposal.number);
+            self.checker.record_proposal(id, proposal.number);
         }
-        self.drain(id);
+        self.drain_effects(id);
         Ok(ids.iter().map(|id| id.number).collect())
     }
 
     pub fn read(&mut self, id: u64) -> Result<u64, raft_core::ReadError> {
         let read = self.raft(id).read()?;
-        self.checker.note_read(id, read.number);
-        self.drain(id);
+        self.checker.record_read(id, read.number);
+        self.drain_effects(id);
         Ok(read.number)
     }
 
     /// Requests a change of the membership at `expect`, or of the one in force on node `id`.
-    pub fn change(
+    pub fn change_membership(
         &mut self,
         id: u64,
         steps: Vec<ChangeStep>,
@@ -412,8 +415,8 @@ impl Cluster {
         let raft = self.raft(id);
         let expect = expect.unwrap_or_else(|| raft.status().membership_at);
         let change = raft.change_membership(MembershipChange { steps }, expect)?;
-        self.checker.note_proposal(id, change.number);
-        self.drain(id);
+        self.checker.record_proposal(id, change.number);
+        self.drain_effects(id);
         Ok(change.number)
     }
 
@@ -423,21 +426,24 @@ impl Cluster {
         to: Option<u64>,
     ) -> Result<NodeId, raft_core::TransferError> {
         let to = self.raft(id).transfer_leadership(to.map(NodeId))?;
-        self.drain(id);
+        self.drain_effects(id);
         Ok(to)
     }
 
     /// Completes the oldest `count` writes of a node.
-    pub fn save(&mut self, id: u64, count: usize) {
+    pub fn complete_writes(&mut self, id: u64, count: usize) {
         let node = self.node(id);
         let mut last = None;
-        for job in node.jobs.drain(..count.min(node.jobs.len())) {
+        for job in node
+            .pending_writes
+            .drain(..count.min(node.pending_writes.len()))
+        {
             node.disk.write(&job);
             last = Some(job.id);
         }
         if let Some(job) = last {
             self.raft(id).persisted(job).unwrap();
-            self.drain(id);
+            self.drain_effects(id);
         }
     }
 
@@ -445,92 +451,106 @@ impl Cluster {
     pub fn deliver(&mut self, envelope: Envelope) {
         let from = envelope.from.member.node.0;
         let to = envelope.to.node.0;
-        if self.cut.contains(&(from, to))
+        if self.cut_links.contains(&(from, to))
             || self.nodes.get(&to).is_none_or(|node| node.raft.is_none())
         {
-            self.lose(&envelope);
+            self.lose_message(&envelope);
             return;
         }
-        let Message::SnapshotRequest { id, snapshot } = &envelope.message else {
+        let Message::InstallSnapshot { id, snapshot } = &envelope.message else {
             if let Err(rejected) = self.raft(to).receive(envelope) {
                 let _ = writeln!(self.trace, "n{to} rejects: {rejected}");
             }
-            return self.drain(to);
+            return self.drain_effects(to);
         };
         // The complete file is stored first. It is deleted again if the core does not record the
         // snapshot.
         let id = *id;
         let last = snapshot.last;
-        let content = self.cargo.get(&(from, id)).cloned();
-        let known = self.nodes[&to].disk.files.contains_key(&last);
-        if let (false, Some(content)) = (known, content) {
-            self.node(to).disk.files.insert(last, content);
+        let content = self.snapshots_in_flight.get(&(from, id)).cloned();
+        let had_file = self.nodes[&to].disk.snapshot_files.contains_key(&last);
+        if let (false, Some(content)) = (had_file, content) {
+            self.node(to).disk.snapshot_files.insert(last, content);
         }
         let result = self.raft(to).receive(envelope);
         if let Err(rejected) = &result {
             let _ = writeln!(self.trace, "n{to} rejects: {rejected}");
         }
-        self.drain(to);
+        self.drain_effects(to);
         let node = self.node(to);
-        let marks = |snapshot: &Snapshot| snapshot.last == last;
-        let jobs = || node.jobs.iter().filter_map(|job| job.snapshot.as_ref());
-        if !known && !node.disk.snapshot.iter().chain(jobs()).any(marks) {
-            node.disk.files.remove(&last);
+        let is_this_snapshot = |snapshot: &Snapshot| snapshot.last == last;
+        let jobs = || {
+            node.pending_writes
+                .iter()
+                .filter_map(|job| job.snapshot.as_ref())
+        };
+        if !had_file
+            && !node
+                .disk
+                .snapshot
+                .iter()
+                .chain(jobs())
+                .any(is_this_snapshot)
+        {
+            node.disk.snapshot_files.remove(&last);
         }
-        self.answer_sent(from, id, result.is_ok());
+        self.report_snapshot_transfer_ended(from, id, result.is_ok());
     }
 
     /// Loses a message. The sender of a snapshot notices this.
-    pub fn lose(&mut self, envelope: &Envelope) {
-        if let Message::SnapshotRequest { id, .. } = envelope.message {
-            self.answer_sent(envelope.from.member.node.0, id, false);
+    pub fn lose_message(&mut self, envelope: &Envelope) {
+        if let Message::InstallSnapshot { id, .. } = envelope.message {
+            self.report_snapshot_transfer_ended(envelope.from.member.node.0, id, false);
         }
     }
 
-    fn answer_sent(&mut self, sender: u64, id: RequestId, sent: bool) {
+    fn report_snapshot_transfer_ended(&mut self, sender: u64, id: RequestId, sent: bool) {
         let up = self
             .nodes
             .get(&sender)
             .is_some_and(|node| node.boot == id.boot.0);
         if up && self.is_up(sender) {
             self.raft(sender).snapshot_transfer_ended(id, sent);
-            self.drain(sender);
+            self.drain_effects(sender);
         }
     }
 
     /// Does the oldest snapshot work of a slow driver. With `succeeds` false, taking the snapshot
     /// fails.
-    pub fn chore(&mut self, id: u64, done: bool) {
-        self.one_chore(id, done);
-        self.drain(id);
+    pub fn do_snapshot_work(&mut self, id: u64, succeeds: bool) {
+        self.complete_oldest_snapshot_work(id, succeeds);
+        self.drain_effects(id);
     }
 
     /// Whether the next snapshot work is an installation, which must not fail.
-    pub fn installs(&self, id: u64) -> bool {
-        matches!(self.nodes[&id].chores.front(), Some(Chore::Install(..)))
+    pub fn is_install_next(&self, id: u64) -> bool {
+        matches!(
+            self.nodes[&id].snapshot_work.front(),
+            Some(SnapshotWork::Install(..))
+        )
     }
 
-    fn one_chore(&mut self, id: u64, done: bool) {
+    fn complete_oldest_snapshot_work(&mut self, id: u64, succeeds: bool) {
         let Self { nodes, checker, .. } = self;
         let node = nodes.get_mut(&id).unwrap();
-        match node.chores.pop_front() {
-            Some(Chore::Take(snapshot, content)) => {
-                if done {
-                    checker.taken += 1;
-                    node.disk.files.insert(snapshot.last, content);
+        match node.snapshot_work.pop_front() {
+            Some(SnapshotWork::Take(snapshot, content)) => {
+                if succeeds {
+                    checker.snapshots_taken += 1;
+                    node.disk.snapshot_files.insert(snapshot.last, content);
                 }
                 let raft = node.raft.as_mut().unwrap();
-                if done {
+                if succeeds {
                     raft.snapshot_taken(snapshot.last).unwrap();
                 } else {
                     raft.snapshot_failed(snapshot.last).unwrap();
                 }
             }
-            Some(Chore::Install(snapshot, content)) => {
+            Some(SnapshotWork::Install(snapshot, content)) => {
                 let content = content.to_vec();
                 assert!(content.len() >= node.applied.len(), "n{id} goes back");
                 node.applied = content;
-                checker.installed += 1;
+                checker.snapshots_installed += 1;
                 let raft = node.raft.as_mut().unwrap();
                 raft.snapshot_installed(snapshot.last).unwrap();
                 checker.check_apply(id, &node.applied);
@@ -540,9 +560,9 @@ impl Cluster {
     }
 
     /// Delivers messages until there are none.
-    pub fn settle(&mut self) {
+    pub fn deliver_all(&mut self) {
         let mut budget = 100_000;
-        while let Some(envelope) = self.net.pop_front() {
+        while let Some(envelope) = self.in_flight.pop_front() {
             self.deliver(envelope);
             budget -= 1;
             assert!(budget > 0, "the cluster does not come to rest");
@@ -555,7 +575,7 @@ impl Cluster {
             for id in self.ids() {
                 self.tick(id, 1);
             }
-            self.settle();
+            self.deliver_all();
         }
     }
 
@@ -571,7 +591,7 @@ impl Cluster {
     }
 
     /// Handles all effects, then checks the cluster.
-    pub fn drain(&mut self, id: u64) {
+    pub fn drain_effects(&mut self, id: u64) {
         loop {
             let Some(node) = self.nodes.get_mut(&id) else {
                 return;
@@ -585,12 +605,12 @@ impl Cluster {
             match effect {
                 Effect::Send(envelope) => {
                     self.checker.check_send(&self.nodes[&id], &envelope);
-                    self.net.push_back(envelope);
+                    self.in_flight.push_back(envelope);
                 }
                 Effect::Persist(job) => {
-                    node.jobs.push_back(job);
-                    if !node.hold {
-                        let job = node.jobs.pop_front().unwrap();
+                    node.pending_writes.push_back(job);
+                    if !node.holds_writes {
+                        let job = node.pending_writes.pop_front().unwrap();
                         let raft = node.raft.as_mut().unwrap();
                         node.disk.write(&job);
                         raft.persisted(job.id).unwrap();
@@ -610,9 +630,9 @@ impl Cluster {
                 Effect::FetchLog(job) => node.fetch(job),
                 Effect::Outcome(proposal, outcome) => {
                     self.checker.check_outcome(id, proposal.number, outcome);
-                    let twice = node.outcomes.insert(proposal.number, outcome);
+                    let earlier_outcome = node.outcomes.insert(proposal.number, outcome);
                     assert!(
-                        twice.is_none(),
+                        earlier_outcome.is_none(),
                         "n{id}: two outcomes for proposal {}",
                         proposal.number
                     );
@@ -627,25 +647,27 @@ impl Cluster {
                 }
                 Effect::SendSnapshot(envelope) => self.send_snapshot(id, envelope),
                 Effect::TakeSnapshot(snapshot) => {
-                    let content = Content::new(node.applied.clone());
-                    Checker::check_snapshot(id, &snapshot, &content, self.base.as_ref());
-                    node.chores.push_back(Chore::Take(snapshot, content));
+                    let content = SnapshotContent::new(node.applied.clone());
+                    Checker::check_snapshot(id, &snapshot, &content, self.base_membership.as_ref());
+                    node.snapshot_work
+                        .push_back(SnapshotWork::Take(snapshot, content));
                 }
                 Effect::InstallSnapshot(snapshot) => {
                     let marked = node.disk.snapshot.as_ref();
                     assert_eq!(marked, Some(&snapshot), "n{id} installs what is not marked");
-                    let content = node.disk.content().unwrap().clone();
-                    node.chores.push_back(Chore::Install(snapshot, content));
+                    let content = node.disk.snapshot_content().unwrap().clone();
+                    node.snapshot_work
+                        .push_back(SnapshotWork::Install(snapshot, content));
                 }
-                Effect::CompactLog { up_to } => node.disk.cut(up_to.index),
+                Effect::CompactLog { up_to } => node.disk.compact(up_to.index),
                 Effect::Forked(fork) => {
                     assert!(self.checker.allows_forks, "n{id} stops: {fork}");
                     node.is_forked = true;
                 }
                 Effect::Event(event) => node.events.push(event),
             }
-            if !self.nodes[&id].slow {
-                self.one_chore(id, true);
+            if !self.nodes[&id].delays_snapshot_work {
+                self.complete_oldest_snapshot_work(id, true);
             }
         }
         if !self.checker.allows_forks {
@@ -654,7 +676,7 @@ impl Cluster {
     }
 
     fn send_snapshot(&mut self, id: u64, envelope: Envelope) {
-        let Message::SnapshotRequest {
+        let Message::InstallSnapshot {
             id: transfer,
             snapshot,
         } = &envelope.message
@@ -663,14 +685,14 @@ impl Cluster {
         };
         let node = &self.nodes[&id];
         let content = if self.config.snapshots.is_some_and(|policy| policy.on_demand) {
-            Content::new(node.applied.clone())
+            SnapshotContent::new(node.applied.clone())
         } else {
-            node.disk.files[&snapshot.last].clone()
+            node.disk.snapshot_files[&snapshot.last].clone()
         };
-        Checker::check_snapshot(id, snapshot, &content, self.base.as_ref());
-        self.cargo.insert((id, *transfer), content);
+        Checker::check_snapshot(id, snapshot, &content, self.base_membership.as_ref());
+        self.snapshots_in_flight.insert((id, *transfer), content);
         self.checker.check_send(&self.nodes[&id], &envelope);
-        self.net.push_back(envelope);
+        self.in_flight.push_back(envelope);
     }
 
     pub fn take_trace(&mut self) -> String {
@@ -693,16 +715,16 @@ impl Node {
             boot: 0,
             raft: None,
             disk,
-            jobs: VecDeque::new(),
-            hold: false,
-            chores: VecDeque::new(),
-            slow: false,
+            pending_writes: VecDeque::new(),
+            holds_writes: false,
+            snapshot_work: VecDeque::new(),
+            delays_snapshot_work: false,
             applied: Vec::new(),
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             events: Vec::new(),
             is_forked: false,
-            refused: None,
+            last_rejection: None,
         }
     }
 

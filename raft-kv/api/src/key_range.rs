@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft_node_protocol::{escape, unescape};
 use serde::{Deserialize, Serialize};
 
-use crate::range_ends::{End, range_ends};
+use crate::range_ends::{ExclusiveEnd, range_ends};
 use crate::wire::packed;
 
 /// A single key, a prefix or a range of keys. Keys are ordered byte by byte.
@@ -47,7 +47,7 @@ impl KeyRange {
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Self::Key(one) => one == key,
+            Self::Key(single_key) => single_key == key,
             Self::Prefix(prefix) => key.starts_with(prefix),
             Self::Range(from, to) => **from <= *key && to.as_ref().is_none_or(|to| *key < **to),
         }
@@ -64,7 +64,7 @@ impl KeyRange {
     /// unbounded. Returns `None` if the range is empty.
     #[must_use]
     pub fn bounds(&self) -> Option<(Bytes, Option<Bytes>)> {
-        let to = range_ends(self)?.to.map(End::to_bytes);
+        let to = range_ends(self)?.to.map(ExclusiveEnd::to_bytes);
         Some((self.start().clone(), to))
     }
 
@@ -84,7 +84,7 @@ impl KeyRange {
 
         // The next possible key has an additional zero byte.
         let next = [last, &[0]].concat();
-        Self::Range(next.into(), ends.to.map(End::to_bytes))
+        Self::Range(next.into(), ends.to.map(ExclusiveEnd::to_bytes))
     }
 
     /// Returns a deep copy of the range. The keys of a request are slices of its frame, and would
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_continues_after_its_last_key() {
+    fn range_after_a_page_excludes_the_returned_keys() {
         let range = |from: &'static str, to: Option<&'static str>| {
             KeyRange::Range(from.into(), to.map(Bytes::from))
         };
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_has_a_short_text() {
+    fn range_displays_as_key_prefix_or_interval() {
         let key = |key: &'static str| KeyRange::Key(key.into());
         for (range, text) in [
             (key("a*b"), "a*b"),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     /// Generates keys that are full of the special characters of the range syntax.
-    fn odd_key() -> impl Strategy<Value = Bytes> {
+    fn key_with_special_characters() -> impl Strategy<Value = Bytes> {
         let bytes = b"\\x05bfa*[,)\n\xff".to_vec();
         prop::collection::vec(prop::sample::select(bytes), 1..9).prop_map(Bytes::from)
     }
@@ -190,9 +190,9 @@ mod tests {
         /// A range that is copied from an error message into a grant must cover exactly the same
         /// keys.
         #[test]
-        fn the_text_of_a_range_means_exactly_that_range(
-            from in odd_key(),
-            to in prop::option::of(odd_key()),
+        fn displayed_range_parses_back_to_the_same_range(
+            from in key_with_special_characters(),
+            to in prop::option::of(key_with_special_characters()),
         ) {
             for range in [
                 KeyRange::Key(from.clone()),

@@ -2,7 +2,7 @@
 //! query is served. They are not checked when a command is applied, because every replica must
 //! apply every entry of the log.
 //!
-//! Each command checks its own fields, in `Describe::validate`. For example, `Put` checks the size
+//! Each command checks its own fields, in `DescribeCommand::validate`. For example, `Put` checks the size
 //! of its value.
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ pub const DELETED_MAX: usize = 100_000;
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`]. The command was not applied.
 pub fn validate_command(command: &Command) -> Result<(), RequestError> {
-    validate_numbers(command)?;
+    validate_sequence_numbers(command)?;
     match &command.operation {
         Some(operation) => operation.validate(),
         None => Ok(()),
@@ -35,8 +35,8 @@ pub fn validate_command(command: &Command) -> Result<(), RequestError> {
 ///
 /// # Errors
 /// [`RequestError::Invalid`].
-pub fn validate_numbers(command: &Command) -> Result<(), RequestError> {
-    raft_node_protocol::validate_numbers(command)
+pub fn validate_sequence_numbers(command: &Command) -> Result<(), RequestError> {
+    raft_node_protocol::validate_sequence_numbers(command)
 }
 
 /// Checks the sizes of a query's keys.
@@ -55,12 +55,12 @@ pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
     match range {
         KeyRange::Key(key) => validate_key(key),
         // Unlike a key, a prefix or the end of a range may be empty.
-        KeyRange::Prefix(prefix) => at_most("the prefix", prefix.len(), KEY_BYTES_MAX),
+        KeyRange::Prefix(prefix) => validate_size("the prefix", prefix.len(), KEY_BYTES_MAX),
         KeyRange::Range(from, to) => {
             // The bound right after a key is that key with an additional zero byte.
             let length = |bound: &Bytes| bound.strip_suffix(&[0]).unwrap_or(bound).len();
-            at_most("the range's start", length(from), KEY_BYTES_MAX)?;
-            at_most(
+            validate_size("the range's start", length(from), KEY_BYTES_MAX)?;
+            validate_size(
                 "the range's end",
                 to.as_ref().map_or(0, length),
                 KEY_BYTES_MAX,
@@ -75,28 +75,28 @@ pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
 pub fn validate_key(key: &Bytes) -> Result<(), RequestError> {
     if key.is_empty() {
-        return invalid("a key must not be empty");
+        return invalid_request("a key must not be empty");
     }
-    at_most("the key", key.len(), KEY_BYTES_MAX)
+    validate_size("the key", key.len(), KEY_BYTES_MAX)
 }
 
 /// Checks that a size in bytes is at most `max`. `what` names the field in the error.
 ///
 /// # Errors
 /// [`RequestError::TooLarge`].
-pub fn at_most(what: &str, bytes: usize, max: usize) -> Result<(), RequestError> {
-    raft_node_protocol::at_most(what, bytes, max)
+pub fn validate_size(what: &str, bytes: usize, max: usize) -> Result<(), RequestError> {
+    raft_node_protocol::check_size_limit(what, bytes, max)
 }
 
 /// Checks that a count is at most `max`. `what` names the counted elements in the error.
-pub(super) fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
+pub(super) fn validate_count(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
     if count <= max {
         Ok(())
     } else {
-        invalid(&format!("{count} {what}; at most {max} are allowed"))
+        invalid_request(&format!("{count} {what}; at most {max} are allowed"))
     }
 }
 
-pub(super) fn invalid(why: &str) -> Result<(), RequestError> {
-    Err(RequestError::Invalid(why.to_owned()))
+pub(super) fn invalid_request(reason: &str) -> Result<(), RequestError> {
+    Err(RequestError::Invalid(reason.to_owned()))
 }

@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use raft_node_protocol::wire::Encoded;
-use raft_node_protocol::{AppError, Freshness, Kind, Protocol};
+use raft_node_protocol::{AppError, Freshness, Protocol, RequestKind};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{DecodeError, KEY_VALUES_MAX, packed};
 use crate::{
     Access, CommandReply, Denied, DeniedAction, LeaseReply, LeaseRequest, Operation, Query,
-    QueryReply, Refusal, Revision, RevisionError, StepReply, Transaction, TransactionReply, Watch,
-    WatchReply, WouldRefuse, bytes_text,
+    QueryReply, Rejection, Revision, RevisionError, StepReply, Transaction, TransactionReply,
+    Watch, WatchReply, WouldReject, bytes_text,
 };
 
 /// The protocol of the key-value store.
@@ -28,15 +28,15 @@ pub type Response = raft_node_protocol::Response<Kv>;
 /// Why a [`Request`] failed.
 pub type RequestError = raft_node_protocol::RequestError<KvError>;
 
-// The request kinds of the store, as indexes into `Protocol::KINDS`.
-const WATCH: Kind = Kind::Service(0);
-const LEASE: Kind = Kind::Service(1);
+// The request kinds of the store, as indexes into `Protocol::SERVICE_REQUEST_KINDS`.
+const WATCH_KIND: RequestKind = RequestKind::Service(0);
+const LEASE_KIND: RequestKind = RequestKind::Service(1);
 
 impl Protocol for Kv {
     const ID: u8 = 1;
-    const OTHER_PROTOCOL: &'static str =
+    const PROTOCOL_MISMATCH_MESSAGE: &'static str =
         "this cluster runs the key-value store, which does not know the commands of other programs";
-    const KINDS: &'static [&'static str] = &["watch", "lease"];
+    const SERVICE_REQUEST_KINDS: &'static [&'static str] = &["watch", "lease"];
     const OUTPUT_BYTES_MAX: Option<usize> = None;
 
     type Operation = Operation;
@@ -53,30 +53,32 @@ impl Protocol for Kv {
         packed::unpack("reply", &bytes, KEY_VALUES_MAX)
     }
 
-    fn kind(request: &Request) -> Kind {
+    fn request_kind(request: &Request) -> RequestKind {
         match request {
             Request::Write(command) => match command.operation {
-                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE,
-                _ => Kind::Write,
+                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE_KIND,
+                _ => RequestKind::Write,
             },
-            Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => Kind::Read,
-            Request::App(KvRequest::Lease(_)) => LEASE,
+            Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => {
+                RequestKind::Read
+            }
+            Request::App(KvRequest::Lease(_)) => LEASE_KIND,
             Request::App(
                 KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
-            ) => WATCH,
-            Request::App(KvRequest::Access) => Kind::Admin,
-            _ => Kind::of(request),
+            ) => WATCH_KIND,
+            Request::App(KvRequest::Access) => RequestKind::Admin,
+            _ => RequestKind::of(request),
         }
     }
 
-    fn is_refusal(output: &Encoded) -> bool {
-        CommandReply::is_refusal(output)
+    fn is_rejection(output: &Encoded) -> bool {
+        CommandReply::is_rejection(output)
     }
 
     fn content_bytes(reply: &KvReply) -> usize {
         match reply {
-            KvReply::Query(found) => found.content_bytes(),
-            KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
+            KvReply::Query(query_reply) => query_reply.content_bytes(),
+            KvReply::Transaction(Ok(reply)) => step_replies_bytes(&reply.steps),
             KvReply::Lease(LeaseReply::List { leases, .. }) => size_of_val(leases.as_slice()),
             KvReply::Lease(LeaseReply::Info(Some(lease))) => lease
                 .keys
@@ -89,10 +91,10 @@ impl Protocol for Kv {
 }
 
 /// The approximate memory size of the step replies of a read-only transaction, in bytes.
-fn read_bytes(steps: &[StepReply]) -> usize {
+fn step_replies_bytes(steps: &[StepReply]) -> usize {
     let content = steps.iter().map(|step| match step {
-        StepReply::Got(found) => found.content_bytes(),
-        StepReply::Transaction { steps, .. } => read_bytes(steps),
+        StepReply::Got(query_reply) => query_reply.content_bytes(),
+        StepReply::Transaction { steps, .. } => step_replies_bytes(steps),
         StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
     });
     size_of_val(steps) + content.sum::<usize>()
@@ -154,7 +156,7 @@ pub enum KvReply {
     /// The reply to [`KvRequest::Access`].
     Access(AccessReply),
     /// The reply to [`KvRequest::ReadTransaction`]. The limits are those of every transaction.
-    Transaction(Result<TransactionReply, Refusal>),
+    Transaction(Result<TransactionReply, Rejection>),
 }
 
 /// The reply to [`KvRequest::Access`]: the access document, and statistics about its users.
@@ -168,7 +170,8 @@ pub struct AccessReply {
     /// While authentication is disabled: the requests that would be denied if it were enabled, by
     /// user. Covers only the responding node, and omits requests that have been permitted since.
     #[serde(deserialize_with = "packed::list")]
-    pub would_refuse: Vec<WouldRefuse>,
+    #[serde(rename = "would_refuse")]
+    pub would_reject: Vec<WouldReject>,
     /// For how long the node has counted the requests in `would_reject`, in milliseconds.
     pub counted_ms: u64,
     /// The approximate size of the keys that each user wrote last, in bytes. The name is empty
@@ -222,7 +225,7 @@ impl AppError for KvError {
         matches!(self, Self::Forbidden(_))
     }
 
-    fn is_about_stranger(&self) -> bool {
+    fn is_authentication_failure(&self) -> bool {
         matches!(self, Self::Forbidden(denied) if denied.action == DeniedAction::Anything)
     }
 }

@@ -42,7 +42,7 @@ impl fmt::Debug for KeyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyValue")
             .field("key", &self.key)
-            .field("value", &Hidden(&self.value))
+            .field("value", &RedactedValue(&self.value))
             .field("create_revision", &self.create_revision)
             .field("mod_revision", &self.mod_revision)
             .field("version", &self.version)
@@ -52,9 +52,9 @@ impl fmt::Debug for KeyValue {
 }
 
 /// A wrapper whose `Debug` output shows only the length of a value, to keep values out of logs.
-pub struct Hidden<'a>(pub &'a Bytes);
+pub struct RedactedValue<'a>(pub &'a Bytes);
 
-impl fmt::Debug for Hidden<'_> {
+impl fmt::Debug for RedactedValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{} bytes]", self.0.len())
     }
@@ -109,7 +109,7 @@ impl Query {
     }
 
     /// Whether the query visits all keys of its range, even if it returns few.
-    pub fn looks_at_all(&self) -> bool {
+    pub fn scans_whole_range(&self) -> bool {
         let bounds = [
             self.min_create_revision,
             self.max_create_revision,
@@ -135,19 +135,19 @@ impl Query {
 
     /// Applies the query's sort order, limit and `keys_only` to `reply`, which must hold all keys
     /// of the range in ascending order.
-    pub fn sort_and_limit(&self, found: &mut QueryReply) {
-        let kvs = &mut found.kvs;
+    pub fn sort_and_limit(&self, reply: &mut QueryReply) {
+        let kvs = &mut reply.kvs;
         // The sort is stable, so equal fields keep the order of the keys.
         kvs.sort_by(|a, b| {
             if self.reverse {
-                order(b, a, self.sort_by)
+                compare_by_field(b, a, self.sort_by)
             } else {
-                order(a, b, self.sort_by)
+                compare_by_field(a, b, self.sort_by)
             }
         });
 
-        found.more = self.limit != 0 && kvs.len() as u64 > self.limit;
-        if found.more {
+        reply.more = self.limit != 0 && kvs.len() as u64 > self.limit;
+        if reply.more {
             kvs.truncate(usize::try_from(self.limit).unwrap_or(usize::MAX));
         }
         // The values were only needed for sorting.
@@ -159,7 +159,7 @@ impl Query {
     }
 }
 
-fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
+fn compare_by_field(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
     match field {
         SortBy::Key => a.key.cmp(&b.key),
         SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),

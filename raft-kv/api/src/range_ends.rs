@@ -13,32 +13,34 @@ pub struct RangeEnds<'a> {
     /// The first key of the range.
     pub from: &'a [u8],
     /// The first key after the range. None if the range extends to the last key.
-    pub to: Option<End<'a>>,
+    pub to: Option<ExclusiveEnd<'a>>,
 }
 
 /// The exclusive end of a key range. It is a borrowed prefix with an optional last byte, so that
 /// computing it needs no allocation.
 #[derive(Clone, Copy, Debug)]
-pub struct End<'a> {
-    start: &'a [u8],
-    last: Option<u8>,
+pub struct ExclusiveEnd<'a> {
+    prefix: &'a [u8],
+    last_byte: Option<u8>,
 }
 
-impl End<'_> {
+impl ExclusiveEnd<'_> {
     /// Compares this end of a range with a key.
     #[expect(clippy::should_implement_trait, reason = "it compares with a key")]
     pub fn cmp(self, key: &[u8]) -> Ordering {
-        match key.split_at_checked(self.start.len()) {
-            Some((start, rest)) => (self.start.cmp(start)).then(self.last.as_slice().cmp(rest)),
+        match key.split_at_checked(self.prefix.len()) {
+            Some((start, rest)) => {
+                (self.prefix.cmp(start)).then(self.last_byte.as_slice().cmp(rest))
+            }
             // The key is shorter than the prefix, so the last byte cannot decide.
-            None => self.start.cmp(key),
+            None => self.prefix.cmp(key),
         }
     }
 
     /// Copies the end into an owned key.
     #[must_use]
     pub fn to_bytes(self) -> Bytes {
-        [self.start, self.last.as_slice()].concat().into()
+        [self.prefix, self.last_byte.as_slice()].concat().into()
     }
 }
 
@@ -48,15 +50,15 @@ pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
         KeyRange::Key(key) => Some(key_ends(key)),
         KeyRange::Prefix(prefix) => Some(RangeEnds {
             from: prefix,
-            to: successor(prefix),
+            to: prefix_end(prefix),
         }),
         KeyRange::Range(from, None) => Some(RangeEnds { from, to: None }),
         // The end may be lower than the start.
         KeyRange::Range(from, Some(to)) => (from < to).then(|| RangeEnds {
             from,
-            to: Some(End {
-                start: to,
-                last: None,
+            to: Some(ExclusiveEnd {
+                prefix: to,
+                last_byte: None,
             }),
         }),
     }
@@ -65,9 +67,9 @@ pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
 /// Returns the start and the exclusive end of the range that contains only `key`.
 pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
     // The next possible key has an additional zero byte.
-    let next = End {
-        start: key,
-        last: Some(0),
+    let next = ExclusiveEnd {
+        prefix: key,
+        last_byte: Some(0),
     };
     RangeEnds {
         from: key,
@@ -76,20 +78,20 @@ pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
 }
 
 /// The first key after all keys with a prefix. None if there is no such key.
-fn successor(prefix: &[u8]) -> Option<End<'_>> {
+fn prefix_end(prefix: &[u8]) -> Option<ExclusiveEnd<'_>> {
     // Drop trailing 0xff bytes, which cannot be incremented, and increment the byte before them.
     let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
     let (start, rest) = prefix.split_at_checked(last)?;
     let last = rest.first()?.checked_add(1)?;
-    Some(End {
-        start,
-        last: Some(last),
+    Some(ExclusiveEnd {
+        prefix: start,
+        last_byte: Some(last),
     })
 }
 
 /// Whether a range contains exactly the keys that start with `from`.
 pub fn is_prefix(from: &[u8], to: Option<&[u8]>) -> bool {
-    match (successor(from), to) {
+    match (prefix_end(from), to) {
         (Some(end), Some(to)) => end.cmp(to).is_eq(),
         (None, None) => true,
         _ => false,

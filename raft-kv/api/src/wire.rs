@@ -34,7 +34,7 @@ pub fn decode_response(bytes: Bytes) -> Result<Response, DecodeError> {
 }
 
 /// Returns the key of an encoded put, without decoding the rest. `None` for other operations.
-pub fn key_put(operation: &[u8]) -> Option<&[u8]> {
+pub fn peek_put_key(operation: &[u8]) -> Option<&[u8]> {
     const PUT_VARIANT: u32 = 0;
     // An encoded operation begins with its variant number, and a put continues with its key.
     let ((variant, key), _) = postcard::take_from_bytes::<(u32, &[u8])>(operation).ok()?;
@@ -47,7 +47,7 @@ pub fn put_condition_count(operation: &[u8]) -> Option<usize> {
     /// The start of an encoded put: the variant number, the fields of [`Put`](crate::Put), and the
     /// number of conditions.
     type EncodedPutStart<'a> = (u32, &'a [u8], &'a [u8], u64, [bool; 3], usize);
-    key_put(operation)?;
+    peek_put_key(operation)?;
     let ((.., count), _) = postcard::take_from_bytes::<EncodedPutStart<'_>>(operation).ok()?;
     Some(count)
 }

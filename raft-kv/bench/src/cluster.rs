@@ -418,9 +418,10 @@ impl Cluster<'_> {
     pub(crate) async fn wait_for_leader(&mut self, within: Duration) -> Result<usize> {
         let begun = Instant::now();
         loop {
-            self.local.all_well()?;
+            self.local.ensure_no_unexpected_exit()?;
             for node in 0..self.len() {
-                if self.pid(node).is_ok() && self.view(node).await.is_ok_and(|view| view.is_leader) {
+                if self.pid(node).is_ok() && self.view(node).await.is_ok_and(|view| view.is_leader)
+                {
                     return Ok(node);
                 }
             }
@@ -488,7 +489,10 @@ impl Cluster<'_> {
                 syncs: 0,
             });
         }
-        let status = Etcd::connect(endpoint, STATUS_TIMEOUT).await?.status().await?;
+        let status = Etcd::connect(endpoint, STATUS_TIMEOUT)
+            .await?
+            .status()
+            .await?;
         let me = status.header.map_or(0, |header| header.member_id);
         Ok(NodeView {
             // Without a leader, etcd reports the leader 0.
@@ -500,7 +504,7 @@ impl Cluster<'_> {
 
     /// The CPU time of all nodes together.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        let each = self.pids().into_iter().map(usage::processor_time);
+        let each = self.pids().into_iter().map(usage::cpu_time);
         Ok(each.sum::<io::Result<Duration>>()?.as_secs_f64())
     }
 

@@ -6,9 +6,9 @@ use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
 use crate::backend::Backend;
-use crate::load_matrix::{Shape, close};
 use crate::cluster::Cluster;
 use crate::load::Connection;
+use crate::load_matrix::{Shape, close};
 use crate::run::Run;
 use crate::table::{Sample, Table};
 

@@ -44,7 +44,11 @@ impl Shape {
     }
 
     /// Starts a new cluster, and writes every key once.
-    pub(crate) async fn start_filled(self, run: &Run, side: Side) -> Result<(Cluster<'_>, Arc<Keys>)> {
+    pub(crate) async fn start_filled(
+        self,
+        run: &Run,
+        side: Side,
+    ) -> Result<(Cluster<'_>, Arc<Keys>)> {
         let mut cluster = Cluster::start(run, side, self.nodes, self.value_size).await?;
         let keys = Arc::new(Keys::new(self.keys, self.value_size));
         let backends = cluster.connect(PRELOAD_CONNECTIONS).await?;
@@ -56,7 +60,12 @@ impl Shape {
 }
 
 /// Measures one turn of a part.
-pub(crate) async fn measure(run: &Run, part: BenchmarkPart, turn: u32, table: &mut Table) -> Result<()> {
+pub(crate) async fn measure(
+    run: &Run,
+    part: BenchmarkPart,
+    turn: u32,
+    table: &mut Table,
+) -> Result<()> {
     let usual = Shape::of(run);
     let (shapes, clients): (Vec<Shape>, &[u32]) = match part {
         BenchmarkPart::Nodes => (
@@ -146,7 +155,7 @@ async fn cell(
 
 /// The resources that were used so far, by the column that shows them per operation.
 async fn costs(cluster: &Cluster<'_>) -> Result<Sample> {
-    let generator = usage::processor_time(std::process::id())?.as_secs_f64();
+    let generator = usage::cpu_time(std::process::id())?.as_secs_f64();
     Ok(vec![
         ("servers' CPU µs/op", cluster.cpu_seconds()? * 1e6),
         ("generator's CPU µs/op", generator * 1e6),
@@ -171,7 +180,7 @@ async fn read_back(backend: &Backend, keys: &Keys) -> Result<()> {
 /// # Errors
 /// If a reply was wrong, because the results of such a cluster are useless.
 pub(crate) fn errors(counts: &Counts) -> Result<(&'static str, f64)> {
-    if let Some(wrong) = &counts.first_wrong {
+    if let Some(wrong) = &counts.first_violation {
         bail!("a wrong answer: {wrong}");
     }
     if let Some(error) = &counts.first_error {

@@ -39,7 +39,9 @@ pub(crate) fn throttle(id: u32, period: Duration) -> Throttle {
             let _ = signal(id, Signal::CONT);
         }
     });
-    Throttle { _keep: keep }
+    Throttle {
+        _stop_on_drop: keep,
+    }
 }
 
 /// Gives all threads of the process the lowest priority, for good.
@@ -54,5 +56,5 @@ pub(crate) fn lower_priority(id: u32) -> Result<()> {
 
 /// Dropping this lets a throttled process run normally again.
 pub(crate) struct Throttle {
-    _keep: mpsc::Sender<()>,
+    _stop_on_drop: mpsc::Sender<()>,
 }

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::load_matrix::Shape;
 use crate::cluster::Cluster;
 use crate::load::Connection;
+use crate::load_matrix::Shape;
 use crate::run::Run;
 use crate::table::Table;
 

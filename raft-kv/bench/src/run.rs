@@ -165,7 +165,12 @@ impl Run {
     }
 
     fn uses_go_client(&self) -> bool {
-        let needs_go_client = |part: &BenchmarkPart| matches!(part, BenchmarkPart::Clients | BenchmarkPart::Distance | BenchmarkPart::Locks);
+        let needs_go_client = |part: &BenchmarkPart| {
+            matches!(
+                part,
+                BenchmarkPart::Clients | BenchmarkPart::Distance | BenchmarkPart::Locks
+            )
+        };
         self.only.iter().any(needs_go_client)
     }
 
@@ -233,7 +238,8 @@ impl Run {
         );
         empty(&self.data_dir())?;
 
-        if self.only.contains(&BenchmarkPart::Locks) && self.lock_sides().contains(&Side::ZooKeeper) {
+        if self.only.contains(&BenchmarkPart::Locks) && self.lock_sides().contains(&Side::ZooKeeper)
+        {
             self.version(Side::ZooKeeper)?;
         }
         self.build_tools()?;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::load_matrix::{Shape, close, connections, errors};
 use crate::cluster::Cluster;
 use crate::load::{Keys, Load, Op};
+use crate::load_matrix::{Shape, close, connections, errors};
 use crate::processes;
 use crate::run::Run;
 use crate::table::{Sample, Table, quantiles};
@@ -114,9 +114,11 @@ impl SlowNodeBenchmark<'_> {
 
             self.cluster.move_leader(slow).await?;
             let case = format!("leader: sync +{delay:?}, first second");
-            self.compare(&case, Duration::ZERO, FIRST_MEASUREMENT_TIME).await?;
+            self.compare(&case, Duration::ZERO, FIRST_MEASUREMENT_TIME)
+                .await?;
             let case = format!("leader: sync +{delay:?}, after 5 s");
-            self.compare(&case, SETTLED - FIRST_MEASUREMENT_TIME, run.time).await?;
+            self.compare(&case, SETTLED - FIRST_MEASUREMENT_TIME, run.time)
+                .await?;
         }
         Ok(())
     }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
-use crate::load_matrix::{Shape, close, connections, errors};
 use crate::cluster::{Cluster, Side};
 use crate::load::{Keys, Load, Op};
+use crate::load_matrix::{Shape, close, connections, errors};
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
@@ -55,7 +55,10 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
     wait_until_applied(cluster, follower, cluster.applied(leader).await?).await?;
     let oldest = cluster.metric(leader, OLDEST_REVISION).await?;
     while cluster.metric(follower, OLDEST_REVISION).await? > oldest {
-        ensure!(begun.elapsed() < CATCH_UP_TIMEOUT, "the history does not arrive");
+        ensure!(
+            begun.elapsed() < CATCH_UP_TIMEOUT,
+            "the history does not arrive"
+        );
         sleep(Duration::from_millis(20)).await;
     }
     let seconds = begun.elapsed().as_secs_f64();
@@ -95,8 +98,15 @@ async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Res
 
 async fn wait_until_applied(cluster: &Cluster<'_>, node: usize, index: u64) -> Result<()> {
     let begun = Instant::now();
-    while !cluster.applied(node).await.is_ok_and(|applied| applied >= index) {
-        ensure!(begun.elapsed() < CATCH_UP_TIMEOUT, "a node does not catch up");
+    while !cluster
+        .applied(node)
+        .await
+        .is_ok_and(|applied| applied >= index)
+    {
+        ensure!(
+            begun.elapsed() < CATCH_UP_TIMEOUT,
+            "a node does not catch up"
+        );
         sleep(Duration::from_millis(20)).await;
     }
     Ok(())

@@ -10,33 +10,33 @@ use std::time::Duration;
 
 use raft_kv_client::{Client, Lock, LockError, Options};
 
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 const ELECTION: &str = "elections/worker";
-const DONE: &str = "example/worker/done";
+const TOTAL_KEY: &str = "example/worker/done";
 
 /// Completes `rounds` tasks, and works only while this worker is the leader. Then resigns.
-pub(crate) async fn run(client: &Client, me: &str, rounds: u64) -> Result<(), Failed> {
+pub(crate) async fn run(client: &Client, worker_name: &str, rounds: u64) -> Result<(), BoxError> {
     let mut done = 0;
     while done < rounds {
-        let leadership = match client.campaign(ELECTION, me.to_owned()).await {
+        let leadership = match client.campaign(ELECTION, worker_name.to_owned()).await {
             Ok(leadership) => leadership,
             // No node responded, or this worker has lost its position in the queue. Campaign again.
             Err(LockError::Lost | LockError::Unavailable(_)) => continue,
             Err(other) => return Err(other.into()),
         };
-        println!("{me} leads, with token {}", leadership.token());
+        println!("{worker_name} leads, with token {}", leadership.token());
         while done < rounds && !leadership.is_lost() {
             tokio::select! {
                 worked = work(client, &leadership) => match worked {
                     Ok(total) => {
                         done += 1;
-                        println!("{me}: {total} pieces of work are done");
+                        println!("{worker_name}: {total} pieces of work are done");
                     }
                     // Another worker may already lead. In that case, the store has rejected the
                     // result.
-                    Err(why) => {
-                        println!("{me}: {why}");
+                    Err(error) => {
+                        println!("{worker_name}: {error}");
                         break;
                     }
                 },
@@ -51,28 +51,28 @@ pub(crate) async fn run(client: &Client, me: &str, rounds: u64) -> Result<(), Fa
 }
 
 /// Completes one task. The store accepts the result only while this worker leads.
-async fn work(client: &Client, leadership: &Lock) -> Result<u64, Failed> {
-    let total = match client.get(DONE).await?.kv {
+async fn work(client: &Client, leadership: &Lock) -> Result<u64, BoxError> {
+    let total = match client.get(TOTAL_KEY).await?.kv {
         Some(kv) => std::str::from_utf8(&kv.value)?.parse::<u64>()? + 1,
         None => 1,
     };
     tokio::time::sleep(Duration::from_millis(20)).await;
     client
-        .put(DONE, total.to_string())
+        .put(TOTAL_KEY, total.to_string())
         .if_lock(leadership)
         .await?;
     Ok(total)
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Failed> {
+async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
-    let me = arguments.next().ok_or("which name has this worker?")?;
+    let worker_name = arguments.next().ok_or("which name has this worker?")?;
     let argument = arguments.next();
     let endpoints = argument
         .as_deref()
         .unwrap_or("127.0.0.1:7101,127.0.0.1:7102");
     let client = Client::connect(endpoints.split(','), Options::default())?;
-    run(&client, &me, u64::MAX).await?;
+    run(&client, &worker_name, u64::MAX).await?;
     Ok(())
 }

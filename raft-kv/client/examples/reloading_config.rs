@@ -28,8 +28,8 @@ pub(crate) async fn follow(
         let listed = match client.range(keys.clone()).await {
             Ok(listed) => listed,
             // Keep the current settings until the cluster responds again.
-            Err(ReadError::Unavailable(why)) => {
-                println!("the settings cannot be read: {why}");
+            Err(ReadError::Unavailable(error)) => {
+                println!("the settings cannot be read: {error}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
@@ -37,14 +37,14 @@ pub(crate) async fn follow(
         };
         let all = listed.kvs.into_iter().map(|kv| (kv.key, kv.value));
         settings.send_replace(all.collect());
-        let mut watching = client
+        let mut watcher = client
             .watch(keys.clone())
             .from(listed.header.revision + 1)
             .await?;
         let mut events = Vec::new();
         loop {
             let update = tokio::select! {
-                update = watching.next() => update,
+                update = watcher.next() => update,
                 () = settings.closed() => return Ok(()),
             };
             match update {

@@ -2,8 +2,8 @@
 
 use raft_kv_api::{Access, AccessReply, CommandReply, KvReply, Operation, Reply, SetAccess};
 
-use super::machine::{Ask, End, Read};
-use super::read::{ReadError, refused};
+use super::read::{ReadError, read_error};
+use super::request_machine::{Read, RequestOutcome, Submission};
 use super::write::{WriteError, unexpected_reply, write};
 use super::{Cause, Client};
 
@@ -14,17 +14,19 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub async fn access(&self) -> Result<AccessReply, ReadError> {
-        let ask = Ask::Read {
+        let submission = Submission::Read {
             read: Read::Access,
             stale: false,
         };
-        match self.ask(ask).await {
-            End::Replied {
+        match self.submit(submission).await {
+            RequestOutcome::Replied {
                 reply: Reply::App(KvReply::Access(reply)),
                 ..
             } => Ok(reply),
-            End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
-            End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
+            RequestOutcome::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => {
+                Err(read_error(failure))
+            }
         }
     }
 

@@ -16,15 +16,15 @@ pub use raft_kv_api::{Event, LeaseId, LeaseInfo, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 // Users and their permissions.
 pub use raft_kv_api::{
-    Access, AccessReply, AccessToken, KeyGrant, Rights, Role, User, WouldRefuse,
+    Access, AccessReply, AccessToken, KeyGrant, Permissions, Role, User, WouldReject,
 };
 
 // The cluster.
 pub use raft_kv_api::{
-    Advisor, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint, NodeRole, PAUSE_MS_MAX,
-    Problem, ProblemKind,
+    Advisor, AlarmKind, CorruptFile, FileKind, LeaderHint, NodeRole, PAUSE_MS_MAX, Problem,
+    ProblemKind, ScrubReport,
 };
 
 // Errors.
-pub use raft_kv_api::{Denied, DeniedAction, KvError, Refusal, RequestError, RevisionError};
+pub use raft_kv_api::{Denied, DeniedAction, KvError, Rejection, RequestError, RevisionError};
 pub use raft_node_protocol::wire::DecodeError;

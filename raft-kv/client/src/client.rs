@@ -6,8 +6,8 @@ use std::time::Duration;
 use raft_kv_api::Kv;
 use tokio::time::{Instant, timeout_at};
 
-use crate::machine::{Ask, End, ReadsAndWatches};
-use crate::releases::Releases;
+use crate::pending_releases::PendingReleases;
+use crate::request_machine::{ReadsAndWatches, RequestOutcome, Submission};
 use crate::{Cause, ConnectError, Options};
 
 /// A client of a raft-kv cluster.
@@ -38,7 +38,7 @@ use crate::{Cause, ConnectError, Options};
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: raft_node_client::Client<Kv, ReadsAndWatches>,
-    pub(crate) releases: Releases,
+    pub(crate) pending_releases: PendingReleases,
 }
 
 impl Client {
@@ -64,7 +64,7 @@ impl Client {
     pub(crate) fn new(inner: raft_node_client::Client<Kv, ReadsAndWatches>) -> Client {
         Client {
             inner,
-            releases: Releases::default(),
+            pending_releases: PendingReleases::default(),
         }
     }
 
@@ -73,7 +73,7 @@ impl Client {
     pub fn timeout(&self, timeout: Duration) -> Client {
         Client {
             inner: self.inner.timeout(timeout),
-            releases: self.releases.clone(),
+            pending_releases: self.pending_releases.clone(),
         }
     }
 
@@ -82,7 +82,7 @@ impl Client {
     pub fn until(&self, deadline: Instant) -> Client {
         Client {
             inner: self.inner.until(deadline),
-            releases: self.releases.clone(),
+            pending_releases: self.pending_releases.clone(),
         }
     }
 
@@ -93,13 +93,13 @@ impl Client {
 
     /// The failure that makes retrying pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`].
     /// Returns `None` if waiting for the cluster may still help.
-    pub fn reason_to_stop(&self) -> Option<Cause> {
-        self.inner.reason_to_stop()
+    pub fn permanent_failure(&self) -> Option<Cause> {
+        self.inner.permanent_failure()
     }
 
-    /// Waits until there is a [permanent failure](Client::reason_to_stop).
-    pub async fn stopped(&self) {
-        self.inner.stopped().await;
+    /// Waits until there is a [permanent failure](Client::permanent_failure).
+    pub async fn wait_for_permanent_failure(&self) {
+        self.inner.wait_for_permanent_failure().await;
     }
 
     /// All known addresses: first the connected ones, then the other members, then the other given
@@ -116,12 +116,12 @@ impl Client {
     pub async fn close(&self) {
         let deadline = self.deadline();
         // If the releases time out, their leases expire instead.
-        let _ = timeout_at(deadline, self.releases.ended()).await;
+        let _ = timeout_at(deadline, self.pending_releases.wait_until_none()).await;
         self.inner.until(deadline).close().await;
     }
 
-    pub(crate) fn ask(&self, ask: Ask) -> impl Future<Output = End> {
-        self.inner.ask(ask)
+    pub(crate) fn submit(&self, submission: Submission) -> impl Future<Output = RequestOutcome> {
+        self.inner.submit(submission)
     }
 
     /// The deadline of a request that starts now.
@@ -131,10 +131,10 @@ impl Client {
 
     /// Returns a client without this client's deadline, for tasks that continue after it. Each
     /// request still has a timeout.
-    pub(crate) fn lasting(&self) -> Client {
+    pub(crate) fn without_deadline(&self) -> Client {
         Client {
-            inner: self.inner.lasting(),
-            releases: self.releases.clone(),
+            inner: self.inner.without_deadline(),
+            pending_releases: self.pending_releases.clone(),
         }
     }
 }

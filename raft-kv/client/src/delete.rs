@@ -2,18 +2,18 @@
 
 use raft_kv_api::{
     self as api, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation,
-    Refusal, RequestError, Revision,
+    Rejection, RequestError, Revision,
 };
 
 use super::Cause;
 use super::Client;
 use super::lock::Lock;
 use super::read::ReadError;
-use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
+use super::write::{WriteError, WriteRejection, into_future, unexpected_reply, write};
 
 /// The maximum number of keys in a batch of [`Client::delete_all`], except for the last batch. It
 /// is far below [`DELETED_MAX`], because other clients may add keys meanwhile.
-const PART_KEYS: u64 = DELETED_MAX as u64 / 2;
+const BATCH_KEYS_MAX: u64 = DELETED_MAX as u64 / 2;
 
 /// The result of a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,26 +110,28 @@ impl Client {
                     count += last.count;
                     return Ok(Deleted { count, ..last });
                 }
-                Err(WriteError::Refused(WriteRefusal::Store(Refusal::TooManyDeleted))) => {
-                    self.delete_first_part(&keys).await
+                Err(WriteError::Rejected(WriteRejection::Store(Rejection::TooManyDeleted))) => {
+                    self.delete_first_batch(&keys).await
                 }
                 Err(error) => Err(error),
             };
 
             match deleted {
-                Ok(more) => count += more,
-                Err(error) if count > 0 => return Err(interrupted(error)),
+                Ok(batch_count) => count += batch_count,
+                Err(error) if count > 0 => return Err(partial_deletion_error(error)),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Deletes the first keys of a large range, and returns their number.
-    async fn delete_first_part(&self, keys: &KeyRange) -> Result<u64, WriteError> {
-        let range = self.range(keys.clone()).keys_only().limit(PART_KEYS);
+    async fn delete_first_batch(&self, keys: &KeyRange) -> Result<u64, WriteError> {
+        let range = self.range(keys.clone()).keys_only().limit(BATCH_KEYS_MAX);
         let (page, _) = range.first_page().await.map_err(|error| match error {
-            ReadError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
-            ReadError::Revision(error) => WriteError::Refused(WriteRefusal::Request(error.into())),
+            ReadError::Rejected(error) => WriteError::Rejected(WriteRejection::Request(error)),
+            ReadError::Revision(error) => {
+                WriteError::Rejected(WriteRejection::Request(error.into()))
+            }
             ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
         })?;
 
@@ -138,20 +140,20 @@ impl Client {
             return Ok(0);
         };
         // The end of a range is exclusive, so the last key is left for the next batch.
-        let part = KeyRange::between(&first.key, &last.key);
-        Ok(self.delete(part).await?.count)
+        let batch = KeyRange::between(&first.key, &last.key);
+        Ok(self.delete(batch).await?.count)
     }
 }
 
 /// Converts the error of a later batch to [`WriteError::Unknown`]. Earlier batches were applied, so
 /// the error must not say that nothing has changed.
-fn interrupted(error: WriteError) -> WriteError {
-    let refused = |error| WriteError::Unknown(Cause::Refused(error).into());
+fn partial_deletion_error(error: WriteError) -> WriteError {
+    let rejected = |error| WriteError::Unknown(Cause::Rejected(error).into());
     match error {
         WriteError::NotApplied(failure) => WriteError::Unknown(failure),
-        WriteError::Refused(WriteRefusal::Request(error)) => refused(error),
-        WriteError::Refused(WriteRefusal::Store(refusal)) => {
-            refused(RequestError::Invalid(refusal.to_string()))
+        WriteError::Rejected(WriteRejection::Request(error)) => rejected(error),
+        WriteError::Rejected(WriteRejection::Store(rejection)) => {
+            rejected(RequestError::Invalid(rejection.to_string()))
         }
         WriteError::Unknown(_) | WriteError::ConditionFailed { .. } => error,
     }
@@ -166,10 +168,13 @@ mod tests {
     fn an_interrupted_deletion_has_an_unknown_outcome() {
         for error in [
             WriteError::NotApplied(Cause::Deadline.into()),
-            WriteError::Refused(WriteRefusal::Request(RequestError::Unauthenticated)),
-            WriteError::Refused(WriteRefusal::Store(Refusal::Alarm(AlarmKind::Corrupt))),
+            WriteError::Rejected(WriteRejection::Request(RequestError::Unauthenticated)),
+            WriteError::Rejected(WriteRejection::Store(Rejection::Alarm(AlarmKind::Corrupt))),
         ] {
-            assert!(matches!(interrupted(error), WriteError::Unknown(_)));
+            assert!(matches!(
+                partial_deletion_error(error),
+                WriteError::Unknown(_)
+            ));
         }
     }
 }

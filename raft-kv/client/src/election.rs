@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::Client;
 use super::lock::Acquire;
 use super::lock_queue;
-use super::stream::{Steps, stream_until_error};
+use super::stream_adapter::{AsyncItems, stream_until_error};
 use super::watch::{Watch, WatchError};
 use crate::api::{Event, KeyValue};
 
@@ -17,7 +17,7 @@ use crate::api::{Event, KeyValue};
 #[derive(Debug)]
 #[must_use = "an observer does nothing until it is polled"]
 pub struct Observer {
-    leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
+    leaders: AsyncItems<ObservedElection, Result<Option<KeyValue>, WatchError>>,
     /// Whether the `Stream` implementation has yielded an error, which ends the stream.
     has_yielded_error: bool,
 }
@@ -45,7 +45,7 @@ impl Observer {
 stream_until_error!(Observer::poll_leader -> Option<KeyValue>, WatchError);
 
 /// An observer's local copy of the queue of an election, which a watch keeps up to date.
-struct Election {
+struct ObservedElection {
     client: Client,
     name: Bytes,
     /// Reports changes of the queue. None if the queue has to be read first.
@@ -53,17 +53,17 @@ struct Election {
     /// The keys of the leader and of all candidates.
     queue: BTreeMap<Bytes, KeyValue>,
     /// The leader that [`next`](Observer::next) returned last. `None` before the first call.
-    last: Option<Option<KeyValue>>,
+    last_reported_leader: Option<Option<KeyValue>>,
 }
 
-impl Election {
+impl ObservedElection {
     async fn next_leader(&mut self) -> Result<Option<KeyValue>, WatchError> {
         loop {
             match &mut self.watch {
-                None => self.read().await?,
+                None => self.read_and_watch_queue().await?,
                 Some(watch) => match watch.next().await {
                     Ok(update) => {
-                        self.note(update.events);
+                        self.apply_events(update.events);
                         // The rest of the revision may change who leads.
                         if !update.complete {
                             continue;
@@ -79,15 +79,15 @@ impl Election {
 
             let leader = self.queue.values().min_by_key(|kv| kv.create_revision);
             // Changes of the other candidates are of no interest.
-            if self.last.as_ref().map(Option::as_ref) != Some(leader) {
+            if self.last_reported_leader.as_ref().map(Option::as_ref) != Some(leader) {
                 let leader = leader.cloned();
-                self.last = Some(leader.clone());
+                self.last_reported_leader = Some(leader.clone());
                 return Ok(leader);
             }
         }
     }
 
-    fn note(&mut self, events: Vec<Event>) {
+    fn apply_events(&mut self, events: Vec<Event>) {
         for event in events {
             match event {
                 Event::Put { kv, .. } => {
@@ -101,12 +101,15 @@ impl Election {
     }
 
     /// Reads the queue at one revision, and watches it from there.
-    async fn read(&mut self) -> Result<(), WatchError> {
-        let listed = self.client.range(lock_queue::keys(&self.name)).await?;
+    async fn read_and_watch_queue(&mut self) -> Result<(), WatchError> {
+        let listed = self
+            .client
+            .range(lock_queue::queue_range(&self.name))
+            .await?;
         let keys = listed.kvs.into_iter().map(|kv| (kv.key.clone(), kv));
         self.queue = keys.collect();
 
-        let watch = self.client.watch(lock_queue::keys(&self.name));
+        let watch = self.client.watch(lock_queue::queue_range(&self.name));
         self.watch = Some(watch.from(listed.header.revision.saturating_add(1)).await?);
         Ok(())
     }
@@ -133,16 +136,16 @@ impl Client {
 
     /// Observes a leader election without becoming a candidate.
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Observer {
-        let election = Election {
+        let election = ObservedElection {
             // The observation continues after the deadline of the caller.
-            client: self.lasting(),
+            client: self.without_deadline(),
             name: Bytes::copy_from_slice(name.as_ref()),
             watch: None,
             queue: BTreeMap::new(),
-            last: None,
+            last_reported_leader: None,
         };
 
-        let leaders = Steps::new(election, |mut election| {
+        let leaders = AsyncItems::new(election, |mut election| {
             Box::pin(async move {
                 let leader = election.next_leader().await;
                 (election, leader)

@@ -1,8 +1,8 @@
 //! The causes of failed requests, and `Error`, which wraps every error of the client.
 
 use super::{
-    AdminError, BackupFailure, ComparisonError, ConnectError, LeaseError, LockError, ReadError,
-    WatchError, WriteError,
+    AdminError, BackupFailure, ConnectError, DivergenceCheckError, LeaseError, LockError,
+    ReadError, WatchError, WriteError,
 };
 use crate::api::KvError;
 
@@ -64,7 +64,7 @@ pub enum Error {
     Backup(#[from] BackupFailure),
     /// A divergence check failed.
     #[error(transparent)]
-    Comparison(#[from] ComparisonError),
+    DivergenceCheck(#[from] DivergenceCheckError),
 }
 
 #[cfg(test)]
@@ -73,7 +73,7 @@ mod tests {
     use crate::Cause;
 
     #[test]
-    fn an_error_that_leaves_main_shows_its_message() {
+    fn debug_output_of_an_error_is_its_message() {
         let error = Error::from(WriteError::NotApplied(Cause::Deadline.into()));
         let boxed: Box<dyn std::error::Error> = error.into();
         assert_eq!(format!("{boxed:?}"), "not applied: no answer in time");

@@ -13,25 +13,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_api::{
     CommandReply, Grant, GrantReply, Header, KvError, KvReply, LeaseId, LeaseInfo, LeaseReply,
-    LeaseRequest, Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
+    LeaseRequest, Operation, Rejection, Reply, RequestError, Revision, Revoke, RevokeReply,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::Client;
-use super::machine::{Ask, End, Read};
-use super::read::{ReadError, refused};
-use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
+use super::read::{ReadError, read_error};
+use super::request_machine::{Read, RequestOutcome, Submission};
+use super::write::{WriteError, WriteRejection, unexpected_reply, write};
 use super::{Cause, Failure};
-use crate::releases::Release;
-use crate::system::boottime;
+use crate::boot_clock::boottime;
+use crate::pending_releases::ReleaseGuard;
 
 /// The safety margin for clock drift: the clocks of the client and the leader may differ by one
 /// part in this number.
-const MARGIN: u32 = 50;
+const CLOCK_DRIFT_DIVISOR: u32 = 50;
 /// How often a task that waits for a lease to expire checks the clock. Timers do not count the time
 /// while the machine is suspended.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the client tries to revoke a lease that has no holder. After that, the lease expires.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ pub enum LeaseError {
     Ended,
     /// The request was rejected as invalid or not allowed. A retry does not help.
     #[error("{0}")]
-    Refused(RequestError),
+    Rejected(RequestError),
     /// No node responded in time.
     #[error("{0}")]
     Unavailable(Failure),
@@ -84,14 +84,14 @@ pub struct Lease {
     clock: Arc<LeaseClock>,
     /// Tells the renewal task to revoke the lease. Dropping the sender only stops the renewals.
     /// `None` in a [non-owning handle](Lease::non_owning_handle).
-    revoke: Option<oneshot::Sender<Release>>,
+    revoke: Option<oneshot::Sender<ReleaseGuard>>,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         if let Some(revoke) = self.revoke.take() {
             // The renewal task may have ended with the lease.
-            let _ = revoke.send(self.client.releases.begin());
+            let _ = revoke.send(self.client.pending_releases.begin());
         }
     }
 }
@@ -121,7 +121,7 @@ impl Lease {
     /// Whether the time to live has passed without a renewal. The lease may still exist in the
     /// cluster.
     pub(super) fn is_expired(&self) -> bool {
-        self.clock.0.borrow().until <= boottime()
+        self.clock.0.borrow().valid_until <= boottime()
     }
 
     /// How long the lease is certain to remain valid, even if the cluster cannot be reached any
@@ -150,10 +150,10 @@ impl Lease {
         self.stop_renewing();
         // Mark the lease as lost first, so that its locks are lost here before other clients can
         // get them.
-        self.clock.end();
+        self.clock.mark_lost();
 
         // Revoke in a task, so that the lease is revoked even if the caller stops waiting.
-        let release = self.client.releases.begin();
+        let release = self.client.pending_releases.begin();
         let revoked = tokio::spawn(async move {
             let _release = release;
             self.client.revoke(self.id).await
@@ -177,7 +177,7 @@ impl Lease {
 
     /// Returns a handle that observes the lease, but neither keeps it alive nor revokes it when
     /// dropped.
-    pub(super) fn share(&self) -> Lease {
+    pub(super) fn non_owning_handle(&self) -> Lease {
         Lease {
             id: self.id,
             ttl: self.ttl,
@@ -188,17 +188,17 @@ impl Lease {
     }
 
     /// Marks the lease as lost and revokes it.
-    pub(super) async fn end_and_revoke(&self) {
-        let _release = self.client.releases.begin();
-        self.clock.end();
+    pub(super) async fn mark_lost_and_revoke(&self) {
+        let _release = self.client.pending_releases.begin();
+        self.clock.mark_lost();
         // If the revocation fails, the lease expires, because it is no longer renewed.
         let _ = self.client.revoke(self.id).await;
     }
 
     /// Tries to revoke the lease for at most `within`, and otherwise lets it expire. Returns the
     /// failure if no node responded.
-    pub(super) async fn give_up(mut self, within: Duration) -> Option<Failure> {
-        let _release = self.client.releases.begin();
+    pub(super) async fn revoke_within(mut self, within: Duration) -> Option<Failure> {
+        let _release = self.client.pending_releases.begin();
         self.stop_renewing();
         match self.client.timeout(within).revoke(self.id).await {
             Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)) => {
@@ -217,25 +217,25 @@ struct LeaseClock(watch::Sender<LeaseState>);
 #[derive(Clone, Copy, Debug)]
 struct LeaseState {
     /// The lease exists at least until this time of [`boottime`].
-    until: Duration,
-    ended: bool,
+    valid_until: Duration,
+    has_ended: bool,
 }
 
 impl LeaseState {
     fn remaining(&self) -> Duration {
-        if self.ended {
+        if self.has_ended {
             Duration::ZERO
         } else {
-            self.until.saturating_sub(boottime())
+            self.valid_until.saturating_sub(boottime())
         }
     }
 }
 
 impl LeaseClock {
-    fn new(until: Duration) -> LeaseClock {
+    fn new(valid_until: Duration) -> LeaseClock {
         LeaseClock(watch::Sender::new(LeaseState {
-            until,
-            ended: false,
+            valid_until,
+            has_ended: false,
         }))
     }
 
@@ -246,20 +246,20 @@ impl LeaseClock {
     /// Records a renewal. Returns false if the lease was already lost: it stays lost, because a
     /// caller may have observed the loss.
     fn extend(&self, until: Duration) -> bool {
-        let mut lives = false;
+        let mut is_alive = false;
         self.0.send_modify(|state| {
-            lives = !state.remaining().is_zero();
-            if lives {
-                state.until = state.until.max(until);
+            is_alive = !state.remaining().is_zero();
+            if is_alive {
+                state.valid_until = state.valid_until.max(until);
             } else {
-                state.ended = true;
+                state.has_ended = true;
             }
         });
-        lives
+        is_alive
     }
 
-    fn end(&self) {
-        self.0.send_modify(|state| state.ended = true);
+    fn mark_lost(&self) {
+        self.0.send_modify(|state| state.has_ended = true);
     }
 
     async fn lost(&self) {
@@ -274,7 +274,7 @@ impl LeaseClock {
             tokio::select! {
                 // The sender cannot be dropped while `self` exists.
                 _ = states.changed() => {}
-                () = sleep(remaining.min(LOOK_EVERY)) => {}
+                () = sleep(remaining.min(CLOCK_CHECK_INTERVAL)) => {}
             }
         }
     }
@@ -290,8 +290,8 @@ impl LeaseClock {
 
 /// Subtracts the margin for clock drift from a time to live. A client may rely on the lease for the
 /// remaining time.
-pub fn less_margin(ttl: Duration) -> Duration {
-    ttl - ttl / MARGIN
+pub fn ttl_minus_drift_margin(ttl: Duration) -> Duration {
+    ttl - ttl / CLOCK_DRIFT_DIVISOR
 }
 
 /// Renews a lease three times within its time to live, until it is lost or its holder drops it.
@@ -301,15 +301,15 @@ async fn renew_until_dropped(
     ttl: Duration,
     clock: Arc<LeaseClock>,
     mut requested_at: Duration,
-    mut revoke: oneshot::Receiver<Release>,
+    mut revoke: oneshot::Receiver<ReleaseGuard>,
 ) {
-    let third = ttl / 3;
+    let renewal_interval = ttl / 3;
     let _release = loop {
-        let pause = (requested_at + third).saturating_sub(boottime());
+        let pause = (requested_at + renewal_interval).saturating_sub(boottime());
         let renewal = async {
             // Wake up early if the client stops, because the next renewal may be days away, and the
             // lease ends with its cluster.
-            let _ = timeout(pause, client.stopped()).await;
+            let _ = timeout(pause, client.wait_for_permanent_failure()).await;
             requested_at = boottime();
             // A slow reply still counts, until the end of the lease. The client repeats the request
             // by itself if the leader changes.
@@ -328,21 +328,23 @@ async fn renew_until_dropped(
         let is_lost = match renewed {
             // If the lease counted as lost before this reply, it stays lost, because the caller
             // may have acted on that.
-            Ok(ttl) => !clock.extend(requested_at + less_margin(ttl)),
-            Err(LeaseError::Ended) => return clock.end(),
+            Ok(ttl) => !clock.extend(requested_at + ttl_minus_drift_margin(ttl)),
+            Err(LeaseError::Ended) => return clock.mark_lost(),
             // Another cluster has replaced the cluster that granted the lease.
             Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,
             // As long as the lease lives, the next renewal may succeed.
-            Err(LeaseError::Refused(_) | LeaseError::Unavailable(_)) => clock.remaining().is_zero(),
+            Err(LeaseError::Rejected(_) | LeaseError::Unavailable(_)) => {
+                clock.remaining().is_zero()
+            }
         };
         if is_lost {
-            break client.releases.begin();
+            break client.pending_releases.begin();
         }
     };
 
     // The holder has dropped or lost the lease. Mark the lease and its locks as lost. Then revoke
     // it, so that other clients need not wait until it expires.
-    clock.end();
+    clock.mark_lost();
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
 }
 
@@ -354,12 +356,12 @@ impl Client {
     /// # Errors
     /// See [`WriteError`]. If the lease was granted nevertheless, it expires.
     pub async fn grant(&self, ttl: Duration) -> Result<Lease, WriteError> {
-        self.grant_by(ttl, self).await
+        self.grant_with_client(ttl, self).await
     }
 
     /// Like [`grant`](Self::grant), but sends the request with `request_client`, whose deadline
     /// applies.
-    pub(super) async fn grant_by(
+    pub(super) async fn grant_with_client(
         &self,
         ttl: Duration,
         request_client: &Client,
@@ -377,7 +379,7 @@ impl Client {
         };
 
         let ttl = Duration::from_millis(ttl_ms);
-        if boottime() >= requested_at + less_margin(ttl) {
+        if boottime() >= requested_at + ttl_minus_drift_margin(ttl) {
             // The reply came too late to rely on, so renew the lease first.
             requested_at = boottime();
             request_client
@@ -385,17 +387,19 @@ impl Client {
                 .await
                 .map_err(|error| match error {
                     LeaseError::Ended => {
-                        WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease))
+                        WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease))
                     }
-                    LeaseError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
+                    LeaseError::Rejected(error) => {
+                        WriteError::Rejected(WriteRejection::Request(error))
+                    }
                     LeaseError::Unavailable(failure) => WriteError::Unknown(failure),
                 })?;
         }
 
-        let clock = Arc::new(LeaseClock::new(requested_at + less_margin(ttl)));
+        let clock = Arc::new(LeaseClock::new(requested_at + ttl_minus_drift_margin(ttl)));
         let (revoke, revoke_receiver) = oneshot::channel();
         // The renewals continue after the deadline of the caller.
-        let client = self.lasting();
+        let client = self.without_deadline();
         tokio::spawn(renew_until_dropped(
             client.clone(),
             id,
@@ -423,11 +427,11 @@ impl Client {
         match lease_request(self, LeaseRequest::KeepAlive { lease }).await {
             Ok((_, LeaseReply::KeptAlive { ttl_ms })) => Ok(Duration::from_millis(ttl_ms)),
             Ok(_) => Err(LeaseError::Unavailable(Cause::Protocol.into())),
-            Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => {
+            Err(ReadError::Rejected(RequestError::App(KvError::NoSuchLease))) => {
                 Err(LeaseError::Ended)
             }
-            Err(ReadError::Refused(error)) => Err(LeaseError::Refused(error)),
-            Err(ReadError::Revision(error)) => Err(LeaseError::Refused(error.into())),
+            Err(ReadError::Rejected(error)) => Err(LeaseError::Rejected(error)),
+            Err(ReadError::Revision(error)) => Err(LeaseError::Rejected(error.into())),
             Err(ReadError::Unavailable(failure)) => Err(LeaseError::Unavailable(failure)),
         }
     }
@@ -459,21 +463,21 @@ impl Client {
 
         loop {
             let after = keys.last().cloned().unwrap_or_default();
-            let (_, LeaseReply::Info(part)) =
+            let (_, LeaseReply::Info(page)) =
                 lease_request(&client, LeaseRequest::Info { lease, after }).await?
             else {
                 return Err(ReadError::Unavailable(Cause::Protocol.into()));
             };
-            let Some(mut part) = part else {
+            let Some(mut page) = page else {
                 return Ok(None);
             };
 
             // Without a new key, the next request would be the same again.
-            part.more &= !part.keys.is_empty();
-            keys.append(&mut part.keys);
-            if !part.more {
-                part.keys = keys;
-                return Ok(Some(part));
+            page.more &= !page.keys.is_empty();
+            keys.append(&mut page.keys);
+            if !page.more {
+                page.keys = keys;
+                return Ok(Some(page));
             }
         }
     }
@@ -521,16 +525,18 @@ pub async fn lease_request(
     client: &Client,
     request: LeaseRequest,
 ) -> Result<(Header, LeaseReply), ReadError> {
-    let ask = Ask::Read {
+    let submission = Submission::Read {
         read: Read::Lease(request),
         stale: false,
     };
-    match client.ask(ask).await {
-        End::Replied {
+    match client.submit(submission).await {
+        RequestOutcome::Replied {
             header,
-            reply: Reply::App(KvReply::Lease(answer)),
-        } => Ok((header, answer)),
-        End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
-        End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
+            reply: Reply::App(KvReply::Lease(reply)),
+        } => Ok((header, reply)),
+        RequestOutcome::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
+        RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => {
+            Err(read_error(failure))
+        }
     }
 }

@@ -46,40 +46,42 @@ const FRONT_WAITERS: usize = 3;
 /// whole queue costs less.
 const WATCHED_KEYS_MAX: usize = 8;
 /// The separator between the name of a semaphore and its limit in a key.
-const LIMIT_MARK: &[u8] = b"/limit=";
+const LIMIT_SEPARATOR: &[u8] = b"/limit=";
 
 /// The key of a client with this lease: `NAME/LEASE`, with the lease in hexadecimal digits. With a
 /// limit above 1, it is `NAME/limit=N/LEASE`.
 pub fn key(name: &[u8], limit: usize, lease: LeaseId) -> Bytes {
     let lease = format!("{lease:x}");
-    [&prefix(name, limit), lease.as_bytes()].concat().into()
+    [&key_prefix(name, limit), lease.as_bytes()].concat().into()
 }
 
 /// The key of one of several acquisitions that share a lease: its [`key`], and `-NUMBER`.
 pub fn numbered_key(name: &[u8], limit: usize, lease: LeaseId, number: u64) -> Bytes {
     let suffix = format!("{lease:x}-{number}");
-    [&prefix(name, limit), suffix.as_bytes()].concat().into()
+    [&key_prefix(name, limit), suffix.as_bytes()]
+        .concat()
+        .into()
 }
 
 /// The prefix of the keys in the queue of `name` that have this semaphore limit.
-fn prefix(name: &[u8], limit: usize) -> Vec<u8> {
+fn key_prefix(name: &[u8], limit: usize) -> Vec<u8> {
     match limit {
         1 => [name, b"/"].concat(),
-        _ => [name, LIMIT_MARK, format!("{limit}/").as_bytes()].concat(),
+        _ => [name, LIMIT_SEPARATOR, format!("{limit}/").as_bytes()].concat(),
     }
 }
 
 /// The semaphore limit that is encoded in a key of the queue of `name`. It is 1 for a plain lock.
 pub fn limit(name: &[u8], key: &[u8]) -> usize {
-    marked_limit(name, key).unwrap_or(1)
+    parse_limit(name, key).unwrap_or(1)
 }
 
-fn marked_limit(name: &[u8], key: &[u8]) -> Option<usize> {
-    let marked = key.strip_prefix(name)?.strip_prefix(LIMIT_MARK)?;
+fn parse_limit(name: &[u8], key: &[u8]) -> Option<usize> {
+    let marked = key.strip_prefix(name)?.strip_prefix(LIMIT_SEPARATOR)?;
     let digits = marked.split(|byte| *byte == b'/').next()?;
     let limit = str::from_utf8(digits).ok()?.parse().ok()?;
 
-    let is_valid = (2..=LIMIT_MAX).contains(&limit) && key.starts_with(&prefix(name, limit));
+    let is_valid = (2..=LIMIT_MAX).contains(&limit) && key.starts_with(&key_prefix(name, limit));
     is_valid.then_some(limit)
 }
 
@@ -90,22 +92,22 @@ pub fn holder_count(name: &[u8], queue: &[KeyValue]) -> usize {
         return 0;
     };
 
-    let shared = limit(name, &oldest.key);
+    let oldest_limit = limit(name, &oldest.key);
     queue
         .iter()
-        .take(shared)
-        .take_while(|kv| limit(name, &kv.key) == shared)
+        .take(oldest_limit)
+        .take_while(|kv| limit(name, &kv.key) == oldest_limit)
         .count()
 }
 
 /// The key ranges in the queue of `name` whose semaphore limit differs from `limit`.
 fn keys_with_other_limits(name: &[u8], limit: usize) -> Vec<KeyRange> {
     if limit == 1 {
-        return vec![KeyRange::Prefix([name, LIMIT_MARK].concat().into())];
+        return vec![KeyRange::Prefix([name, LIMIT_SEPARATOR].concat().into())];
     }
 
-    let (queue_start, queue_end) = bounds(prefix(name, 1));
-    let (own_start, own_end) = bounds(prefix(name, limit));
+    let (queue_start, queue_end) = prefix_bounds(key_prefix(name, 1));
+    let (own_start, own_end) = prefix_bounds(key_prefix(name, limit));
     vec![
         KeyRange::Range(queue_start, Some(own_start)),
         KeyRange::Range(own_end, Some(queue_end)),
@@ -113,7 +115,7 @@ fn keys_with_other_limits(name: &[u8], limit: usize) -> Vec<KeyRange> {
 }
 
 /// The start and the exclusive end of the keys with a prefix that ends with a slash.
-fn bounds(prefix: Vec<u8>) -> (Bytes, Bytes) {
+fn prefix_bounds(prefix: Vec<u8>) -> (Bytes, Bytes) {
     let mut end = prefix.clone();
     end.pop();
     end.push(b'/' + 1);
@@ -121,7 +123,7 @@ fn bounds(prefix: Vec<u8>) -> (Bytes, Bytes) {
 }
 
 /// The name of the lock that a key holds or waits for. None for an ordinary key.
-pub fn name(kv: &KeyValue) -> Option<&[u8]> {
+pub fn lock_name(kv: &KeyValue) -> Option<&[u8]> {
     if kv.lease == 0 {
         return None;
     }
@@ -143,8 +145,8 @@ pub fn name(kv: &KeyValue) -> Option<&[u8]> {
 }
 
 /// The key range that contains the whole queue of the lock `name`.
-pub fn keys(name: &[u8]) -> KeyRange {
-    KeyRange::Prefix(prefix(name, 1).into())
+pub fn queue_range(name: &[u8]) -> KeyRange {
+    KeyRange::Prefix(key_prefix(name, 1).into())
 }
 
 /// The query for the first `count` keys of the queue, the oldest first.
@@ -152,7 +154,7 @@ pub fn front_query(name: &[u8], count: usize) -> Query {
     Query {
         sort_by: SortBy::CreateRevision,
         limit: count as u64,
-        ..Query::new(keys(name))
+        ..Query::new(queue_range(name))
     }
 }
 
@@ -166,12 +168,12 @@ fn position_query(name: &[u8], limit: usize, token: Token) -> Query {
         limit: (limit + FRONT_WAITERS) as u64,
         // The values can be large, and are not needed here.
         keys_only: true,
-        ..Query::new(keys(name))
+        ..Query::new(queue_range(name))
     }
 }
 
 /// The put that gives a key a new mod revision, and keeps its position and its value.
-pub fn rewrite(key: &Bytes, lease: LeaseId) -> Put {
+pub fn rewrite_put(key: &Bytes, lease: LeaseId) -> Put {
     Put {
         lease,
         keep_value: true,
@@ -181,9 +183,9 @@ pub fn rewrite(key: &Bytes, lease: LeaseId) -> Put {
 
 /// A request to join the queue of a lock.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct EnqueueRequest {
     /// The name of the lock.
-    pub name: Bytes,
+    pub lock_name: Bytes,
     /// The client's key, from [`key`] or [`numbered_key`].
     pub key: Bytes,
     /// The lease of the key.
@@ -199,11 +201,11 @@ pub struct Entry {
 
 /// The outcome of an [`EnqueueRequest`].
 #[derive(Debug)]
-pub enum Entered {
+pub enum EnqueueOutcome {
     /// The client's key was created at this position in the queue.
     Created(Position),
     /// The key was in the queue already, and keeps its position and its value.
-    Found {
+    AlreadyQueued {
         /// The position of the key.
         position: Position,
         /// The value of the key.
@@ -223,16 +225,16 @@ pub enum Entered {
     },
 }
 
-impl Entry {
+impl EnqueueRequest {
     /// The transaction that puts the key and reads its position.
     pub fn transaction(&self) -> Transaction {
         let must_be_absent = if self.only_if_free {
-            keys(&self.name)
+            queue_range(&self.lock_name)
         } else {
             KeyRange::Key(self.key.clone())
         };
         let other_limits = match self.limit {
-            Some(limit) => keys_with_other_limits(&self.name, limit),
+            Some(limit) => keys_with_other_limits(&self.lock_name, limit),
             None => Vec::new(),
         };
         let conditions = std::iter::once(must_be_absent)
@@ -245,12 +247,12 @@ impl Entry {
             ..Put::new(self.key.clone(), self.value.clone())
         };
         // The new key is the newest one, so the query needs no token.
-        let position = position_query(&self.name, self.own_limit(), 0);
+        let position = position_query(&self.lock_name, self.own_limit(), 0);
         let own = Query::new(KeyRange::Key(self.key.clone()));
         Transaction {
             conditions,
             then: vec![Step::Put(put), Step::Get(position)],
-            otherwise: vec![Step::Get(own), Step::Get(front_query(&self.name, 1))],
+            otherwise: vec![Step::Get(own), Step::Get(front_query(&self.lock_name, 1))],
         }
     }
 
@@ -259,13 +261,13 @@ impl Entry {
     pub fn rewriting_transaction(&self) -> Transaction {
         let rewrite = Transaction {
             conditions: vec![Condition::exists(self.key.clone())],
-            then: vec![Step::Put(rewrite(&self.key, self.lease))],
+            then: vec![Step::Put(rewrite_put(&self.key, self.lease))],
             otherwise: Vec::new(),
         };
         let own = Query::new(KeyRange::Key(self.key.clone()));
         let holders = Query {
             keys_only: true,
-            ..front_query(&self.name, self.own_limit())
+            ..front_query(&self.lock_name, self.own_limit())
         };
 
         Transaction {
@@ -280,42 +282,45 @@ impl Entry {
 
     /// Interprets the reply to one of this request's transactions. Returns `None` if the reply has
     /// an unexpected shape.
-    pub fn entered(&self, reply: &TransactionReply) -> Option<Entered> {
+    pub fn parse_reply(&self, reply: &TransactionReply) -> Option<EnqueueOutcome> {
         match reply.steps.as_slice() {
-            [StepReply::Put { .. }, StepReply::Got(found)] => {
-                let own = found.kvs.first().filter(|own| own.key == self.key)?;
-                let mut position = Position::unknown(&self.name, self.own_limit(), own);
-                position.on_read(found, reply.revision);
-                Some(Entered::Created(position))
+            [StepReply::Put { .. }, StepReply::Got(position_reply)] => {
+                let own = position_reply
+                    .kvs
+                    .first()
+                    .filter(|own| own.key == self.key)?;
+                let mut position = Position::unknown(&self.lock_name, self.own_limit(), own);
+                position.on_read(position_reply, reply.revision);
+                Some(EnqueueOutcome::Created(position))
             }
             [.., StepReply::Got(own), StepReply::Got(front)] => {
                 let Some(own) = own.kvs.first() else {
-                    return Some(self.rejected(front.kvs.first()?.clone()));
+                    return Some(self.rejection_outcome(front.kvs.first()?.clone()));
                 };
 
-                let mut position = Position::unknown(&self.name, self.own_limit(), own);
+                let mut position = Position::unknown(&self.lock_name, self.own_limit(), own);
                 if let Some(older) = front.kvs.iter().position(|kv| kv.key == own.key) {
                     let ahead = front.kvs.iter().take(older).rev().cloned().collect();
-                    position.seen = reply.revision;
-                    position.knowledge = Knowledge::front(ahead);
+                    position.seen_revision = reply.revision;
+                    position.view = QueueView::front(ahead);
                 }
                 let value = own.value.clone();
-                Some(Entered::Found { position, value })
+                Some(EnqueueOutcome::AlreadyQueued { position, value })
             }
             _ => None,
         }
     }
 
     /// Determines why the key was not created, given the first key of the queue.
-    fn rejected(&self, holder: KeyValue) -> Entered {
-        let limit = limit(&self.name, &holder.key);
+    fn rejection_outcome(&self, holder: KeyValue) -> EnqueueOutcome {
+        let limit = limit(&self.lock_name, &holder.key);
         if limit != self.own_limit() {
-            Entered::OtherLimit { holder, limit }
+            EnqueueOutcome::OtherLimit { holder, limit }
         } else if self.only_if_free {
-            Entered::Taken { holder }
+            EnqueueOutcome::Taken { holder }
         } else {
             // Only the key of an etcd client can wait behind keys with another limit.
-            Entered::OtherLimit { holder, limit: 1 }
+            EnqueueOutcome::OtherLimit { holder, limit: 1 }
         }
     }
 
@@ -330,20 +335,20 @@ impl Entry {
 /// [`watches`](Self::watches). Check the [`lock_status`](Self::lock_status) after each step.
 #[derive(Clone, Debug)]
 pub struct Position {
-    name: Bytes,
+    lock_name: Bytes,
     /// The semaphore limit: the maximum number of clients that hold the lock at the same time.
     limit: usize,
     /// The client's key as it entered the queue, without its value.
-    own: KeyValue,
+    own_kv: KeyValue,
     is_rewritten: bool,
     /// The revision of the last read or watch update.
-    seen: Revision,
-    knowledge: Knowledge,
+    seen_revision: Revision,
+    view: QueueView,
 }
 
 /// How much of the queue before its own key a client knows.
 #[derive(Clone, Debug)]
-enum Knowledge {
+enum QueueView {
     /// The client must read its position.
     Unknown,
     /// At the last read, these keys and at least one older key were before the client's key. There
@@ -359,7 +364,7 @@ enum Knowledge {
     Gone,
 }
 
-impl Knowledge {
+impl QueueView {
     fn front(ahead: Vec<KeyValue>) -> Self {
         Self::Front {
             ahead,
@@ -370,7 +375,7 @@ impl Knowledge {
 
 /// Whether a client in the queue is still waiting, holds the lock, or has lost its position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Turn {
+pub enum LockStatus {
     /// The client must wait, because too many keys may be before its key.
     Waiting,
     /// The client holds the lock.
@@ -380,47 +385,47 @@ pub enum Turn {
 }
 
 impl Position {
-    fn unknown(name: &Bytes, limit: usize, own: &KeyValue) -> Self {
-        let mut own = own.clone();
+    fn unknown(name: &Bytes, limit: usize, own_kv: &KeyValue) -> Self {
+        let mut own_kv = own_kv.clone();
         // A lock may be held for days, so do not keep the received frame in memory.
-        own.key = Bytes::copy_from_slice(&own.key);
-        own.value = Bytes::new();
+        own_kv.key = Bytes::copy_from_slice(&own_kv.key);
+        own_kv.value = Bytes::new();
 
         Self {
-            name: name.clone(),
+            lock_name: name.clone(),
             limit,
-            seen: own.mod_revision,
-            own,
+            seen_revision: own_kv.mod_revision,
+            own_kv,
             is_rewritten: false,
-            knowledge: Knowledge::Unknown,
+            view: QueueView::Unknown,
         }
     }
 
     /// The client's key. Its create revision is a fencing token only for the holder of the lock:
     /// the keys of waiting clients pass the same comparison.
-    pub fn own(&self) -> &KeyValue {
-        &self.own
+    pub fn own_kv(&self) -> &KeyValue {
+        &self.own_kv
     }
 
     /// The keys before the client's key, as far as it knows them. The nearest is the first.
     pub fn ahead(&self) -> &[KeyValue] {
-        match &self.knowledge {
-            Knowledge::Back { ahead } | Knowledge::Front { ahead, .. } => ahead,
-            Knowledge::Unknown | Knowledge::Gone => &[],
+        match &self.view {
+            QueueView::Back { ahead } | QueueView::Front { ahead, .. } => ahead,
+            QueueView::Unknown | QueueView::Gone => &[],
         }
     }
 
     /// The revision of the last read or event.
-    pub fn seen(&self) -> Revision {
-        self.seen
+    pub fn seen_revision(&self) -> Revision {
+        self.seen_revision
     }
 
     /// Whether the client's key held the lock at the [`seen_revision`](Self::seen_revision): fewer
     /// keys than the limit were before it. This does not check the lease.
-    pub fn has_turn(&self) -> bool {
-        match &self.knowledge {
+    pub fn holds_lock(&self) -> bool {
+        match &self.view {
             // The rest of a revision may delete the client's key too.
-            Knowledge::Front {
+            QueueView::Front {
                 ahead,
                 is_within_revision,
             } => ahead.len() < self.limit && !is_within_revision,
@@ -430,7 +435,7 @@ impl Position {
 
     /// Whether the client's key was deleted or replaced, or has another lease.
     pub fn is_gone(&self) -> bool {
-        matches!(self.knowledge, Knowledge::Gone)
+        matches!(self.view, QueueView::Gone)
     }
 
     /// Whether the client has seen a write of its key since it entered the queue. A client that
@@ -445,23 +450,23 @@ impl Position {
     ///
     /// A reply may be old. But if the client held the lock at the time of the reply, it keeps the
     /// lock for as long as its lease lives.
-    pub fn turn(&self, lease_remaining: Duration) -> Turn {
+    pub fn lock_status(&self, lease_remaining: Duration) -> LockStatus {
         if self.is_gone() || lease_remaining.is_zero() {
-            Turn::Lost
-        } else if self.has_turn() {
-            Turn::Acquired
+            LockStatus::Lost
+        } else if self.holds_lock() {
+            LockStatus::Acquired
         } else {
-            Turn::Waiting
+            LockStatus::Waiting
         }
     }
 
     /// The linearizable read that the client needs next, if any. It ends all earlier watches.
     pub fn query(&self) -> Option<Query> {
-        match self.knowledge {
-            Knowledge::Unknown => Some(position_query(
-                &self.name,
+        match self.view {
+            QueueView::Unknown => Some(position_query(
+                &self.lock_name,
                 self.limit,
-                self.own.create_revision,
+                self.own_kv.create_revision,
             )),
             _ => None,
         }
@@ -469,30 +474,34 @@ impl Position {
 
     /// Updates the position with the reply to [`query`](Self::query), and the revision in its
     /// header.
-    pub fn on_read(&mut self, found: &QueryReply, seen: Revision) {
-        self.seen = seen;
-        if let Some(kv) = found.kvs.first() {
-            self.note_write(kv);
+    pub fn on_read(&mut self, reply: &QueryReply, seen: Revision) {
+        self.seen_revision = seen;
+        if let Some(kv) = reply.kvs.first() {
+            self.detect_own_key_rewrite(kv);
         }
 
-        self.knowledge = match found.kvs.split_first() {
-            Some((own, ahead)) if is_same(&self.own, own) => match (found.more, ahead.to_vec()) {
-                (false, ahead) => Knowledge::front(ahead),
-                (true, ahead) if ahead.len() < self.limit => Knowledge::Unknown,
-                (true, ahead) => Knowledge::Back { ahead },
-            },
-            _ => Knowledge::Gone,
+        self.view = match reply.kvs.split_first() {
+            Some((own, ahead)) if has_same_position_and_lease(&self.own_kv, own) => {
+                match (reply.more, ahead.to_vec()) {
+                    (false, ahead) => QueueView::front(ahead),
+                    (true, ahead) if ahead.len() < self.limit => QueueView::Unknown,
+                    (true, ahead) => QueueView::Back { ahead },
+                }
+            }
+            _ => QueueView::Gone,
         };
     }
 
     /// The watches to start after the client has entered the queue, and after each read.
     pub fn watches(&self) -> Vec<Watch> {
-        let watched = match &self.knowledge {
-            Knowledge::Unknown | Knowledge::Gone => return Vec::new(),
+        let watched = match &self.view {
+            QueueView::Unknown | QueueView::Gone => return Vec::new(),
             // One watch, so that the changes of all keys arrive in their order.
-            Knowledge::Front { .. } => vec![keys(&self.name)],
-            Knowledge::Back { .. } if self.limit > WATCHED_KEYS_MAX => vec![keys(&self.name)],
-            Knowledge::Back { ahead } => std::iter::once(&self.own)
+            QueueView::Front { .. } => vec![queue_range(&self.lock_name)],
+            QueueView::Back { .. } if self.limit > WATCHED_KEYS_MAX => {
+                vec![queue_range(&self.lock_name)]
+            }
+            QueueView::Back { ahead } => std::iter::once(&self.own_kv)
                 .chain(ahead.iter().rev().take(self.limit))
                 .map(|kv| KeyRange::Key(kv.key.clone()))
                 .collect(),
@@ -500,7 +509,7 @@ impl Position {
 
         let watch = |keys| Watch {
             keys,
-            from: self.seen.saturating_add(1),
+            from: self.seen_revision.saturating_add(1),
             want_previous: false,
         };
         watched.into_iter().map(watch).collect()
@@ -509,25 +518,25 @@ impl Position {
     /// Updates the position with the events of one revision from a watch. `is_complete` is false if
     /// more events of the revision follow.
     pub fn on_events(&mut self, revision: Revision, events: &[Event], is_complete: bool) {
-        self.seen = self.seen.max(revision);
+        self.seen_revision = self.seen_revision.max(revision);
         for event in events {
             if let Event::Put { kv, .. } = event {
-                self.note_write(kv);
+                self.detect_own_key_rewrite(kv);
             }
         }
-        if events.iter().any(|event| displaces(event, &self.own)) {
-            self.knowledge = Knowledge::Gone;
+        if events.iter().any(|event| displaces(event, &self.own_kv)) {
+            self.view = QueueView::Gone;
         }
 
-        match &mut self.knowledge {
-            Knowledge::Unknown | Knowledge::Gone => {}
-            Knowledge::Back { ahead } => {
+        match &mut self.view {
+            QueueView::Unknown | QueueView::Gone => {}
+            QueueView::Back { ahead } => {
                 let has_changed = |kv| events.iter().any(|event| displaces(event, kv));
                 if ahead.iter().any(has_changed) {
-                    self.knowledge = Knowledge::Unknown;
+                    self.view = QueueView::Unknown;
                 }
             }
-            Knowledge::Front {
+            QueueView::Front {
                 ahead,
                 is_within_revision,
             } => {
@@ -539,30 +548,30 @@ impl Position {
         }
     }
 
-    fn note_write(&mut self, kv: &KeyValue) {
-        if kv.key == self.own.key && kv.mod_revision > self.own.mod_revision {
+    fn detect_own_key_rewrite(&mut self, kv: &KeyValue) {
+        if kv.key == self.own_kv.key && kv.mod_revision > self.own_kv.mod_revision {
             self.is_rewritten = true;
         }
     }
 
     /// Reports that a watch may have missed changes, so the client must read its position.
-    pub fn on_gap(&mut self) {
+    pub fn on_watch_gap(&mut self) {
         if !self.is_gone() {
-            self.knowledge = Knowledge::Unknown;
+            self.view = QueueView::Unknown;
         }
     }
 
     /// The write that releases the lock, or leaves the queue. It checks the token, so it never
     /// deletes a later key of the same name.
-    pub fn leave(&self) -> Operation {
-        let key = &self.own.key;
-        let has_token = Condition::create_revision(key.clone(), self.own.create_revision);
-        delete(key, vec![has_token])
+    pub fn leave_operation(&self) -> Operation {
+        let key = &self.own_kv.key;
+        let has_token = Condition::create_revision(key.clone(), self.own_kv.create_revision);
+        delete_if(key, vec![has_token])
     }
 }
 
 /// The write that deletes a key if the conditions hold.
-pub fn delete(key: &Bytes, conditions: Vec<Condition>) -> Operation {
+pub fn delete_if(key: &Bytes, conditions: Vec<Condition>) -> Operation {
     let delete = Delete {
         keys: KeyRange::Key(key.clone()),
         want_previous: false,
@@ -573,13 +582,13 @@ pub fn delete(key: &Bytes, conditions: Vec<Condition>) -> Operation {
 /// The write that deletes a key, unless it was written again since it was read.
 pub fn delete_unless_rewritten(kv: &KeyValue) -> Operation {
     let is_last_write = Condition::mod_revision(kv.key.clone(), kv.mod_revision);
-    delete(&kv.key, vec![is_last_write])
+    delete_if(&kv.key, vec![is_last_write])
 }
 
 /// Whether an event deletes or re-creates a queue key, or changes its lease.
 fn displaces(event: &Event, key: &KeyValue) -> bool {
     match event {
-        Event::Put { kv, .. } => kv.key == key.key && !is_same(key, kv),
+        Event::Put { kv, .. } => kv.key == key.key && !has_same_position_and_lease(key, kv),
         Event::Deleted { previous } => previous.key == key.key,
     }
 }
@@ -599,7 +608,7 @@ fn stays_ahead(key: &mut KeyValue, event: &Event) -> bool {
 
 /// Whether a key still has its position in the queue and its lease. A transaction may delete a key
 /// and put it again. Then only the create revision shows that the key is the last one now.
-fn is_same(before: &KeyValue, now: &KeyValue) -> bool {
+fn has_same_position_and_lease(before: &KeyValue, now: &KeyValue) -> bool {
     now.create_revision == before.create_revision && now.lease == before.lease
 }
 
@@ -607,7 +616,7 @@ fn is_same(before: &KeyValue, now: &KeyValue) -> bool {
 mod tests {
     use super::*;
 
-    const ALIVE: Duration = Duration::from_secs(1);
+    const LEASE_REMAINING: Duration = Duration::from_secs(1);
 
     /// The queue key with this fencing token. Its lease id equals the token.
     fn kv(token: Token) -> KeyValue {
@@ -621,16 +630,16 @@ mod tests {
         }
     }
 
-    fn deleted(token: Token) -> Event {
+    fn delete_event(token: Token) -> Event {
         let previous = kv(token);
         Event::Deleted { previous }
     }
 
-    fn put(kv: KeyValue) -> Event {
+    fn put_event(kv: KeyValue) -> Event {
         Event::Put { kv, previous: None }
     }
 
-    fn found(tokens: &[Token], more: bool) -> QueryReply {
+    fn query_reply(tokens: &[Token], more: bool) -> QueryReply {
         QueryReply {
             kvs: tokens.iter().copied().map(kv).collect(),
             count: 0,
@@ -645,27 +654,27 @@ mod tests {
 
     fn position_with_limit(limit: usize, tokens: &[Token], more: bool) -> Position {
         let mut position = Position::unknown(&"l".into(), limit, &kv(tokens[0]));
-        position.on_read(&found(tokens, more), tokens[0]);
+        position.on_read(&query_reply(tokens, more), tokens[0]);
         position
     }
 
     #[test]
-    fn keys_have_the_same_names_as_those_of_etcds_clients() {
+    fn lock_keys_use_the_same_format_as_etcd_clients() {
         assert_eq!(key(b"demo", 1, 0x2f), "demo/2f");
-        assert_eq!(keys(b"demo"), KeyRange::Prefix("demo/".into()));
+        assert_eq!(queue_range(b"demo"), KeyRange::Prefix("demo/".into()));
     }
 
     #[test]
-    fn events_and_reads_show_a_rewrite_of_the_own_key() {
+    fn position_detects_a_rewrite_of_its_key_from_events_and_reads() {
         let rewritten = |token| KeyValue {
             mod_revision: 9,
             ..kv(token)
         };
 
         let mut watching = position(&[5, 4], false);
-        watching.on_events(9, &[put(rewritten(4))], false);
+        watching.on_events(9, &[put_event(rewritten(4))], false);
         assert!(!watching.is_rewritten());
-        watching.on_events(9, &[put(rewritten(5))], true);
+        watching.on_events(9, &[put_event(rewritten(5))], true);
         assert!(watching.is_rewritten());
 
         let mut reading = position(&[5, 4], false);
@@ -674,12 +683,12 @@ mod tests {
             ..QueryReply::default()
         };
         reading.on_read(&queue, 10);
-        assert!(reading.has_turn() && reading.is_rewritten());
+        assert!(reading.holds_lock() && reading.is_rewritten());
     }
 
     #[test]
-    fn the_key_of_a_lock_tells_its_name() {
-        let name_of = |key: Bytes| name(&KeyValue { key, ..kv(0x2f) }).map(<[u8]>::to_vec);
+    fn lock_name_and_limit_are_parsed_from_a_queue_key() {
+        let name_of = |key: Bytes| lock_name(&KeyValue { key, ..kv(0x2f) }).map(<[u8]>::to_vec);
         for limit in [1, 2, LIMIT_MAX] {
             for key in [
                 key(b"a/b", limit, 0x2f),
@@ -695,42 +704,47 @@ mod tests {
     }
 
     #[test]
-    fn the_deletions_pass_the_lock_on_without_a_read() {
+    fn waiter_acquires_from_delete_events_without_a_read() {
         let mut position = position(&[9, 7, 5], false);
-        for event in [deleted(7), put(kv(11)), deleted(11), deleted(5)] {
-            assert_eq!(position.turn(ALIVE), Turn::Waiting);
+        for event in [
+            delete_event(7),
+            put_event(kv(11)),
+            delete_event(11),
+            delete_event(5),
+        ] {
+            assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Waiting);
             position.on_events(12, &[event], true);
             assert_eq!(position.query(), None);
         }
-        assert_eq!(position.turn(ALIVE), Turn::Acquired);
-        assert_eq!(position.turn(Duration::ZERO), Turn::Lost);
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Acquired);
+        assert_eq!(position.lock_status(Duration::ZERO), LockStatus::Lost);
     }
 
     #[test]
-    fn a_key_that_is_deleted_with_its_predecessor_does_not_acquire() {
+    fn waiter_deleted_together_with_the_holder_does_not_acquire() {
         let mut position = position(&[9, 7], false);
-        position.on_events(12, &[deleted(7)], false);
-        assert_eq!(position.turn(ALIVE), Turn::Waiting);
-        position.on_events(12, &[deleted(9)], true);
-        assert_eq!(position.turn(ALIVE), Turn::Lost);
+        position.on_events(12, &[delete_event(7)], false);
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Waiting);
+        position.on_events(12, &[delete_event(9)], true);
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Lost);
     }
 
     #[test]
-    fn a_key_keeps_its_position_with_another_lease_but_not_when_it_is_replaced() {
+    fn queue_key_keeps_its_position_on_lease_change_but_not_on_recreation() {
         let mut position = position(&[9, 7], false);
-        position.on_events(12, &[put(KeyValue { lease: 0, ..kv(7) })], true);
+        position.on_events(12, &[put_event(KeyValue { lease: 0, ..kv(7) })], true);
         assert_eq!(position.ahead()[0].lease, 0);
 
         let replaced = KeyValue {
             create_revision: 12,
             ..kv(7)
         };
-        position.on_events(12, &[put(replaced)], true);
-        assert_eq!(position.turn(ALIVE), Turn::Acquired);
+        position.on_events(12, &[put_event(replaced)], true);
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Acquired);
     }
 
     #[test]
-    fn a_client_at_the_back_acquires_only_after_a_read() {
+    fn waiter_at_the_back_of_the_queue_acquires_only_after_a_read() {
         let mut position = position(&[9, 8, 7, 6], true);
         let watched: Vec<_> = position
             .watches()
@@ -739,17 +753,21 @@ mod tests {
             .collect();
         assert_eq!(watched, [9, 6].map(|token| KeyRange::Key(kv(token).key)));
 
-        position.on_events(12, &[deleted(6), deleted(7), deleted(8)], true);
-        assert_eq!(position.turn(ALIVE), Turn::Waiting);
+        position.on_events(
+            12,
+            &[delete_event(6), delete_event(7), delete_event(8)],
+            true,
+        );
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Waiting);
         assert!(position.query().is_some());
 
-        position.on_read(&found(&[9], false), 20);
-        assert_eq!(position.turn(ALIVE), Turn::Acquired);
+        position.on_read(&query_reply(&[9], false), 20);
+        assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Acquired);
         assert_eq!(position.watches()[0].from, 21);
     }
 
     #[test]
-    fn a_key_has_the_limit_1_unless_it_has_a_valid_mark() {
+    fn key_with_an_invalid_semaphore_limit_has_limit_1() {
         assert_eq!(key(b"demo", 3, 0x2f), "demo/limit=3/2f");
         for mark in [
             "limit=0",
@@ -764,7 +782,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_checks_every_key_with_another_limit() {
+    fn enqueue_conditions_cover_every_key_with_another_limit() {
         let limits = [1, 2, 20, 25, 3, LIMIT_MAX];
         for own in limits {
             let checked = keys_with_other_limits(b"l", own);
@@ -777,7 +795,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_oldest_keys_with_one_limit_hold() {
+    fn only_the_oldest_keys_with_the_same_limit_are_holders() {
         let count = |limits: &[usize]| {
             let with_limit = |limit: &usize| KeyValue {
                 key: key(b"l", *limit, 1),
@@ -792,12 +810,12 @@ mod tests {
     }
 
     #[test]
-    fn a_semaphore_passes_on_the_slot_of_any_holder_without_a_read() {
+    fn semaphore_waiter_acquires_without_a_read_when_any_holder_leaves() {
         for holder in [5, 7] {
             let mut position = position_with_limit(2, &[9, 7, 5], false);
-            assert_eq!(position.turn(ALIVE), Turn::Waiting);
-            position.on_events(12, &[deleted(holder)], true);
-            assert_eq!(position.turn(ALIVE), Turn::Acquired);
+            assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Waiting);
+            position.on_events(12, &[delete_event(holder)], true);
+            assert_eq!(position.lock_status(LEASE_REMAINING), LockStatus::Acquired);
         }
     }
 
@@ -813,10 +831,10 @@ mod tests {
     }
 
     #[test]
-    fn a_read_after_a_gap_notices_that_the_key_is_gone() {
+    fn read_after_a_watch_gap_detects_the_deleted_queue_key() {
         let mut position = position(&[9], false);
-        position.on_gap();
-        position.on_read(&found(&[7], false), 20);
+        position.on_watch_gap();
+        position.on_read(&query_reply(&[7], false), 20);
         assert!(position.is_gone());
     }
 }

@@ -10,7 +10,7 @@ use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, Revisi
 
 /// How often a paginated read restarts after its revision was compacted. The limit ends a read that
 /// takes longer than the cluster keeps its history.
-const RESTARTS_MAX: usize = 3;
+const READ_RESTARTS_MAX: usize = 3;
 
 /// The result of reading a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,8 +113,8 @@ impl Range {
     /// See [`ReadError`]. Without [`at`](Range::at), the read restarts if its revision is compacted
     /// meanwhile, up to three times.
     pub async fn send(self) -> Result<Listed, ReadError> {
-        for _ in 0..RESTARTS_MAX {
-            match self.read_all().await {
+        for _ in 0..READ_RESTARTS_MAX {
+            match self.read_all_pages().await {
                 // The revision of the first page was compacted. Restart, because the caller wants
                 // no particular revision.
                 Err(ReadError::Revision(RevisionError::Compacted { .. }))
@@ -122,7 +122,7 @@ impl Range {
                 result => return result,
             }
         }
-        self.read_all().await
+        self.read_all_pages().await
     }
 
     /// Reads only about 1 MiB, for a range that may not fit into memory. Also returns the request
@@ -151,37 +151,37 @@ impl Range {
         }
 
         let (header, page) = read(&self.client, self.query.clone(), self.stale).await?;
-        let next_query = rest_of(&self.query, &page, header.revision);
+        let next_query = next_page_query(&self.query, &page, header.revision);
         let rest = next_query.map(|query| Range { query, ..self });
         Ok((Listed::new(header, page), rest))
     }
 
-    async fn read_all(&self) -> Result<Listed, ReadError> {
-        let (header, found) = match self.query.sort_by {
+    async fn read_all_pages(&self) -> Result<Listed, ReadError> {
+        let (header, reply) = match self.query.sort_by {
             SortBy::Key => self.read_in_key_order().await?,
             _ => self.read_sorted().await?,
         };
-        Ok(Listed::new(header, found))
+        Ok(Listed::new(header, reply))
     }
 
     /// Reads all pages in key order. Returns the header of the first page, so that a watch can
     /// continue after its revision.
     async fn read_in_key_order(&self) -> Result<(Header, QueryReply), ReadError> {
         let query = &self.query;
-        let (header, mut found) = read(&self.client, query.clone(), self.stale).await?;
-        while let Some(rest) = rest_of(query, &found, header.revision) {
+        let (header, mut reply) = read(&self.client, query.clone(), self.stale).await?;
+        while let Some(rest) = next_page_query(query, &reply, header.revision) {
             let (_, mut page) = read(&self.client, rest, self.stale).await?;
-            found.kvs.append(&mut page.kvs);
-            found.more = page.more;
+            reply.kvs.append(&mut page.kvs);
+            reply.more = page.more;
         }
-        Ok((header, found))
+        Ok((header, reply))
     }
 
     async fn read_sorted(&self) -> Result<(Header, QueryReply), ReadError> {
         let query = &self.query;
-        let (header, found) = read(&self.client, query.clone(), self.stale).await?;
-        if !found.more || found.kvs.len() as u64 == query.limit {
-            return Ok((header, found));
+        let (header, reply) = read(&self.client, query.clone(), self.stale).await?;
+        if !reply.more || reply.kvs.len() as u64 == query.limit {
+            return Ok((header, reply));
         }
 
         // A node paginates only in key order, so the client has to sort.
@@ -192,27 +192,27 @@ impl Range {
             keys_only: query.keys_only && query.sort_by != SortBy::Value,
             ..query.clone()
         };
-        let (header, mut found) = read(&self.client, unsorted.clone(), self.stale).await?;
-        let mut rest = rest_of(&unsorted, &found, header.revision);
+        let (header, mut reply) = read(&self.client, unsorted.clone(), self.stale).await?;
+        let mut rest = next_page_query(&unsorted, &reply, header.revision);
 
         // With a limit, keep only the top keys so far. One extra key shows whether any are left
         // out.
-        let best = Query {
+        let top_keys_query = Query {
             limit: query.limit.saturating_add(1),
             keys_only: false,
             ..query.clone()
         };
         while let Some(next) = rest {
             let (_, mut page) = read(&self.client, next, self.stale).await?;
-            rest = rest_of(&unsorted, &page, header.revision);
-            found.kvs.append(&mut page.kvs);
+            rest = next_page_query(&unsorted, &page, header.revision);
+            reply.kvs.append(&mut page.kvs);
             if query.limit != 0 {
-                best.sort_and_limit(&mut found);
+                top_keys_query.sort_and_limit(&mut reply);
             }
         }
 
-        query.sort_and_limit(&mut found);
-        Ok((header, found))
+        query.sort_and_limit(&mut reply);
+        Ok((header, reply))
     }
 }
 
@@ -220,7 +220,7 @@ into_future!(Range::send -> Listed, ReadError);
 
 /// Returns the query for the page after `page`, which was read in key order at the store revision
 /// `newest`. Returns `None` if `page` was the last page.
-fn rest_of(query: &Query, page: &QueryReply, newest: Revision) -> Option<Query> {
+fn next_page_query(query: &Query, page: &QueryReply, newest: Revision) -> Option<Query> {
     let last = page.kvs.last()?;
     let received = page.kvs.len() as u64;
     if !page.more || received == query.limit {

@@ -9,10 +9,10 @@ use raft_kv_api::{Admin, AdminReply, Header, Kv, KvError, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
-pub use crate::cluster::backup_first;
-pub use crate::lease::{all_leases, lease_request, less_margin};
+pub use crate::cluster_admin::backup_from_first_endpoint;
+pub use crate::lease::{all_leases, lease_request, ttl_minus_drift_margin};
 pub use crate::lock::Contender;
-pub use crate::read::{NO_KEYS, Readable, read, read_first};
+pub use crate::read::{NO_KEYS, Readable, read, read_from_first_endpoint};
 pub use crate::watch::{open_watch, watch_started};
 pub use crate::write::write;
 use crate::{AdminError, Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
@@ -29,7 +29,7 @@ pub mod lock_queue {
 
 /// The request machine, with the reads and watches of the store.
 pub mod machine {
-    pub use crate::machine::*;
+    pub use crate::request_machine::*;
 }
 
 /// Creates a client in the process of a node, with the node's transport.
@@ -48,8 +48,8 @@ pub fn in_process<E: Into<String>>(
 
 /// Returns a client without the deadline of `client`, for tasks that continue after it. Each
 /// request still has a timeout.
-pub fn lasting(client: &Client) -> Client {
-    client.lasting()
+pub fn without_deadline(client: &Client) -> Client {
+    client.without_deadline()
 }
 
 /// Sends an administrative request to the leader.
@@ -99,6 +99,6 @@ pub async fn status_with_header(
 
 /// Whether the client has no connection, because the nodes reject its token or its certificate.
 #[must_use]
-pub fn is_unidentified(client: &Client) -> bool {
-    client.inner.is_unidentified()
+pub fn are_credentials_rejected(client: &Client) -> bool {
+    client.inner.are_credentials_rejected()
 }

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use raft_kv_api::{
-    Header, KeyRange, KvError, KvReply, Query, QueryReply, Refusal, Reply, RequestError,
+    Header, KeyRange, KvError, KvReply, Query, QueryReply, Rejection, Reply, RequestError,
     RevisionError, Transaction, TransactionReply,
 };
 
 use super::Client;
-use super::machine::{Ask, End, Read};
+use super::request_machine::{Read, RequestOutcome, Submission};
 use super::{Cause, EndpointState, Failure};
 
 /// Why a read failed.
@@ -16,7 +16,7 @@ use super::{Cause, EndpointState, Failure};
 pub enum ReadError {
     /// The request was rejected as invalid or not allowed. A retry does not help.
     #[error("{0}")]
-    Refused(RequestError),
+    Rejected(RequestError),
     /// The requested revision is compacted, or does not exist yet.
     #[error("{0}")]
     Revision(RevisionError),
@@ -31,8 +31,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn confirm(&self) -> Result<(), ReadError> {
-        self.inner.confirm().await.map_err(refused)
+    pub async fn confirm_quorum(&self) -> Result<(), ReadError> {
+        self.inner.confirm_quorum().await.map_err(read_error)
     }
 }
 
@@ -49,7 +49,7 @@ pub trait Readable: Clone {
 
     /// Extracts the reply to this read. Returns `None` if the reply belongs to another kind of
     /// request.
-    fn reply(reply: Reply) -> Option<Self::Reply>;
+    fn extract_reply(reply: Reply) -> Option<Self::Reply>;
 }
 
 impl Readable for Query {
@@ -59,7 +59,7 @@ impl Readable for Query {
         Read::Query(self)
     }
 
-    fn reply(reply: Reply) -> Option<Self::Reply> {
+    fn extract_reply(reply: Reply) -> Option<Self::Reply> {
         match reply {
             Reply::App(KvReply::Query(reply)) => Some(reply),
             _ => None,
@@ -68,13 +68,13 @@ impl Readable for Query {
 }
 
 impl Readable for Transaction {
-    type Reply = Result<TransactionReply, Refusal>;
+    type Reply = Result<TransactionReply, Rejection>;
 
     fn into_read(self) -> Read {
         Read::Transaction(self)
     }
 
-    fn reply(reply: Reply) -> Option<Self::Reply> {
+    fn extract_reply(reply: Reply) -> Option<Self::Reply> {
         match reply {
             Reply::App(KvReply::Transaction(reply)) => Some(reply),
             _ => None,
@@ -88,54 +88,56 @@ impl Readable for Transaction {
 /// See [`ReadError`].
 pub async fn read<R: Readable>(
     client: &Client,
-    what: R,
+    request: R,
     stale: bool,
 ) -> Result<(Header, R::Reply), ReadError> {
-    let read = what.into_read();
-    answer::<R>(client.ask(Ask::Read { read, stale }).await)
+    let read = request.into_read();
+    read_result::<R>(client.submit(Submission::Read { read, stale }).await)
 }
 
-/// Reads from the local state of the client's first endpoint. With `has_seen`, the reply is not
+/// Reads from the local state of the client's first endpoint. With `is_monotonic`, the reply is not
 /// older than any state that this client has already seen.
 ///
 /// # Errors
 /// See [`ReadError`].
-pub async fn read_first<R: Readable>(
+pub async fn read_from_first_endpoint<R: Readable>(
     client: &Client,
-    what: R,
-    has_seen: bool,
+    request: R,
+    is_monotonic: bool,
 ) -> Result<(Header, R::Reply), ReadError> {
     // A client within a node has that node as its first endpoint.
     let address = client.endpoints().first().cloned().unwrap_or_default();
-    let ask = Ask::ReadNode {
+    let submission = Submission::ReadNode {
         address,
-        read: what.into_read(),
-        has_seen,
+        read: request.into_read(),
+        is_monotonic,
     };
-    answer::<R>(client.ask(ask).await)
+    read_result::<R>(client.submit(submission).await)
 }
 
-fn answer<R: Readable>(end: End) -> Result<(Header, R::Reply), ReadError> {
-    match end {
-        End::Replied { header, reply } => match R::reply(reply) {
+fn read_result<R: Readable>(outcome: RequestOutcome) -> Result<(Header, R::Reply), ReadError> {
+    match outcome {
+        RequestOutcome::Replied { header, reply } => match R::extract_reply(reply) {
             Some(reply) => Ok((header, reply)),
             None => Err(ReadError::Unavailable(Cause::Protocol.into())),
         },
         // A read changes nothing, so it does not matter whether a node has executed it.
-        End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
+        RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => {
+            Err(read_error(failure))
+        }
     }
 }
 
 /// Converts the failure of a read request to a [`ReadError`].
-pub(super) fn refused(failure: Failure) -> ReadError {
+pub(super) fn read_error(failure: Failure) -> ReadError {
     match failure.cause {
-        Cause::Refused(RequestError::App(KvError::Revision(error)))
+        Cause::Rejected(RequestError::App(KvError::Revision(error)))
         | Cause::Endpoint(EndpointState::Error(RequestError::App(KvError::Revision(error)))) => {
             ReadError::Revision(error)
         }
-        Cause::Refused(error)
+        Cause::Rejected(error)
         | Cause::Endpoint(EndpointState::Error(error @ RequestError::Invalid(_))) => {
-            ReadError::Refused(error)
+            ReadError::Rejected(error)
         }
         _ => ReadError::Unavailable(failure),
     }

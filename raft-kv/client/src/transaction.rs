@@ -8,7 +8,7 @@ use raft_kv_api::{
 
 use super::lock::Lock;
 use super::read::{ReadError, read};
-use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
+use super::write::{WriteError, WriteRejection, into_future, unexpected_reply, write};
 use super::{Client, Lease};
 
 /// The result of a transaction.
@@ -110,7 +110,7 @@ impl Transaction {
 
     /// Sets a key if all conditions are true.
     pub fn then_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
-        self.then(put(key.as_ref(), value.into(), 0))
+        self.then(put_step(key.as_ref(), value.into(), 0))
     }
 
     /// Sets a key that is bound to a lease, if all conditions are true.
@@ -131,17 +131,17 @@ impl Transaction {
         value: impl Into<Bytes>,
         lease: LeaseId,
     ) -> Transaction {
-        self.then(put(key.as_ref(), value.into(), lease))
+        self.then(put_step(key.as_ref(), value.into(), lease))
     }
 
     /// Deletes keys if all conditions are true.
     pub fn then_delete(self, keys: impl Into<KeyRange>) -> Transaction {
-        self.then(delete(keys.into()))
+        self.then(delete_step(keys.into()))
     }
 
     /// Reads keys if all conditions are true.
     pub fn then_get(self, keys: impl Into<KeyRange>) -> Transaction {
-        self.then(get(keys.into()))
+        self.then(get_step(keys.into()))
     }
 
     /// Adds a step for the case that a condition is false.
@@ -152,17 +152,17 @@ impl Transaction {
 
     /// Sets a key if a condition is false.
     pub fn otherwise_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
-        self.otherwise(put(key.as_ref(), value.into(), 0))
+        self.otherwise(put_step(key.as_ref(), value.into(), 0))
     }
 
     /// Deletes keys if a condition is false.
     pub fn otherwise_delete(self, keys: impl Into<KeyRange>) -> Transaction {
-        self.otherwise(delete(keys.into()))
+        self.otherwise(delete_step(keys.into()))
     }
 
     /// Reads keys if a condition is false.
     pub fn otherwise_get(self, keys: impl Into<KeyRange>) -> Transaction {
-        self.otherwise(get(keys.into()))
+        self.otherwise(get_step(keys.into()))
     }
 
     /// Sends the transaction.
@@ -182,7 +182,7 @@ impl Transaction {
 
         // The steps may show a revision that the transaction did not create, and that a later write
         // will get.
-        forget_revisions_after(reply.revision, &mut reply.steps);
+        zero_revisions_after(reply.revision, &mut reply.steps);
         Ok(Transacted {
             succeeded: reply.succeeded,
             revision: reply.revision,
@@ -199,15 +199,15 @@ async fn send_as_read(
     client: &Client,
     transaction: api::Transaction,
 ) -> Result<(Header, TransactionReply), WriteError> {
-    let refused = |error| WriteError::Refused(WriteRefusal::Request(error));
+    let rejected = |error| WriteError::Rejected(WriteRejection::Request(error));
     // The nodes validate the transaction too, but validating it here saves a round trip.
-    transaction.validate_read().map_err(refused)?;
+    transaction.validate_read().map_err(rejected)?;
 
     match read(client, transaction, false).await {
         Ok((header, Ok(reply))) => Ok((header, reply)),
-        Ok((_, Err(refusal))) => Err(WriteError::Refused(WriteRefusal::Store(refusal))),
-        Err(ReadError::Refused(error)) => Err(refused(error)),
-        Err(ReadError::Revision(error)) => Err(refused(error.into())),
+        Ok((_, Err(rejection))) => Err(WriteError::Rejected(WriteRejection::Store(rejection))),
+        Err(ReadError::Rejected(error)) => Err(rejected(error)),
+        Err(ReadError::Revision(error)) => Err(rejected(error.into())),
         Err(ReadError::Unavailable(failure)) => Err(WriteError::NotApplied(failure)),
     }
 }
@@ -216,39 +216,39 @@ async fn send_as_read(
 /// revision. If nothing has changed in the end, the next write gets that revision. A caller who
 /// used it in a condition would mistake that write for the state seen here. With 0, the condition
 /// requires that the key does not exist, which is true after such a transaction.
-fn forget_revisions_after(newest: Revision, steps: &mut [StepReply]) {
+fn zero_revisions_after(newest: Revision, steps: &mut [StepReply]) {
     for step in steps {
-        let found = match step {
+        let kvs = match step {
             StepReply::Put { previous } => previous.as_mut_slice(),
             StepReply::Deleted { previous, .. } => previous,
             StepReply::Got(reply) => &mut reply.kvs,
             StepReply::Transaction { steps, .. } => {
-                forget_revisions_after(newest, steps);
+                zero_revisions_after(newest, steps);
                 continue;
             }
         };
-        for kv in found.iter_mut().filter(|kv| kv.mod_revision > newest) {
+        for kv in kvs.iter_mut().filter(|kv| kv.mod_revision > newest) {
             kv.create_revision = 0;
             kv.mod_revision = 0;
         }
     }
 }
 
-fn put(key: &[u8], value: Bytes, lease: LeaseId) -> Step {
+fn put_step(key: &[u8], value: Bytes, lease: LeaseId) -> Step {
     Step::Put(Put {
         lease,
         ..Put::new(key, value)
     })
 }
 
-fn delete(keys: KeyRange) -> Step {
+fn delete_step(keys: KeyRange) -> Step {
     Step::Delete(Delete {
         keys,
         want_previous: false,
     })
 }
 
-fn get(keys: KeyRange) -> Step {
+fn get_step(keys: KeyRange) -> Step {
     Step::Get(Query::new(keys))
 }
 

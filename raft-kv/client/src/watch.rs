@@ -14,9 +14,9 @@ use raft_kv_api::{
 use tokio::time::timeout_at;
 
 use super::Client;
-use super::machine::{WatchCursor, WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
-use super::stream::stream_until_error;
+use super::request_machine::{WatchCursor, WatchKey, WatchMessage};
+use super::stream_adapter::stream_until_error;
 use super::write::into_future;
 use super::{Cause, Failure};
 
@@ -35,7 +35,7 @@ pub enum WatchError {
     /// [too many watches](KvError::TooManyWatches). An established watch is never cancelled because
     /// of that limit.
     #[error("{0}")]
-    Refused(RequestError),
+    Rejected(RequestError),
     /// No node responded in time, or the client is closed.
     #[error("{0}")]
     Unavailable(Failure),
@@ -44,11 +44,11 @@ pub enum WatchError {
 impl From<ReadError> for WatchError {
     fn from(error: ReadError) -> WatchError {
         match error {
-            ReadError::Refused(error) => WatchError::Refused(error),
+            ReadError::Rejected(error) => WatchError::Rejected(error),
             ReadError::Revision(RevisionError::Compacted { oldest }) => {
                 WatchError::Compacted { oldest }
             }
-            ReadError::Revision(error) => WatchError::Refused(error.into()),
+            ReadError::Revision(error) => WatchError::Rejected(error.into()),
             ReadError::Unavailable(failure) => WatchError::Unavailable(failure),
         }
     }
@@ -113,7 +113,7 @@ impl BeginWatch {
                 Ok(Err(WatchError::Compacted { .. })) if is_from_now => {}
                 Ok(Ok(()) | Err(WatchError::Compacted { .. })) => return Ok(watch),
                 Ok(Err(error)) => return Err(error),
-                Err(_) => return Err(WatchError::Unavailable(client.inner.timed_out())),
+                Err(_) => return Err(WatchError::Unavailable(client.inner.deadline_failure())),
             }
         }
     }
@@ -124,7 +124,7 @@ impl BeginWatch {
 /// # Errors
 /// If the client is closed.
 pub fn open_watch(client: &Client, cursor: WatchCursor) -> Result<Watch, WatchError> {
-    let seen = cursor.seen();
+    let seen = cursor.seen_revision();
     let (key, messages) = client
         .inner
         .open_stream(cursor)
@@ -135,11 +135,11 @@ pub fn open_watch(client: &Client, cursor: WatchCursor) -> Result<Watch, WatchEr
         key,
         messages,
         changes: VecDeque::new(),
-        unfinished: false,
+        is_revision_unfinished: false,
         message_bytes: 0,
         unreported_bytes: 0,
         seen,
-        ended: None,
+        end_error: None,
         has_yielded_error: false,
     })
 }
@@ -150,7 +150,7 @@ pub fn open_watch(client: &Client, cursor: WatchCursor) -> Result<Watch, WatchEr
 /// Why the watch has ended instead. [`Watch::next`] returns the same error.
 pub async fn watch_started(watch: &mut Watch) -> Result<(), WatchError> {
     poll_fn(|context| watch.poll_message(context)).await;
-    watch.ended.clone().map_or(Ok(()), Err)
+    watch.end_error.clone().map_or(Ok(()), Err)
 }
 
 into_future!(BeginWatch::begin -> Watch, WatchError);
@@ -193,7 +193,7 @@ pub struct Watch {
     /// The changes of the last message that the caller has not received yet.
     changes: VecDeque<Change>,
     /// Whether the next message continues the last revision.
-    unfinished: bool,
+    is_revision_unfinished: bool,
     /// The size of the last message, in bytes.
     message_bytes: usize,
     /// The size of the consumed messages that were not yet reported to the request machine, in
@@ -201,7 +201,7 @@ pub struct Watch {
     unreported_bytes: usize,
     /// The revision up to which all changes have been returned.
     seen: Revision,
-    ended: Option<WatchError>,
+    end_error: Option<WatchError>,
     /// Whether the `Stream` implementation has yielded an error, which ends the stream.
     has_yielded_error: bool,
 }
@@ -244,7 +244,7 @@ impl Watch {
         loop {
             if let Some(change) = self.changes.pop_front() {
                 // Only the last change of a message can continue in the next one.
-                let complete = !(self.changes.is_empty() && self.unfinished);
+                let complete = !(self.changes.is_empty() && self.is_revision_unfinished);
                 // A resumed watch starts after the `seen` revision, so only a complete revision
                 // counts as seen.
                 if complete {
@@ -258,7 +258,7 @@ impl Watch {
             }
 
             // Report the end only after all earlier changes have been returned.
-            if let Some(error) = &self.ended {
+            if let Some(error) = &self.end_error {
                 return Poll::Ready(Err(error.clone()));
             }
 
@@ -272,7 +272,7 @@ impl Watch {
     /// reports progress.
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Update>> {
         // The caller has processed the last message when it asks for more.
-        self.report_taken();
+        self.report_consumed_bytes();
         let message = ready!(Pin::new(&mut self.messages).poll_next(context));
         self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
 
@@ -283,7 +283,7 @@ impl Watch {
                 unfinished,
             }) => {
                 self.changes = changes.into();
-                self.unfinished = unfinished;
+                self.is_revision_unfinished = unfinished;
             }
             Some(WatchMessage::Progress { revision }) => {
                 self.seen = self.seen.max(revision);
@@ -293,9 +293,9 @@ impl Watch {
                     complete: true,
                 }));
             }
-            Some(WatchMessage::Ended(failure)) => self.ended = Some(end(failure)),
+            Some(WatchMessage::Ended(failure)) => self.end_error = Some(watch_error(failure)),
             // A watch always ends with a message, unless the machine has panicked.
-            None => self.ended = Some(end(Cause::Closed.into())),
+            None => self.end_error = Some(watch_error(Cause::Closed.into())),
         }
         Poll::Ready(None)
     }
@@ -318,11 +318,11 @@ impl Watch {
 
     /// Reports the consumed bytes to the request machine, for flow control. Small messages are
     /// reported in batches.
-    fn report_taken(&mut self) {
+    fn report_consumed_bytes(&mut self) {
         self.unreported_bytes += std::mem::take(&mut self.message_bytes);
         if self.unreported_bytes > self.client.inner.stream_bytes_max() / 4 {
             let bytes = std::mem::take(&mut self.unreported_bytes);
-            self.client.inner.taken(self.key, bytes);
+            self.client.inner.report_consumed(self.key, bytes);
         }
     }
 }
@@ -361,12 +361,12 @@ async fn newest_revision(client: &Client) -> Result<Revision, WatchError> {
     Ok(header.revision)
 }
 
-fn end(failure: Failure) -> WatchError {
+fn watch_error(failure: Failure) -> WatchError {
     match failure.cause {
-        Cause::Refused(RequestError::App(KvError::Revision(RevisionError::Compacted {
+        Cause::Rejected(RequestError::App(KvError::Revision(RevisionError::Compacted {
             oldest,
         }))) => WatchError::Compacted { oldest },
-        Cause::Refused(error) => WatchError::Refused(error),
+        Cause::Rejected(error) => WatchError::Rejected(error),
         _ => WatchError::Unavailable(failure),
     }
 }
@@ -379,7 +379,7 @@ mod tests {
     /// If progress messages were not reported, the request machine would pause an idle watch after
     /// two days.
     #[tokio::test]
-    async fn every_message_is_reported_as_taken() {
+    async fn progress_and_change_messages_both_count_as_consumed() {
         let client = Client::connect(["127.0.0.1:1"], Options::default()).unwrap();
         let request = client.watch(NO_KEYS).from(1).watch;
         let mut watch = open_watch(&client, request.into()).unwrap();
@@ -401,7 +401,7 @@ mod tests {
             let update = watch.next_or_progress().await.unwrap();
             assert_eq!(update.revision, revision);
         }
-        watch.report_taken();
+        watch.report_consumed_bytes();
         assert_eq!(watch.unreported_bytes, bytes);
     }
 }

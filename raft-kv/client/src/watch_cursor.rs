@@ -8,13 +8,13 @@ use raft_kv_api::{
     Change, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError, Revision, Watch,
     WatchReply,
 };
-use raft_node_client::machine::{Stream, StreamReply};
+use raft_node_client::machine::{Stream, StreamReplyKind};
 
 use crate::Failure;
 
 /// A watch ends after this many rejections. It is retried because a follower may not know a new
 /// permission yet, and another node may have capacity.
-const REFUSALS_MAX: u32 = 3;
+const REJECTIONS_MAX: u32 = 3;
 
 /// A message that the request machine delivers to the owner of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,34 +35,34 @@ pub enum WatchMessage {
         revision: Revision,
     },
     /// The watch has ended: it was rejected or [compacted](crate::api::RevisionError::Compacted),
-    /// there are too many watches, retrying is [pointless](crate::Client::reason_to_stop), or the
+    /// there are too many watches, retrying is [pointless](crate::Client::permanent_failure), or the
     /// request machine is closed.
     Ended(Failure),
 }
 
 impl WatchMessage {
     /// The approximate size of the message in memory, in bytes. It counts against the buffer limit
-    /// of the watch until the caller has [consumed](raft_node_client::machine::Machine::taken) the
+    /// of the watch until the caller has [consumed](raft_node_client::machine::Machine::report_consumed) the
     /// message.
     pub fn bytes(&self) -> usize {
         match self {
             WatchMessage::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
-            WatchMessage::Progress { .. } => FIXED,
+            WatchMessage::Progress { .. } => OVERHEAD_BYTES,
             WatchMessage::Started | WatchMessage::Ended(_) => 0,
         }
     }
 }
 
 /// The approximate size of a message, a change or a key-value without its content, in bytes.
-const FIXED: usize = 64;
+const OVERHEAD_BYTES: usize = 64;
 
 fn change_bytes(change: &Change) -> usize {
-    let kv = |kv: &KeyValue| FIXED + kv.key.len() + kv.value.len();
+    let kv = |kv: &KeyValue| OVERHEAD_BYTES + kv.key.len() + kv.value.len();
     let event = |event: &Event| match event {
         Event::Put { kv: now, previous } => kv(now) + previous.as_ref().map_or(0, kv),
         Event::Deleted { previous } => kv(previous),
     };
-    FIXED + change.events.iter().map(event).sum::<usize>()
+    OVERHEAD_BYTES + change.events.iter().map(event).sum::<usize>()
 }
 
 /// The position of a watch in the history, from which the watch can resume on any node.
@@ -105,36 +105,36 @@ impl Stream<Kv> for WatchCursor {
 
     fn validate(&self) -> Result<(), RequestError> {
         if self.watch.from == 0 {
-            let why = "the first revision of a watch must be at least 1";
-            return Err(RequestError::Invalid(why.to_owned()));
+            let reason = "the first revision of a watch must be at least 1";
+            return Err(RequestError::Invalid(reason.to_owned()));
         }
         Ok(())
     }
 
-    fn start(&mut self) -> KvRequest {
+    fn start_request(&mut self) -> KvRequest {
         // The endpoint sends the revision from its first event, so skip the events that have
         // already arrived.
         self.events_to_skip = self.received_events;
         KvRequest::Watch(self.watch.clone())
     }
 
-    fn stop(request_id: u64) -> KvRequest {
+    fn stop_request(request_id: u64) -> KvRequest {
         KvRequest::Unwatch {
             request: request_id,
         }
     }
 
-    fn kind(reply: &KvReply) -> Option<StreamReply> {
+    fn reply_kind(reply: &KvReply) -> Option<StreamReplyKind> {
         match reply {
-            KvReply::Watch(WatchReply::Started) => Some(StreamReply::Started),
-            KvReply::Watch(WatchReply::Changes { .. }) => Some(StreamReply::Changes),
-            KvReply::Watch(WatchReply::Progress { .. }) => Some(StreamReply::Progress),
-            KvReply::Watch(WatchReply::Ended) => Some(StreamReply::Ended),
+            KvReply::Watch(WatchReply::Started) => Some(StreamReplyKind::Started),
+            KvReply::Watch(WatchReply::Changes { .. }) => Some(StreamReplyKind::Changes),
+            KvReply::Watch(WatchReply::Progress { .. }) => Some(StreamReplyKind::Progress),
+            KvReply::Watch(WatchReply::Ended) => Some(StreamReplyKind::Ended),
             _ => None,
         }
     }
 
-    fn shared(reply: &KvReply) -> Option<(&[u64], KvReply)> {
+    fn split_shared_reply(reply: &KvReply) -> Option<(&[u64], KvReply)> {
         let KvReply::Watch(WatchReply::SharedProgress { revision, watches }) = reply else {
             return None;
         };
@@ -142,12 +142,12 @@ impl Stream<Kv> for WatchCursor {
         Some((watches, KvReply::Watch(WatchReply::Progress { revision })))
     }
 
-    fn accepted(&mut self) -> Option<WatchMessage> {
+    fn on_accepted(&mut self) -> Option<WatchMessage> {
         let before = std::mem::replace(&mut self.acceptance, Acceptance::Confirmed);
         (before == Acceptance::Pending).then_some(WatchMessage::Started)
     }
 
-    fn presumed_accepted(&mut self) -> Option<WatchMessage> {
+    fn on_presumed_accepted(&mut self) -> Option<WatchMessage> {
         if self.acceptance != Acceptance::Pending {
             return None;
         }
@@ -174,7 +174,7 @@ impl Stream<Kv> for WatchCursor {
         self.received_events > 0
     }
 
-    fn refusals_max(&self, error: &RequestError) -> Option<u32> {
+    fn rejections_max(&self, error: &RequestError) -> Option<u32> {
         let is_confirmed = self.acceptance == Acceptance::Confirmed;
         match error {
             // Other nodes would reject the watch too, unless they keep more history.
@@ -183,22 +183,22 @@ impl Stream<Kv> for WatchCursor {
             | RequestError::TooLarge { .. } => Some(1),
             // The caller relies on a watch that was accepted, so a limit must not end it.
             RequestError::App(KvError::TooManyWatches) if is_confirmed => None,
-            RequestError::App(KvError::TooManyWatches) => Some(REFUSALS_MAX),
-            _ if error.is_denial() => Some(REFUSALS_MAX),
+            RequestError::App(KvError::TooManyWatches) => Some(REJECTIONS_MAX),
+            _ if error.is_denial() => Some(REJECTIONS_MAX),
             // Another error is a problem of the node, and not of the watch.
             _ => None,
         }
     }
 
-    fn bytes(message: &WatchMessage) -> usize {
+    fn message_bytes(message: &WatchMessage) -> usize {
         message.bytes()
     }
 
-    fn end(failure: Failure) -> WatchMessage {
+    fn end_message(failure: Failure) -> WatchMessage {
         WatchMessage::Ended(failure)
     }
 
-    fn is_end(message: &WatchMessage) -> bool {
+    fn is_end_message(message: &WatchMessage) -> bool {
         matches!(message, WatchMessage::Ended(_))
     }
 }
@@ -206,7 +206,7 @@ impl Stream<Kv> for WatchCursor {
 impl WatchCursor {
     /// Creates a cursor for a watch that replaces an accepted watch. Unlike a new watch, it waits
     /// if no node has capacity.
-    pub fn continuing(watch: Watch) -> WatchCursor {
+    pub fn already_accepted(watch: Watch) -> WatchCursor {
         WatchCursor {
             acceptance: Acceptance::Confirmed,
             ..watch.into()
@@ -214,17 +214,17 @@ impl WatchCursor {
     }
 
     /// The revision up to which all changes were received.
-    pub(crate) fn seen(&self) -> Revision {
+    pub(crate) fn seen_revision(&self) -> Revision {
         self.watch.from.saturating_sub(1)
     }
 
     fn on_changes(&mut self, mut changes: Vec<Change>, unfinished: bool) -> Option<WatchMessage> {
-        let continued = if unfinished {
+        let unfinished_revision = if unfinished {
             changes.last().map(|last| last.revision)
         } else {
             None
         };
-        changes.retain_mut(|change| self.advance(change, continued));
+        changes.retain_mut(|change| self.deduplicate_and_advance(change, unfinished_revision));
 
         // The message only repeated events that were received before.
         if changes.is_empty() {
@@ -232,7 +232,7 @@ impl WatchCursor {
         }
 
         // The unfinished revision may have been removed as a duplicate.
-        let unfinished = changes.last().map(|last| last.revision) == continued;
+        let unfinished = changes.last().map(|last| last.revision) == unfinished_revision;
         Some(WatchMessage::Changes {
             changes,
             unfinished,
@@ -260,7 +260,11 @@ impl WatchCursor {
 
     /// Removes the events that were received before, and updates the position of the watch. Returns
     /// false if nothing new remains. `continued` is the revision that the next message continues.
-    fn advance(&mut self, change: &mut Change, continued: Option<Revision>) -> bool {
+    fn deduplicate_and_advance(
+        &mut self,
+        change: &mut Change,
+        unfinished_revision: Option<Revision>,
+    ) -> bool {
         // Another endpoint has already sent this revision.
         if change.revision < self.watch.from {
             return false;
@@ -277,7 +281,7 @@ impl WatchCursor {
         self.events_to_skip -= repeated;
 
         // More events of this revision will follow. Another endpoint would have to repeat these.
-        if continued == Some(change.revision) {
+        if unfinished_revision == Some(change.revision) {
             self.watch.from = change.revision;
             self.received_events += change.events.len();
         } else {

@@ -3,11 +3,11 @@
 use std::pin::Pin;
 
 use raft_kv_api::{
-    CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
+    CommandReply, Header, KeyValue, Operation, Rejection, Reply, RequestError, Revision,
 };
 
 use super::Client;
-use super::machine::{Ask, End};
+use super::request_machine::{RequestOutcome, Submission};
 use super::{Cause, Failure};
 
 /// The boxed future that a request builder returns when it is awaited.
@@ -43,7 +43,7 @@ pub enum WriteError {
     /// The request is not valid, or the state does not allow it. Nothing has changed, and a retry
     /// does not help.
     #[error("{0}")]
-    Refused(WriteRefusal),
+    Rejected(WriteRejection),
     /// The write was not applied and never will be. It is safe to retry.
     #[error("not applied: {0}")]
     NotApplied(Failure),
@@ -62,13 +62,13 @@ impl WriteError {
 /// Why a write was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum WriteRefusal {
+pub enum WriteRejection {
     /// The node rejected the write before proposing it.
     #[error("{0}")]
     Request(RequestError),
     /// The store rejected the write when applying it.
     #[error(transparent)]
-    Store(Refusal),
+    Store(Rejection),
 }
 
 /// Sends an operation to the leader.
@@ -82,36 +82,39 @@ pub async fn write(
     // The nodes validate the operation too, but validating it here saves a round trip.
     operation
         .validate()
-        .map_err(|error| WriteError::Refused(WriteRefusal::Request(error)))?;
-    send(client, operation).await
+        .map_err(|error| WriteError::Rejected(WriteRejection::Request(error)))?;
+    send_operation(client, operation).await
 }
 
-async fn send(client: &Client, operation: Operation) -> Result<(Header, CommandReply), WriteError> {
-    command_reply(client.ask(Ask::Write(operation)).await)
+async fn send_operation(
+    client: &Client,
+    operation: Operation,
+) -> Result<(Header, CommandReply), WriteError> {
+    command_reply(client.submit(Submission::Write(operation)).await)
 }
 
 /// Converts the outcome of a write request to its reply or a [`WriteError`].
-fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
-    match end {
-        End::Replied {
+fn command_reply(outcome: RequestOutcome) -> Result<(Header, CommandReply), WriteError> {
+    match outcome {
+        RequestOutcome::Replied {
             header,
             reply: Reply::Command(reply),
         } => match reply {
             CommandReply::ConditionFailed { current, revision } => {
                 Err(WriteError::ConditionFailed { current, revision })
             }
-            CommandReply::Refused(refusal) => {
-                Err(WriteError::Refused(WriteRefusal::Store(refusal)))
+            CommandReply::Rejected(rejection) => {
+                Err(WriteError::Rejected(WriteRejection::Store(rejection)))
             }
             reply => Ok((header, reply)),
         },
-        End::Replied { .. } => Err(unexpected_reply()),
-        End::NotApplied(Failure {
-            cause: Cause::Refused(error),
+        RequestOutcome::Replied { .. } => Err(unexpected_reply()),
+        RequestOutcome::NotApplied(Failure {
+            cause: Cause::Rejected(error),
             ..
-        }) => Err(WriteError::Refused(WriteRefusal::Request(error))),
-        End::NotApplied(failure) => Err(WriteError::NotApplied(failure)),
-        End::Unknown(failure) => Err(WriteError::Unknown(failure)),
+        }) => Err(WriteError::Rejected(WriteRejection::Request(error))),
+        RequestOutcome::NotApplied(failure) => Err(WriteError::NotApplied(failure)),
+        RequestOutcome::Unknown(failure) => Err(WriteError::Unknown(failure)),
     }
 }
 

@@ -6,5 +6,5 @@
     reason = "a test may fail so"
 )]
 
-mod client_machine;
-mod client_property;
+mod request_machine;
+mod request_machine_simulation;

@@ -5,7 +5,7 @@
 //! rejections, and to the problems that it detects itself.
 
 use raft_node_machine::backup_file::BackupError;
-use raft_node_protocol::{Advisor, ProblemKind, host_of, shell_word};
+use raft_node_protocol::{Advisor, ProblemKind, host_of, shell_quote};
 
 /// The advisor for a cluster whose nodes run `raft-kv serve`.
 pub const STORE: Advisor = Advisor::new(for_store);
@@ -14,7 +14,7 @@ pub const STORE: Advisor = Advisor::new(for_store);
 pub const STORE_UNDER_SYSTEMD: Advisor = Advisor::new(for_store_under_systemd);
 
 /// The advisor for a cluster whose nodes may be embedded in any application.
-pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
+pub const ANY_APPLICATION: Advisor = Advisor::new(for_any_application);
 
 /// The advice for disaster recovery from the data directory of a database, which only the
 /// database's engine can read.
@@ -22,21 +22,21 @@ pub const RECOVER_DATABASE: &str = "the application must export it: with SQLite,
     `raft_sqlite::Source::new(DIR).export(FILE)`, then `raft_sqlite::restore` with that file on each \
     new node; for other engines, see docs/databases.md";
 
-const JOIN: &str = "--join (in your application: `NodeConfig::joining`)";
-const RECOVER: &str = "stop all nodes and give their data directories to `raft-kv recover`";
+const JOIN_OPTION: &str = "--join (in your application: `NodeConfig::joining`)";
+const RECOVER_ADVICE: &str = "stop all nodes and give their data directories to `raft-kv recover`";
 
 fn for_store(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::AwaitsVoters => "--survey-timeout limits this wait".into(),
         ProblemKind::CommonNameIgnored => "to accept it, use --common-name-users".into(),
         ProblemKind::QuorumWiped => {
-            format!("for disaster recovery, {RECOVER}; see docs/operations/recovery.md")
+            format!("for disaster recovery, {RECOVER_ADVICE}; see docs/operations/recovery.md")
         }
         ProblemKind::ListensOnLoopback => {
             "correct /etc/hosts, or give --listen with `[::]:PORT`".into()
         }
-        ProblemKind::EntriesLost => format!("if this lasts for a minute, {RECOVER}"),
-        ProblemKind::EntryNeedsLostValue => format!("if that does not help, {RECOVER}"),
+        ProblemKind::EntriesLost => format!("if this lasts for a minute, {RECOVER_ADVICE}"),
+        ProblemKind::EntryNeedsLostValue => format!("if that does not help, {RECOVER_ADVICE}"),
         ProblemKind::ValueLost => "afterwards, run `raft-cli status` again".into(),
         ProblemKind::OldValueLost => "run `raft-cli compact` with the current revision, \
             which `raft-cli --output json get KEY` shows"
@@ -73,17 +73,20 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             .into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
         ProblemKind::MemberWiped { node, address } => {
-            format!("start it with --join, then run {}", add(*node, address, ""))
+            format!(
+                "start it with --join, then run {}",
+                member_add_command(*node, address, "")
+            )
         }
-        ProblemKind::MemberDown { node, address, tls } => serve(*node, address, "", *tls),
+        ProblemKind::MemberDown { node, address, tls } => serve_command(*node, address, "", *tls),
         ProblemKind::InitialMemberDown {
             node,
             address,
             tls,
             cluster,
         } => {
-            let options = format!(" --cluster {}", shell_word(cluster));
-            serve(*node, address, &options, *tls)
+            let options = format!(" --cluster {}", shell_quote(cluster));
+            serve_command(*node, address, &options, *tls)
         }
         ProblemKind::MemberUnstarted {
             node,
@@ -91,10 +94,10 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             tls,
             promotable,
         } => {
-            let start = serve(*node, address, " --join", *tls);
-            format!("run {start}{}", then_promote(*node, *promotable))
+            let start = serve_command(*node, address, " --join", *tls);
+            format!("run {start}{}", promote_advice(*node, *promotable))
         }
-        _ => return for_any_program(kind),
+        _ => return for_any_application(kind),
     })
 }
 
@@ -102,7 +105,7 @@ fn for_store_under_systemd(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::MemberDown { address, .. }
         | ProblemKind::InitialMemberDown { address, .. } => {
-            format!("`{}`", start_service(address))
+            format!("`{}`", start_service_command(address))
         }
         ProblemKind::MemberUnstarted {
             node,
@@ -110,14 +113,14 @@ fn for_store_under_systemd(kind: &ProblemKind) -> Option<String> {
             promotable,
             ..
         } => {
-            let start = start_service(address);
-            format!("run `{start}`{}", then_promote(*node, *promotable))
+            let start = start_service_command(address);
+            format!("run `{start}`{}", promote_advice(*node, *promotable))
         }
         _ => return for_store(kind),
     })
 }
 
-fn for_any_program(kind: &ProblemKind) -> Option<String> {
+fn for_any_application(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
         ProblemKind::NeedsUpgrade => "`raft-cli status` names the nodes to upgrade".into(),
@@ -130,36 +133,41 @@ fn for_any_program(kind: &ProblemKind) -> Option<String> {
             node,
             address,
             voter,
-        } => add(*node, address, if *voter { " --voter" } else { "" }),
-        ProblemKind::MustJoin => format!("start it with {JOIN}"),
+        } => member_add_command(*node, address, if *voter { " --voter" } else { "" }),
+        ProblemKind::MustJoin => format!("start it with {JOIN_OPTION}"),
         ProblemKind::NeedsForce => "to do it anyway, use --force".into(),
-        ProblemKind::Unheard { node } => {
+        ProblemKind::UnreachableAtAddress { node } => {
             format!("if the address has changed, run `raft-cli member update {node} HOST:PORT`")
         }
         ProblemKind::SlowLeader => "or run `raft-cli leader move`".into(),
         ProblemKind::ReplacementsPaused => "to end this pause, run `raft-cli member resume`".into(),
         ProblemKind::MemberMoved { node, address } => {
-            format!("`raft-cli member update {node} {}`", shell_word(address))
+            format!("`raft-cli member update {node} {}`", shell_quote(address))
         }
         ProblemKind::MemberWiped { node, address } => {
-            format!("start it with {JOIN}, then run {}", add(*node, address, ""))
+            format!(
+                "start it with {JOIN_OPTION}, then run {}",
+                member_add_command(*node, address, "")
+            )
         }
         ProblemKind::MemberReplaced {
             node,
             address,
             standby,
-        } => add(*node, address, if *standby { " --standby" } else { "" }),
-        ProblemKind::MemberDown { address, .. } | ProblemKind::MemberUnwell { address } => {
-            format!("`raft-cli --endpoints {} status`", shell_word(address))
+        } => member_add_command(*node, address, if *standby { " --standby" } else { "" }),
+        ProblemKind::MemberDown { address, .. } | ProblemKind::MemberUnhealthy { address } => {
+            format!("`raft-cli --endpoints {} status`", shell_quote(address))
         }
         ProblemKind::MemberUnstarted {
             node, promotable, ..
         } => {
-            let then = then_promote(*node, *promotable);
-            format!("start its application with `NodeConfig::joining`{then}")
+            let promote = promote_advice(*node, *promotable);
+            format!("start its application with `NodeConfig::joining`{promote}")
         }
         ProblemKind::MemberBehind => "`raft-cli status --watch`".into(),
-        ProblemKind::DifferentData => "keep all data directories, and see `raft-cli check`".into(),
+        ProblemKind::ReplicaDivergence => {
+            "keep all data directories, and see `raft-cli check`".into()
+        }
         _ => return None,
     })
 }
@@ -177,14 +185,14 @@ pub fn for_backup(error: &BackupError) -> Option<&'static str> {
     }
 }
 
-fn add(node: u64, address: &str, options: &str) -> String {
+fn member_add_command(node: u64, address: &str, options: &str) -> String {
     format!(
         "`raft-cli member add {node} {}{options}`",
-        shell_word(address)
+        shell_quote(address)
     )
 }
 
-fn then_promote(node: u64, promotable: bool) -> String {
+fn promote_advice(node: u64, promotable: bool) -> String {
     if promotable {
         format!("; then `raft-cli member promote {node}` waits until it votes")
     } else {
@@ -193,16 +201,16 @@ fn then_promote(node: u64, promotable: bool) -> String {
 }
 
 /// Formats the `raft-kv serve` command that starts a node.
-fn serve(node: u64, address: &str, options: &str, tls: bool) -> String {
+fn serve_command(node: u64, address: &str, options: &str, tls: bool) -> String {
     let tls = if tls { " --tls-dir DIR" } else { "" };
-    let address = shell_word(address);
+    let address = shell_quote(address);
     format!("`raft-kv serve --id {node} --listen {address} --data-dir DIR{options}{tls}`")
 }
 
 /// Formats the command that starts the systemd service on the host of `address`. With `raft-kv
 /// serve`, root would create files that the service cannot open.
-fn start_service(address: &str) -> String {
-    let host = shell_word(host_of(address));
+fn start_service_command(address: &str) -> String {
+    let host = shell_quote(host_of(address));
     format!("ssh root@{host} systemctl start raft-kv")
 }
 
@@ -211,13 +219,13 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn assert_command(kind: &ProblemKind, command: &str) {
+    fn assert_advice_ends_with_command(kind: &ProblemKind, command: &str) {
         let advice = STORE.advice(kind).unwrap();
         assert!(advice.ends_with(&format!("`{command}`")), "{advice}");
     }
 
     #[test]
-    fn only_the_nodes_of_the_store_are_started_with_our_program() {
+    fn only_the_store_advisor_suggests_raft_kv_serve() {
         let down = |tls| ProblemKind::MemberDown {
             node: 3,
             address: "n3:1".into(),
@@ -231,34 +239,34 @@ mod tests {
         };
 
         let serve = "raft-kv serve --id 3 --listen n3:1 --data-dir DIR";
-        assert_command(&down(false), serve);
-        assert_command(&down(true), &format!("{serve} --tls-dir DIR"));
-        assert_command(&initial, &format!("{serve} --cluster 1=n1:1,3=n3:1"));
+        assert_advice_ends_with_command(&down(false), serve);
+        assert_advice_ends_with_command(&down(true), &format!("{serve} --tls-dir DIR"));
+        assert_advice_ends_with_command(&initial, &format!("{serve} --cluster 1=n1:1,3=n3:1"));
 
         let ask = "`raft-cli --endpoints n3:1 status`";
-        assert_eq!(ANY_PROGRAM.advice(&down(false)).unwrap(), ask);
-        assert_eq!(ANY_PROGRAM.advice(&ProblemKind::EntriesLost), None);
+        assert_eq!(ANY_APPLICATION.advice(&down(false)).unwrap(), ask);
+        assert_eq!(ANY_APPLICATION.advice(&ProblemKind::EntriesLost), None);
     }
 
     #[test]
-    fn commands_contain_the_details_of_the_problem() {
+    fn suggested_commands_contain_the_details_of_the_problem() {
         let replaced = |standby| ProblemKind::MemberReplaced {
             node: 3,
             address: "n3:1".into(),
             standby,
         };
-        assert_command(&replaced(false), "raft-cli member add 3 n3:1");
-        assert_command(&replaced(true), "raft-cli member add 3 n3:1 --standby");
-        assert_command(
+        assert_advice_ends_with_command(&replaced(false), "raft-cli member add 3 n3:1");
+        assert_advice_ends_with_command(&replaced(true), "raft-cli member add 3 n3:1 --standby");
+        assert_advice_ends_with_command(
             &ProblemKind::HistoryLost { revision: 21 },
             "raft-cli compact 22",
         );
-        assert_command(&ProblemKind::MemberBehind, "raft-cli status --watch");
-        assert_command(&ProblemKind::ReplacementsPaused, "raft-cli member resume");
+        assert_advice_ends_with_command(&ProblemKind::MemberBehind, "raft-cli status --watch");
+        assert_advice_ends_with_command(&ProblemKind::ReplacementsPaused, "raft-cli member resume");
     }
 
     #[test]
-    fn a_service_is_started_on_its_machine() {
+    fn systemd_advice_starts_the_service_on_the_members_host() {
         let down = ProblemKind::MemberDown {
             node: 3,
             address: "10.0.0.3:7101".into(),
@@ -268,7 +276,7 @@ mod tests {
             STORE_UNDER_SYSTEMD.advice(&down).unwrap(),
             "`ssh root@10.0.0.3 systemctl start raft-kv`"
         );
-        let ipv6 = start_service("[::1]:7101");
+        let ipv6 = start_service_command("[::1]:7101");
         assert_eq!(ipv6, "ssh root@::1 systemctl start raft-kv");
     }
 }

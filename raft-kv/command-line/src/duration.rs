@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_of_earlier_releases_and_of_etcdctl_is_accepted() {
+    fn duration_formats_of_earlier_releases_and_etcdctl_are_accepted() {
         for (text, millis) in [
             ("0", 0),
             ("0s", 0),

@@ -20,7 +20,7 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> 
 
     let parsed = command.clone().try_get_matches_from(words);
     parsed.map_err(|mut error| {
-        if let Some(variable) = variable_at_fault(&command, words, &error) {
+        if let Some(variable) = variable_causing_error(&command, words, &error) {
             error.insert(ContextKind::InvalidArg, ContextValue::String(variable));
         }
         error
@@ -29,12 +29,12 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> 
 
 /// Returns the environment variable whose value has caused `error`, if any. clap's error names only
 /// the option, which may also be on the command line.
-fn variable_at_fault(command: &Command, words: &[OsString], error: &Error) -> Option<String> {
+fn variable_causing_error(command: &Command, words: &[OsString], error: &Error) -> Option<String> {
     let option = error.get(ContextKind::InvalidArg)?;
 
     // If the error persists without any environment variable, the command line has caused it.
-    let by_words = without_variables(command.clone(), &|_| true).try_get_matches_from(words);
-    if by_words.is_err_and(|error| error.get(ContextKind::InvalidArg) == Some(option)) {
+    let without_env = without_variables(command.clone(), &|_| true).try_get_matches_from(words);
+    if without_env.is_err_and(|error| error.get(ContextKind::InvalidArg) == Some(option)) {
         return None;
     }
 
@@ -44,28 +44,28 @@ fn variable_at_fault(command: &Command, words: &[OsString], error: &Error) -> Op
     let mut command = command.clone();
     // clap cannot format an option before the command is built.
     command.build();
-    variable_of(&command, option)
+    variable_of_option(&command, option)
 }
 
 /// Returns the environment variable of `option`, which is given as clap formats it: `--id <ID>`.
-fn variable_of(command: &Command, option: &str) -> Option<String> {
+fn variable_of_option(command: &Command, option: &str) -> Option<String> {
     let arguments = command.get_arguments();
     let variable = arguments
         .filter(|argument| argument.to_string() == option)
         .find_map(|argument| Some(argument.get_env()?.to_string_lossy().into_owned()));
     let mut subcommands = command.get_subcommands();
-    variable.or_else(|| subcommands.find_map(|command| variable_of(command, option)))
+    variable.or_else(|| subcommands.find_map(|command| variable_of_option(command, option)))
 }
 
 /// Makes a command and its subcommands ignore the environment variables for which `is_ignored`
 /// returns true.
-fn without_variables(command: Command, skips: &dyn Fn(&OsStr) -> bool) -> Command {
+fn without_variables(command: Command, is_ignored: &dyn Fn(&OsStr) -> bool) -> Command {
     let command = command.mut_args(|argument| {
-        if argument.get_env().is_some_and(skips) {
+        if argument.get_env().is_some_and(is_ignored) {
             argument.env(Resettable::Reset)
         } else {
             argument
         }
     });
-    command.mut_subcommands(|command| without_variables(command, skips))
+    command.mut_subcommands(|command| without_variables(command, is_ignored))
 }

@@ -3,7 +3,7 @@
 //! This crate is internal, and has no stable API.
 
 pub mod advice;
-pub mod documentation;
+pub mod completions_and_man;
 pub mod duration;
 pub mod environment;
 pub mod quoting;

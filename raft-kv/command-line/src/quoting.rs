@@ -8,7 +8,7 @@ use std::path::Path;
 pub fn quote(word: impl AsRef<OsStr>) -> String {
     let word = word.as_ref();
     match word.to_str() {
-        Some(text) if !text.is_empty() && text.bytes().all(is_plain) => text.to_owned(),
+        Some(text) if !text.is_empty() && text.bytes().all(needs_no_quoting) => text.to_owned(),
         // A backtick before `raft-` must be escaped, because in advice it starts a command.
         Some(text) if !text.contains(char::is_control) && !text.contains("`raft-") => {
             format!("'{}'", text.replace('\'', r"'\''"))
@@ -30,7 +30,7 @@ pub fn quote_path(path: &Path) -> String {
 }
 
 /// Formats an option with its quoted value. Uses `--name=value` if the value starts with a hyphen.
-pub fn option(name: &str, value: impl AsRef<OsStr>) -> String {
+pub fn quote_option(name: &str, value: impl AsRef<OsStr>) -> String {
     if value.as_ref().as_encoded_bytes().starts_with(b"-") {
         format!("{name}={}", quote(value))
     } else {
@@ -38,12 +38,12 @@ pub fn option(name: &str, value: impl AsRef<OsStr>) -> String {
     }
 }
 
-fn is_plain(byte: u8) -> bool {
+fn needs_no_quoting(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"+-./:@_".contains(&byte)
 }
 
 fn escape_byte(byte: u8) -> String {
-    if is_plain(byte) {
+    if needs_no_quoting(byte) {
         char::from(byte).into()
     } else {
         format!("\\x{byte:02x}")
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shell_reads_a_quoted_word_as_it_was() {
+    fn quoted_word_round_trips_through_bash() {
         assert_eq!(quote("r:/app-1/"), "r:/app-1/");
         for word in [
             "",
@@ -76,8 +76,8 @@ mod tests {
     }
 
     #[test]
-    fn no_value_looks_like_an_option() {
-        assert_eq!(option("--prefix", "-a b"), "--prefix='-a b'");
+    fn value_with_a_leading_hyphen_is_not_mistaken_for_an_option() {
+        assert_eq!(quote_option("--prefix", "-a b"), "--prefix='-a b'");
         assert!(!quote_path(Path::new("-a")).starts_with('-'));
         assert_eq!(quote_path(Path::new("-")), "-");
     }

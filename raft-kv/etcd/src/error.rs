@@ -4,10 +4,12 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-use raft_kv_api::{Advisor, AlarmKind, KvError, ProblemKind, Refusal, RequestError, RevisionError};
+use raft_kv_api::{
+    Advisor, AlarmKind, KvError, ProblemKind, Rejection, RequestError, RevisionError,
+};
 use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
-    WriteError, WriteRefusal,
+    WriteError, WriteRejection,
 };
 
 /// The gRPC status codes that this API uses.
@@ -28,7 +30,7 @@ pub(crate) enum Code {
 
 impl Code {
     /// Returns the HTTP status of a JSON response with this code.
-    pub(crate) fn http(self) -> StatusCode {
+    pub(crate) fn http_status(self) -> StatusCode {
         match self {
             Self::Unknown | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
             Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => {
@@ -50,7 +52,7 @@ pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) text: Cow<'static, str>,
     /// The kind of problem, if the binary may have advice for it.
-    pub(crate) kind: Option<&'static ProblemKind>,
+    pub(crate) problem_kind: Option<&'static ProblemKind>,
 }
 
 impl Status {
@@ -59,34 +61,34 @@ impl Status {
         Self {
             code,
             text,
-            kind: None,
+            problem_kind: None,
         }
     }
 
     const fn with_kind(mut self, kind: &'static ProblemKind) -> Self {
-        self.kind = Some(kind);
+        self.problem_kind = Some(kind);
         self
     }
 
     /// Appends the binary's advice for this kind of problem to the error text.
-    pub(crate) fn advised(mut self, advisor: Advisor) -> Self {
-        if let Some(advice) = self.kind.and_then(|kind| advisor.advice(kind)) {
+    pub(crate) fn with_advice(mut self, advisor: Advisor) -> Self {
+        if let Some(advice) = self.problem_kind.and_then(|kind| advisor.advice(kind)) {
             self.text = format!("{}; {advice}", self.text).into();
         }
         self
     }
 
     /// Creates an `InvalidArgument` error for which etcd has no text of its own.
-    pub(crate) fn invalid(why: impl std::fmt::Display) -> Self {
+    pub(crate) fn invalid_argument(reason: impl std::fmt::Display) -> Self {
         Self {
             code: Code::InvalidArgument,
-            text: why.to_string().into(),
-            kind: None,
+            text: reason.to_string().into(),
+            problem_kind: None,
         }
     }
 
     /// Converts this error to the form in which the lock and election services report it.
-    pub(crate) fn of_recipe(self) -> Self {
+    pub(crate) fn into_lock_service_error(self) -> Self {
         let code = Code::Unknown;
         Self { code, ..self }
     }
@@ -120,7 +122,7 @@ statuses! {
     MESSAGE_TOO_LARGE = ResourceExhausted "etcdserver: the answer exceeds the 4 GiB of a gRPC message; use a limit, or RangeStream";
     AUTH_NOT_ENABLED = FailedPrecondition "etcdserver: authentication is not enabled";
     LEASE_EXISTS = FailedPrecondition "etcdserver: lease already exists";
-    BAD_URLS = InvalidArgument "etcdserver: given member URLs are invalid";
+    INVALID_PEER_URLS = InvalidArgument "etcdserver: given member URLs are invalid";
     PEER_URL_EXISTS = FailedPrecondition "etcdserver: Peer URLs already exists";
     MEMBER_NOT_FOUND = NotFound "etcdserver: member not found";
     NOT_ENOUGH_MEMBERS = FailedPrecondition "etcdserver: re-configuration failed due to not enough started members";
@@ -128,7 +130,7 @@ statuses! {
     NOT_A_LEARNER = FailedPrecondition "etcdserver: can only promote a learner member";
     LEARNER_NOT_READY = FailedPrecondition "etcdserver: can only promote a learner member which is in sync with leader";
     INVALID_DOWNGRADE = InvalidArgument "etcdserver: invalid downgrade target version";
-    NO_DOWNGRADE = FailedPrecondition "etcdserver: no inflight downgrade job";
+    NO_DOWNGRADE_IN_PROGRESS = FailedPrecondition "etcdserver: no inflight downgrade job";
     NOT_DEFRAGMENTED = Unavailable "etcdserver: the node cannot write a snapshot, so it has not freed its space; its log says why";
     CORRUPT = DataLoss "etcdserver: corrupt cluster";
     NOT_LEADER = FailedPrecondition "etcdserver: not leader";
@@ -136,23 +138,23 @@ statuses! {
     COMPACTED = OutOfRange "etcdserver: mvcc: required revision has been compacted";
     FUTURE_REVISION = OutOfRange "etcdserver: mvcc: required revision is a future revision";
     TTL_TOO_LARGE = OutOfRange "etcdserver: too large lease TTL";
-    STREAM_ORDER = Unimplemented "RangeStream does not support custom sort orders";
-    STREAM_FILTER = Unimplemented "RangeStream does not support revision filters";
+    RANGE_STREAM_SORT_UNSUPPORTED = Unimplemented "RangeStream does not support custom sort orders";
+    RANGE_STREAM_FILTER_UNSUPPORTED = Unimplemented "RangeStream does not support revision filters";
     NOT_SUPPORTED = Unimplemented "etcdserver: not supported";
     NO_LEADER = Unavailable "etcdserver: no leader";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
     STOPPING = Unavailable "etcdserver: server stopped";
-    SHARED_KEY_DELETED = Unavailable "etcdserver: another call with this lease has left the queue; call again";
+    SHARED_LOCK_KEY_DELETED = Unavailable "etcdserver: another call with this lease has left the queue; call again";
     CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
     LOGIN_UNCONFIRMED = Unavailable "etcdserver: no leader has confirmed the login; try again soon";
     REMOVED = Unavailable "etcdserver: this node was removed from the cluster; use another endpoint";
     NO_CONNECTION = Unavailable "there is no connection available";
-    COMPACTED_MEANWHILE = Unavailable "etcdserver: the history was compacted during the read; try again";
-    USER_EMPTY = InvalidArgument "etcdserver: user name is empty";
+    COMPACTED_DURING_READ = Unavailable "etcdserver: the history was compacted during the read; try again";
+    USER_NAME_EMPTY = InvalidArgument "etcdserver: user name is empty";
     AUTH_FAILED = InvalidArgument "etcdserver: authentication failed, invalid user ID or password";
     USER_EXISTS = FailedPrecondition "etcdserver: user name already exists";
     USER_NOT_FOUND = FailedPrecondition "etcdserver: user name not found";
-    ROLE_EMPTY = InvalidArgument "etcdserver: role name is empty";
+    ROLE_NAME_EMPTY = InvalidArgument "etcdserver: role name is empty";
     ROLE_EXISTS = FailedPrecondition "etcdserver: role name already exists";
     ROLE_NOT_FOUND = FailedPrecondition "etcdserver: role name not found";
     ROLE_NOT_GRANTED = FailedPrecondition "etcdserver: role is not granted to the user";
@@ -161,7 +163,7 @@ statuses! {
     NO_ROOT_USER = FailedPrecondition "etcdserver: root user does not exist";
     NO_ROOT_ROLE = FailedPrecondition "etcdserver: root user does not have root role";
     ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, has full access, and cannot have a password; choose another name, and grant it the role root if it needs full access";
-    INVALID_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
+    INVALID_AUTH_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
     NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS, and the certificate of admin", NeedsTlsEverywhere;
     NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS", NeedsTlsEverywhere;
     PERMISSION_DENIED = PermissionDenied "etcdserver: permission denied";
@@ -173,20 +175,20 @@ statuses! {
 }
 
 /// The error for a reply of the store whose type does not match the request.
-pub(crate) const UNEXPECTED: Status = TIMED_OUT;
+pub(crate) const UNEXPECTED_REPLY: Status = TIMED_OUT;
 
 /// Converts the failure of a request that was not applied to a gRPC status.
-fn not_applied(failure: Failure) -> Status {
-    let has_answered = |error| {
+fn not_applied_status(failure: Failure) -> Status {
+    let any_endpoint_returned = |error| {
         let state = EndpointState::Error(error);
         failure.endpoints.iter().any(|report| report.state == state)
     };
     match failure.cause {
-        Cause::Refused(error) => error.into(),
+        Cause::Rejected(error) => error.into(),
         Cause::Busy => TOO_MANY_REQUESTS,
         // Other causes, such as the deadline, only follow from these errors of the endpoints.
-        _ if has_answered(RequestError::DiskFull) => NO_SPACE,
-        _ if has_answered(RequestError::Busy) => TOO_MANY_REQUESTS,
+        _ if any_endpoint_returned(RequestError::DiskFull) => NO_SPACE,
+        _ if any_endpoint_returned(RequestError::Busy) => TOO_MANY_REQUESTS,
         _ => NO_LEADER,
     }
 }
@@ -200,14 +202,14 @@ impl From<RequestError> for Status {
             RequestError::App(KvError::ShareUsed { .. }) => Self {
                 code: Code::ResourceExhausted,
                 text: format!("etcdserver: {error}").into(),
-                kind: Some(&ProblemKind::ShareUsed),
+                problem_kind: Some(&ProblemKind::ShareUsed),
             },
             RequestError::Busy => TOO_MANY_REQUESTS,
             RequestError::App(KvError::TooManyWatches) => TOO_MANY_WATCHES,
             RequestError::App(KvError::NoSuchLease) => NO_SUCH_LEASE,
             RequestError::App(KvError::Revision(error)) => error.into(),
-            RequestError::Invalid(why) => Self::invalid(why),
-            RequestError::Conflict(why) => Self::invalid(why),
+            RequestError::Invalid(reason) => Self::invalid_argument(reason),
+            RequestError::Conflict(reason) => Self::invalid_argument(reason),
             RequestError::Unauthenticated => INVALID_TOKEN,
             RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
             // etcd reports the same if it does not know whether the request was applied.
@@ -227,22 +229,22 @@ impl From<RevisionError> for Status {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::NoSuchLease => NO_SUCH_LEASE,
-            Refusal::NoSuchKey => KEY_NOT_FOUND,
-            Refusal::TooManyLeases => TOO_MANY_LEASES,
-            Refusal::FutureRevision => FUTURE_REVISION,
-            Refusal::Forbidden(_) => PERMISSION_DENIED,
-            Refusal::ReplyTooLarge => RESPONSE_TOO_LARGE,
-            Refusal::LeaseExists => LEASE_EXISTS,
-            Refusal::Alarm(AlarmKind::NoSpace) => NO_SPACE,
-            Refusal::Alarm(AlarmKind::Corrupt) => CORRUPT,
-            Refusal::TooManyDeleted => {
-                Self::invalid(format!("{refusal}, as `etcdctl del --prefix` does"))
+impl From<Rejection> for Status {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::NoSuchLease => NO_SUCH_LEASE,
+            Rejection::NoSuchKey => KEY_NOT_FOUND,
+            Rejection::TooManyLeases => TOO_MANY_LEASES,
+            Rejection::FutureRevision => FUTURE_REVISION,
+            Rejection::Forbidden(_) => PERMISSION_DENIED,
+            Rejection::ReplyTooLarge => RESPONSE_TOO_LARGE,
+            Rejection::LeaseExists => LEASE_EXISTS,
+            Rejection::Alarm(AlarmKind::NoSpace) => NO_SPACE,
+            Rejection::Alarm(AlarmKind::Corrupt) => CORRUPT,
+            Rejection::TooManyDeleted => {
+                Self::invalid_argument(format!("{rejection}, as `etcdctl del --prefix` does"))
             }
-            other => Self::invalid(other),
+            other => Self::invalid_argument(other),
         }
     }
 }
@@ -250,10 +252,10 @@ impl From<Refusal> for Status {
 impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Refused(error) => error.into(),
+            ReadError::Rejected(error) => error.into(),
             ReadError::Revision(error) => error.into(),
-            ReadError::Unavailable(failure) => not_applied(failure),
-            _ => UNEXPECTED,
+            ReadError::Unavailable(failure) => not_applied_status(failure),
+            _ => UNEXPECTED_REPLY,
         }
     }
 }
@@ -261,12 +263,12 @@ impl From<ReadError> for Status {
 impl From<WriteError> for Status {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::Refused(WriteRefusal::Request(error)) => error.into(),
-            WriteError::Refused(WriteRefusal::Store(refusal)) => refusal.into(),
-            WriteError::NotApplied(failure) => not_applied(failure),
+            WriteError::Rejected(WriteRejection::Request(error)) => error.into(),
+            WriteError::Rejected(WriteRejection::Store(rejection)) => rejection.into(),
+            WriteError::NotApplied(failure) => not_applied_status(failure),
             WriteError::Unknown(_) => TIMED_OUT,
             // Conditions are sent in transactions only, where a false one is not an error.
-            WriteError::ConditionFailed { .. } | WriteError::Refused(_) => UNEXPECTED,
+            WriteError::ConditionFailed { .. } | WriteError::Rejected(_) => UNEXPECTED_REPLY,
         }
     }
 }
@@ -275,9 +277,9 @@ impl From<LeaseError> for Status {
     fn from(error: LeaseError) -> Self {
         match error {
             LeaseError::Ended => NO_SUCH_LEASE,
-            LeaseError::Refused(error) => error.into(),
-            LeaseError::Unavailable(failure) => not_applied(failure),
-            _ => UNEXPECTED,
+            LeaseError::Rejected(error) => error.into(),
+            LeaseError::Unavailable(failure) => not_applied_status(failure),
+            _ => UNEXPECTED_REPLY,
         }
     }
 }
@@ -286,9 +288,9 @@ impl From<WatchError> for Status {
     fn from(error: WatchError) -> Self {
         match error {
             WatchError::Compacted { .. } => COMPACTED,
-            WatchError::Refused(error) => error.into(),
-            WatchError::Unavailable(failure) => not_applied(failure),
-            _ => UNEXPECTED,
+            WatchError::Rejected(error) => error.into(),
+            WatchError::Unavailable(failure) => not_applied_status(failure),
+            _ => UNEXPECTED_REPLY,
         }
     }
 }
@@ -296,8 +298,8 @@ impl From<WatchError> for Status {
 impl From<AdminError> for Status {
     fn from(error: AdminError) -> Self {
         match error {
-            AdminError::Refused(error) => error.into(),
-            AdminError::NotApplied(failure) => not_applied(failure),
+            AdminError::Rejected(error) => error.into(),
+            AdminError::NotApplied(failure) => not_applied_status(failure),
             AdminError::Unknown(_) => TIMED_OUT,
         }
     }
@@ -310,7 +312,7 @@ impl From<BackupFailure> for Status {
             interrupted => Self {
                 code: Code::Unavailable,
                 text: interrupted.to_string().into(),
-                kind: None,
+                problem_kind: None,
             },
         }
     }

@@ -12,25 +12,25 @@ use serde::de::{
 
 /// The bytes reserved for the length of a nested message, which is known only after its content.
 /// They are enough for 256 MiB.
-const LENGTH_BYTES: usize = 4;
+const NESTED_LENGTH_BYTES: usize = 4;
 
 /// A serde visitor that encodes a JSON object as a protobuf message.
-pub(crate) struct Object<'a> {
-    pub(crate) message: &'a MessageDescriptor,
+pub(crate) struct MessageEncoder<'a> {
+    pub(crate) descriptor: &'a MessageDescriptor,
     pub(crate) out: &'a mut Vec<u8>,
 }
 
 /// A serde visitor that encodes a JSON value as a protobuf field.
-struct FieldValue<'a> {
+struct FieldEncoder<'a> {
     number: u32,
     kind: &'a Kind,
-    form: Form,
+    shape: ValueShape,
     out: &'a mut Vec<u8>,
 }
 
 /// The shape that the JSON value of a field must have.
 #[derive(Clone, Copy, PartialEq)]
-enum Form {
+enum ValueShape {
     /// A value, or null for the default.
     Single,
     List,
@@ -40,10 +40,10 @@ enum Form {
 
 /// A serde visitor that looks up a field by name. Newer clients may send fields that this API
 /// lacks.
-struct FieldName<'a>(&'a MessageDescriptor);
+struct FieldLookup<'a>(&'a MessageDescriptor);
 
 /// Decodes Base64 without padding, or with the alphabet for URLs. Some clients send these.
-fn decode_variant(text: &str) -> Option<Vec<u8>> {
+fn decode_lenient_base64(text: &str) -> Option<Vec<u8>> {
     let mut text = text.replace('-', "+").replace('_', "/");
     while !text.len().is_multiple_of(4) {
         text.push('=');
@@ -51,7 +51,7 @@ fn decode_variant(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD.decode(text).ok()
 }
 
-impl<'de> DeserializeSeed<'de> for Object<'_> {
+impl<'de> DeserializeSeed<'de> for MessageEncoder<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, document: D) -> Result<(), D::Error> {
@@ -59,7 +59,7 @@ impl<'de> DeserializeSeed<'de> for Object<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Object<'_> {
+impl<'de> Visitor<'de> for MessageEncoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,8 +67,8 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let mut has_choice = false;
-        while let Some(field) = fields.next_key_seed(FieldName(self.message))? {
+        let mut has_oneof_field = false;
+        while let Some(field) = fields.next_key_seed(FieldLookup(self.descriptor))? {
             let Some(field) = field else {
                 // Unknown fields are ignored, as in etcd.
                 fields.next_value::<IgnoredAny>()?;
@@ -76,30 +76,30 @@ impl<'de> Visitor<'de> for Object<'_> {
             };
 
             let start = self.out.len();
-            fields.next_value_seed(FieldValue {
+            fields.next_value_seed(FieldEncoder {
                 number: field.number(),
                 kind: &field.kind(),
-                form: if field.is_list() {
-                    Form::List
+                shape: if field.is_list() {
+                    ValueShape::List
                 } else {
-                    Form::Single
+                    ValueShape::Single
                 },
                 out: self.out,
             })?;
 
             // No message has more than one `oneof`, so one flag is enough.
-            let is_choice = field.containing_oneof().is_some() && self.out.len() > start;
-            if is_choice && has_choice {
+            let is_oneof_field = field.containing_oneof().is_some() && self.out.len() > start;
+            if is_oneof_field && has_oneof_field {
                 let name = field.name();
                 return Err(Error::custom(format!("{name:?} excludes an earlier field")));
             }
-            has_choice |= is_choice;
+            has_oneof_field |= is_oneof_field;
         }
         Ok(())
     }
 }
 
-impl<'de> DeserializeSeed<'de> for FieldName<'_> {
+impl<'de> DeserializeSeed<'de> for FieldLookup<'_> {
     type Value = Option<FieldDescriptor>;
 
     fn deserialize<D: Deserializer<'de>>(self, name: D) -> Result<Self::Value, D::Error> {
@@ -107,7 +107,7 @@ impl<'de> DeserializeSeed<'de> for FieldName<'_> {
     }
 }
 
-impl Visitor<'_> for FieldName<'_> {
+impl Visitor<'_> for FieldLookup<'_> {
     type Value = Option<FieldDescriptor>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -120,7 +120,7 @@ impl Visitor<'_> for FieldName<'_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for FieldValue<'_> {
+impl<'de> DeserializeSeed<'de> for FieldEncoder<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
@@ -128,28 +128,28 @@ impl<'de> DeserializeSeed<'de> for FieldValue<'_> {
     }
 }
 
-impl FieldValue<'_> {
+impl FieldEncoder<'_> {
     fn number<E: Error>(self, value: u64) -> Result<(), E> {
         encode_key(self.number, WireType::Varint, self.out);
         encode_varint(value, self.out);
         Ok(())
     }
 
-    fn bytes<E: Error>(self, bytes: &[u8]) -> Result<(), E> {
+    fn encode_bytes<E: Error>(self, bytes: &[u8]) -> Result<(), E> {
         encode_key(self.number, WireType::LengthDelimited, self.out);
         encode_varint(bytes.len() as u64, self.out);
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn integer<E: Error>(self, value: i128) -> Result<(), E> {
+    fn encode_integer<E: Error>(self, value: i128) -> Result<(), E> {
         let (min, max) = match self.kind {
-            _ if self.form == Form::List => return self.wrong(),
+            _ if self.shape == ValueShape::List => return self.type_error(),
             Kind::Int32 | Kind::Enum(_) => (i32::MIN.into(), i32::MAX.into()),
             Kind::Int64 => (i64::MIN.into(), i64::MAX.into()),
             Kind::Uint32 => (0, u32::MAX.into()),
             Kind::Uint64 => (0, u64::MAX.into()),
-            _ => return self.wrong(),
+            _ => return self.type_error(),
         };
         if !(min..=max).contains(&value) {
             return Err(E::custom(format!("the number {value} is out of range")));
@@ -163,18 +163,18 @@ impl FieldValue<'_> {
         self.number(value as u64)
     }
 
-    fn wrong<E: Error>(self) -> Result<(), E> {
+    fn type_error<E: Error>(self) -> Result<(), E> {
         let expected: &dyn Expected = &self;
         Err(E::custom(format!("expected {expected}")))
     }
 }
 
-impl<'de> Visitor<'de> for FieldValue<'_> {
+impl<'de> Visitor<'de> for FieldEncoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match (self.form, self.kind) {
-            (Form::List, _) => "a list",
+        f.write_str(match (self.shape, self.kind) {
+            (ValueShape::List, _) => "a list",
             (_, Kind::Message(_)) => "an object",
             (_, Kind::Bytes) => "a text in Base64",
             (_, Kind::String) => "a text",
@@ -185,70 +185,70 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
-        match self.form {
-            Form::Single | Form::List => Ok(()),
-            Form::Element => self.wrong(),
+        match self.shape {
+            ValueShape::Single | ValueShape::List => Ok(()),
+            ValueShape::Element => self.type_error(),
         }
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
-        match (self.form, self.kind) {
-            (Form::Single | Form::Element, Kind::Bool) => self.number(value.into()),
-            _ => self.wrong(),
+        match (self.shape, self.kind) {
+            (ValueShape::Single | ValueShape::Element, Kind::Bool) => self.number(value.into()),
+            _ => self.type_error(),
         }
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        self.integer(value.into())
+        self.encode_integer(value.into())
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        self.integer(value.into())
+        self.encode_integer(value.into())
     }
 
     /// Some clients send large integers with an exponent.
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
         if value.fract() != 0.0 {
-            return self.wrong();
+            return self.type_error();
         }
         #[allow(clippy::cast_possible_truncation, reason = "the range is checked")]
-        self.integer(value as i128)
+        self.encode_integer(value as i128)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         match self.kind {
-            _ if self.form == Form::List => self.wrong(),
-            Kind::String => self.bytes(text.as_bytes()),
+            _ if self.shape == ValueShape::List => self.type_error(),
+            Kind::String => self.encode_bytes(text.as_bytes()),
             Kind::Bytes => match BASE64_STANDARD
                 .decode(text)
                 .ok()
-                .or_else(|| decode_variant(text))
+                .or_else(|| decode_lenient_base64(text))
             {
-                Some(bytes) => self.bytes(&bytes),
-                None => self.wrong(),
+                Some(bytes) => self.encode_bytes(&bytes),
+                None => self.type_error(),
             },
             Kind::Enum(names) => match names.get_value_by_name(text) {
-                Some(value) => self.integer(value.number().into()),
-                None => self.wrong(),
+                Some(value) => self.encode_integer(value.number().into()),
+                None => self.type_error(),
             },
             // The JSON mapping of protobuf has 64-bit integers as strings.
             _ => match text.parse::<i128>() {
-                Ok(value) => self.integer(value),
-                Err(_) => self.wrong(),
+                Ok(value) => self.encode_integer(value),
+                Err(_) => self.type_error(),
             },
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
-        if self.form != Form::List {
-            return self.wrong();
+        if self.shape != ValueShape::List {
+            return self.type_error();
         }
 
         loop {
-            let element = FieldValue {
+            let element = FieldEncoder {
                 number: self.number,
                 kind: self.kind,
-                form: Form::Element,
+                shape: ValueShape::Element,
                 out: &mut *self.out,
             };
             if elements.next_element_seed(element)?.is_none() {
@@ -258,23 +258,32 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<(), A::Error> {
-        let (Form::Single | Form::Element, Kind::Message(message)) = (self.form, self.kind) else {
-            return self.wrong();
+        let (ValueShape::Single | ValueShape::Element, Kind::Message(descriptor)) =
+            (self.shape, self.kind)
+        else {
+            return self.type_error();
         };
 
         let out = self.out;
         encode_key(self.number, WireType::LengthDelimited, out);
         // The length is known only at the end, so reserve bytes for it.
-        let start = out.len() + LENGTH_BYTES;
+        let start = out.len() + NESTED_LENGTH_BYTES;
         out.resize(start, 0);
-        Object { message, out }.visit_map(fields)?;
+        MessageEncoder { descriptor, out }.visit_map(fields)?;
 
         // A varint may have more bytes than it needs, if all except the last have the high bit.
         let length = out.len() - start;
-        let bytes = out.iter_mut().skip(start - LENGTH_BYTES).take(LENGTH_BYTES);
+        let bytes = out
+            .iter_mut()
+            .skip(start - NESTED_LENGTH_BYTES)
+            .take(NESTED_LENGTH_BYTES);
         for (position, byte) in bytes.enumerate() {
-            let more = if position + 1 < LENGTH_BYTES { 0x80 } else { 0 };
-            *byte = (length >> (7 * position) & 0x7f) as u8 | more;
+            let continuation_bit = if position + 1 < NESTED_LENGTH_BYTES {
+                0x80
+            } else {
+                0
+            };
+            *byte = (length >> (7 * position) & 0x7f) as u8 | continuation_bit;
         }
         Ok(())
     }

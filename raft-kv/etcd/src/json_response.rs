@@ -10,50 +10,51 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 /// Incrementally writes a protobuf message, which this process has encoded, as a JSON object.
 #[derive(Default)]
-pub(crate) struct Document {
+pub(crate) struct JsonDocument {
     /// The stack of unfinished messages: the outer one, and the nested ones that have begun.
-    open: Vec<Open>,
+    open_messages: Vec<OpenMessage>,
     /// Whether further fields of the message will be added.
-    is_continued: bool,
+    expects_more_fields: bool,
 }
 
 /// A protobuf message whose JSON object is not yet closed.
-struct Open {
-    kind: MessageDescriptor,
-    left: Bytes,
+struct OpenMessage {
+    descriptor: MessageDescriptor,
+    remaining_fields: Bytes,
     /// The field that was written last.
-    last: Option<FieldDescriptor>,
+    last_field: Option<FieldDescriptor>,
 }
 
-impl Document {
-    pub(crate) fn new(kind: MessageDescriptor, message: Bytes) -> Self {
+impl JsonDocument {
+    pub(crate) fn new(descriptor: MessageDescriptor, message: Bytes) -> Self {
         let mut document = Self::default();
-        document.begin(kind, message);
+        document.begin_message(descriptor, message);
         document
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        self.open.is_empty()
+        self.open_messages.is_empty()
     }
 
     /// Marks this document as a message that continues with [`add_fields`](Self::add_fields).
-    pub(crate) fn continued(self) -> Self {
+    pub(crate) fn expecting_more_fields(self) -> Self {
         Self {
-            is_continued: true,
+            expects_more_fields: true,
             ..self
         }
     }
 
     /// Whether all fields so far are written, and more have to be added.
     pub(crate) fn needs_fields(&self) -> bool {
-        self.is_continued && matches!(&*self.open, [message] if message.left.is_empty())
+        self.expects_more_fields
+            && matches!(&*self.open_messages, [message] if message.remaining_fields.is_empty())
     }
 
     /// Supplies the next whole fields of the message. `None` ends the message.
     pub(crate) fn add_fields(&mut self, fields: Option<Bytes>) {
-        self.is_continued = fields.is_some();
-        if let Some(message) = self.open.first_mut() {
-            message.left = fields.unwrap_or_default();
+        self.expects_more_fields = fields.is_some();
+        if let Some(message) = self.open_messages.first_mut() {
+            message.remaining_fields = fields.unwrap_or_default();
         }
     }
 
@@ -62,38 +63,41 @@ impl Document {
         while out.len() < length && !self.is_complete() && !self.needs_fields() {
             if self.write_next(out).is_none() {
                 // Decoding cannot fail, because this process has encoded the message.
-                self.open.clear();
+                self.open_messages.clear();
             }
         }
     }
 
-    fn begin(&mut self, kind: MessageDescriptor, left: Bytes) {
-        self.open.push(Open {
-            kind,
-            left,
-            last: None,
+    fn begin_message(&mut self, descriptor: MessageDescriptor, remaining_fields: Bytes) {
+        self.open_messages.push(OpenMessage {
+            descriptor,
+            remaining_fields,
+            last_field: None,
         });
     }
 
     /// Writes the next field, or the end of a message.
     fn write_next(&mut self, out: &mut Vec<u8>) -> Option<()> {
-        let open = self.open.last_mut()?;
-        let is_in_list = open.last.as_ref().is_some_and(FieldDescriptor::is_list);
-        if open.left.is_empty() {
+        let open = self.open_messages.last_mut()?;
+        let is_in_list = open
+            .last_field
+            .as_ref()
+            .is_some_and(FieldDescriptor::is_list);
+        if open.remaining_fields.is_empty() {
             // A message without fields has not written its first brace yet.
-            out.extend_from_slice(match (&open.last, is_in_list) {
+            out.extend_from_slice(match (&open.last_field, is_in_list) {
                 (None, _) => b"{}",
                 (_, true) => b"]}",
                 (_, false) => b"}",
             });
-            self.open.pop();
+            self.open_messages.pop();
             return Some(());
         }
 
-        let (number, _) = decode_key(&mut open.left).ok()?;
+        let (number, _) = decode_key(&mut open.remaining_fields).ok()?;
         // The elements of a list follow each other, so the last field tells whether the list goes
         // on.
-        match &open.last {
+        match &open.last_field {
             Some(last) if is_in_list && last.number() == number => out.push(b','),
             last => {
                 out.extend_from_slice(match (last, is_in_list) {
@@ -101,28 +105,31 @@ impl Document {
                     (_, true) => b"],\"",
                     (_, false) => b",\"",
                 });
-                let field = open.kind.get_field(number)?;
+                let field = open.descriptor.get_field(number)?;
                 out.extend_from_slice(field.name().as_bytes());
                 out.extend_from_slice(if field.is_list() { b"\":[" } else { b"\":" });
-                open.last = Some(field);
+                open.last_field = Some(field);
             }
         }
 
-        let kind = open.last.as_ref()?.kind();
+        let kind = open.last_field.as_ref()?.kind();
         // For length-delimited fields, the varint is the length.
-        let value = decode_varint(&mut open.left).ok()?;
-        let mut text = || {
+        let value = decode_varint(&mut open.remaining_fields).ok()?;
+        let mut take_payload = || {
             let length = usize::try_from(value).ok()?;
-            (length <= open.left.remaining()).then(|| open.left.split_to(length))
+            (length <= open.remaining_fields.remaining())
+                .then(|| open.remaining_fields.split_to(length))
         };
 
         match kind {
             Kind::Message(kind) => {
-                let message = text()?;
-                self.begin(kind, message);
+                let message = take_payload()?;
+                self.begin_message(kind, message);
             }
-            Kind::Bytes => write!(out, "\"{}\"", BASE64_STANDARD.encode(text()?)).ok()?,
-            Kind::String => serde_json::to_writer(out, str::from_utf8(&text()?).ok()?).ok()?,
+            Kind::Bytes => write!(out, "\"{}\"", BASE64_STANDARD.encode(take_payload()?)).ok()?,
+            Kind::String => {
+                serde_json::to_writer(out, str::from_utf8(&take_payload()?).ok()?).ok()?;
+            }
             Kind::Bool => out.extend_from_slice(if value == 0 { b"false" } else { b"true" }),
             Kind::Enum(names) => {
                 let name = names.get_value(i32::try_from(value).ok()?)?;

@@ -14,29 +14,29 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::{
-    NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED,
+    NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED_REPLY,
 };
-use crate::keys::at_least_0;
-use crate::outbox::Outbox;
-use crate::pipeline::Pipeline;
+use crate::kv_writes::clamp_to_unsigned;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::range::READ_BYTES_MAX;
-use crate::{Call, Replies, Requests, lock};
+use crate::range::IN_MEMORY_BYTES_MAX;
+use crate::stream_outbox::Outbox;
+use crate::stream_pipeline::Pipeline;
+use crate::{Call, RequestReader, ResponseSender, lock};
 
 /// The shortest time to live in etcd, in seconds.
-const TTL_MIN: i64 = 2;
+const TTL_SECONDS_MIN: i64 = 2;
 /// The number of renewals at which a round starts without further delay.
-const ROUND_RENEWALS: usize = 64;
+const RENEWALS_PER_FULL_ROUND: usize = 64;
 /// How much each concurrent renewal adds to the time between two rounds. If renewals arrive at
 /// shorter intervals than this, the rounds grow. Otherwise they shrink.
 const INTERVAL_PER_RENEWAL: Duration = Duration::from_millis(1);
 /// The longest that a renewal waits for its round. It limits the throughput of a client that renews
 /// its leases one after the other, while other clients renew too.
-const INTERVAL_MAX: Duration = Duration::from_millis(4);
+const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(4);
 /// The memory overhead of each key in a `LeaseTimeToLive` response.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -46,7 +46,7 @@ pub(crate) async fn grant_lease(
     ttl: i64,
     id: i64,
 ) -> Result<(Header, LeaseId), Status> {
-    let ttl_ms = at_least_0(ttl).saturating_mul(1000);
+    let ttl_ms = clamp_to_unsigned(ttl).saturating_mul(1000);
     if ttl_ms > TTL_MS_MAX {
         return Err(TTL_TOO_LARGE);
     }
@@ -57,7 +57,7 @@ pub(crate) async fn grant_lease(
     };
     match write(&call.client, Operation::Grant(grant)).await? {
         (header, CommandReply::Granted(reply)) => Ok((header, reply.lease)),
-        _ => Err(UNEXPECTED),
+        _ => Err(UNEXPECTED_REPLY),
     }
 }
 
@@ -65,10 +65,10 @@ pub(crate) async fn grant(
     call: Call,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
-    let ttl = request.ttl.max(TTL_MIN);
+    let ttl = request.ttl.max(TTL_SECONDS_MIN);
     let (header, lease) = grant_lease(&call, ttl, request.id).await?;
     Ok(LeaseGrantResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         id: lease.cast_signed(),
         ttl,
         error: String::new(),
@@ -86,10 +86,10 @@ pub(crate) async fn revoke(
 
     let operation = Operation::Revoke(Revoke { lease });
     let (header, CommandReply::Revoked(reply)) = write(&call.client, operation).await? else {
-        return Err(UNEXPECTED);
+        return Err(UNEXPECTED_REPLY);
     };
 
-    let header = call.header(&header, reply.revision);
+    let header = call.response_header(&header, reply.revision);
     Ok(LeaseRevokeResponse { header })
 }
 
@@ -97,14 +97,14 @@ pub(crate) async fn revoke(
 /// renewals are pipelined.
 pub(crate) async fn keep_alive(
     call: Call,
-    requests: Requests,
-    replies: Replies,
+    requests: RequestReader,
+    replies: ResponseSender,
 ) -> Result<(), Status> {
     let mut outbox = Outbox::new(replies, &requests);
     let start = |request: LeaseKeepAliveRequest| renew(&call, request.id);
     let mut renewals = Pipeline::new(&call, requests, start);
 
-    let end = loop {
+    let result = loop {
         // The responses that are ready are sent together.
         let next = match poll_immediate(renewals.next()).await {
             Some(next) => next,
@@ -122,7 +122,7 @@ pub(crate) async fn keep_alive(
     };
 
     renewals.receive_during(outbox.flush()).await;
-    end
+    result
 }
 
 /// Batches the lease renewals of all streams of a node into rounds. The renewals of a round go to
@@ -134,53 +134,53 @@ pub(crate) async fn keep_alive(
 /// A renewal is only ever delayed, so its round still begins after its request has arrived.
 #[derive(Default)]
 pub(crate) struct RenewalRounds {
-    newest: Mutex<Round>,
-    is_full: Notify,
+    newest_round: Mutex<RenewalRound>,
+    round_full: Notify,
     /// Counts the renewals in progress: each of them holds a clone.
     in_progress: Arc<()>,
 }
 
 #[derive(Default)]
-struct Round {
+struct RenewalRound {
     /// When the round starts, which may be in the future.
     start: Option<Instant>,
-    renewals: usize,
+    renewal_count: usize,
 }
 
 impl RenewalRounds {
     /// Waits until the round of a renewal starts. The renewal counts as in progress until the
     /// result is dropped.
-    async fn wait(&self) -> Arc<()> {
+    async fn wait_for_round(&self) -> Arc<()> {
         let others = Arc::strong_count(&self.in_progress) - 1;
         let in_progress = self.in_progress.clone();
 
-        let is_full = self.is_full.notified();
-        if let Some(start) = self.join(Instant::now(), others) {
-            let _ = timeout_at(start, is_full).await;
+        let round_full = self.round_full.notified();
+        if let Some(start) = self.join_round(Instant::now(), others) {
+            let _ = timeout_at(start, round_full).await;
         }
         in_progress
     }
 
     /// Adds a renewal to a round, while `others` renewals are in progress. Returns when the round
     /// starts, or None if it starts at once.
-    fn join(&self, now: Instant, others: usize) -> Option<Instant> {
-        let mut newest = lock(&self.newest);
+    fn join_round(&self, now: Instant, others: usize) -> Option<Instant> {
+        let mut newest = lock(&self.newest_round);
         if newest.start.is_none_or(|start| start <= now) {
             // The last round counts too, because it may have ended before this renewal arrived.
-            let concurrent = others.max(newest.renewals.saturating_sub(1));
+            let concurrent = others.max(newest.renewal_count.saturating_sub(1));
             let factor = u32::try_from(concurrent).unwrap_or(u32::MAX);
-            let interval = INTERVAL_MAX.min(INTERVAL_PER_RENEWAL * factor);
+            let interval = ROUND_INTERVAL_MAX.min(INTERVAL_PER_RENEWAL * factor);
             let earliest = newest.start.map_or(now, |started| started + interval);
-            *newest = Round {
+            *newest = RenewalRound {
                 start: Some(earliest.max(now)),
-                renewals: 0,
+                renewal_count: 0,
             };
         }
 
-        newest.renewals += 1;
-        if newest.renewals == ROUND_RENEWALS {
+        newest.renewal_count += 1;
+        if newest.renewal_count == RENEWALS_PER_FULL_ROUND {
             newest.start = Some(now);
-            self.is_full.notify_waiters();
+            self.round_full.notify_waiters();
         }
         newest.start.filter(|start| *start > now)
     }
@@ -190,19 +190,19 @@ impl RenewalRounds {
 /// needs a separate read of the store.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
-    let _in_progress = call.front_end.renewal_rounds.wait().await;
+    let _in_progress = call.front_end.renewal_rounds.wait_for_round().await;
 
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
-        Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => {
-            (Box::pin(call.now()).await?, 0)
+        Err(ReadError::Rejected(RequestError::App(KvError::NoSuchLease))) => {
+            (Box::pin(call.linearizable_header()).await?, 0)
         }
-        Ok(_) => return Err(UNEXPECTED),
+        Ok(_) => return Err(UNEXPECTED_REPLY),
         Err(error) => return Err(error.into()),
     };
 
     Ok(LeaseKeepAliveResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         id,
         ttl: ttl.cast_signed(),
     })
@@ -220,40 +220,40 @@ pub(crate) async fn time_to_live(
     loop {
         let after = keys.last().cloned().unwrap_or_default();
         let query = LeaseRequest::Info { lease, after };
-        let (header, LeaseReply::Info(found)) = lease_request(&call.client, query).await? else {
-            return Err(UNEXPECTED);
+        let (header, LeaseReply::Info(info)) = lease_request(&call.client, query).await? else {
+            return Err(UNEXPECTED_REPLY);
         };
 
-        let mut answer = LeaseTimeToLiveResponse {
-            header: call.header(&header, header.revision),
+        let mut response = LeaseTimeToLiveResponse {
+            header: call.response_header(&header, header.revision),
             id: request.id,
             // With a time to live of -1, etcd reports that there is no such lease.
             ttl: -1,
             ..LeaseTimeToLiveResponse::default()
         };
-        let Some(found) = found else {
-            return Ok(answer);
+        let Some(info) = info else {
+            return Ok(response);
         };
 
-        let has_more = request.keys && found.more && !found.keys.is_empty();
+        let has_more = request.keys && info.more && !info.keys.is_empty();
         if request.keys {
-            let sizes = found.keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES);
+            let sizes = info.keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES);
             bytes += sizes.sum::<usize>();
-            if bytes > READ_BYTES_MAX {
+            if bytes > IN_MEMORY_BYTES_MAX {
                 return Err(READ_TOO_LARGE);
             }
-            keys.extend(found.keys);
+            keys.extend(info.keys);
         }
 
         if !has_more {
             let seconds = |ms: u64| Duration::from_millis(ms).as_secs().cast_signed();
             // Some time has passed since the grant or the renewal, even if the clock of the store
             // has not ticked yet. etcd rounds down, so it never reports the full time.
-            let remaining_ms = found.remaining_ms.unwrap_or(found.ttl_ms);
-            answer.ttl = seconds(remaining_ms.min(found.ttl_ms.saturating_sub(1)));
-            answer.granted_ttl = seconds(found.ttl_ms);
-            answer.keys = keys;
-            return Ok(answer);
+            let remaining_ms = info.remaining_ms.unwrap_or(info.ttl_ms);
+            response.ttl = seconds(remaining_ms.min(info.ttl_ms.saturating_sub(1)));
+            response.granted_ttl = seconds(info.ttl_ms);
+            response.keys = keys;
+            return Ok(response);
         }
 
         // The keys stay in memory during the next round trip. Waiting for more memory while holding
@@ -261,12 +261,12 @@ pub(crate) async fn time_to_live(
         drop(memory.take());
         // Use the budget for requests, because this call may already hold a reservation from the
         // budget for replies.
-        let account = call.account(&call.connection.accounts.requests);
+        let account = call.sender_account(&call.connection.memory_accounts.requests);
         memory = Some(account.try_take(bytes).ok_or(TOO_MANY_REQUESTS)?);
     }
 }
 
-pub(crate) async fn leases(
+pub(crate) async fn list_leases(
     call: Call,
     _: LeaseLeasesRequest,
 ) -> Result<LeaseLeasesResponse, Status> {
@@ -275,7 +275,7 @@ pub(crate) async fn leases(
         id: lease.cast_signed(),
     });
     Ok(LeaseLeasesResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         leases: leases.collect(),
     })
 }
@@ -285,18 +285,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_concurrent_renewals_wait() {
+    async fn only_concurrent_renewals_wait_for_a_round() {
         let rounds = RenewalRounds::default();
         for _ in 0..1000 {
-            assert!(poll_immediate(rounds.wait()).await.is_some());
+            assert!(poll_immediate(rounds.wait_for_round()).await.is_some());
         }
 
-        let _in_progress = rounds.wait().await;
-        assert!(poll_immediate(rounds.wait()).await.is_none());
+        let _in_progress = rounds.wait_for_round().await;
+        assert!(poll_immediate(rounds.wait_for_round()).await.is_none());
     }
 
     #[test]
-    fn a_crowd_shares_rounds_until_it_leaves() {
+    fn renewals_are_batched_only_while_they_are_concurrent() {
         const ROUND_TRIP: Duration = Duration::from_micros(600);
         let rounds = RenewalRounds::default();
         let mut now = Instant::now();
@@ -305,26 +305,26 @@ mod tests {
         for _ in 0..2000 {
             now += Duration::from_micros(500);
             let ended = starts.partition_point(|&start| start + ROUND_TRIP <= now);
-            let start = rounds.join(now, starts.len() - ended).unwrap_or(now);
-            assert!(start <= now + INTERVAL_MAX);
+            let start = rounds.join_round(now, starts.len() - ended).unwrap_or(now);
+            assert!(start <= now + ROUND_INTERVAL_MAX);
             starts.push(start);
         }
         starts.dedup();
         assert!(starts.len() < 270, "{} rounds in a second", starts.len());
 
-        now += 2 * INTERVAL_MAX;
-        assert_eq!(rounds.join(now, 0), None);
-        assert_eq!(rounds.join(now + ROUND_TRIP, 0), None);
+        now += 2 * ROUND_INTERVAL_MAX;
+        assert_eq!(rounds.join_round(now, 0), None);
+        assert_eq!(rounds.join_round(now + ROUND_TRIP, 0), None);
     }
 
     #[test]
-    fn a_full_round_starts_at_once() {
+    fn full_renewal_round_starts_at_once() {
         let rounds = RenewalRounds::default();
         let now = Instant::now();
-        rounds.join(now, 0);
+        rounds.join_round(now, 0);
 
-        let waiting = std::iter::from_fn(|| rounds.join(now, 1));
+        let waiting = std::iter::from_fn(|| rounds.join_round(now, 1));
 
-        assert_eq!(waiting.count(), ROUND_RENEWALS - 1);
+        assert_eq!(waiting.count(), RENEWALS_PER_FULL_ROUND - 1);
     }
 }

@@ -8,22 +8,23 @@ use bytes::Bytes;
 use prost::Message;
 use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
-    Query, Readability, RevisionError, SetAlarm,
+    Query, ReadAvailability, RevisionError, SetAlarm,
 };
-use raft_kv_client::raw::{NO_KEYS, admin, backup_first, read_first, status_with_header, write};
+use raft_kv_client::raw::{
+    NO_KEYS, admin, backup_from_first_endpoint, read_from_first_endpoint, status_with_header, write,
+};
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
-use raft_node_protocol::padding::etcd_padding;
+use raft_node_protocol::etcdctl_padding::etcd_padding;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::body::Messages;
 use crate::error::{
-    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER,
+    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE_IN_PROGRESS, NO_LEADER,
     NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, REMOVED, STOPPING, Status,
-    TRANSFER_TIMED_OUT, UNEXPECTED,
+    TRANSFER_TIMED_OUT, UNEXPECTED_REPLY,
 };
-use crate::keys::{at_least_0, key_value};
+use crate::kv_writes::{clamp_to_unsigned, to_etcd_key_value};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{
@@ -34,23 +35,24 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
-use crate::range::{Parts, Source};
-use crate::{Call, Replies, VERSION, spawn_stream};
+use crate::range::{RangePages, ReadMode};
+use crate::response_body::ResponseMessages;
+use crate::{Call, ResponseSender, VERSION, spawn_stream};
 
 /// The interval at which a waiting call polls the status of this node.
-const STATUS_PAUSE: Duration = Duration::from_millis(5);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long `Status` and `MemberList` wait for this node to catch up, before they check whether it
 /// is stuck.
-const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between further checks whether this node is stuck.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The status of the node that the client is connected to.
-pub(crate) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
-    let own = client.endpoints().first().map_or("", String::as_str);
-    let status = status_with_header(client, own).await;
-    status.map_err(|answer| match answer {
+pub(crate) async fn local_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
+    let local_address = client.endpoints().first().map_or("", String::as_str);
+    let status = status_with_header(client, local_address).await;
+    status.map_err(|state| match state {
         EndpointState::Error(error) => error.into(),
         // After this error, clients of etcd try another node.
         _ => NO_LEADER,
@@ -58,43 +60,45 @@ pub(crate) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), 
 }
 
 /// Polls the status of this node until it satisfies `is_reached`.
-pub(crate) async fn status_when(
+pub(crate) async fn wait_for_status(
     client: &Client,
     is_reached: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(Header, NodeStatus), Status> {
     loop {
-        let (header, status) = own_status(client).await?;
+        let (header, status) = local_status(client).await?;
         if is_reached(&status) {
             return Ok((header, status));
         }
-        sleep(STATUS_PAUSE).await;
+        sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 
 /// Waits until this node serves stale reads, or is stuck behind the leader. Operators need the
 /// status of a stuck node most.
-pub(crate) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
-    let left = call.ends.saturating_duration_since(Instant::now());
-    let mut pause = CATCH_UP_MAX.min(left / 2);
+pub(crate) async fn wait_until_readable_or_stuck(call: &Call) -> Result<(), Status> {
+    let time_left = call
+        .effective_deadline
+        .saturating_duration_since(Instant::now());
+    let mut pause = CATCH_UP_TIMEOUT.min(time_left / 2);
     loop {
-        if let Ok(readable) = timeout(pause, call.until_readable()).await {
+        if let Ok(readable) = timeout(pause, call.wait_until_readable()).await {
             return readable;
         }
 
-        let (_, status) = own_status(&call.client).await?;
-        let follows = matches!(&status.leader, Some(leader) if leader.node != status.id);
+        let (_, status) = local_status(&call.client).await?;
+        let is_follower = matches!(&status.leader, Some(leader) if leader.node != status.id);
         // A replay of the log finishes by itself, unless the disk is full.
-        if follows && (status.applied >= status.commit || status.has_full_disk()) {
+        if is_follower && (status.applied >= status.commit || status.has_full_disk()) {
             return Ok(());
         }
-        pause = CATCH_UP_PAUSE;
+        pause = CATCH_UP_POLL_INTERVAL;
     }
 }
 
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
-    until_status_is_shown(&call).await?;
-    let is_behind = call.readability() == Readability::CatchingUp;
-    let (header, status) = own_status(&call.client).await?;
+    wait_until_readable_or_stuck(&call).await?;
+    let is_behind = call.readability() == ReadAvailability::CatchingUp;
+    let (header, status) = local_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
 
     let mut errors = Vec::new();
@@ -112,7 +116,7 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
     let quota = status.quota_use();
     let is_learner = |member: &raft_kv_api::MemberStatus| member.id == status.id && !member.voter;
     Ok(StatusResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         version: VERSION.to_owned(),
         // Scripts compare the size with the quota, and defragment if less of it is in use.
         db_size: quota.used_bytes.max(1).cast_signed(),
@@ -130,8 +134,8 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
 
 /// Lists, raises or disarms alarms.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-    let action = AlarmAction::try_from(request.action).map_err(Status::invalid)?;
-    let kind = match AlarmType::try_from(request.alarm).map_err(Status::invalid)? {
+    let action = AlarmAction::try_from(request.action).map_err(Status::invalid_argument)?;
+    let kind = match AlarmType::try_from(request.alarm).map_err(Status::invalid_argument)? {
         AlarmType::None => None,
         AlarmType::Nospace => Some(AlarmKind::NoSpace),
         AlarmType::Corrupt => Some(AlarmKind::Corrupt),
@@ -139,14 +143,14 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
 
     let (header, alarms) = match (action, kind) {
         (AlarmAction::Get, _) => {
-            let header = call.now().await?;
+            let header = call.linearizable_header().await?;
             let mut alarms = all_alarms(&call).await?;
             // In a listing, the type `None` means all types.
             alarms.retain(|alarm| kind.is_none_or(|kind| kind == alarm.kind));
             (header, alarms)
         }
         // There is no alarm to raise or disarm, but the response still needs a header.
-        (_, None) => (call.now().await?, BTreeSet::new()),
+        (_, None) => (call.linearizable_header().await?, BTreeSet::new()),
         (_, Some(kind)) => {
             let member = request.member_id;
             let is_raised = action == AlarmAction::Activate;
@@ -154,7 +158,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
             let set = Operation::SetAlarm(SetAlarm { alarm, is_raised });
             let (header, CommandReply::AlarmSet { changed }) = write(&call.client, set).await?
             else {
-                return Err(UNEXPECTED);
+                return Err(UNEXPECTED_REPLY);
             };
 
             // A raised alarm is always listed. A disarmed one is listed only if it had been raised.
@@ -174,7 +178,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         },
     });
     Ok(AlarmResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         alarms: alarms.collect(),
     })
 }
@@ -182,23 +186,23 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
 /// Returns the alarms that admins have raised, and `NOSPACE` for each node without space. Only this
 /// node and the leader are asked, because any other node may not respond.
 async fn all_alarms(call: &Call) -> Result<BTreeSet<Alarm>, Status> {
-    let (_, own) = own_status(&call.client).await?;
-    let leader = match &own.leader {
-        Some(leader) if leader.node != own.id => {
+    let (_, local) = local_status(&call.client).await?;
+    let leader = match &local.leader {
+        Some(leader) if leader.node != local.id => {
             raw::status(&call.client, &leader.address).await.ok()
         }
         _ => None,
     };
     // Prefer the leader's status: this node may not have applied the latest alarm changes.
-    let best = leader.as_ref().unwrap_or(&own);
+    let freshest_status = leader.as_ref().unwrap_or(&local);
 
-    let full = best
+    let full_members = freshest_status
         .members
         .iter()
-        .filter(|member| member.has_full_disk && best.hears(member));
-    let mut alarms = best.alarms_in_force();
-    alarms.extend(own.space_alarm());
-    alarms.extend(full.map(|member| Alarm {
+        .filter(|member| member.has_full_disk && freshest_status.is_responsive(member));
+    let mut alarms = freshest_status.alarms_in_force();
+    alarms.extend(local.space_alarm());
+    alarms.extend(full_members.map(|member| Alarm {
         member: member.id,
         kind: AlarmKind::NoSpace,
     }));
@@ -210,47 +214,48 @@ pub(crate) async fn hash_keys(
     call: Call,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    call.until_readable().await?;
-    let call = call.unhurried();
-    let all = Query {
-        revision: at_least_0(request.revision),
+    call.wait_until_readable().await?;
+    let call = call.without_default_timeout();
+    let all_keys = Query {
+        revision: clamp_to_unsigned(request.revision),
         ..Query::new(KeyRange::Prefix(Bytes::new()))
     };
     // Confirm the permissions with a quorum: this node alone cannot tell whether the sender lacks
     // them, or whether it has not applied them yet.
-    if (call.front_end.clients.login().is_closed)() {
-        call.count(all.keys.clone()).await?;
+    if (call.front_end.clients.auth_callbacks().is_auth_enabled)() {
+        call.confirm_read_permission(all_keys.keys.clone()).await?;
     }
 
-    let mut parts = Parts::new(all, Source::ThisNode);
+    let mut pages = RangePages::new(all_keys, ReadMode::LocalOnly);
     // etcd uses this seed too, so an empty store has the same hash. JSON would omit a hash of 0.
     let mut hash = crc32c::crc32c(b"key");
     loop {
-        let _turn = call.large_read().await;
-        let Some(kvs) = parts.next(&call).await? else {
+        let _permit = call.acquire_large_read_permit().await;
+        let Some(kvs) = pages.next_page(&call).await? else {
             break;
         };
-        for kv in kvs.into_iter().map(key_value) {
+        for kv in kvs.into_iter().map(to_etcd_key_value) {
             hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
         }
     }
 
     // A read of revision 1 fails after a compaction, and the error names the oldest revision.
-    let first = Query {
+    let first_revision = Query {
         revision: 1,
         ..Query::new(NO_KEYS)
     };
-    let compact_revision = match read_first(&call.client, first, false).await {
+    let compact_revision = match read_from_first_endpoint(&call.client, first_revision, false).await
+    {
         Err(ReadError::Revision(RevisionError::Compacted { oldest })) => oldest.cast_signed(),
         _ => -1,
     };
 
-    let (header, _) = parts.answer(Vec::new());
+    let (header, _) = pages.reply_with(Vec::new());
     Ok(HashKvResponse {
-        header: call.header(&header, header.revision),
+        header: call.response_header(&header, header.revision),
         hash,
         compact_revision,
-        hash_revision: parts.revision().cast_signed(),
+        hash_revision: pages.revision().cast_signed(),
     })
 }
 
@@ -261,9 +266,9 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Sta
 
 /// Serves `Snapshot`: streams a backup in a form that `etcdctl` accepts. This node creates the
 /// backup if it can, even without a quorum.
-pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages, Status> {
-    let client = call.lasting().client;
-    let backup = match backup_first(&client).await {
+pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<ResponseMessages, Status> {
+    let client = call.without_deadline().client;
+    let backup = match backup_from_first_endpoint(&client).await {
         Ok(backup) => Ok(backup),
         // This node may be far behind, or may not know the sender's permissions yet.
         Err(_) => client.backup().await.map_err(Status::from),
@@ -277,12 +282,14 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages,
         }
     })?;
 
-    let memory = call.streams();
+    let memory = call.stream_memory();
     let send = |_, replies| send_backup(backup, replies);
-    Ok(Messages::Stream(spawn_stream(call, memory, 1, send)))
+    Ok(ResponseMessages::Stream(spawn_stream(
+        call, memory, 1, send,
+    )))
 }
 
-async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), Status> {
+async fn send_backup(mut backup: BackupStream, replies: ResponseSender) -> Result<(), Status> {
     let message = |blob, remaining_bytes| SnapshotResponse {
         header: None,
         remaining_bytes,
@@ -303,10 +310,10 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
         sha256 = hashing.await.map_err(|_| STOPPING)?;
     }
 
-    let mut end = etcd_padding(backup.received());
-    sha256.update(&end);
-    end.extend(sha256.finalize());
-    replies.send(&message(end.into(), 0)).await;
+    let mut trailer = etcd_padding(backup.received());
+    sha256.update(&trailer);
+    trailer.extend(sha256.finalize());
+    replies.send(&message(trailer.into(), 0)).await;
     Ok(())
 }
 
@@ -316,7 +323,7 @@ pub(crate) async fn downgrade(
     request: DowngradeRequest,
 ) -> Result<HeaderResponse, Status> {
     Err(match request.action() {
-        DowngradeAction::Cancel => NO_DOWNGRADE,
+        DowngradeAction::Cancel => NO_DOWNGRADE_IN_PROGRESS,
         DowngradeAction::Validate | DowngradeAction::Enable => INVALID_DOWNGRADE,
     })
 }
@@ -327,35 +334,35 @@ pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
-    let (_, status) = own_status(&call.client).await?;
+    let (_, status) = local_status(&call.client).await?;
     if !status.is_leader() {
         return Err(NOT_LEADER);
     }
-    let to = request.target_id;
+    let target_id = request.target_id;
     let mut members = status.members.iter();
-    if !members.any(|member| member.id == to && member.voter) {
+    if !members.any(|member| member.id == target_id && member.voter) {
         return Err(BAD_TRANSFEREE);
     }
 
-    let done = MoveLeaderResponse { header: None };
+    let response = MoveLeaderResponse { header: None };
     // As in etcd, a transfer to the current leader succeeds.
-    if to == status.id {
-        return Ok(done);
+    if target_id == status.id {
+        return Ok(response);
     }
 
-    call.client.transfer_leadership(Some(to)).await?;
+    call.client.transfer_leadership(Some(target_id)).await?;
     // Our leader replies when the transfer begins, but etcd responds when it is complete.
     let transferred = async {
         loop {
-            let status = own_status(&call.client).await;
+            let status = local_status(&call.client).await;
             let leader = status.ok().and_then(|(_, status)| status.leader);
-            if leader.is_some_and(|leader| leader.node == to) {
-                return done;
+            if leader.is_some_and(|leader| leader.node == target_id) {
+                return response;
             }
-            sleep(STATUS_PAUSE).await;
+            sleep(STATUS_POLL_INTERVAL).await;
         }
     };
-    let transferred = timeout_at(call.ends, transferred).await;
+    let transferred = timeout_at(call.effective_deadline, transferred).await;
     transferred.map_err(|_| TRANSFER_TIMED_OUT)
 }
 
@@ -365,19 +372,19 @@ pub(crate) async fn defragment(
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
     // A node that is far behind would not apply the entries appended below.
-    call.until_readable().await?;
+    call.wait_until_readable().await?;
 
     // The first entry proves that the sender is an admin, and follows all earlier compactions.
-    let from = append_entry(&call).await?;
-    let (answer, is_done) = oneshot::channel();
-    (call.front_end.defragment)(from, answer);
+    let entry_index = append_admin_entry(&call).await?;
+    let (done_sender, is_done) = oneshot::channel();
+    (call.front_end.defragment)(entry_index, done_sender);
 
     // The node needs a new entry for its snapshot, because it may already have taken a snapshot at
     // the first entry.
-    append_entry(&call).await?;
+    append_admin_entry(&call).await?;
     let is_done = tokio::select! {
         is_done = is_done => is_done.map_err(|_| STOPPING)?,
-        true = call.is_removed_later() => return Err(REMOVED),
+        true = call.wait_until_removed() => return Err(REMOVED),
     };
 
     if !is_done {
@@ -387,14 +394,14 @@ pub(crate) async fn defragment(
 }
 
 /// Appends an entry that changes nothing, and returns its index. Only admins may do that.
-async fn append_entry(call: &Call) -> Result<u64, Status> {
+async fn append_admin_entry(call: &Call) -> Result<u64, Status> {
     match admin(&call.client, Admin::HashState).await? {
         AdminReply::Hashing { at } => Ok(at),
-        _ => Err(UNEXPECTED),
+        _ => Err(UNEXPECTED_REPLY),
     }
 }
 
-pub(crate) async fn health(
+pub(crate) async fn health_check(
     _: Call,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Status> {

@@ -7,51 +7,57 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Call;
 use crate::error::{
-    BAD_URLS, Code, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
-    NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED, UNHEALTHY,
+    Code, INVALID_PEER_URLS, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
+    NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED_REPLY, UNHEALTHY,
 };
-use crate::maintenance::{own_status, status_when, until_status_is_shown};
+use crate::maintenance::{local_status, wait_for_status, wait_until_readable_or_stuck};
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 
 /// The most committed entries that a learner may lack and still be promoted.
-const LAG_MAX: u64 = 5_000;
+const PROMOTION_LAG_ENTRIES_MAX: u64 = 5_000;
 
-pub(crate) async fn list(
+pub(crate) async fn list_members(
     call: Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
-    until_status_is_shown(&call).await?;
+    wait_until_readable_or_stuck(&call).await?;
 
     // A linearizable listing must show the membership that was in force before the call, so this
     // node has to apply its entry first.
     let applied_min = if request.linearizable {
-        call.now().await?.applied
+        call.linearizable_header().await?.applied
     } else {
         0
     };
-    let (header, status) = status_when(&call.client, |now| now.applied >= applied_min).await?;
-    Ok(response(&call, &header, &status.members))
+    let (header, status) = wait_for_status(&call.client, |node_status| {
+        node_status.applied >= applied_min
+    })
+    .await?;
+    Ok(member_list_response(&call, &header, &status.members))
 }
 
 /// Serves `MemberAdd`. A node that is running has its id already. Any other node has to be started
 /// with the id in the response. The new member has no vote until it has caught up.
-pub(crate) async fn add(
+pub(crate) async fn add_member(
     call: Call,
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
-    let address = address(&request.peer_ur_ls)?;
-    let (header, before) = current(&call).await?;
-    if before.iter().any(|member| member.address == address) {
+    let address = address_from_peer_urls(&request.peer_ur_ls)?;
+    let (header, members_before) = linearizable_members(&call).await?;
+    if members_before
+        .iter()
+        .any(|member| member.address == address)
+    {
         return Err(PEER_URL_EXISTS);
     }
 
     // As in etcd, the voters that respond must still be a majority with one more voter.
     let leader = leader_status(&call).await?;
     let voters = leader.members.iter().filter(|member| member.voter).count();
-    if voters > 1 && 2 * leader.voters_heard().count() <= voters + 1 {
+    if voters > 1 && 2 * leader.responsive_voters().count() <= voters + 1 {
         return Err(UNHEALTHY);
     }
 
@@ -62,40 +68,43 @@ pub(crate) async fn add(
         standby: false,
         force: false,
     };
-    let members = change(&call, add).await?;
+    let members = change_membership(&call, add).await?;
 
     let added = members.iter().find(|member| member.address == address);
-    let MemberListResponse { header, members } = response(&call, &header, &members);
+    let MemberListResponse { header, members } = member_list_response(&call, &header, &members);
     Ok(MemberAddResponse {
         header,
-        member: added.map(|added| member(&call, added)),
+        member: added.map(|added| to_etcd_member(&call, added)),
         members,
     })
 }
 
-pub(crate) async fn remove(
+pub(crate) async fn remove_member(
     call: Call,
     MemberRemoveRequest { id }: MemberRemoveRequest,
 ) -> Result<MemberListResponse, Status> {
-    let (header, before) = current(&call).await?;
-    find(&before, id)?;
-    if !before.iter().any(|other| other.voter && other.id != id) {
+    let (header, members_before) = linearizable_members(&call).await?;
+    find_member(&members_before, id)?;
+    if !members_before
+        .iter()
+        .any(|other| other.voter && other.id != id)
+    {
         return Err(NOT_ENOUGH_MEMBERS);
     }
 
-    let members = change(&call, Admin::RemoveMember { id, force: false }).await?;
-    Ok(response(&call, &header, &members))
+    let members = change_membership(&call, Admin::RemoveMember { id, force: false }).await?;
+    Ok(member_list_response(&call, &header, &members))
 }
 
-pub(crate) async fn update(
+pub(crate) async fn update_member(
     call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberListResponse, Status> {
     let id = request.id;
-    let address = address(&request.peer_ur_ls)?;
-    let (header, before) = current(&call).await?;
-    find(&before, id)?;
-    let mut others = before.iter().filter(|other| other.id != id);
+    let address = address_from_peer_urls(&request.peer_ur_ls)?;
+    let (header, members_before) = linearizable_members(&call).await?;
+    find_member(&members_before, id)?;
+    let mut others = members_before.iter().filter(|other| other.id != id);
     if others.any(|other| other.address == address) {
         return Err(PEER_URL_EXISTS);
     }
@@ -103,38 +112,41 @@ pub(crate) async fn update(
     // Force the update: etcd's operators change the address first, and then restart the member
     // there.
     let force = true;
-    let members = change(&call, Admin::UpdateMember { id, address, force }).await?;
-    Ok(response(&call, &header, &members))
+    let members = change_membership(&call, Admin::UpdateMember { id, address, force }).await?;
+    Ok(member_list_response(&call, &header, &members))
 }
 
 /// Serves `MemberPromote` for a learner that has caught up. Scripts retry the call until it
 /// succeeds, and would fail if the leader promoted the learner later by itself.
-pub(crate) async fn promote(
+pub(crate) async fn promote_member(
     call: Call,
     MemberPromoteRequest { id }: MemberPromoteRequest,
 ) -> Result<MemberListResponse, Status> {
     let leader = leader_status(&call).await?;
-    let learner = find(&leader.members, id)?;
+    let learner = find_member(&leader.members, id)?;
     if !is_learner(learner) {
         return Err(NOT_A_LEARNER);
     }
-    if !leader.hears(learner) || learner.match_index + LAG_MAX < leader.commit {
+    if !leader.is_responsive(learner)
+        || learner.match_index + PROMOTION_LAG_ENTRIES_MAX < leader.commit
+    {
         return Err(LEARNER_NOT_READY);
     }
 
-    change(&call, Admin::PromoteMember { id }).await?;
-    let promoted = status_when(&call.client, |now| {
-        find(&now.members, id).is_ok_and(|member| member.voter)
+    change_membership(&call, Admin::PromoteMember { id }).await?;
+    let promoted = wait_for_status(&call.client, |node_status| {
+        find_member(&node_status.members, id).is_ok_and(|member| member.voter)
     });
-    let promoted = timeout_at(call.ends, promoted).await;
+    let promoted = timeout_at(call.effective_deadline, promoted).await;
     let (header, status) = promoted.map_err(|_| TIMED_OUT)??;
-    Ok(response(&call, &header, &status.members))
+    Ok(member_list_response(&call, &header, &status.members))
 }
 
 /// Returns the members, from a linearizable read.
-async fn current(call: &Call) -> Result<(Header, Vec<MemberStatus>), Status> {
-    let applied = call.now().await?.applied;
-    let (header, status) = status_when(&call.client, |now| now.applied >= applied).await?;
+async fn linearizable_members(call: &Call) -> Result<(Header, Vec<MemberStatus>), Status> {
+    let applied = call.linearizable_header().await?.applied;
+    let (header, status) =
+        wait_for_status(&call.client, |node_status| node_status.applied >= applied).await?;
     Ok((header, status.members))
 }
 
@@ -142,36 +154,36 @@ async fn current(call: &Call) -> Result<(Header, Vec<MemberStatus>), Status> {
 async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
     // After a linearizable read, a new leader has heard from a majority, and this node knows that
     // leader.
-    current(call).await?;
-    let (_, own) = own_status(&call.client).await?;
-    if own.is_leader() {
-        return Ok(own);
+    linearizable_members(call).await?;
+    let (_, local) = local_status(&call.client).await?;
+    if local.is_leader() {
+        return Ok(local);
     }
 
-    let address = own.leader.ok_or(NO_LEADER)?.address;
+    let address = local.leader.ok_or(NO_LEADER)?.address;
     let status = raw::status(&call.client, &address).await;
     status.ok().filter(NodeStatus::is_leader).ok_or(NO_LEADER)
 }
 
 /// Changes the membership, and returns the new members.
-async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status> {
+async fn change_membership(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status> {
     // Use a shorter deadline, so that the reason for a rejection arrives before the caller gives
     // up.
     let now = Instant::now();
-    let ends = now + call.ends.saturating_duration_since(now) * 4 / 5;
-    let removes = matches!(change, Admin::RemoveMember { .. });
+    let deadline = now + call.effective_deadline.saturating_duration_since(now) * 4 / 5;
+    let is_removal = matches!(change, Admin::RemoveMember { .. });
 
-    match raw::admin(&call.client.until(ends), change).await {
+    match raw::admin(&call.client.until(deadline), change).await {
         Ok(AdminReply::Members { members, .. }) => Ok(members),
-        Ok(_) => Err(UNEXPECTED),
-        Err(AdminError::Refused(RequestError::NotNow(_))) if removes => Err(UNHEALTHY),
-        Err(AdminError::Refused(
+        Ok(_) => Err(UNEXPECTED_REPLY),
+        Err(AdminError::Rejected(RequestError::NotNow(_))) if is_removal => Err(UNHEALTHY),
+        Err(AdminError::Rejected(
             error
             @ (RequestError::NotNow(_) | RequestError::Invalid(_) | RequestError::Conflict(_)),
         )) => Err(Status {
             code: Code::FailedPrecondition,
             text: error.to_string().into(),
-            kind: None,
+            problem_kind: None,
         }),
         Err(error) => Err(error.into()),
     }
@@ -184,31 +196,38 @@ fn is_learner(member: &MemberStatus) -> bool {
     !member.voter && !is_unstarted_voter
 }
 
-fn find(members: &[MemberStatus], id: u64) -> Result<&MemberStatus, Status> {
+fn find_member(members: &[MemberStatus], id: u64) -> Result<&MemberStatus, Status> {
     let found = members.iter().find(|member| member.id == id);
     found.ok_or(MEMBER_NOT_FOUND)
 }
 
 /// Extracts the address from a list of peer URLs, which must have exactly one element.
-fn address(urls: &[String]) -> Result<String, Status> {
+fn address_from_peer_urls(urls: &[String]) -> Result<String, Status> {
     let [url] = urls else {
-        return Err(BAD_URLS);
+        return Err(INVALID_PEER_URLS);
     };
     match url.split_once("://") {
         Some(("http" | "https", address)) => Ok(address.trim_end_matches('/').to_owned()),
-        _ => Err(BAD_URLS),
+        _ => Err(INVALID_PEER_URLS),
     }
 }
 
-fn response(call: &Call, header: &Header, members: &[MemberStatus]) -> MemberListResponse {
+fn member_list_response(
+    call: &Call,
+    header: &Header,
+    members: &[MemberStatus],
+) -> MemberListResponse {
     MemberListResponse {
         // etcd sends no revision in the header of a member list.
-        header: call.header(header, 0),
-        members: members.iter().map(|one| member(call, one)).collect(),
+        header: call.response_header(header, 0),
+        members: members
+            .iter()
+            .map(|member_status| to_etcd_member(call, member_status))
+            .collect(),
     }
 }
 
-fn member(call: &Call, member: &MemberStatus) -> Member {
+fn to_etcd_member(call: &Call, member: &MemberStatus) -> Member {
     let scheme = if call.connection.security.tls {
         "https"
     } else {

@@ -2,21 +2,21 @@
 
 use std::future::ready;
 
-use raft_kv_api::Readability;
+use raft_kv_api::ReadAvailability;
 use tokio::time::timeout_at;
 
 use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
-use crate::requests::Requests;
-use crate::stream::stream;
-use crate::unary::{once, read, read_if};
+use crate::request_body::RequestReader;
+use crate::streaming_calls::serve_stream;
+use crate::unary_calls::{serve_once, serve_read, serve_unary};
 use crate::{
-    Answer, Call, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, range, recipes,
-    transaction, users, watch,
+    Call, NO_LEADER_TIMEOUT, ResponseFuture, authentication, kv_writes, lease, locks_and_elections,
+    maintenance, members, range, transaction, users, watch,
 };
 
 /// Whether a call of `method` may stay open for days. Such calls use the memory budget of streams,
 /// so that they cannot starve short requests.
-pub(crate) fn may_stay_open(method: &str) -> bool {
+pub(crate) fn is_long_lived(method: &str) -> bool {
     matches!(
         method,
         "etcdserverpb.Watch/Watch"
@@ -29,21 +29,21 @@ pub(crate) fn may_stay_open(method: &str) -> bool {
 
 /// Returns the error that makes a client retry `method` at another node. Only for a request that
 /// this node has not begun to execute.
-pub(crate) fn send_away(method: &str, why: Status) -> Status {
+pub(crate) fn retry_elsewhere_error(method: &str, reason: Status) -> Status {
     match method.strip_prefix("etcdserverpb.KV/") {
         // etcd's Go client retries a write only after exactly this error text.
         Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
-        _ => why,
+        _ => reason,
     }
 }
 
 /// Calls the handler of a gRPC method, if this node can serve it.
-pub(crate) fn dispatch(call: Call, method: &str, requests: Requests) -> Answer {
+pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     // A removed member of etcd exits, and its clients use the others.
-    if call.readability() == Readability::Removed {
-        return Box::pin(ready(Err(send_away(method, REMOVED))));
+    if call.readability() == ReadAvailability::Removed {
+        return Box::pin(ready(Err(retry_elsewhere_error(method, REMOVED))));
     }
-    if !call.needs_leader || *call.front_end.knows_leader.borrow() {
+    if !call.requires_leader || *call.front_end.knows_leader.borrow() {
         return dispatch_service(call, method, requests);
     }
 
@@ -51,120 +51,128 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: Requests) -> Answer {
     Box::pin(async move {
         // After a restart, clients may connect before the leader does. A rejection would end their
         // watches for good.
-        let until = call.front_end.started + WITHOUT_LEADER_MAX;
-        let is_known = timeout_at(until, call.front_end.until_leader_is_known(true));
-        is_known.await.map_err(|_| NO_LEADER)?;
+        let deadline = call.front_end.started_at + NO_LEADER_TIMEOUT;
+        let leader_known = timeout_at(deadline, call.front_end.wait_until_leader_known(true));
+        leader_known.await.map_err(|_| NO_LEADER)?;
         dispatch_service(call, &method, requests).await
     })
 }
 
-fn dispatch_service(call: Call, method: &str, requests: Requests) -> Answer {
+fn dispatch_service(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     match method.split_once('/').unwrap_or_default() {
-        ("etcdserverpb.KV", name) => dispatch_keys(call, name, requests),
-        ("etcdserverpb.Watch", "Watch") => stream(call, requests, watch::watch),
+        ("etcdserverpb.KV", name) => dispatch_kv(call, name, requests),
+        ("etcdserverpb.Watch", "Watch") => serve_stream(call, requests, watch::watch),
         ("etcdserverpb.Lease", name) => dispatch_lease(call, name, requests),
-        ("etcdserverpb.Cluster", name) => dispatch_members(call, name, requests),
+        ("etcdserverpb.Cluster", name) => dispatch_cluster(call, name, requests),
         ("etcdserverpb.Maintenance", name) => dispatch_maintenance(call, name, requests),
-        ("etcdserverpb.Auth", name) => dispatch_users(call, name, requests),
-        ("grpc.health.v1.Health", "Check") => read(call, requests, maintenance::health),
-        _ => dispatch_recipe(call, method, requests),
+        ("etcdserverpb.Auth", name) => dispatch_auth(call, name, requests),
+        ("grpc.health.v1.Health", "Check") => serve_read(call, requests, maintenance::health_check),
+        _ => dispatch_lock_or_election(call, method, requests),
     }
 }
 
-fn dispatch_keys(call: Call, name: &str, mut requests: Requests) -> Answer {
+fn dispatch_kv(call: Call, name: &str, mut requests: RequestReader) -> ResponseFuture {
     match name {
-        "Range" => read(call, requests, range::range),
-        "RangeStream" => read(call, requests, range::range_stream),
-        "Put" => once(call, requests, keys::put),
-        "DeleteRange" => once(call, requests, keys::delete_range),
+        "Range" => serve_read(call, requests, range::range),
+        "RangeStream" => serve_read(call, requests, range::range_stream),
+        "Put" => serve_once(call, requests, kv_writes::put),
+        "DeleteRange" => serve_once(call, requests, kv_writes::delete_range),
         "Txn" => {
-            requests.check = transaction::check_size;
-            read_if(transaction::is_read_only, call, requests, transaction::txn)
+            requests.validate_encoded = transaction::check_operation_count;
+            serve_unary(transaction::is_read_only, call, requests, transaction::txn)
         }
-        "Compact" => once(call, requests, keys::compact),
-        _ => refuse(requests),
+        "Compact" => serve_once(call, requests, kv_writes::compact),
+        _ => reject_unsupported(requests),
     }
 }
 
-fn dispatch_lease(call: Call, name: &str, requests: Requests) -> Answer {
+fn dispatch_lease(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "LeaseGrant" => once(call, requests, lease::grant),
-        "LeaseRevoke" => once(call, requests, lease::revoke),
-        "LeaseKeepAlive" => stream(call, requests, lease::keep_alive),
-        "LeaseTimeToLive" => read(call, requests, lease::time_to_live),
-        "LeaseLeases" => read(call, requests, lease::leases),
-        _ => refuse(requests),
+        "LeaseGrant" => serve_once(call, requests, lease::grant),
+        "LeaseRevoke" => serve_once(call, requests, lease::revoke),
+        "LeaseKeepAlive" => serve_stream(call, requests, lease::keep_alive),
+        "LeaseTimeToLive" => serve_read(call, requests, lease::time_to_live),
+        "LeaseLeases" => serve_read(call, requests, lease::list_leases),
+        _ => reject_unsupported(requests),
     }
 }
 
-fn dispatch_members(call: Call, name: &str, requests: Requests) -> Answer {
+fn dispatch_cluster(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "MemberList" => read(call, requests, members::list),
-        "MemberAdd" => once(call, requests, members::add),
-        "MemberRemove" => once(call, requests, members::remove),
-        "MemberUpdate" => once(call, requests, members::update),
-        "MemberPromote" => once(call, requests, members::promote),
-        _ => refuse(requests),
+        "MemberList" => serve_read(call, requests, members::list_members),
+        "MemberAdd" => serve_once(call, requests, members::add_member),
+        "MemberRemove" => serve_once(call, requests, members::remove_member),
+        "MemberUpdate" => serve_once(call, requests, members::update_member),
+        "MemberPromote" => serve_once(call, requests, members::promote_member),
+        _ => reject_unsupported(requests),
     }
 }
 
-fn dispatch_maintenance(call: Call, name: &str, requests: Requests) -> Answer {
+fn dispatch_maintenance(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "Status" => read(call, requests, maintenance::status),
-        "Hash" => once(call, requests, maintenance::hash),
-        "HashKV" => once(call, requests, maintenance::hash_keys),
-        "Alarm" => once(call, requests, maintenance::alarm),
-        "Snapshot" => once(call, requests, maintenance::snapshot),
-        "MoveLeader" => once(call, requests, maintenance::move_leader),
-        "Defragment" => once(call, requests, maintenance::defragment),
-        "Downgrade" => once(call, requests, maintenance::downgrade),
-        _ => refuse(requests),
+        "Status" => serve_read(call, requests, maintenance::status),
+        "Hash" => serve_once(call, requests, maintenance::hash),
+        "HashKV" => serve_once(call, requests, maintenance::hash_keys),
+        "Alarm" => serve_once(call, requests, maintenance::alarm),
+        "Snapshot" => serve_once(call, requests, maintenance::snapshot),
+        "MoveLeader" => serve_once(call, requests, maintenance::move_leader),
+        "Defragment" => serve_once(call, requests, maintenance::defragment),
+        "Downgrade" => serve_once(call, requests, maintenance::downgrade),
+        _ => reject_unsupported(requests),
     }
 }
 
-fn dispatch_users(call: Call, name: &str, requests: Requests) -> Answer {
+fn dispatch_auth(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "Authenticate" => once(call, requests, login::authenticate),
-        "AuthStatus" => once(call, requests, login::auth_status),
-        "AuthEnable" => once(call, requests, users::enable),
-        "AuthDisable" => once(call, requests, users::disable),
-        "UserAdd" => once(call, requests, users::add_user),
-        "UserGet" => read(call, requests, users::get_user),
-        "UserList" => read(call, requests, users::list_users),
-        "UserDelete" => once(call, requests, users::delete_user),
-        "UserChangePassword" => once(call, requests, users::change_password),
-        "UserGrantRole" => once(call, requests, users::grant_role),
-        "UserRevokeRole" => once(call, requests, users::revoke_role),
-        "RoleAdd" => once(call, requests, users::add_role),
-        "RoleGet" => read(call, requests, users::get_role),
-        "RoleList" => read(call, requests, users::list_roles),
-        "RoleDelete" => once(call, requests, users::delete_role),
-        "RoleGrantPermission" => once(call, requests, users::grant_permission),
-        "RoleRevokePermission" => once(call, requests, users::revoke_permission),
-        _ => refuse(requests),
+        "Authenticate" => serve_once(call, requests, authentication::authenticate),
+        "AuthStatus" => serve_once(call, requests, authentication::auth_status),
+        "AuthEnable" => serve_once(call, requests, users::enable_auth),
+        "AuthDisable" => serve_once(call, requests, users::disable_auth),
+        "UserAdd" => serve_once(call, requests, users::add_user),
+        "UserGet" => serve_read(call, requests, users::get_user),
+        "UserList" => serve_read(call, requests, users::list_users),
+        "UserDelete" => serve_once(call, requests, users::delete_user),
+        "UserChangePassword" => serve_once(call, requests, users::change_password),
+        "UserGrantRole" => serve_once(call, requests, users::grant_role),
+        "UserRevokeRole" => serve_once(call, requests, users::revoke_role),
+        "RoleAdd" => serve_once(call, requests, users::add_role),
+        "RoleGet" => serve_read(call, requests, users::get_role),
+        "RoleList" => serve_read(call, requests, users::list_roles),
+        "RoleDelete" => serve_once(call, requests, users::delete_role),
+        "RoleGrantPermission" => serve_once(call, requests, users::grant_permission),
+        "RoleRevokePermission" => serve_once(call, requests, users::revoke_permission),
+        _ => reject_unsupported(requests),
     }
 }
 
 /// Calls the handler of a method of the Lock and Election services. As in etcd, all of their errors
 /// have the code `Unknown`.
-fn dispatch_recipe(call: Call, method: &str, requests: Requests) -> Answer {
-    let answer = match method {
-        "v3lockpb.Lock/Lock" => once(call, requests, recipes::lock),
-        "v3lockpb.Lock/Unlock" => once(call, requests, recipes::unlock),
-        "v3electionpb.Election/Campaign" => once(call, requests, recipes::campaign),
-        "v3electionpb.Election/Proclaim" => once(call, requests, recipes::proclaim),
-        "v3electionpb.Election/Leader" => read(call, requests, recipes::leader),
-        "v3electionpb.Election/Resign" => once(call, requests, recipes::resign),
-        "v3electionpb.Election/Observe" => stream(call, requests, recipes::observe),
-        _ => return refuse(requests),
+fn dispatch_lock_or_election(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
+    let response = match method {
+        "v3lockpb.Lock/Lock" => serve_once(call, requests, locks_and_elections::lock),
+        "v3lockpb.Lock/Unlock" => serve_once(call, requests, locks_and_elections::unlock),
+        "v3electionpb.Election/Campaign" => {
+            serve_once(call, requests, locks_and_elections::campaign)
+        }
+        "v3electionpb.Election/Proclaim" => {
+            serve_once(call, requests, locks_and_elections::proclaim)
+        }
+        "v3electionpb.Election/Leader" => {
+            serve_read(call, requests, locks_and_elections::current_leader)
+        }
+        "v3electionpb.Election/Resign" => serve_once(call, requests, locks_and_elections::resign),
+        "v3electionpb.Election/Observe" => {
+            serve_stream(call, requests, locks_and_elections::observe)
+        }
+        _ => return reject_unsupported(requests),
     };
-    Box::pin(async { answer.await.map_err(Status::of_recipe) })
+    Box::pin(async { response.await.map_err(Status::into_lock_service_error) })
 }
 
 /// Rejects a request for a method that is not supported.
-fn refuse(mut requests: Requests) -> Answer {
+fn reject_unsupported(mut requests: RequestReader) -> ResponseFuture {
     Box::pin(async move {
-        requests.discard().await;
+        requests.discard_remaining().await;
         Err(error::NOT_SUPPORTED)
     })
 }

@@ -21,13 +21,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};
 
-use crate::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED};
-use crate::{Call, ClientConnection, FrontEnd, TIMEOUT, lock};
+use crate::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED_REPLY};
+use crate::{Call, ClientConnection, DEFAULT_TIMEOUT, FrontEnd, lock};
 
 // The cost of Argon2id, as OWASP recommends. A change would invalidate all passwords.
-const MEMORY_KIB: u32 = 19 * 1024;
-const PASSES: u32 = 2;
-const LANES: u32 = 1;
+const ARGON2_MEMORY_KIB: u32 = 19 * 1024;
+const ARGON2_PASSES: u32 = 2;
+const ARGON2_LANES: u32 = 1;
 
 /// Derives the token for a new password, with a random salt. None if the password is empty.
 pub(crate) async fn new_token(
@@ -40,7 +40,7 @@ pub(crate) async fn new_token(
     }
 
     let user = user.to_owned();
-    let permit = turn(call).await?;
+    let permit = acquire_hashing_permit(call).await?;
     let derived = spawn_blocking(move || {
         let _permit = permit;
         let mut salt = [0; 16];
@@ -48,7 +48,7 @@ pub(crate) async fn new_token(
         let salt = u128::from_le_bytes(salt);
 
         Some(AccessToken {
-            hash: derive(&user, &password, salt)?.hash(),
+            hash: derive_token(&user, &password, salt)?.hash(),
             created_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             expires_seconds: None,
             password_salt: Some(salt),
@@ -56,57 +56,57 @@ pub(crate) async fn new_token(
     });
 
     let token = derived.await.map_err(|_| STOPPING)?;
-    token.ok_or(UNEXPECTED).map(Some)
+    token.ok_or(UNEXPECTED_REPLY).map(Some)
 }
 
 /// Verifies a user's password, and returns the token. None if the password is wrong, or the user
 /// has none.
-pub(crate) async fn check(
+pub(crate) async fn verify(
     call: &Call,
     user: String,
     password: String,
 ) -> Result<Option<Token>, Status> {
     // Catch up before taking the hashing permit, whose holder must not wait for another node.
-    let _among_logins = call.front_end.passwords.accepted();
-    call.learn_users().await?;
+    let _keep_cache_alive = call.front_end.password_hashing.verified_passwords();
+    call.sync_users().await?;
 
     let deriving = call
         .front_end
-        .token_of(user, password, call.connection.remote);
-    let token = match call.deadline {
+        .token_for_password(user, password, call.connection.remote_ip);
+    let token = match call.caller_deadline {
         Some(deadline) => (timeout_at(deadline, deriving).await).map_err(|_| TOO_MANY_REQUESTS)?,
         None => deriving.await,
     };
-    Ok(token.filter(|token| (call.front_end.clients.login().has_token)(token)))
+    Ok(token.filter(|token| (call.front_end.clients.auth_callbacks().is_token_valid)(token)))
 }
 
 impl FrontEnd {
     /// Derives the token of a password, with the salt that this node knows. The token is valid only
     /// if the password is correct.
-    async fn token_of(
+    async fn token_for_password(
         self: &Arc<Self>,
         user: String,
         password: String,
-        from: Option<IpAddr>,
+        remote_ip: Option<IpAddr>,
     ) -> Option<Token> {
-        let accepted = self.passwords.accepted();
+        let verified = self.password_hashing.verified_passwords();
         // Even a cached password waits for the permit. Otherwise, guesses could be tried at any
         // speed.
-        let turn = self.passwords.wait(from).await?;
+        let permit = self.password_hashing.acquire_permit(remote_ip).await?;
 
         // Hash even if the user has no password, so that timing does not reveal which users exist.
-        let salt = (self.clients.login().password_salt)(&user).unwrap_or_default();
-        let attempt = (user.clone(), HMAC::mac(&password, salt.to_le_bytes()));
-        if let Some(token) = lock(&accepted).get(&attempt) {
+        let salt = (self.clients.auth_callbacks().password_salt)(&user).unwrap_or_default();
+        let cache_key = (user.clone(), HMAC::mac(&password, salt.to_le_bytes()));
+        if let Some(token) = lock(&verified).get(&cache_key) {
             return Some(token.clone());
         }
 
         let front_end = self.clone();
         let derived = spawn_blocking(move || {
-            let _turn = turn;
-            let token = derive(&user, &password, salt)?;
-            if (front_end.clients.login().has_token)(&token) {
-                lock(&accepted).insert(attempt, token.clone());
+            let _permit = permit;
+            let token = derive_token(&user, &password, salt)?;
+            if (front_end.clients.auth_callbacks().is_token_valid)(&token) {
+                lock(&verified).insert(cache_key, token.clone());
             }
             Some(token)
         });
@@ -116,7 +116,7 @@ impl FrontEnd {
     /// Replaces a password in the Basic authentication of a request for the web UI or the metrics
     /// by its derived token, which the handler checks like any other. This needs no leader, because
     /// metrics matter most without one.
-    pub async fn replace_password(
+    pub async fn replace_password_with_token(
         self: &Arc<Self>,
         headers: &mut HeaderMap,
         connection: &ClientConnection,
@@ -130,79 +130,83 @@ impl FrontEnd {
             return None;
         }
 
-        let deriving = self.token_of(user.to_owned(), password.to_owned(), connection.remote);
-        let token = timeout(TIMEOUT, deriving).await.ok()??;
+        let deriving =
+            self.token_for_password(user.to_owned(), password.to_owned(), connection.remote_ip);
+        let token = timeout(DEFAULT_TIMEOUT, deriving).await.ok()??;
         headers.insert(AUTHORIZATION, HeaderValue::from_str(token.secret()).ok()?);
         Some(())
     }
 }
 
 /// A cache of the tokens of verified passwords, keyed by the user and an HMAC of password and salt.
-type Accepted = Mutex<BTreeMap<(String, [u8; 32]), Token>>;
+type VerifiedPasswords = Mutex<BTreeMap<(String, [u8; 32]), Token>>;
 
 /// Limits password hashing to one thread, with fair queueing by client address, because anyone may
 /// try to log in.
-pub(crate) struct Passwords {
+pub(crate) struct PasswordHashing {
     /// Addresses with the same hash share a queue.
-    queues: [Semaphore; 64],
-    hasher: RandomState,
-    thread: Arc<Semaphore>,
+    address_queues: [Semaphore; 64],
+    address_hasher: RandomState,
+    thread_permit: Arc<Semaphore>,
     /// The cache of verified passwords. Only logins in progress keep it alive, so that a fast hash
     /// of a password does not stay in memory.
-    accepted: Mutex<Weak<Accepted>>,
+    verified_passwords: Mutex<Weak<VerifiedPasswords>>,
 }
 
-impl Passwords {
+impl PasswordHashing {
     pub(crate) fn new() -> Self {
         Self {
-            queues: std::array::from_fn(|_| Semaphore::new(1)),
-            hasher: RandomState::new(),
-            thread: Arc::new(Semaphore::new(1)),
-            accepted: Mutex::default(),
+            address_queues: std::array::from_fn(|_| Semaphore::new(1)),
+            address_hasher: RandomState::new(),
+            thread_permit: Arc::new(Semaphore::new(1)),
+            verified_passwords: Mutex::default(),
         }
     }
 
     /// Returns the cache of verified passwords, which lives as long as any caller keeps it. So
     /// concurrent logins with one password need only one Argon2id hash.
-    fn accepted(&self) -> Arc<Accepted> {
-        let mut shared = lock(&self.accepted);
-        let accepted = shared.upgrade().unwrap_or_default();
-        *shared = Arc::downgrade(&accepted);
-        accepted
+    fn verified_passwords(&self) -> Arc<VerifiedPasswords> {
+        let mut shared = lock(&self.verified_passwords);
+        let verified = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&verified);
+        verified
     }
 
-    async fn wait(&self, from: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
-        let network = from.map(|from| match from.to_canonical() {
+    async fn acquire_permit(&self, remote_ip: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
+        let network = remote_ip.map(|remote_ip| match remote_ip.to_canonical() {
             IpAddr::V4(address) => address.to_bits().into(),
             // One machine can use all addresses of a /64 network.
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         });
-        let queue = self.hasher.hash_one(network) as usize % self.queues.len();
-        let _is_first = self.queues.get(queue)?.acquire().await;
-        self.thread.clone().acquire_owned().await.ok()
+        let queue = self.address_hasher.hash_one(network) as usize % self.address_queues.len();
+        let _queue_head = self.address_queues.get(queue)?.acquire().await;
+        self.thread_permit.clone().acquire_owned().await.ok()
     }
 }
 
 /// Waits for the permit to hash a password, until the call's deadline. The hashing thread has to
 /// hold the permit, because a client can cancel its request, but not the thread.
-async fn turn(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
-    let acquiring = call.front_end.passwords.wait(call.connection.remote);
-    timeout_at(call.ends, acquiring)
+async fn acquire_hashing_permit(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
+    let acquiring = call
+        .front_end
+        .password_hashing
+        .acquire_permit(call.connection.remote_ip);
+    timeout_at(call.effective_deadline, acquiring)
         .await
         .ok()
         .flatten()
         .ok_or(TOO_MANY_REQUESTS)
 }
 
-fn derive(user: &str, password: &str, salt: u128) -> Option<Token> {
-    let cost = Params::new(MEMORY_KIB, PASSES, LANES, None).ok()?;
+fn derive_token(user: &str, password: &str, salt: u128) -> Option<Token> {
+    let cost = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, None).ok()?;
     let mut hash = [0; _];
     let salt = salt.to_le_bytes();
     let blocks = vec![Block::default(); cost.block_count()];
     Argon2::new(Algorithm::Argon2id, Version::V0x13, cost)
         .hash_password_into_with_memory(password.as_bytes(), &salt, &mut hash, blocks)
         .ok()?;
-    Some(Token::derived(user, &hash))
+    Some(Token::from_password_hash(user, &hash))
 }
 
 #[cfg(test)]
@@ -212,33 +216,33 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_delays_another_address_by_one_password() {
-        let turns = Arc::new(Passwords::new());
+    async fn login_flood_delays_another_address_by_one_hash_at_most() {
+        let hashing = Arc::new(PasswordHashing::new());
         let address = |last| Some(IpAddr::from([10, 0, 0, last]));
-        let hashed = Duration::from_millis(30);
+        let hash_time = Duration::from_millis(30);
         for _ in 0..100 {
-            let turns = turns.clone();
+            let hashing = hashing.clone();
             tokio::spawn(async move {
-                let _turn = turns.wait(address(0)).await;
-                tokio::time::sleep(hashed).await;
+                let _permit = hashing.acquire_permit(address(0)).await;
+                tokio::time::sleep(hash_time).await;
             });
         }
         tokio::task::yield_now().await;
-        assert_eq!(turns.thread.available_permits(), 0);
+        assert_eq!(hashing.thread_permit.available_permits(), 0);
 
         // Some of these addresses may hash to the queue of the flood.
         let mut served = 0;
         for last in 1..=8 {
-            let turn = tokio::time::timeout(3 * hashed, turns.wait(address(last)));
-            served += usize::from(turn.await.is_ok());
+            let permit = tokio::time::timeout(3 * hash_time, hashing.acquire_permit(address(last)));
+            served += usize::from(permit.await.is_ok());
         }
         assert!(served >= 4, "{served}");
     }
 
     /// The expected hash comes from the reference implementation of Argon2id.
     #[test]
-    fn a_password_always_gives_the_same_token() {
-        let token = derive("web", "secret", 7).unwrap();
+    fn token_derived_from_a_password_is_stable() {
+        let token = derive_token("web", "secret", 7).unwrap();
         assert_eq!(
             token.secret(),
             "rkv_web_bagozZ0JL2mpvMMc2sOKizHUahINBYE5SCy6SX4sMbR"

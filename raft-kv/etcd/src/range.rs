@@ -9,55 +9,58 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use raft_kv_api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError,
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, ReadAvailability, RequestError,
     RevisionError, SortBy, VALUE_BYTES_MAX,
 };
-use raft_kv_client::raw::{Readable, read, read_first};
+use raft_kv_client::raw::{Readable, read, read_from_first_endpoint};
 use raft_kv_client::{Client, ReadError};
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use crate::body::{Chunks, HEAD_BYTES, Messages, first_part, frame, put_frame, without_head};
 use crate::error::{
-    COMPACTED, COMPACTED_MEANWHILE, MESSAGE_TOO_LARGE, READ_TOO_LARGE, STREAM_FILTER, STREAM_ORDER,
-    Status,
+    COMPACTED, COMPACTED_DURING_READ, MESSAGE_TOO_LARGE, RANGE_STREAM_FILTER_UNSUPPORTED,
+    RANGE_STREAM_SORT_UNSUPPORTED, READ_TOO_LARGE, Status,
 };
-use crate::keys::{key_value, query, range_response};
-use crate::memory::Reservation;
+use crate::kv_writes::{range_response, to_etcd_key_value, to_query};
+use crate::memory_budgets::Reservation;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
-use crate::unary::{Response, hold};
-use crate::{Call, Replies, range_encoding, spawn_stream};
+use crate::response_body::{
+    GRPC_PREFIX_BYTES, MessageChunks, ResponseMessages, encode_first_part, encode_grpc_message,
+    put_grpc_message, strip_grpc_prefix,
+};
+use crate::unary_calls::{UnaryResponse, attach_reservation};
+use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
 /// The limit on a response that has to be in memory as a whole, in bytes of keys and values.
-pub(crate) const READ_BYTES_MAX: usize = 64 << 20;
+pub(crate) const IN_MEMORY_BYTES_MAX: usize = 64 << 20;
 /// The largest `Range` response in key order that is buffered. Larger ones are sent page by page.
-const WHOLE_BYTES_MAX: usize = 8 << 20;
+const BUFFERED_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
-const PART_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
+const PAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
 /// The most keys in the first message of a `RangeStream` that is served from memory, as in etcd.
-const FIRST_KEYS_MAX: usize = 10;
+const FIRST_MESSAGE_KEYS_MAX: usize = 10;
 /// The bytes of keys and values at which a later message of a `RangeStream` is full.
-const MESSAGE_BYTES: usize = 1 << 20;
+const STREAM_MESSAGE_BYTES: usize = 1 << 20;
 /// How long a stale read waits until this node has applied what its clients have seen.
-const APPLY_MAX: Duration = Duration::from_millis(100);
+const STALE_READ_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long this node may take to read a page, before another node is asked.
-const PART_MAX: Duration = Duration::from_secs(1);
+const LOCAL_PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The consistency of a read, which decides which node serves it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum ReadMode {
     /// This node serves the read once it has applied the leader's commit index. If it lags, the
     /// leader does.
     Linearizable,
     /// This node serves the read if it can, because it may be partitioned from the other nodes.
     Stale,
     /// Only this node serves the read, from its local state.
-    ThisNode,
+    LocalOnly,
 }
 
-impl Source {
-    fn of(request: &RangeRequest) -> Self {
+impl ReadMode {
+    fn for_request(request: &RangeRequest) -> Self {
         if request.serializable {
             Self::Stale
         } else {
@@ -73,7 +76,7 @@ impl Source {
         match self {
             Self::Linearizable => read(&call.client, query, false).await,
             // Box these futures, so that they do not enlarge the future of every read.
-            Self::ThisNode => Box::pin(read_first(&call.client, query, true)).await,
+            Self::LocalOnly => Box::pin(read_from_first_endpoint(&call.client, query, true)).await,
             Self::Stale => Box::pin(Self::read_stale(call, &call.client, query)).await,
         }
     }
@@ -87,21 +90,24 @@ impl Source {
     ) -> Result<(Header, R::Reply), ReadError> {
         // Until this node has caught up, read linearizably: another follower may be behind what
         // this node had served before its restart.
-        if call.readability() != Readability::Readable {
+        if call.readability() != ReadAvailability::Readable {
             tokio::select! {
-                answered = read(&call.client, query.clone(), false) => return answered,
-                Ok(()) = call.until_readable() => {}
+                result = read(&call.client, query.clone(), false) => return result,
+                Ok(()) = call.wait_until_readable() => {}
             }
         }
 
         // The leader may have acknowledged a write that this node applies a moment later. The
         // client expects to read that write.
-        let soon = call.client.until(call.ends.min(Instant::now() + APPLY_MAX));
-        for (client, has_seen) in [(&soon, true), (local, false)] {
-            match read_first(client, query.clone(), has_seen).await {
+        let short_deadline_client = call.client.until(
+            call.effective_deadline
+                .min(Instant::now() + STALE_READ_APPLY_TIMEOUT),
+        );
+        for (client, has_seen) in [(&short_deadline_client, true), (local, false)] {
+            match read_from_first_endpoint(client, query.clone(), has_seen).await {
                 // This node may not know yet what the sender may read.
                 Err(ReadError::Unavailable(_)) => {}
-                answered => return answered,
+                result => return result,
             }
         }
         read(&call.client, query, true).await
@@ -109,47 +115,48 @@ impl Source {
 }
 
 /// Reads the keys of a query in key order, one page (one reply of the store) at a time.
-pub(crate) struct Parts {
+pub(crate) struct RangePages {
     query: Query,
-    source: Source,
+    mode: ReadMode,
     /// The header and the count of the first page. A client can watch the keys from its revision
     /// on.
-    first: Option<(Header, u64)>,
+    first_header_and_count: Option<(Header, u64)>,
     /// Whether to ask this node first for further pages.
-    is_local: bool,
+    prefers_local_node: bool,
     /// The keys that are not read yet.
-    rest: Option<KeyRange>,
-    returned: u64,
+    remaining_keys: Option<KeyRange>,
+    returned_count: u64,
     /// Whether the limit has left out keys.
-    more: bool,
+    has_more: bool,
 }
 
-impl Parts {
-    pub(crate) fn new(query: Query, source: Source) -> Self {
+impl RangePages {
+    pub(crate) fn new(query: Query, mode: ReadMode) -> Self {
         Self {
-            rest: Some(query.keys.clone()),
+            remaining_keys: Some(query.keys.clone()),
             query,
-            source,
-            first: None,
-            is_local: source != Source::ThisNode,
-            returned: 0,
-            more: false,
+            mode,
+            first_header_and_count: None,
+            prefers_local_node: mode != ReadMode::LocalOnly,
+            returned_count: 0,
+            has_more: false,
         }
     }
 
     /// Reads the next page. None after the last page.
-    pub(crate) async fn next(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
-        let Some(keys) = self.rest.take() else {
+    pub(crate) async fn next_page(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
+        let Some(keys) = self.remaining_keys.take() else {
             return Ok(None);
         };
 
-        let left = (self.query.limit != 0).then(|| self.query.limit - self.returned);
+        let remaining_limit =
+            (self.query.limit != 0).then(|| self.query.limit - self.returned_count);
         // The store filters only a limited number of keys, so the front end applies the filters.
-        let is_filtered = self.query.looks_at_all();
+        let is_filtered = self.query.scans_whole_range();
         let reverse = self.query.is_key_order_reversed();
-        let part = Query {
-            limit: match left {
-                Some(left) if !is_filtered => left,
+        let page_query = Query {
+            limit: match remaining_limit {
+                Some(remaining_limit) if !is_filtered => remaining_limit,
                 // A limit of 0 means no limit.
                 _ => 0,
             },
@@ -159,9 +166,9 @@ impl Parts {
             revision: self.query.revision,
             ..Query::new(keys.clone())
         };
-        let QueryReply { mut kvs, more, .. } = self.read(call, part).await?;
+        let QueryReply { mut kvs, more, .. } = self.read_page(call, page_query).await?;
         if more && let Some(last) = kvs.last() {
-            self.rest = Some(keys.after(&last.key, reverse));
+            self.remaining_keys = Some(keys.after(&last.key, reverse));
         }
 
         if is_filtered {
@@ -176,63 +183,64 @@ impl Parts {
             }
         }
 
-        match left {
-            Some(left) if kvs.len() as u64 > left => {
-                kvs.truncate(usize::try_from(left).unwrap_or(usize::MAX));
-                self.rest = None;
-                self.more = true;
+        match remaining_limit {
+            Some(remaining_limit) if kvs.len() as u64 > remaining_limit => {
+                kvs.truncate(usize::try_from(remaining_limit).unwrap_or(usize::MAX));
+                self.remaining_keys = None;
+                self.has_more = true;
             }
             // With a filter, only another matching key shows that there are more.
-            Some(left) if kvs.len() as u64 == left && !is_filtered => {
-                self.more = self.rest.take().is_some();
+            Some(remaining_limit) if kvs.len() as u64 == remaining_limit && !is_filtered => {
+                self.has_more = self.remaining_keys.take().is_some();
             }
             _ => {}
         }
-        self.returned += kvs.len() as u64;
+        self.returned_count += kvs.len() as u64;
         Ok(Some(kvs))
     }
 
-    async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
+    async fn read_page(&mut self, call: &Call, page_query: Query) -> Result<QueryReply, ReadError> {
         // A revision is the same on every node, so the leader need not send further pages.
-        if self.first.is_some() && self.is_local {
-            let client = call.client.timeout(PART_MAX);
-            let mut answer = read_first(&client, part.clone(), false).await;
-            if let Err(ReadError::Revision(RevisionError::Future { .. })) = answer {
-                answer = read_first(&client, part.clone(), true).await;
+        if self.first_header_and_count.is_some() && self.prefers_local_node {
+            let client = call.client.timeout(LOCAL_PAGE_TIMEOUT);
+            let mut result = read_from_first_endpoint(&client, page_query.clone(), false).await;
+            if let Err(ReadError::Revision(RevisionError::Future { .. })) = result {
+                result = read_from_first_endpoint(&client, page_query.clone(), true).await;
             }
-            match answer {
-                Ok((_, found)) => return Ok(found),
+            match result {
+                Ok((_, reply)) => return Ok(reply),
                 // This node is behind, or has a shorter history than the others.
-                Err(_) => self.is_local = false,
+                Err(_) => self.prefers_local_node = false,
             }
         }
 
-        let (header, found) = self.source.read(call, part).await?;
-        self.first.get_or_insert((header, found.count));
+        let (header, reply) = self.mode.read(call, page_query).await?;
+        self.first_header_and_count
+            .get_or_insert((header, reply.count));
         // Pin the revision, because all pages must show the same state.
         if self.query.revision == 0 {
             self.query.revision = header.revision;
         }
-        Ok(found)
+        Ok(reply)
     }
 
     /// Reads the first page. If more pages follow, also acquires a permit for a large read. If it
     /// has to wait for the permit, it drops the page, rewinds, and returns no keys.
-    async fn begin<'a>(
+    async fn first_page<'a>(
         &mut self,
         call: &'a Call,
     ) -> Result<(Vec<KeyValue>, Option<SemaphorePermit<'a>>), Status> {
-        let kvs = self.next(call).await?.unwrap_or_default();
+        let kvs = self.next_page(call).await?.unwrap_or_default();
         if self.is_complete() {
             return Ok((kvs, None));
         }
-        if let Some(turn) = call.try_large_read() {
-            return Ok((kvs, Some(turn)));
+        if let Some(permit) = call.try_acquire_large_read_permit() {
+            return Ok((kvs, Some(permit)));
         }
 
         drop(kvs);
         self.rewind();
-        Ok((Vec::new(), call.large_read().await))
+        Ok((Vec::new(), call.acquire_large_read_permit().await))
     }
 
     /// Returns the revision of all pages. Valid after the first page is read.
@@ -241,143 +249,155 @@ impl Parts {
     }
 
     fn is_complete(&self) -> bool {
-        self.rest.is_none()
+        self.remaining_keys.is_none()
     }
 
     /// Restarts at the first page, at the same revision.
     fn rewind(&mut self) {
-        self.rest = Some(self.query.keys.clone());
-        self.returned = 0;
-        self.more = false;
+        self.remaining_keys = Some(self.query.keys.clone());
+        self.returned_count = 0;
+        self.has_more = false;
     }
 
     /// Builds the reply from these keys, after all pages are read.
-    pub(crate) fn answer(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
-        let (header, count) = self.first.unwrap_or_default();
-        let more = self.more;
+    pub(crate) fn reply_with(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
+        let (header, count) = self.first_header_and_count.unwrap_or_default();
+        let more = self.has_more;
         (header, QueryReply { kvs, count, more })
     }
 }
 
 /// The response to `Range` or `RangeStream`.
-pub(crate) enum Found {
-    Whole(RangeResponse),
+pub(crate) enum RangeResult {
+    Buffered(RangeResponse),
     /// All messages of a `RangeStream`.
-    Several(Vec<RangeStreamResponse>),
+    BufferedStream(Vec<RangeStreamResponse>),
     /// A response whose pages are read while it is sent.
-    InParts(Messages),
+    Paged(ResponseMessages),
 }
 
-impl Response for Found {
-    fn bytes(&self) -> usize {
+impl UnaryResponse for RangeResult {
+    fn encoded_bytes(&self) -> usize {
         match self {
-            Self::Whole(message) => message.bytes(),
-            Self::Several(messages) => messages.iter().map(Response::bytes).sum(),
-            Self::InParts(messages) => messages.bytes(),
+            Self::Buffered(message) => message.encoded_bytes(),
+            Self::BufferedStream(messages) => {
+                messages.iter().map(UnaryResponse::encoded_bytes).sum()
+            }
+            Self::Paged(messages) => messages.encoded_bytes(),
         }
     }
 
-    fn encode(self, bytes: usize, memory: Option<Reservation>) -> Messages {
+    fn encode(self, bytes: usize, memory: Option<Reservation>) -> ResponseMessages {
         let messages = match self {
-            Self::Whole(message) => {
-                let message = range_encoding::frame(message, bytes);
-                return Messages::One(hold(memory, message));
+            Self::Buffered(message) => {
+                let message = range_encoding::encode_range_response(message, bytes);
+                return ResponseMessages::One(attach_reservation(memory, message));
             }
-            Self::InParts(messages) => return messages,
-            Self::Several(messages) => messages,
+            Self::Paged(messages) => return messages,
+            Self::BufferedStream(messages) => messages,
         };
 
         // The messages share one buffer, which holds the memory until the last one is sent.
-        let mut all = Vec::with_capacity(bytes + messages.len() * HEAD_BYTES);
+        let mut buffer = Vec::with_capacity(bytes + messages.len() * GRPC_PREFIX_BYTES);
         for message in &messages {
-            put_frame(&mut all, message, message.encoded_len());
+            put_grpc_message(&mut buffer, message, message.encoded_len());
         }
-        let mut all = hold(memory, all.into());
+        let mut buffer = attach_reservation(memory, buffer.into());
 
         let (sender, encoded) = mpsc::channel(messages.len());
         for message in &messages {
-            let message = all.split_to(HEAD_BYTES + message.encoded_len());
+            let message = buffer.split_to(GRPC_PREFIX_BYTES + message.encoded_len());
             // The channel has capacity for all messages.
-            let _ = sender.try_send(Ok(Chunks::One(message)));
+            let _ = sender.try_send(Ok(MessageChunks::One(message)));
         }
-        Messages::Stream(encoded)
+        ResponseMessages::Stream(encoded)
     }
 }
 
 /// Serves `Range`.
-pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Found, Status> {
-    let call = call.unhurried();
-    let source = Source::of(&request);
-    let query = query(request)?;
-    if !matches!(query.keys, KeyRange::Key(_)) || query.looks_at_all() {
-        return Box::pin(list(call, query, source)).await;
+pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<RangeResult, Status> {
+    let call = call.without_default_timeout();
+    let mode = ReadMode::for_request(&request);
+    let query = to_query(request)?;
+    if !matches!(query.keys, KeyRange::Key(_)) || query.scans_whole_range() {
+        return Box::pin(read_range(call, query, mode)).await;
     }
 
     // One key always fits into one reply of the store.
-    let answer = source.read(&call, query).await?;
-    Ok(whole(&call, answer))
+    let result = mode.read(&call, query).await?;
+    Ok(buffered_result(&call, result))
 }
 
-async fn list(call: Call, query: Query, source: Source) -> Result<Found, Status> {
-    let answer = match query.sort_by {
-        SortBy::Key => by_store(&call, &query, source).await?,
-        _ => Some(read_all(&call, &query, source).await?),
+async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeResult, Status> {
+    let result = match query.sort_by {
+        SortBy::Key => try_sort_and_filter_in_store(&call, &query, mode).await?,
+        _ => Some(read_all(&call, &query, mode).await?),
     };
 
-    match answer {
-        Some(answer) => Ok(whole(&call, answer)),
+    match result {
+        Some(result) => Ok(buffered_result(&call, result)),
         None => {
-            let is_now = query.revision == 0;
-            let answer = in_key_order(call, Parts::new(query, source)).await;
-            answer.map_err(|error| interrupted(error, is_now))
+            let reads_latest = query.revision == 0;
+            let result = read_in_key_order(call, RangePages::new(query, mode)).await;
+            result.map_err(|error| make_compaction_retryable(error, reads_latest))
         }
     }
 }
 
-async fn in_key_order(call: Call, mut parts: Parts) -> Result<Found, Status> {
-    let (mut kvs, turn) = parts.begin(&call).await?;
-    if parts.is_complete() {
-        return Ok(whole(&call, parts.answer(kvs)));
+async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeResult, Status> {
+    let (mut kvs, permit) = pages.first_page(&call).await?;
+    if pages.is_complete() {
+        return Ok(buffered_result(&call, pages.reply_with(kvs)));
     }
 
-    let mut bytes = only_keys(kvs.clone()).encoded_len();
-    while bytes <= WHOLE_BYTES_MAX
-        && let Some(part) = parts.next(&call).await?
+    let mut bytes = response_without_header(kvs.clone()).encoded_len();
+    while bytes <= BUFFERED_RESPONSE_BYTES_MAX
+        && let Some(page) = pages.next_page(&call).await?
     {
-        bytes += only_keys(part.clone()).encoded_len();
-        kvs.extend(part);
+        bytes += response_without_header(page.clone()).encoded_len();
+        kvs.extend(page);
     }
 
-    if bytes <= WHOLE_BYTES_MAX {
-        return Ok(whole(&call, parts.answer(kvs)));
+    if bytes <= BUFFERED_RESPONSE_BYTES_MAX {
+        return Ok(buffered_result(&call, pages.reply_with(kvs)));
     }
-    drop((kvs, turn));
+    drop((kvs, permit));
 
     // Take a permit for each page, so that shorter lists do not wait for the end of this one.
     loop {
-        let _turn = call.large_read().await;
-        let Some(part) = parts.next(&call).await? else {
+        let _permit = call.acquire_large_read_permit().await;
+        let Some(page) = pages.next_page(&call).await? else {
             break;
         };
-        bytes += only_keys(part).encoded_len();
+        bytes += response_without_header(page).encoded_len();
         // gRPC cannot send more than 4 GiB, so reading the rest would only delay the error.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
 
-    let answer = response(&call, parts.answer(Vec::new()));
+    let result = response_with_header(&call, pages.reply_with(Vec::new()));
     // Protobuf merges the fields of messages that follow each other.
-    let first = first_part(&answer, bytes).ok_or(MESSAGE_TOO_LARGE)?;
-    let memory = call.replies();
+    let first = encode_first_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
+    let memory = call.reply_memory();
     let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
-        send_parts(&call, &mut parts, &replies, only_keys, without_head).await
+        send_pages(
+            &call,
+            &mut pages,
+            &replies,
+            response_without_header,
+            strip_grpc_prefix,
+        )
+        .await
     });
-    Ok(Found::InParts(Messages::Parts { first, rest }))
+    Ok(RangeResult::Paged(ResponseMessages::OneInParts {
+        first,
+        rest,
+    }))
 }
 
 /// Serves `RangeStream`. Only the last message has the header and the count.
-pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Found, Status> {
-    let call = call.unhurried();
-    let source = Source::of(&request);
+pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<RangeResult, Status> {
+    let call = call.without_default_timeout();
+    let mode = ReadMode::for_request(&request);
     let is_in_default_order = matches!(
         (request.sort_order(), request.sort_target()),
         (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key)
@@ -388,53 +408,59 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Fo
         request.min_mod_revision,
         request.max_mod_revision,
     ];
-    let query = query(request)?;
+    let query = to_query(request)?;
 
     // As in etcd, reject sorting and filters. etcd's clients then fall back to `Range`.
     if !is_in_default_order {
-        return Err(STREAM_ORDER);
+        return Err(RANGE_STREAM_SORT_UNSUPPORTED);
     }
     if bounds != [0; 4] {
-        return Err(STREAM_FILTER);
+        return Err(RANGE_STREAM_FILTER_UNSUPPORTED);
     }
 
     // A field to sort by is allowed without an order, and then means ascending.
     if query.sort_by != SortBy::Key {
-        return Ok(in_messages(&call, read_all(&call, &query, source).await?));
+        return Ok(split_into_stream_messages(
+            &call,
+            read_all(&call, &query, mode).await?,
+        ));
     }
 
-    let mut parts = Parts::new(query, source);
-    let kvs = parts.next(&call).await?.unwrap_or_default();
-    if parts.is_complete() {
-        return Ok(in_messages(&call, parts.answer(kvs)));
+    let mut pages = RangePages::new(query, mode);
+    let kvs = pages.next_page(&call).await?.unwrap_or_default();
+    if pages.is_complete() {
+        return Ok(split_into_stream_messages(&call, pages.reply_with(kvs)));
     }
 
-    let memory = call.replies();
+    let memory = call.reply_memory();
     let messages = spawn_stream(call, memory, 1, move |call, replies| async move {
-        let part = |kvs| stream_message(only_keys(kvs));
-        send_parts(&call, &mut parts, &replies, part, |encoded| encoded).await?;
-        let last = response(&call, parts.answer(Vec::new()));
+        let page_message = |kvs| stream_message(response_without_header(kvs));
+        send_pages(&call, &mut pages, &replies, page_message, |encoded| encoded).await?;
+        let last = response_with_header(&call, pages.reply_with(Vec::new()));
         replies.send(&stream_message(last)).await;
         Ok(())
     });
-    Ok(Found::InParts(Messages::Stream(messages)))
+    Ok(RangeResult::Paged(ResponseMessages::Stream(messages)))
 }
 
 /// Splits a reply that is in memory into the messages of a `RangeStream`.
-fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Found {
+fn split_into_stream_messages(
+    call: &Call,
+    (header, mut reply): (Header, QueryReply),
+) -> RangeResult {
     let mut responses = Vec::new();
     let mut bytes = 0;
-    for kv in std::mem::take(&mut found.kvs) {
-        let is_first_full = responses.is_empty() && found.kvs.len() == FIRST_KEYS_MAX;
-        if is_first_full || bytes >= MESSAGE_BYTES {
-            responses.push(only_keys(std::mem::take(&mut found.kvs)));
+    for kv in std::mem::take(&mut reply.kvs) {
+        let is_first_full = responses.is_empty() && reply.kvs.len() == FIRST_MESSAGE_KEYS_MAX;
+        if is_first_full || bytes >= STREAM_MESSAGE_BYTES {
+            responses.push(response_without_header(std::mem::take(&mut reply.kvs)));
             bytes = 0;
         }
         bytes += kv.key.len() + kv.value.len();
-        found.kvs.push(kv);
+        reply.kvs.push(kv);
     }
-    responses.push(response(call, (header, found)));
-    Found::Several(responses.into_iter().map(stream_message).collect())
+    responses.push(response_with_header(call, (header, reply)));
+    RangeResult::BufferedStream(responses.into_iter().map(stream_message).collect())
 }
 
 fn stream_message(response: RangeResponse) -> RangeStreamResponse {
@@ -444,24 +470,24 @@ fn stream_message(response: RangeResponse) -> RangeStreamResponse {
 }
 
 /// Reads and sends all pages from the first one on, as fast as the client receives them.
-async fn send_parts<M: Message>(
+async fn send_pages<M: Message>(
     call: &Call,
-    parts: &mut Parts,
-    replies: &Replies,
+    pages: &mut RangePages,
+    replies: &ResponseSender,
     message: impl Fn(Vec<KeyValue>) -> M,
     chunk: fn(Bytes) -> Bytes,
 ) -> Result<(), Status> {
-    parts.rewind();
+    pages.rewind();
     loop {
         // Reserve before taking the permit, because only clients that read can free this memory.
-        let memory = replies.memory.reserve(PART_BYTES_MAX).await;
-        let turn = call.large_read().await;
-        let Some(kvs) = parts.next(call).await? else {
+        let memory = replies.memory.reserve(PAGE_BYTES_MAX).await;
+        let permit = call.acquire_large_read_permit().await;
+        let Some(kvs) = pages.next_page(call).await? else {
             return Ok(());
         };
-        drop(turn);
+        drop(permit);
 
-        let encoded = memory.hold(frame(&message(kvs)));
+        let encoded = memory.attach_to(encode_grpc_message(&message(kvs)));
         replies.send_encoded(chunk(encoded)).await;
     }
 }
@@ -470,10 +496,10 @@ async fn send_parts<M: Message>(
 pub(crate) async fn read_all(
     call: &Call,
     query: &Query,
-    source: Source,
+    mode: ReadMode,
 ) -> Result<(Header, QueryReply), Status> {
-    if let Some(answer) = by_store(call, query, source).await? {
-        return Ok(answer);
+    if let Some(result) = try_sort_and_filter_in_store(call, query, mode).await? {
+        return Ok(result);
     }
 
     let sorts = query.sort_by != SortBy::Key && !query.count_only;
@@ -484,71 +510,71 @@ pub(crate) async fn read_all(
         ..query.clone()
     };
 
-    let mut parts = Parts::new(unsorted, source);
-    let failed = |error| interrupted(error, query.revision == 0);
-    let (mut kvs, _turn) = parts.begin(call).await.map_err(failed)?;
-    let mut bytes = size(&kvs);
-    while let Some(part) = parts.next(call).await.map_err(failed)? {
-        bytes += size(&part);
-        if bytes > READ_BYTES_MAX {
+    let mut pages = RangePages::new(unsorted, mode);
+    let map_error = |error| make_compaction_retryable(error, query.revision == 0);
+    let (mut kvs, _permit) = pages.first_page(call).await.map_err(map_error)?;
+    let mut bytes = key_value_bytes(&kvs);
+    while let Some(page) = pages.next_page(call).await.map_err(map_error)? {
+        bytes += key_value_bytes(&page);
+        if bytes > IN_MEMORY_BYTES_MAX {
             return Err(READ_TOO_LARGE);
         }
-        kvs.extend(part);
+        kvs.extend(page);
     }
 
-    let (header, mut found) = parts.answer(kvs);
+    let (header, mut reply) = pages.reply_with(kvs);
     if sorts {
-        query.sort_and_limit(&mut found);
+        query.sort_and_limit(&mut reply);
     }
-    Ok((header, found))
+    Ok((header, reply))
 }
 
 /// Lets the store sort and filter. None if the query does neither, if its result exceeds one reply,
 /// or if the store would have to visit too many keys.
-async fn by_store(
+async fn try_sort_and_filter_in_store(
     call: &Call,
     query: &Query,
-    source: Source,
+    mode: ReadMode,
 ) -> Result<Option<(Header, QueryReply)>, Status> {
-    if !query.looks_at_all() {
+    if !query.scans_whole_range() {
         return Ok(None);
     }
 
-    match source.read(call, query.clone()).await {
-        Ok((header, found)) if !found.more || found.kvs.len() as u64 == query.limit => {
-            Ok(Some((header, found)))
+    match mode.read(call, query.clone()).await {
+        Ok((header, reply)) if !reply.more || reply.kvs.len() as u64 == query.limit => {
+            Ok(Some((header, reply)))
         }
-        Ok(_) | Err(ReadError::Refused(RequestError::Invalid(_))) => Ok(None),
+        Ok(_) | Err(ReadError::Rejected(RequestError::Invalid(_))) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Makes the error "compacted" retryable if a compaction has overtaken a read of the latest
 /// revision. etcd's clients do not expect "compacted" for such a read.
-pub(crate) fn interrupted(error: Status, is_now: bool) -> Status {
-    if is_now && error == COMPACTED {
-        COMPACTED_MEANWHILE
+pub(crate) fn make_compaction_retryable(error: Status, reads_latest: bool) -> Status {
+    if reads_latest && error == COMPACTED {
+        COMPACTED_DURING_READ
     } else {
         error
     }
 }
 
 /// Returns the total size of the keys and values, in bytes.
-pub(crate) fn size(kvs: &[KeyValue]) -> usize {
+pub(crate) fn key_value_bytes(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
-fn whole(call: &Call, answer: (Header, QueryReply)) -> Found {
-    Found::Whole(response(call, answer))
+fn buffered_result(call: &Call, result: (Header, QueryReply)) -> RangeResult {
+    RangeResult::Buffered(response_with_header(call, result))
 }
 
-fn response(call: &Call, (header, found): (Header, QueryReply)) -> RangeResponse {
-    range_response(call.header(&header, header.revision), found)
+fn response_with_header(call: &Call, (header, reply): (Header, QueryReply)) -> RangeResponse {
+    range_response(call.response_header(&header, header.revision), reply)
 }
 
-fn only_keys(kvs: Vec<KeyValue>) -> RangeResponse {
+fn response_without_header(kvs: Vec<KeyValue>) -> RangeResponse {
     RangeResponse {
-        kvs: kvs.into_iter().map(key_value).collect(),
+        kvs: kvs.into_iter().map(to_etcd_key_value).collect(),
         ..RangeResponse::default()
     }
 }

@@ -5,18 +5,18 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::WireType;
 
-use crate::body::{HEAD_BYTES, put_frame};
 use crate::proto::etcdserverpb::{KeyValue, RangeResponse};
+use crate::response_body::{GRPC_PREFIX_BYTES, put_grpc_message};
 
 /// The field number of `RangeResponse::kvs` in etcd's protobuf definition.
 const KVS_FIELD: u8 = 2;
 
 /// Encodes a `RangeResponse` for gRPC. `length` must be its encoded length.
-pub(crate) fn frame(mut response: RangeResponse, length: usize) -> Bytes {
+pub(crate) fn encode_range_response(mut response: RangeResponse, length: usize) -> Bytes {
     // Protobuf allows fields in any order, so the key-values go last.
     let kvs = std::mem::take(&mut response.kvs);
-    let mut out = Vec::with_capacity(HEAD_BYTES + length);
-    put_frame(&mut out, &response, length);
+    let mut out = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
+    put_grpc_message(&mut out, &response, length);
 
     for kv in &kvs {
         put_field(
@@ -29,7 +29,7 @@ pub(crate) fn frame(mut response: RangeResponse, length: usize) -> Bytes {
     }
     assert_eq!(
         out.len(),
-        HEAD_BYTES + length,
+        GRPC_PREFIX_BYTES + length,
         "the length in the gRPC prefix differs from the encoded length"
     );
     out.into()
@@ -75,7 +75,7 @@ mod tests {
     use crate::proto::etcdserverpb::ResponseHeader;
 
     #[test]
-    fn prost_decodes_the_same_response() {
+    fn hand_encoded_range_response_decodes_with_prost() {
         let kv = |(number, bytes): (i64, usize)| KeyValue {
             key: vec![b'k'; bytes / 2].into(),
             create_revision: number,
@@ -92,9 +92,9 @@ mod tests {
             count: 9,
         };
 
-        let encoded = frame(response.clone(), response.encoded_len());
+        let encoded = encode_range_response(response.clone(), response.encoded_len());
 
-        let decoded = RangeResponse::decode(encoded.slice(HEAD_BYTES..));
+        let decoded = RangeResponse::decode(encoded.slice(GRPC_PREFIX_BYTES..));
         assert_eq!(decoded, Ok(response));
     }
 }

@@ -8,17 +8,19 @@ use futures_util::future::join_all;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raft_kv_api::{
     CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply,
-    RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
+    RangeSet, Rejection, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
 };
 use raft_kv_client::raw::{NO_KEYS, write};
-use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_client::{WriteError, WriteRejection};
 
 use crate::Call;
 use crate::error::{
     APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
-    TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED,
+    TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED_REPLY,
 };
-use crate::keys::{delete_command, key_range, key_value, put_command, query, range_response};
+use crate::kv_writes::{
+    delete_command, put_command, range_response, to_etcd_key_value, to_key_range, to_query,
+};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -26,27 +28,29 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use crate::range::{READ_BYTES_MAX, Source, interrupted, read_all, size};
+use crate::range::{
+    IN_MEMORY_BYTES_MAX, ReadMode, key_value_bytes, make_compaction_retryable, read_all,
+};
 
 /// The most comparisons of a transaction, and the most steps in each of its branches.
 const OPERATIONS_MAX: usize = 128;
 /// The deepest nesting of transactions that the store accepts. etcd has no such limit.
-const DEPTH_MAX: usize = 8;
+const NESTING_DEPTH_MAX: usize = 8;
 /// The most comparisons and steps in a transaction and all nested ones.
-const PARTS_MAX: usize = 4096;
+const TOTAL_OPERATIONS_MAX: usize = 4096;
 
 /// Limits the number of comparisons and steps in a transaction before it is decoded. An empty one
 /// takes 2 bytes on the wire, and 128 bytes when it is decoded.
-pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
+pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
     let mut transactions = vec![transaction];
-    let mut parts = 0;
+    let mut operation_count = 0;
     while let Some(mut transaction) = transactions.pop() {
-        while let Some((_, mut part)) = next_field(&mut transaction) {
-            parts += 1;
-            if parts > PARTS_MAX {
+        while let Some((_, mut operation)) = next_field(&mut transaction) {
+            operation_count += 1;
+            if operation_count > TOTAL_OPERATIONS_MAX {
                 return Err(TOO_MANY_OPERATIONS);
             }
-            while let Some((field, nested)) = next_field(&mut part) {
+            while let Some((field, nested)) = next_field(&mut operation) {
                 // Field 4 of a step is `request_txn`. In a comparison, field 4 is a number.
                 if field == 4 {
                     transactions.push(nested);
@@ -60,11 +64,11 @@ pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
 /// Consumes the first field of a protobuf message. Returns its number and, if it is
 /// length-delimited, its bytes. None at the end, or if the field is malformed.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
-    let (field, kind) = decode_key(message).ok()?;
-    let length = match kind {
+    let (field, wire_type) = decode_key(message).ok()?;
+    let length = match wire_type {
         WireType::LengthDelimited => decode_varint(message).ok()?,
         _ => {
-            skip_field(kind, field, message, DecodeContext::default()).ok()?;
+            skip_field(wire_type, field, message, DecodeContext::default()).ok()?;
             0
         }
     };
@@ -103,41 +107,44 @@ fn requested_steps(request: &TxnRequest) -> impl Iterator<Item = &Option<Request
 }
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let source = if is_serializable(&request) {
-        Source::Stale
+    let mode = if is_serializable(&request) {
+        ReadMode::Stale
     } else {
-        Source::Linearizable
+        ReadMode::Linearizable
     };
-    let transaction = translate(request, OPERATIONS_MAX, 1)?;
-    Writes::of(&transaction)?;
+    let transaction = to_store_transaction(request, OPERATIONS_MAX, 1)?;
+    WriteSet::of_transaction(&transaction)?;
 
     // Within a transaction, the store can only read the newest state.
-    if let Some(revisions) = old_revisions(&transaction) {
+    if let Some(revisions) = read_revision_bounds(&transaction) {
         // Check the revisions first: a transaction that reads a compacted or future revision must
         // change nothing.
-        let exists = |revision| {
-            let nothing = Query {
+        let check_revision = |revision| {
+            let empty_query = Query {
                 revision,
                 ..Query::new(NO_KEYS)
             };
-            source.read(&call, nothing)
+            mode.read(&call, empty_query)
         };
-        for found in join_all(revisions.into_iter().map(exists)).await {
-            found?;
+        for read_result in join_all(revisions.into_iter().map(check_revision)).await {
+            read_result?;
         }
-        let reads_all = reads_come_first(&transaction, &mut Writes::default());
-        return Box::pin(txn_then_read(&call, transaction, source, reads_all)).await;
+        let defers_all_reads = reads_precede_writes(&transaction, &mut WriteSet::default());
+        return Box::pin(txn_then_read(&call, transaction, mode, defers_all_reads)).await;
     }
 
-    match execute(&call, transaction.clone(), source).await? {
-        Ok((header, reply)) => Ok(response(call.header(&header, reply.revision), reply)),
+    match execute(&call, transaction.clone(), mode).await? {
+        Ok((header, reply)) => Ok(txn_response(
+            call.response_header(&header, reply.revision),
+            reply,
+        )),
         // The store has changed nothing, because the reads exceed its limits on a reply.
-        Err(Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge)
-            if reads_come_first(&transaction, &mut Writes::default()) =>
+        Err(Rejection::ReplyTooLarge | Rejection::TooManyKeys | Rejection::ValuesTooLarge)
+            if reads_precede_writes(&transaction, &mut WriteSet::default()) =>
         {
-            Box::pin(txn_then_read(&call, transaction, source, true)).await
+            Box::pin(txn_then_read(&call, transaction, mode, true)).await
         }
-        Err(refusal) => Err(refusal.into()),
+        Err(rejection) => Err(rejection.into()),
     }
 }
 
@@ -146,18 +153,18 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
 async fn execute(
     call: &Call,
     transaction: Transaction,
-    source: Source,
-) -> Result<Result<(Header, TransactionReply), Refusal>, Status> {
+    mode: ReadMode,
+) -> Result<Result<(Header, TransactionReply), Rejection>, Status> {
     if transaction.is_read_only() {
         transaction.validate_read()?;
-        let (header, reply) = source.read(call, transaction).await?;
+        let (header, reply) = mode.read(call, transaction).await?;
         return Ok(reply.map(|reply| (header, reply)));
     }
 
     match write(&call.client, Operation::Transaction(transaction)).await {
         Ok((header, CommandReply::Transaction(reply))) => Ok(Ok((header, reply))),
-        Ok(_) => Err(UNEXPECTED),
-        Err(WriteError::Refused(WriteRefusal::Store(refusal))) => Ok(Err(refusal)),
+        Ok(_) => Err(UNEXPECTED_REPLY),
+        Err(WriteError::Rejected(WriteRejection::Store(rejection))) => Ok(Err(rejection)),
         Err(error) => Err(error.into()),
     }
 }
@@ -167,17 +174,17 @@ async fn execute(
 async fn txn_then_read(
     call: &Call,
     transaction: Transaction,
-    source: Source,
-    reads_all: bool,
+    mode: ReadMode,
+    defers_all_reads: bool,
 ) -> Result<TxnResponse, Status> {
-    let comes_later = |query: &Query| reads_all || query.revision != 0;
+    let is_deferred = |query: &Query| defers_all_reads || query.revision != 0;
     let mut without_reads = transaction.clone();
-    count_only(&mut without_reads, &comes_later);
-    let (header, mut reply) = execute(call, without_reads, source).await??;
+    replace_reads_with_counts(&mut without_reads, &is_deferred);
+    let (header, mut reply) = execute(call, without_reads, mode).await??;
 
     let has_changed = has_changes(&reply.steps);
     // Without a change, the transaction has no revision of its own.
-    let before = reply.revision - u64::from(has_changed);
+    let revision_before = reply.revision - u64::from(has_changed);
 
     let mut reads = Vec::new();
     collect_reads(&transaction, reply.succeeded, &mut reply.steps, &mut reads);
@@ -187,40 +194,47 @@ async fn txn_then_read(
         READ_TOO_LARGE
     };
 
-    let replies = call.replies();
+    let replies = call.reply_memory();
     let mut memory = Vec::new();
     let mut bytes = 0;
-    for (query, found) in reads.into_iter().filter(|(query, _)| comes_later(query)) {
-        let is_now = query.revision == 0;
+    for (query, read_result) in reads.into_iter().filter(|(query, _)| is_deferred(query)) {
+        let reads_latest = query.revision == 0;
         let query = Query {
-            revision: if is_now { before } else { query.revision },
+            revision: if reads_latest {
+                revision_before
+            } else {
+                query.revision
+            },
             ..query.clone()
         };
-        *found = match read_all(call, &query, source).await {
-            Ok((_, found)) => found,
+        *read_result = match read_all(call, &query, mode).await {
+            Ok((_, read_result)) => read_result,
             // The writes were applied, and the client must know that.
             Err(_) if has_changed => return Err(too_large),
-            Err(error) => return Err(interrupted(error, is_now)),
+            Err(error) => return Err(make_compaction_retryable(error, reads_latest)),
         };
 
-        bytes += size(&found.kvs);
-        if bytes > READ_BYTES_MAX {
+        bytes += key_value_bytes(&read_result.kvs);
+        if bytes > IN_MEMORY_BYTES_MAX {
             return Err(too_large);
         }
 
         // These keys stay in memory during the next read, so they need a reservation.
-        match replies.try_reserve(size(&found.kvs)) {
+        match replies.try_reserve(key_value_bytes(&read_result.kvs)) {
             Some(reserved) => memory.push(reserved),
             None if has_changed => return Err(too_large),
             None => return Err(TOO_MANY_REQUESTS),
         }
     }
-    Ok(response(call.header(&header, reply.revision), reply))
+    Ok(txn_response(
+        call.response_header(&header, reply.revision),
+        reply,
+    ))
 }
 
 /// Validates a `TxnRequest`, and converts it to the store's transaction. Nested transactions share
 /// the limit on operations.
-fn translate(
+fn to_store_transaction(
     request: TxnRequest,
     operations_max: usize,
     depth: usize,
@@ -235,7 +249,7 @@ fn translate(
     let Some(operations_left) = operations_max.checked_sub(longest) else {
         return Err(TOO_MANY_OPERATIONS);
     };
-    if depth > DEPTH_MAX {
+    if depth > NESTING_DEPTH_MAX {
         return Err(TOO_MANY_OPERATIONS);
     }
 
@@ -247,11 +261,11 @@ fn translate(
     let steps = |steps: Vec<RequestOp>| -> Result<Vec<Step>, Status> {
         let step = |step: RequestOp| {
             Ok(match step.request.ok_or(KEY_NOT_FOUND)? {
-                Request::RequestRange(request) => Step::Get(query(request)?),
+                Request::RequestRange(request) => Step::Get(to_query(request)?),
                 Request::RequestPut(request) => Step::Put(put_command(request)?),
                 Request::RequestDeleteRange(request) => Step::Delete(delete_command(request)?),
                 Request::RequestTxn(request) => {
-                    Step::Transaction(translate(request, operations_left, depth + 1)?)
+                    Step::Transaction(to_store_transaction(request, operations_left, depth + 1)?)
                 }
             })
         };
@@ -266,13 +280,13 @@ fn translate(
 }
 
 fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(), Status> {
-    let keys = key_range(compare.key, compare.range_end)?;
+    let keys = to_key_range(compare.key, compare.range_end)?;
     let relation = match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => Relation::Equal,
         Ok(CompareResult::Greater) => Relation::Greater,
         Ok(CompareResult::Less) => Relation::Less,
         Ok(CompareResult::NotEqual) => Relation::NotEqual,
-        Err(error) => return Err(Status::invalid(error)),
+        Err(error) => return Err(Status::invalid_argument(error)),
     };
 
     // An operand for another field than the target counts as a missing one: 0, or an empty value.
@@ -321,7 +335,7 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
             }
             Some(Condition::new(keys.clone(), relation, Field::Value(value)))
         }
-        (Err(error), _) => return Err(Status::invalid(error)),
+        (Err(error), _) => return Err(Status::invalid_argument(error)),
     };
     conditions.extend(condition);
     Ok(())
@@ -329,31 +343,31 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
 
 /// The keys that a transaction writes, whichever branches are executed.
 #[derive(Clone, Default)]
-struct Writes {
+struct WriteSet {
     puts: BTreeSet<Bytes>,
     deleted: RangeSet,
 }
 
-impl Writes {
+impl WriteSet {
     /// Collects the writes of both branches.
     ///
     /// # Errors
     /// If a branch puts a key twice, or puts and deletes it. The two branches of one transaction
     /// may write the same keys.
-    fn of(transaction: &Transaction) -> Result<Self, Status> {
+    fn of_transaction(transaction: &Transaction) -> Result<Self, Status> {
         let mut all = Self::of_branch(&transaction.then)?;
-        all.add(Self::of_branch(&transaction.otherwise)?);
+        all.merge(Self::of_branch(&transaction.otherwise)?);
         Ok(all)
     }
 
     fn of_branch(steps: &[Step]) -> Result<Self, Status> {
         let mut all = Self::default();
         for step in steps {
-            let own = match step {
+            let step_writes = match step {
                 Step::Put(put) => {
-                    let mut own = Self::default();
-                    own.puts.insert(put.key.clone());
-                    own
+                    let mut step_writes = Self::default();
+                    step_writes.puts.insert(put.key.clone());
+                    step_writes
                 }
                 // A delete without an upper bound may come before a put, as in etcd. After a put,
                 // the store would change nothing, and the revision before the transaction would be
@@ -361,27 +375,27 @@ impl Writes {
                 Step::Delete(Delete {
                     keys: keys @ KeyRange::Range(_, None),
                     ..
-                }) if !all.puts_in(keys) => continue,
+                }) if !all.has_put_in(keys) => continue,
                 Step::Delete(delete) => {
-                    let mut own = Self::default();
-                    own.deleted.add(&delete.keys);
-                    own
+                    let mut step_writes = Self::default();
+                    step_writes.deleted.add(&delete.keys);
+                    step_writes
                 }
-                Step::Transaction(nested) => Self::of(nested)?,
+                Step::Transaction(nested) => Self::of_transaction(nested)?,
                 Step::Get(_) => continue,
             };
 
             let is_put_again = |key: &Bytes| all.puts.contains(key) || all.deleted.contains(key);
-            let is_deleted_again = own.deleted.iter().any(|keys| all.puts_in(&keys));
-            if is_deleted_again || own.puts.iter().any(is_put_again) {
+            let is_deleted_again = step_writes.deleted.iter().any(|keys| all.has_put_in(&keys));
+            if is_deleted_again || step_writes.puts.iter().any(is_put_again) {
                 return Err(DUPLICATE_KEY);
             }
-            all.add(own);
+            all.merge(step_writes);
         }
         Ok(all)
     }
 
-    fn puts_in(&self, keys: &KeyRange) -> bool {
+    fn has_put_in(&self, keys: &KeyRange) -> bool {
         let Some((from, to)) = keys.bounds() else {
             return false;
         };
@@ -393,11 +407,11 @@ impl Writes {
     }
 
     /// Whether a range may contain a key that is written.
-    fn touches(&self, keys: &KeyRange) -> bool {
-        self.deleted.overlaps(keys) || self.puts_in(keys)
+    fn overlaps(&self, keys: &KeyRange) -> bool {
+        self.deleted.overlaps(keys) || self.has_put_in(keys)
     }
 
-    fn add(&mut self, mut other: Self) {
+    fn merge(&mut self, mut other: Self) {
         self.puts.append(&mut other.puts);
         for keys in other.deleted.iter() {
             self.deleted.add(&keys);
@@ -405,16 +419,16 @@ impl Writes {
     }
 }
 
-fn steps(transaction: &Transaction) -> impl Iterator<Item = &Step> {
+fn steps_of_both_branches(transaction: &Transaction) -> impl Iterator<Item = &Step> {
     transaction.then.iter().chain(&transaction.otherwise)
 }
 
 /// Returns the lowest and the highest revision that the reads request. None if all of them read the
 /// latest revision.
-fn old_revisions(transaction: &Transaction) -> Option<[Revision; 2]> {
-    let of_steps = steps(transaction).filter_map(|step| match step {
+fn read_revision_bounds(transaction: &Transaction) -> Option<[Revision; 2]> {
+    let of_steps = steps_of_both_branches(transaction).filter_map(|step| match step {
         Step::Get(query) if query.revision != 0 => Some([query.revision; 2]),
-        Step::Transaction(nested) => old_revisions(nested),
+        Step::Transaction(nested) => read_revision_bounds(nested),
         _ => None,
     });
     of_steps.reduce(|[a, b], [c, d]| [a.min(c), b.max(d)])
@@ -422,36 +436,36 @@ fn old_revisions(transaction: &Transaction) -> Option<[Revision; 2]> {
 
 /// Whether each read precedes all writes to its range. Then the reads can be done at the revision
 /// before the transaction.
-fn reads_come_first(transaction: &Transaction, earlier: &mut Writes) -> bool {
-    let come_first = |steps: &[Step], earlier: &mut Writes| {
+fn reads_precede_writes(transaction: &Transaction, earlier_writes: &mut WriteSet) -> bool {
+    let come_first = |steps: &[Step], earlier_writes: &mut WriteSet| {
         steps.iter().all(|step| match step {
-            Step::Get(query) => query.revision != 0 || !earlier.touches(&query.keys),
-            Step::Transaction(nested) => reads_come_first(nested, earlier),
+            Step::Get(query) => query.revision != 0 || !earlier_writes.overlaps(&query.keys),
+            Step::Transaction(nested) => reads_precede_writes(nested, earlier_writes),
             Step::Put(put) => {
-                earlier.puts.insert(put.key.clone());
+                earlier_writes.puts.insert(put.key.clone());
                 true
             }
             Step::Delete(delete) => {
-                earlier.deleted.add(&delete.keys);
+                earlier_writes.deleted.add(&delete.keys);
                 true
             }
         })
     };
 
     // Only one of the branches is executed.
-    let mut otherwise = earlier.clone();
-    if !come_first(&transaction.then, earlier)
+    let mut otherwise = earlier_writes.clone();
+    if !come_first(&transaction.then, earlier_writes)
         || !come_first(&transaction.otherwise, &mut otherwise)
     {
         return false;
     }
-    earlier.add(otherwise);
+    earlier_writes.merge(otherwise);
     true
 }
 
 /// Replaces the selected reads by counts at the latest revision. Counts have small replies, and
 /// need the same permissions.
-fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bool) {
+fn replace_reads_with_counts(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bool) {
     let Transaction {
         then, otherwise, ..
     } = transaction;
@@ -461,7 +475,7 @@ fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bo
                 query.count_only = true;
                 query.revision = 0;
             }
-            Step::Transaction(nested) => count_only(nested, is_replaced),
+            Step::Transaction(nested) => replace_reads_with_counts(nested, is_replaced),
             _ => {}
         }
     }
@@ -481,7 +495,7 @@ fn collect_reads<'a>(
     };
     for (step, reply) in branch.iter().zip(replies) {
         match (step, reply) {
-            (Step::Get(query), StepReply::Got(found)) => reads.push((query, found)),
+            (Step::Get(query), StepReply::Got(read_result)) => reads.push((query, read_result)),
             (Step::Transaction(nested), StepReply::Transaction { succeeded, steps }) => {
                 collect_reads(nested, *succeeded, steps, reads);
             }
@@ -499,19 +513,23 @@ fn has_changes(replies: &[StepReply]) -> bool {
     })
 }
 
-fn response(header: Option<ResponseHeader>, reply: TransactionReply) -> TxnResponse {
+fn txn_response(header: Option<ResponseHeader>, reply: TransactionReply) -> TxnResponse {
     // The steps before the first change have the revision before the transaction.
     let mut revision = reply.revision - u64::from(has_changes(&reply.steps));
     TxnResponse {
         header,
         succeeded: reply.succeeded,
-        responses: responses(reply.steps, &mut revision, reply.revision),
+        responses: step_responses(reply.steps, &mut revision, reply.revision),
     }
 }
 
 /// Converts the replies of steps to etcd's responses. `revision` starts as the revision before the
 /// steps, and becomes `after` with the first change.
-fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) -> Vec<ResponseOp> {
+fn step_responses(
+    replies: Vec<StepReply>,
+    revision: &mut Revision,
+    after: Revision,
+) -> Vec<ResponseOp> {
     let response = |reply: StepReply| {
         // A nested transaction may read before it writes, so its own steps decide.
         if has_changes(std::slice::from_ref(&reply))
@@ -527,21 +545,23 @@ fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) 
         let response = match reply {
             StepReply::Put { previous } => Response::ResponsePut(PutResponse {
                 header,
-                prev_kv: previous.map(key_value),
+                prev_kv: previous.map(to_etcd_key_value),
             }),
             StepReply::Deleted { count, previous } => {
                 Response::ResponseDeleteRange(DeleteRangeResponse {
                     header,
                     deleted: count.cast_signed(),
-                    prev_kvs: previous.into_iter().map(key_value).collect(),
+                    prev_kvs: previous.into_iter().map(to_etcd_key_value).collect(),
                 })
             }
-            StepReply::Got(found) => Response::ResponseRange(range_response(header, found)),
+            StepReply::Got(read_result) => {
+                Response::ResponseRange(range_response(header, read_result))
+            }
             StepReply::Transaction { succeeded, steps } => Response::ResponseTxn(TxnResponse {
                 // etcd leaves the header of a nested transaction empty.
                 header: Some(ResponseHeader::default()),
                 succeeded,
-                responses: responses(steps, revision, after),
+                responses: step_responses(steps, revision, after),
             }),
         };
         ResponseOp {
@@ -556,12 +576,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_parts_are_counted_on_every_level() {
+    fn empty_operations_count_towards_the_limit_also_when_nested() {
         // Empty elements of `compare`, and of `success`.
         for field in [b"\x0a\0", b"\x12\0"] {
-            assert_eq!(check_size(&field.repeat(PARTS_MAX)), Ok(()));
-            let too_many = field.repeat(PARTS_MAX + 1);
-            assert_eq!(check_size(&too_many), Err(TOO_MANY_OPERATIONS));
+            assert_eq!(
+                check_operation_count(&field.repeat(TOTAL_OPERATIONS_MAX)),
+                Ok(())
+            );
+            let too_many = field.repeat(TOTAL_OPERATIONS_MAX + 1);
+            assert_eq!(check_operation_count(&too_many), Err(TOO_MANY_OPERATIONS));
             // The same elements also count inside a nested transaction.
             let mut nested = Vec::new();
             for tag in [4, 3] {
@@ -571,7 +594,7 @@ mod tests {
                 outer.extend_from_slice(inner);
                 nested = outer;
             }
-            assert_eq!(check_size(&nested), Err(TOO_MANY_OPERATIONS));
+            assert_eq!(check_operation_count(&nested), Err(TOO_MANY_OPERATIONS));
         }
     }
 }

@@ -4,20 +4,21 @@
 use bytes::Bytes;
 use raft_kv_api::access::{ADMIN, ROOT, check_name};
 use raft_kv_api::{
-    Access, CommandReply, KeyGrant, KeyRange, Operation, Refusal, Rights, Role, SetAccess, User,
+    Access, CommandReply, KeyGrant, KeyRange, Operation, Permissions, Rejection, Role, SetAccess,
+    User,
 };
 use raft_kv_client::raw::write;
-use raft_kv_client::{WriteError, WriteRefusal, raw};
+use raft_kv_client::{WriteError, WriteRejection, raw};
 use tokio::time::timeout_at;
 
 use crate::error::{
-    ADMIN_IS_RESERVED, INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS,
-    PERMISSION_DENIED, PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS,
-    ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, TIMED_OUT, UNEXPECTED, USER_EMPTY, USER_EXISTS,
-    USER_NOT_FOUND,
+    ADMIN_IS_RESERVED, INVALID_AUTH_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER,
+    NODE_WITHOUT_TLS, PERMISSION_DENIED, PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EXISTS,
+    ROLE_NAME_EMPTY, ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, TIMED_OUT, UNEXPECTED_REPLY,
+    USER_EXISTS, USER_NAME_EMPTY, USER_NOT_FOUND,
 };
-use crate::keys::key_range;
-use crate::maintenance::status_when;
+use crate::kv_writes::to_key_range;
+use crate::maintenance::wait_for_status;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListResponse,
@@ -27,54 +28,63 @@ use crate::proto::etcdserverpb::{
 };
 use crate::{Call, password};
 
-type Changed = Result<HeaderResponse, Status>;
+type ChangeResult = Result<HeaderResponse, Status>;
 
 /// Reads the access document, which lists all users and roles.
-async fn read(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
+async fn read_access(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
     let access = call.client.access().await?.access();
-    let now = call.now().await?;
-    let header = call.header(&now, now.revision);
-    Ok((header, access.map_err(|_| UNEXPECTED)?))
+    let store_header = call.linearizable_header().await?;
+    let header = call.response_header(&store_header, store_header.revision);
+    Ok((header, access.map_err(|_| UNEXPECTED_REPLY)?))
 }
 
 /// Reads the access document for a request about one user or role. Admins may ask about any of
 /// them. For other senders, `is_own` decides from their name and entry.
-async fn read_own(
+async fn read_access_if_admin_or_owner(
     call: &Call,
     is_own: impl Fn(&str, &User) -> bool,
 ) -> Result<(Option<ResponseHeader>, Access), Status> {
-    match read(call).await {
-        Err(refused) if refused == PERMISSION_DENIED => {}
+    match read_access(call).await {
+        Err(rejection) if rejection == PERMISSION_DENIED => {}
         other => return other,
     }
 
     // This read fails if the sender may not send any requests.
-    let now = call.now().await?;
-    let known = call.as_admin()?.access().await?;
-    let access = known.access().map_err(|_| UNEXPECTED)?;
+    let store_header = call.linearizable_header().await?;
+    let stored = call.admin_client()?.access().await?;
+    let access = stored.access().map_err(|_| UNEXPECTED_REPLY)?;
 
-    let name = call.agent.identity.user().ok_or(PERMISSION_DENIED)?;
+    let name = call.user.identity.user().ok_or(PERMISSION_DENIED)?;
     let sender = access.users.get(name);
     if !sender.is_some_and(|sender| is_own(name, sender)) {
         return Err(PERMISSION_DENIED);
     }
-    Ok((call.header(&now, now.revision), access))
+    Ok((
+        call.response_header(&store_header, store_header.revision),
+        access,
+    ))
 }
 
 /// Applies `edit` to the access document, and retries after a concurrent change. If `edit` changes
 /// nothing, the store only checks that the sender is an admin.
-async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -> Changed {
+async fn change_access(
+    call: &Call,
+    edit: impl Fn(&mut Access) -> Result<(), Status>,
+) -> ChangeResult {
     // Only admins may read the document. Check that first, so that other users cannot delay admins
     // by queueing for the lock.
     call.client.access().await?;
     // Each attempt logs the whole document, and only one of several concurrent attempts succeeds.
-    let change_guard = timeout_at(call.ends, call.front_end.changing_users.lock())
-        .await
-        .map_err(|_| TIMED_OUT)?;
+    let change_guard = timeout_at(
+        call.effective_deadline,
+        call.front_end.access_change_lock.lock(),
+    )
+    .await
+    .map_err(|_| TIMED_OUT)?;
 
     let header = loop {
-        let known = call.client.access().await?;
-        let mut access = known.access().map_err(|_| UNEXPECTED)?;
+        let stored = call.client.access().await?;
+        let mut access = stored.access().map_err(|_| UNEXPECTED_REPLY)?;
         edit(&mut access)?;
 
         // Without TLS, anybody could claim to be an admin.
@@ -82,11 +92,13 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
             return Err(NEEDS_TLS);
         }
 
-        let set = Operation::SetAccess(SetAccess::new(known.version, &access));
+        let set = Operation::SetAccess(SetAccess::new(stored.version, &access));
         match write(&call.client, set).await {
             Ok((header, CommandReply::AccessSet(_))) => break header,
-            Ok(_) => return Err(UNEXPECTED),
-            Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. }))) => {}
+            Ok(_) => return Err(UNEXPECTED_REPLY),
+            Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged {
+                ..
+            }))) => {}
             Err(error) => return Err(error.into()),
         }
     };
@@ -95,17 +107,17 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
     // The client's next request expects that this node has applied the change. Poll as the node,
     // because the sender may just have lost the permission to ask.
     let node = &call.front_end.clients.node.client;
-    let applied = status_when(node, |now| now.applied >= header.applied);
-    let _ = timeout_at(call.ends, applied).await;
+    let applied = wait_for_status(node, |node_status| node_status.applied >= header.applied);
+    let _ = timeout_at(call.effective_deadline, applied).await;
 
-    let header = call.header(&header, header.revision);
+    let header = call.response_header(&header, header.revision);
     Ok(HeaderResponse { header })
 }
 
 /// Serves `AuthEnable`: enables authentication.
-pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
-    let (header, access) = read(&call).await?;
-    if access.closed {
+pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
+    let (header, access) = read_access(&call).await?;
+    if access.auth_enabled {
         return Ok(HeaderResponse { header });
     }
 
@@ -113,43 +125,44 @@ pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     let members = raw::overview(&call.client).await.members;
     let started = members.iter().filter(|member| !member.is_unstarted());
     let mut statuses = started.map(|member| member.status.as_ref());
-    let takes_plain = !statuses.all(|status| status.is_ok_and(|status| !status.takes_plain));
+    let any_accepts_plaintext =
+        !statuses.all(|status| status.is_ok_and(|status| !status.accepts_plaintext));
 
-    change(&call, |access| {
+    change_access(&call, |access| {
         let root = access.users.get(ROOT).ok_or(NO_ROOT_USER)?;
         if !root.roles.contains(ROOT) {
             return Err(NO_ROOT_ROLE);
         }
-        if takes_plain && !access.closed {
+        if any_accepts_plaintext && !access.auth_enabled {
             return Err(NODE_WITHOUT_TLS);
         }
-        access.closed = true;
+        access.auth_enabled = true;
         Ok(())
     })
     .await
 }
 
 /// Serves `AuthDisable`: disables authentication.
-pub(crate) async fn disable(call: Call, _: EmptyRequest) -> Changed {
-    let (header, access) = read(&call).await?;
+pub(crate) async fn disable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
+    let (header, access) = read_access(&call).await?;
     // Scripts send `AuthDisable` first, even to clusters without TLS.
-    if !access.closed {
+    if !access.auth_enabled {
         return Ok(HeaderResponse { header });
     }
 
-    change(&call, |access| {
-        access.closed = false;
+    change_access(&call, |access| {
+        access.auth_enabled = false;
         Ok(())
     })
     .await
 }
 
-pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed {
+pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> ChangeResult {
     let name = request.name;
     if name.is_empty() {
-        return Err(USER_EMPTY);
+        return Err(USER_NAME_EMPTY);
     }
-    check_name(&name).map_err(Status::invalid)?;
+    check_name(&name).map_err(Status::invalid_argument)?;
     check_not_admin(&name)?;
 
     let token = if request.options.is_some_and(|options| options.no_password) {
@@ -158,7 +171,7 @@ pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
         password::new_token(&call, &name, request.password).await?
     };
 
-    change(&call, |access| {
+    change_access(&call, |access| {
         if access.users.contains_key(&name) {
             return Err(USER_EXISTS);
         }
@@ -176,8 +189,13 @@ pub(crate) async fn get_user(
     call: Call,
     NameRequest { name }: NameRequest,
 ) -> Result<AuthUserGetResponse, Status> {
-    let (header, mut access) = read_own(&call, |sender, _| sender == name).await?;
-    let mut roles: Vec<String> = user(&mut access, &name)?.roles.iter().cloned().collect();
+    let (header, mut access) =
+        read_access_if_admin_or_owner(&call, |sender, _| sender == name).await?;
+    let mut roles: Vec<String> = find_user_mut(&mut access, &name)?
+        .roles
+        .iter()
+        .cloned()
+        .collect();
     if name == ADMIN {
         roles.push(ROOT.to_owned());
     }
@@ -188,15 +206,15 @@ pub(crate) async fn list_users(
     call: Call,
     _: EmptyRequest,
 ) -> Result<AuthUserListResponse, Status> {
-    let (header, access) = read(&call).await?;
+    let (header, access) = read_access(&call).await?;
     let users = access.users.into_keys().collect();
     Ok(AuthUserListResponse { header, users })
 }
 
-pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -> Changed {
-    change(&call, |access| {
-        if name == ADMIN || name == ROOT && access.closed {
-            return Err(INVALID_MANAGEMENT);
+pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -> ChangeResult {
+    change_access(&call, |access| {
+        if name == ADMIN || name == ROOT && access.auth_enabled {
+            return Err(INVALID_AUTH_MANAGEMENT);
         }
         access.users.remove(&name).ok_or(USER_NOT_FOUND)?;
         // The certificate of the user stays valid, so the name must stay known.
@@ -206,17 +224,20 @@ pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
     .await
 }
 
-pub(crate) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
+pub(crate) async fn change_password(
+    call: Call,
+    request: AuthUserChangePasswordRequest,
+) -> ChangeResult {
     let AuthUserChangePasswordRequest { name, password, .. } = request;
     check_not_admin(&name)?;
 
-    let unchanged_hash = password::check(&call, name.clone(), password.clone())
+    let unchanged_hash = password::verify(&call, name.clone(), password.clone())
         .await?
         .map(|token| token.hash());
     let token = password::new_token(&call, &name, password).await?;
 
-    change(&call, |access| {
-        let tokens = &mut user(access, &name)?.tokens;
+    change_access(&call, |access| {
+        let tokens = &mut find_user_mut(access, &name)?.tokens;
         // The same password with a new salt would end all logins of the user.
         if tokens
             .iter()
@@ -232,30 +253,33 @@ pub(crate) async fn change_password(call: Call, request: AuthUserChangePasswordR
     .await
 }
 
-pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> Changed {
-    change(&call, |access| {
+pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> ChangeResult {
+    change_access(&call, |access| {
         // `admin` has the permissions of the role `root` anyway.
         if request.user == ADMIN && request.role == ROOT {
             return Ok(());
         }
 
-        let roles = &mut user(access, &request.user)?.roles;
+        let roles = &mut find_user_mut(access, &request.user)?.roles;
         roles.insert(request.role.clone());
         // The role `root` can be granted without being added first.
         if request.role == ROOT {
             return Ok(());
         }
-        role(access, &request.role).map(drop)
+        find_role_mut(access, &request.role).map(drop)
     })
     .await
 }
 
-pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) -> Changed {
-    change(&call, |access| {
-        if access.closed && request.name == ROOT && request.role == ROOT {
-            return Err(INVALID_MANAGEMENT);
+pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) -> ChangeResult {
+    change_access(&call, |access| {
+        if access.auth_enabled && request.name == ROOT && request.role == ROOT {
+            return Err(INVALID_AUTH_MANAGEMENT);
         }
-        if !user(access, &request.name)?.roles.remove(&request.role) {
+        if !find_user_mut(access, &request.name)?
+            .roles
+            .remove(&request.role)
+        {
             return Err(ROLE_NOT_GRANTED);
         }
         Ok(())
@@ -263,13 +287,13 @@ pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) 
     .await
 }
 
-pub(crate) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> Changed {
+pub(crate) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> ChangeResult {
     if name.is_empty() {
-        return Err(ROLE_EMPTY);
+        return Err(ROLE_NAME_EMPTY);
     }
-    check_name(&name).map_err(Status::invalid)?;
+    check_name(&name).map_err(Status::invalid_argument)?;
 
-    change(&call, |access| {
+    change_access(&call, |access| {
         if access.roles.contains_key(&name) {
             return Err(ROLE_EXISTS);
         }
@@ -284,19 +308,19 @@ pub(crate) async fn get_role(
     request: RoleRequest,
 ) -> Result<AuthRoleGetResponse, Status> {
     let is_own = |_: &str, sender: &User| sender.roles.contains(&request.role);
-    let (header, mut access) = read_own(&call, is_own).await?;
+    let (header, mut access) = read_access_if_admin_or_owner(&call, is_own).await?;
 
-    let mut grants = role(&mut access, &request.role)?.grants.clone();
+    let mut grants = find_role_mut(&mut access, &request.role)?.grants.clone();
     // The root role may read and write all keys, whatever grants it has.
     if request.role == ROOT {
         grants = vec![KeyGrant {
-            rights: Rights::ReadWrite,
+            permissions: Permissions::ReadWrite,
             keys: KeyRange::Prefix(Bytes::new()),
         }];
     }
 
     grants.sort_by(|a, b| a.keys.start().cmp(b.keys.start()));
-    let perm = grants.iter().map(permission).collect();
+    let perm = grants.iter().map(grant_to_permission).collect();
     Ok(AuthRoleGetResponse { header, perm })
 }
 
@@ -304,15 +328,15 @@ pub(crate) async fn list_roles(
     call: Call,
     _: EmptyRequest,
 ) -> Result<AuthRoleListResponse, Status> {
-    let (header, access) = read(&call).await?;
+    let (header, access) = read_access(&call).await?;
     let roles = access.roles.into_keys().collect();
     Ok(AuthRoleListResponse { header, roles })
 }
 
-pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
-    change(&call, |access| {
-        if access.closed && request.role == ROOT {
-            return Err(INVALID_MANAGEMENT);
+pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> ChangeResult {
+    change_access(&call, |access| {
+        if access.auth_enabled && request.role == ROOT {
+            return Err(INVALID_AUTH_MANAGEMENT);
         }
         access.roles.remove(&request.role).ok_or(ROLE_NOT_FOUND)?;
         for user in access.users.values_mut() {
@@ -327,22 +351,23 @@ pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
 pub(crate) async fn grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
-) -> Changed {
+) -> ChangeResult {
     let permission = request.perm.ok_or(PERMISSION_NOT_GIVEN)?;
-    Type::try_from(permission.perm_type).map_err(Status::invalid)?;
-    let KeyGrant { rights, keys } = key_grant(permission).ok_or(INVALID_MANAGEMENT)?;
+    Type::try_from(permission.perm_type).map_err(Status::invalid_argument)?;
+    let KeyGrant { permissions, keys } =
+        permission_to_grant(permission).ok_or(INVALID_AUTH_MANAGEMENT)?;
 
-    change(&call, |access| {
-        let grants = &mut role(access, &request.name)?.grants;
+    change_access(&call, |access| {
+        let grants = &mut find_role_mut(access, &request.name)?.grants;
         let is_replaced = |grant: &KeyGrant| grant.keys.bounds() == keys.bounds();
         let replaced = grants.iter().filter(|grant| is_replaced(grant));
-        if replaced.map(|grant| grant.rights).eq([rights]) {
+        if replaced.map(|grant| grant.permissions).eq([permissions]) {
             return Ok(());
         }
 
         grants.retain(|grant| !is_replaced(grant));
         let keys = keys.clone();
-        grants.push(KeyGrant { rights, keys });
+        grants.push(KeyGrant { permissions, keys });
         Ok(())
     })
     .await
@@ -351,10 +376,10 @@ pub(crate) async fn grant_permission(
 pub(crate) async fn revoke_permission(
     call: Call,
     request: AuthRoleRevokePermissionRequest,
-) -> Changed {
+) -> ChangeResult {
     let keys = granted_keys(request.key, request.range_end).ok_or(PERMISSION_NOT_GRANTED)?;
-    change(&call, |access| {
-        let grants = &mut role(access, &request.role)?.grants;
+    change_access(&call, |access| {
+        let grants = &mut find_role_mut(access, &request.role)?.grants;
         let count = grants.len();
         grants.retain(|grant| grant.keys.bounds() != keys.bounds());
         if grants.len() == count {
@@ -374,25 +399,25 @@ fn check_not_admin(name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-fn user<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Status> {
+fn find_user_mut<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Status> {
     access.users.get_mut(name).ok_or(USER_NOT_FOUND)
 }
 
-fn role<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Status> {
+fn find_role_mut<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Status> {
     access.roles.get_mut(name).ok_or(ROLE_NOT_FOUND)
 }
 
 /// Converts an etcd permission to the equivalent grant. None if the permission has no keys, or an
 /// unknown type.
 #[must_use]
-pub fn key_grant(permission: Permission) -> Option<KeyGrant> {
-    let rights = match Type::try_from(permission.perm_type).ok()? {
-        Type::Read => Rights::Read,
-        Type::Write => Rights::Write,
-        Type::Readwrite => Rights::ReadWrite,
+pub fn permission_to_grant(permission: Permission) -> Option<KeyGrant> {
+    let permissions = match Type::try_from(permission.perm_type).ok()? {
+        Type::Read => Permissions::Read,
+        Type::Write => Permissions::Write,
+        Type::Readwrite => Permissions::ReadWrite,
     };
     let keys = granted_keys(permission.key, permission.range_end)?;
-    Some(KeyGrant { rights, keys })
+    Some(KeyGrant { permissions, keys })
 }
 
 /// Returns the key range of a permission, as a prefix if possible. None if the range is empty.
@@ -403,16 +428,16 @@ fn granted_keys(key: Bytes, range_end: Bytes) -> Option<KeyRange> {
     }
 
     let prefix = KeyRange::Prefix(key.clone());
-    let keys = key_range(key, range_end).ok()?;
+    let keys = to_key_range(key, range_end).ok()?;
     let is_prefix = Some(keys.bounds()?) == prefix.bounds();
     Some(if is_prefix { prefix } else { keys })
 }
 
-fn permission(grant: &KeyGrant) -> Permission {
-    let perm_type = match grant.rights {
-        Rights::Read => Type::Read,
-        Rights::Write => Type::Write,
-        Rights::ReadWrite => Type::Readwrite,
+fn grant_to_permission(grant: &KeyGrant) -> Permission {
+    let perm_type = match grant.permissions {
+        Permissions::Read => Type::Read,
+        Permissions::Write => Type::Write,
+        Permissions::ReadWrite => Type::Readwrite,
     };
     let range_end = match &grant.keys {
         KeyRange::Key(_) => Bytes::new(),

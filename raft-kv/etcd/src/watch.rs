@@ -19,49 +19,56 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{Header, KeyRange, KvError, Query, RequestError, Revision};
-use raft_kv_client::raw::{NO_KEYS, read, read_first};
+use raft_kv_client::raw::{NO_KEYS, read, read_from_first_endpoint};
 use raft_kv_client::{ReadError, WatchError};
 use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
-use crate::keys::key_range;
-use crate::outbox::Outbox;
-use crate::pipeline::Pipeline;
+use crate::kv_writes::to_key_range;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::watch_events::{Batch, EncodedChange, EventsResponse, Interruption, Reader, Selection};
+use crate::stream_outbox::Outbox;
+use crate::stream_pipeline::Pipeline;
+use crate::watch_events::{
+    BatchInterruption, EncodedChange, EventBatch, EventsResponse, FeedReader, WatchSelection,
+};
 use crate::watch_feeds::{FeedId, Feeds, Watcher};
-use crate::watch_progress::Progress;
-use crate::{Call, RETRY_PAUSE, Replies, Requests};
+use crate::watch_progress::WatchProgress;
+use crate::{Call, RETRY_PAUSE, RequestReader, ResponseSender};
 
 /// The most feeds that a watch stream serves between two requests of its client.
-const TURNS_MAX: usize = 64;
+const FEEDS_PER_ROUND_MAX: usize = 64;
 
-const NOT_ALLOWED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const PERMISSION_DENIED_REASON: &str =
+    "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const EMPTY_RANGE_REASON: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID_REASON: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Serves a `Watch` stream.
-pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> Result<(), Status> {
-    let (turn_sender, mut turns) = mpsc::unbounded_channel();
+pub(crate) async fn watch(
+    call: Call,
+    requests: RequestReader,
+    replies: ResponseSender,
+) -> Result<(), Status> {
+    let (ready_sender, mut ready_receiver) = mpsc::unbounded_channel();
     let mut stream = WatchStream {
-        feeds: Feeds::new(turn_sender),
-        sender: Sender {
+        feeds: Feeds::new(ready_sender),
+        sender: WatchSender {
             call: call.clone(),
             header: Header::default(),
             outbox: Outbox::new(replies, &requests),
-            progress: Progress::new(),
+            progress: WatchProgress::new(),
         },
-        ended: BTreeSet::new(),
-        next_id: 0,
+        ended_watch_ids: BTreeSet::new(),
+        next_watch_id: 0,
     };
 
     // Preparing a request may wait for the leader, and must not delay the events of other watches.
-    let mut requests = Pipeline::new(&call, requests, |request| prepare(&call, request));
+    let mut requests = Pipeline::new(&call, requests, |request| prepare_request(&call, request));
     let mut has_requests = true;
-    let mut feeds = Vec::new();
+    let mut ready_feeds = Vec::new();
 
     // The watches continue after the client has sent its last request. A stream without watches
     // ends at that point, and frees its memory.
@@ -72,10 +79,10 @@ pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> R
                 has_requests = request.is_some();
                 request.flatten()
             }
-            _ = turns.recv_many(&mut feeds, TURNS_MAX) => None,
+            _ = ready_receiver.recv_many(&mut ready_feeds, FEEDS_PER_ROUND_MAX) => None,
         };
         requests
-            .receive_during(stream.take_turn(request, &mut feeds))
+            .receive_during(stream.serve_round(request, &mut ready_feeds))
             .await;
     }
     Ok(())
@@ -83,18 +90,18 @@ pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> R
 
 /// A watch request that is ready to be served, with a header of the store that is at least as new
 /// as every response that this node had sent when the request arrived.
-struct Prepared {
+struct PreparedRequest {
     /// The store's header. None if the node does not serve stale reads at the moment.
-    now: Option<Header>,
-    action: Action,
+    header: Option<Header>,
+    action: WatchAction,
 }
 
-enum Action {
+enum WatchAction {
     Create {
         request: Box<WatchCreateRequest>,
-        selection: Selection,
+        selection: WatchSelection,
         /// The reader of the accepted watch, or the reason for its rejection.
-        reader: Result<Box<Reader>, String>,
+        reader: Result<Box<FeedReader>, String>,
     },
     Cancel(i64),
     ReportProgress,
@@ -102,48 +109,56 @@ enum Action {
 
 /// Does the reads and checks of a watch request that may have to wait. None if the request is
 /// empty.
-async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>, Status> {
-    let (now, action) = match request.request_union {
+async fn prepare_request(
+    call: &Call,
+    request: WatchRequest,
+) -> Result<Option<PreparedRequest>, Status> {
+    let (header, action) = match request.request_union {
         Some(RequestUnion::CreateRequest(request)) => {
             let keys = watched_keys(&request)?;
-            let (mut now, is_allowed) = check_rights(call, keys.clone()).await?;
-            let selection = Selection::new(&keys, &request);
-            let reader = match refusal(&request, &keys, is_allowed) {
+            let (mut header, is_allowed) = check_permissions(call, keys.clone()).await?;
+            let selection = WatchSelection::new(&keys, &request);
+            let reader = match rejection_reason(&request, &keys, is_allowed) {
                 Some(reason) => Err(reason),
-                None => begin(call, &request, &selection, &mut now.revision)
+                None => start_reader(call, &request, &selection, &mut header.revision)
                     .await
                     .map_err(|error| Status::from(error).text.into_owned()),
             };
-            let create = Action::Create {
+            let create = WatchAction::Create {
                 request: Box::new(request),
                 selection,
                 reader,
             };
-            (Some(now), create)
+            (Some(header), create)
         }
         Some(RequestUnion::CancelRequest(request)) => {
-            let now = read_first(&call.client, Query::new(NO_KEYS), false).await;
+            let header = read_from_first_endpoint(&call.client, Query::new(NO_KEYS), false).await;
             (
-                now.ok().map(|(now, _)| now),
-                Action::Cancel(request.watch_id),
+                header.ok().map(|(header, _)| header),
+                WatchAction::Cancel(request.watch_id),
             )
         }
-        Some(RequestUnion::ProgressRequest(_)) => {
-            (Some(call.own_state().await?), Action::ReportProgress)
-        }
+        Some(RequestUnion::ProgressRequest(_)) => (
+            Some(call.local_header().await?),
+            WatchAction::ReportProgress,
+        ),
         None => return Ok(None),
     };
-    Ok(Some(Prepared { now, action }))
+    Ok(Some(PreparedRequest { header, action }))
 }
 
 /// Returns the reason to reject a new watch, if any. The checks have the same order as in etcd.
-fn refusal(request: &WatchCreateRequest, keys: &KeyRange, is_allowed: bool) -> Option<String> {
+fn rejection_reason(
+    request: &WatchCreateRequest,
+    keys: &KeyRange,
+    is_allowed: bool,
+) -> Option<String> {
     if request.start_revision < 0 {
         Some(COMPACTED.text.into_owned())
     } else if !is_allowed {
-        Some(NOT_ALLOWED.to_owned())
+        Some(PERMISSION_DENIED_REASON.to_owned())
     } else if matches!(keys, KeyRange::Range(from, Some(to)) if to <= from) {
-        Some(EMPTY_RANGE.to_owned())
+        Some(EMPTY_RANGE_REASON.to_owned())
     } else {
         None
     }
@@ -151,19 +166,23 @@ fn refusal(request: &WatchCreateRequest, keys: &KeyRange, is_allowed: bool) -> O
 
 /// Starts a watch of the client library, and waits until a node has accepted it. Advances
 /// `current_revision` if a compaction has passed it meanwhile.
-async fn begin(
+async fn start_reader(
     call: &Call,
     request: &WatchCreateRequest,
-    selection: &Selection,
-    now: &mut Revision,
-) -> Result<Box<Reader>, WatchError> {
+    selection: &WatchSelection,
+    current_revision: &mut Revision,
+) -> Result<Box<FeedReader>, WatchError> {
     loop {
-        let mut reader = Reader::begin(&call.client, selection, start_of(request, *now))?;
-        match reader.started().await {
+        let mut reader = FeedReader::start(
+            &call.client,
+            selection,
+            start_revision(request, *current_revision),
+        )?;
+        match reader.wait_until_accepted().await {
             Err(WatchError::Compacted { oldest }) if request.start_revision == 0 => {
-                *now = oldest.max(*now + 1);
+                *current_revision = oldest.max(*current_revision + 1);
             }
-            Err(full @ WatchError::Refused(RequestError::App(KvError::TooManyWatches))) => {
+            Err(full @ WatchError::Rejected(RequestError::App(KvError::TooManyWatches))) => {
                 return Err(full);
             }
             // As in etcd, any other error is reported only after the watch is created.
@@ -173,9 +192,9 @@ async fn begin(
 }
 
 /// Returns the first revision of a watch that is created at `current_revision`.
-fn start_of(request: &WatchCreateRequest, now: Revision) -> Revision {
+fn start_revision(request: &WatchCreateRequest, current_revision: Revision) -> Revision {
     match request.start_revision {
-        0 => now + 1,
+        0 => current_revision + 1,
         start => start.cast_unsigned(),
     }
 }
@@ -188,28 +207,32 @@ fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
     } else {
         request.key.clone()
     };
-    key_range(key, request.range_end.clone())
+    to_key_range(key, request.range_end.clone())
 }
 
 /// Returns the current header of the store, and whether the sender may read `keys`.
-async fn check_rights(call: &Call, keys: KeyRange) -> Result<(Header, bool), Status> {
-    if !(call.front_end.clients.login().is_closed)() {
-        return Ok((call.own_state().await?, true));
+async fn check_permissions(call: &Call, keys: KeyRange) -> Result<(Header, bool), Status> {
+    if !(call.front_end.clients.auth_callbacks().is_auth_enabled)() {
+        return Ok((call.local_header().await?, true));
     }
 
     // Ask a quorum, because this node's state may contain permissions that were revoked.
-    match count_patiently(call, keys).await {
-        Ok(now) => Ok((now, true)),
-        Err(error) if error == PERMISSION_DENIED => {
-            Ok((count_patiently(call, NO_KEYS).await?, false))
-        }
+    match confirm_read_permission_with_retries(call, keys).await {
+        Ok(header) => Ok((header, true)),
+        Err(error) if error == PERMISSION_DENIED => Ok((
+            confirm_read_permission_with_retries(call, NO_KEYS).await?,
+            false,
+        )),
         Err(error) => Err(error),
     }
 }
 
 /// Like [`Call::confirm_read_permission`], but retries during an outage, because an error would end
 /// all watches of etcd's Go client.
-async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> {
+async fn confirm_read_permission_with_retries(
+    call: &Call,
+    keys: KeyRange,
+) -> Result<Header, Status> {
     let count = Query {
         count_only: true,
         ..Query::new(keys)
@@ -220,25 +243,25 @@ async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> 
     loop {
         match read(&client, count.clone(), false).await {
             Err(ReadError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
-            answered => return Ok(answered?.0),
+            result => return Ok(result?.0),
         }
     }
 }
 
 /// Sends the responses of a watch stream, and tracks which revisions they have reported.
-struct Sender {
+struct WatchSender {
     call: Call,
     /// The store's header from the last request that was served.
     header: Header,
     outbox: Outbox,
-    progress: Progress,
+    progress: WatchProgress,
 }
 
-impl Sender {
+impl WatchSender {
     /// Sends a message without events, with this revision in its header.
     async fn send(&mut self, revision: Revision, mut message: WatchResponse) {
-        message.header = self.call.header(&self.header, revision);
-        self.progress.note(revision);
+        message.header = self.call.response_header(&self.header, revision);
+        self.progress.record_sent_revision(revision);
         self.outbox.push(&message).await;
     }
 
@@ -249,7 +272,7 @@ impl Sender {
         messages: &mut [EventsResponse],
         newest: Revision,
     ) {
-        self.progress.note(newest);
+        self.progress.record_sent_revision(newest);
         for message in messages {
             message.watch_id = watch_id;
             self.outbox.push_events(message).await;
@@ -267,8 +290,8 @@ impl Sender {
 
     /// Responds to a pending progress request if all watches have reached its revision. Returns
     /// whether it has responded.
-    async fn answer_progress(&mut self) -> bool {
-        let Some(reached) = self.progress.take_answer() else {
+    async fn try_send_progress_response(&mut self) -> bool {
+        let Some(reached) = self.progress.take_response_revision() else {
             return false;
         };
 
@@ -277,123 +300,141 @@ impl Sender {
     }
 
     /// Sends the `canceled` response, which is the last message of a watch.
-    async fn end(&mut self, watch_id: i64, revision: Revision, mut message: WatchResponse) {
+    async fn send_canceled(
+        &mut self,
+        watch_id: i64,
+        revision: Revision,
+        mut message: WatchResponse,
+    ) {
         message.watch_id = watch_id;
         message.canceled = true;
         self.send(revision, message).await;
 
-        self.progress.remove(watch_id);
-        self.answer_progress().await;
+        self.progress.remove_watch(watch_id);
+        self.try_send_progress_response().await;
     }
 }
 
 /// The state of one `Watch` stream: its watches, their feeds, and its sender.
 struct WatchStream {
     feeds: Feeds,
-    sender: Sender,
+    sender: WatchSender,
     /// The watches that the server has ended since the last watch was created. As in etcd, the
     /// client can still cancel them.
-    ended: BTreeSet<i64>,
-    next_id: i64,
+    ended_watch_ids: BTreeSet<i64>,
+    next_watch_id: i64,
 }
 
 impl WatchStream {
     /// Serves a request and the feeds that have updates, and sends all of their messages.
-    async fn take_turn(&mut self, request: Option<Prepared>, feeds: &mut Vec<FeedId>) {
+    async fn serve_round(
+        &mut self,
+        request: Option<PreparedRequest>,
+        ready_feeds: &mut Vec<FeedId>,
+    ) {
         if let Some(request) = request {
             self.serve_request(request).await;
         }
-        for feed in feeds.drain(..) {
+        for feed in ready_feeds.drain(..) {
             self.serve_feed(feed).await;
         }
 
-        if let Some(revision) = self.sender.progress.take_question() {
+        if let Some(revision) = self.sender.progress.take_revision_to_request() {
             self.feeds.request_progress(revision);
         }
         self.sender.outbox.flush().await;
     }
 
-    async fn serve_request(&mut self, Prepared { now, action }: Prepared) {
+    async fn serve_request(&mut self, PreparedRequest { header, action }: PreparedRequest) {
         // Requests are prepared concurrently, so a later request may have an older header.
-        let mut now = now.unwrap_or(self.sender.header);
-        now.revision = now.revision.max(self.sender.header.revision);
-        self.sender.header = now;
+        let mut header = header.unwrap_or(self.sender.header);
+        header.revision = header.revision.max(self.sender.header.revision);
+        self.sender.header = header;
 
         match action {
-            Action::Create {
+            WatchAction::Create {
                 request,
                 selection,
                 reader,
-            } => self.create(&request, selection, reader, now.revision).await,
-            Action::Cancel(watch_id) => {
-                if self.feeds.remove(watch_id) || self.ended.remove(&watch_id) {
+            } => {
+                self.create_watch(&request, selection, reader, header.revision)
+                    .await;
+            }
+            WatchAction::Cancel(watch_id) => {
+                if self.feeds.remove_watch(watch_id) || self.ended_watch_ids.remove(&watch_id) {
                     let canceled = WatchResponse::default();
-                    self.sender.end(watch_id, now.revision, canceled).await;
+                    self.sender
+                        .send_canceled(watch_id, header.revision, canceled)
+                        .await;
                 }
             }
-            Action::ReportProgress => {
-                self.sender.progress.request(now.revision);
-                self.sender.answer_progress().await;
+            WatchAction::ReportProgress => {
+                self.sender.progress.start_request(header.revision);
+                self.sender.try_send_progress_response().await;
             }
         }
     }
 
-    async fn create(
+    async fn create_watch(
         &mut self,
         request: &WatchCreateRequest,
-        selection: Selection,
-        reader: Result<Box<Reader>, String>,
-        now: Revision,
+        selection: WatchSelection,
+        reader: Result<Box<FeedReader>, String>,
+        current_revision: Revision,
     ) {
-        self.ended.clear();
+        self.ended_watch_ids.clear();
         let is_duplicate = request.watch_id != 0 && self.feeds.has_watch(request.watch_id);
         let reader = match reader {
-            Ok(_) if is_duplicate => return self.refuse(DUPLICATE_ID.to_owned(), now).await,
-            Err(reason) => return self.refuse(reason, now).await,
+            Ok(_) if is_duplicate => {
+                return self
+                    .reject_watch(DUPLICATE_ID_REASON.to_owned(), current_revision)
+                    .await;
+            }
+            Err(reason) => return self.reject_watch(reason, current_revision).await,
             Ok(reader) => reader,
         };
 
         let watch_id = match request.watch_id {
-            0 => self.free_id(),
+            0 => self.allocate_watch_id(),
             chosen => chosen,
         };
-        let start = start_of(request, now);
+        let start = start_revision(request, current_revision);
 
-        let permits = self.sender.call.front_end.sharing_watches.clone();
+        let permits = self.sender.call.front_end.feed_sharing_permits.clone();
         let permit = permits.try_acquire_owned().ok();
-        let watcher = Watcher::new(start, now, request.progress_notify, permit);
-        if let Some(feed) = self.feeds.add(watch_id, watcher, selection) {
-            feed.attach(reader, self.sender.progress.wanted());
+        let watcher = Watcher::new(start, current_revision, request.progress_notify, permit);
+        if let Some(feed) = self.feeds.add_watch(watch_id, watcher, selection) {
+            feed.attach_reader(reader, self.sender.progress.requested_revision());
         }
-        self.sender.progress.add(watch_id, start);
+        self.sender.progress.add_watch(watch_id, start);
 
         let created = WatchResponse {
             watch_id,
             created: true,
             ..WatchResponse::default()
         };
-        self.sender.send(now, created).await;
+        self.sender.send(current_revision, created).await;
     }
 
     /// Rejects a new watch as etcd does: with a response that is both `created` and `canceled`.
-    async fn refuse(&mut self, cancel_reason: String, now: Revision) {
-        let refused = WatchResponse {
+    async fn reject_watch(&mut self, cancel_reason: String, current_revision: Revision) {
+        let rejection = WatchResponse {
             watch_id: -1,
             created: true,
             canceled: true,
             cancel_reason,
             ..WatchResponse::default()
         };
-        self.sender.send(now, refused).await;
+        self.sender.send(current_revision, rejection).await;
     }
 
     /// Returns the next watch id that is not in use.
-    fn free_id(&mut self) -> i64 {
-        while self.feeds.has_watch(self.next_id) {
-            self.next_id += 1;
+    fn allocate_watch_id(&mut self) -> i64 {
+        while self.feeds.has_watch(self.next_watch_id) {
+            self.next_watch_id += 1;
         }
-        self.next_id += 1;
-        self.next_id - 1
+        self.next_watch_id += 1;
+        self.next_watch_id - 1
     }
 
     /// Reads the pending updates of a feed, and sends them to its watches.
@@ -401,69 +442,70 @@ impl WatchStream {
         let Some(feed) = self.feeds.get_mut(id) else {
             return;
         };
-        let wanted = self.sender.progress.wanted();
-        let batch = feed.read(&self.sender.call.client, wanted);
+        let requested_revision = self.sender.progress.requested_revision();
+        let batch = feed.read_batch(&self.sender.call.client, requested_revision);
         self.send_batch(id, &batch).await;
 
         match batch.interruption {
-            None if batch.seen.is_some() => self.feeds.share(id),
+            None if batch.seen_revision.is_some() => self.feeds.share_if_caught_up(id),
             None => {}
-            Some(Interruption::LargeRevision(first)) => {
+            Some(BatchInterruption::LargeRevision(first)) => {
                 if let Err(error) = self.send_large_revision(id, first).await {
                     self.end_feed(id, error).await;
                 }
             }
-            Some(Interruption::Ended(error)) => self.end_feed(id, error).await,
+            Some(BatchInterruption::Ended(error)) => self.end_feed(id, error).await,
         }
     }
 
     /// Sends whole revisions to the watches of a feed. Watches without events get a progress
     /// notification instead, when one is due.
-    async fn send_batch(&mut self, id: FeedId, batch: &Batch) {
-        let (Some(feed), Some(seen)) = (self.feeds.get_mut(id), batch.seen) else {
+    async fn send_batch(&mut self, id: FeedId, batch: &EventBatch) {
+        let (Some(feed), Some(seen_revision)) = (self.feeds.get_mut(id), batch.seen_revision)
+        else {
             return;
         };
         let sender = &mut self.sender;
         let interval = sender.call.front_end.progress_interval;
         let now = Instant::now();
 
-        let messages_from = |skipped: usize, sender: &Sender| {
+        let messages_from = |skipped: usize, sender: &WatchSender| {
             let changes = batch.changes.get(skipped..).unwrap_or_default();
-            let header = |revision| sender.call.header(&sender.header, revision);
-            feed.selection.messages(changes, header)
+            let header = |revision| sender.call.response_header(&sender.header, revision);
+            feed.selection.split_into_messages(changes, header)
         };
         let mut messages = messages_from(0, sender);
         let newest = batch.changes.last().map_or(0, |change| change.revision);
 
-        let mut idle = Vec::new();
+        let mut idle_watch_ids = Vec::new();
         for (&watch_id, watcher) in &mut feed.watchers {
             // Yield now and then: thousands of watches may get no message, and so never wait.
             consume_budget().await;
 
-            let is_early = |change: &EncodedChange| change.revision < watcher.start;
+            let is_early = |change: &EncodedChange| change.revision < watcher.start_revision;
             let skipped = batch.changes.partition_point(is_early);
             if skipped == batch.changes.len() {
-                if watcher.is_progress_due(seen, batch.is_progress, interval) {
-                    watcher.sent_at = now;
-                    idle.push(watch_id);
+                if watcher.is_progress_due(seen_revision, batch.is_progress, interval) {
+                    watcher.last_sent_at = now;
+                    idle_watch_ids.push(watch_id);
                 }
             } else if skipped == 0 {
-                watcher.sent_at = now;
+                watcher.last_sent_at = now;
                 sender.send_events(watch_id, &mut messages, newest).await;
             } else {
-                watcher.sent_at = now;
+                watcher.last_sent_at = now;
                 let mut later = messages_from(skipped, sender);
                 sender.send_events(watch_id, &mut later, newest).await;
             }
-            sender.progress.advance(watch_id, seen);
+            sender.progress.advance(watch_id, seen_revision);
         }
-        feed.seen = seen;
+        feed.seen_revision = seen_revision;
 
         // The response to a progress request covers all watches, so none needs its own
         // notification.
-        if !sender.answer_progress().await {
-            for watch_id in idle {
-                sender.send_progress(watch_id, seen).await;
+        if !sender.try_send_progress_response().await {
+            for watch_id in idle_watch_ids {
+                sender.send_progress(watch_id, seen_revision).await;
             }
         }
     }
@@ -476,7 +518,7 @@ impl WatchStream {
         mut part: EncodedChange,
     ) -> Result<(), WatchError> {
         let revision = part.revision;
-        self.feeds.isolate(id, revision);
+        self.feeds.isolate_first_watch(id, revision);
         let Some(feed) = self.feeds.get_mut(id) else {
             return Ok(());
         };
@@ -484,10 +526,10 @@ impl WatchStream {
 
         loop {
             if let Some((&watch_id, watcher)) = feed.watchers.first_key_value()
-                && watcher.start <= revision
+                && watcher.start_revision <= revision
             {
-                let header = sender.call.header(&sender.header, revision);
-                let mut messages = feed.selection.fragments(&part, header);
+                let header = sender.call.response_header(&sender.header, revision);
+                let mut messages = feed.selection.split_into_fragments(&part, header);
                 sender.send_events(watch_id, &mut messages, revision).await;
             }
             if part.is_complete {
@@ -500,27 +542,31 @@ impl WatchStream {
             part = feed.next_part().await?;
         }
 
-        feed.seen = revision;
+        feed.seen_revision = revision;
         for &watch_id in feed.watchers.keys() {
             sender.progress.advance(watch_id, revision);
         }
-        sender.answer_progress().await;
+        sender.try_send_progress_response().await;
         Ok(())
     }
 
     /// Cancels the watches that end with a failed feed, and tells the client why.
     async fn end_feed(&mut self, id: FeedId, error: WatchError) {
-        let watch_ids = self.feeds.end(id, &error);
-        let mut ended = WatchResponse::default();
+        let watch_ids = self.feeds.remove_failed_feed(id, &error);
+        let mut cancellation = WatchResponse::default();
         match error {
-            WatchError::Compacted { oldest } => ended.compact_revision = oldest.cast_signed(),
-            error => ended.cancel_reason = Status::from(error).text.into_owned(),
+            WatchError::Compacted { oldest } => {
+                cancellation.compact_revision = oldest.cast_signed();
+            }
+            error => cancellation.cancel_reason = Status::from(error).text.into_owned(),
         }
 
         for watch_id in watch_ids {
-            self.ended.insert(watch_id);
+            self.ended_watch_ids.insert(watch_id);
             // etcd sends no revision in the header of this cancellation.
-            self.sender.end(watch_id, 0, ended.clone()).await;
+            self.sender
+                .send_canceled(watch_id, 0, cancellation.clone())
+                .await;
         }
     }
 }

@@ -16,13 +16,13 @@ use raft_kv_client::raw::machine::WatchCursor;
 use raft_kv_client::raw::{open_watch, poll_watch, watch_started};
 use raft_kv_client::{Client, Update, Watch, WatchError};
 
-use crate::body::{SMALL_BYTES, first_part};
-use crate::keys::key_value;
+use crate::kv_writes::to_etcd_key_value;
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, ResponseHeader, WatchCreateRequest,
 };
+use crate::response_body::{SMALL_MESSAGE_BYTES_MAX, encode_first_part};
 
 /// The size up to which the events of a revision are buffered for one message. Beyond it, they are
 /// sent as fragments, even to a client that has not asked for fragments.
@@ -31,11 +31,11 @@ const REVISION_BYTES_MAX: usize = 16 << 20;
 const FRAGMENT_BYTES_MAX: usize = 3 << 19;
 /// The size up to which revisions share a message. With its other fields, such a message still
 /// needs no memory reservation.
-const SHARED_BYTES_MAX: usize = SMALL_BYTES - 128;
+const COALESCED_BYTES_MAX: usize = SMALL_MESSAGE_BYTES_MAX - 128;
 /// About how many bytes of events a feed reads, before the other feeds are served.
 const BATCH_BYTES: usize = 64 << 10;
 /// The most bytes that the tag and the length of an event take in a message.
-const EVENT_HEAD_BYTES: usize = 5;
+const EVENT_PREFIX_BYTES: usize = 5;
 
 /// A large message is sent in chunks of about this size, apart from its large values.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -48,7 +48,7 @@ const VALUE_FIELD: u32 = 5;
 
 /// Which events a watch gets, and in which form. Watches with the same selection can share a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Selection {
+pub(crate) struct WatchSelection {
     keys: KeyRange,
     wants_puts: bool,
     wants_deletes: bool,
@@ -56,13 +56,13 @@ pub(crate) struct Selection {
     wants_fragments: bool,
 }
 
-impl Hash for Selection {
+impl Hash for WatchSelection {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.keys.bounds().hash(state);
     }
 }
 
-impl Selection {
+impl WatchSelection {
     pub(crate) fn new(keys: &KeyRange, request: &WatchCreateRequest) -> Self {
         Self {
             // A watch may last for days, so do not keep the received frame in memory.
@@ -75,7 +75,7 @@ impl Selection {
     }
 
     /// Builds the client library's watch request for this selection, starting at `from`.
-    fn watch(&self, from: Revision) -> api::Watch {
+    fn watch_request(&self, from: Revision) -> api::Watch {
         api::Watch {
             keys: self.keys.clone(),
             from,
@@ -84,12 +84,12 @@ impl Selection {
     }
 
     /// Converts an event of the store to etcd's form. None if a filter removes it.
-    fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
+    fn to_etcd_event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
         let previous = |kv: KeyValue| {
             if !self.wants_previous || kv.is_compacted() {
                 return None;
             }
-            Some(key_value(kv))
+            Some(to_etcd_key_value(kv))
         };
 
         match event {
@@ -98,7 +98,7 @@ impl Selection {
                 previous: before,
             } if self.wants_puts => Some(PbEvent {
                 r#type: EventType::Put as i32,
-                kv: Some(key_value(kv)),
+                kv: Some(to_etcd_key_value(kv)),
                 prev_kv: before.and_then(previous),
             }),
             Event::Deleted { previous: before } if self.wants_deletes => Some(PbEvent {
@@ -116,7 +116,7 @@ impl Selection {
     }
 
     /// Divides whole revisions into messages. `header` makes the header for a revision.
-    pub(crate) fn messages(
+    pub(crate) fn split_into_messages(
         &self,
         changes: &[EncodedChange],
         header: impl Fn(Revision) -> Option<ResponseHeader>,
@@ -126,13 +126,13 @@ impl Selection {
         let mut bytes = 0;
         for change in changes {
             bytes += change.bytes;
-            if bytes <= SHARED_BYTES_MAX
+            if bytes <= COALESCED_BYTES_MAX
                 && let Some(last) = messages.last_mut()
             {
                 last.header = header(change.revision);
                 last.events.extend_from_slice(&change.events);
             } else {
-                messages.extend(self.fragments(change, header(change.revision)));
+                messages.extend(self.split_into_fragments(change, header(change.revision)));
                 bytes = change.bytes;
             }
         }
@@ -140,7 +140,7 @@ impl Selection {
     }
 
     /// Builds the messages for one revision, or for a part of it. Returns at least one message.
-    pub(crate) fn fragments(
+    pub(crate) fn split_into_fragments(
         &self,
         change: &EncodedChange,
         header: Option<ResponseHeader>,
@@ -186,7 +186,7 @@ pub(crate) struct EventsResponse {
 impl EventsResponse {
     /// Whether the message is small enough to need no memory reservation.
     pub(crate) fn is_small(&self) -> bool {
-        self.events.iter().map(Message::encoded_len).sum::<usize>() <= SHARED_BYTES_MAX
+        self.events.iter().map(Message::encoded_len).sum::<usize>() <= COALESCED_BYTES_MAX
     }
 
     /// Encodes the message for gRPC lazily, chunk by chunk. Large values are not copied.
@@ -196,13 +196,13 @@ impl EventsResponse {
             ..*self
         };
         let events_bytes = message::encoded_len_repeated(EVENTS_FIELD, &self.events);
-        let first = first_part(&without_events, events_bytes);
+        let first = encode_first_part(&without_events, events_bytes);
 
         let mut encoder = ChunkEncoder::default();
         encoder.put(first.expect("a message of events is shorter than 4 GiB"));
         let mut events = self.events.clone().into_iter();
         std::iter::from_fn(move || {
-            while encoder.complete.is_empty()
+            while encoder.finished_chunks.is_empty()
                 && let Some(event) = events.next()
             {
                 encoder.put_event(&event);
@@ -210,7 +210,7 @@ impl EventsResponse {
             if events.len() == 0 {
                 encoder.end_chunk();
             }
-            encoder.complete.pop_front()
+            encoder.finished_chunks.pop_front()
         })
     }
 }
@@ -218,8 +218,8 @@ impl EventsResponse {
 /// Encodes events in chunks. Small data is copied, and large data is a chunk of its own.
 #[derive(Default)]
 struct ChunkEncoder {
-    complete: VecDeque<Bytes>,
-    open: BytesMut,
+    finished_chunks: VecDeque<Bytes>,
+    current_chunk: BytesMut,
 }
 
 impl ChunkEncoder {
@@ -236,12 +236,12 @@ impl ChunkEncoder {
             (KV_FIELD, event.kv.take()),
             (PREV_KV_FIELD, event.prev_kv.take()),
         ];
-        event.encode_raw(&mut self.open);
+        event.encode_raw(&mut self.current_chunk);
         for (field, kv) in kvs {
             let Some(mut kv) = kv else { continue };
             self.begin_field(field, kv.encoded_len());
             let value = std::mem::take(&mut kv.value);
-            kv.encode_raw(&mut self.open);
+            kv.encode_raw(&mut self.current_chunk);
 
             // Protobuf leaves out an empty value.
             if !value.is_empty() {
@@ -252,27 +252,27 @@ impl ChunkEncoder {
     }
 
     fn begin_field(&mut self, field: u32, length: usize) {
-        encode_key(field, WireType::LengthDelimited, &mut self.open);
-        encode_varint(length as u64, &mut self.open);
+        encode_key(field, WireType::LengthDelimited, &mut self.current_chunk);
+        encode_varint(length as u64, &mut self.current_chunk);
     }
 
     fn put(&mut self, data: Bytes) {
         if data.len() > CHUNK_BYTES {
             self.end_chunk();
-            self.complete.push_back(data);
+            self.finished_chunks.push_back(data);
             return;
         }
 
-        self.open.put_slice(&data);
-        if self.open.len() >= CHUNK_BYTES {
+        self.current_chunk.put_slice(&data);
+        if self.current_chunk.len() >= CHUNK_BYTES {
             self.end_chunk();
         }
     }
 
     fn end_chunk(&mut self) {
-        if !self.open.is_empty() {
-            let chunk = std::mem::take(&mut self.open);
-            self.complete.push_back(chunk.freeze());
+        if !self.current_chunk.is_empty() {
+            let chunk = std::mem::take(&mut self.current_chunk);
+            self.finished_chunks.push_back(chunk.freeze());
         }
     }
 }
@@ -336,12 +336,12 @@ pub(crate) struct EncodedChange {
 
 impl EncodedChange {
     /// Adds an update of the same revision. Returns whether the change must be sent now.
-    fn add(&mut self, update: Update, selection: &Selection) -> bool {
+    fn add_update(&mut self, update: Update, selection: &WatchSelection) -> bool {
         self.revision = update.revision;
         self.is_complete = update.complete;
         for event in update.events {
-            if let Some(event) = selection.event(event, update.revision) {
-                self.bytes += EVENT_HEAD_BYTES + event.encoded_len();
+            if let Some(event) = selection.to_etcd_event(event, update.revision) {
+                self.bytes += EVENT_PREFIX_BYTES + event.encoded_len();
                 self.events.push(if self.bytes <= BATCH_BYTES {
                     SharedEvent::Encoded(event.encode_to_vec().into())
                 } else {
@@ -356,63 +356,66 @@ impl EncodedChange {
 
 /// The updates that a feed has received since it was last served.
 #[derive(Default)]
-pub(crate) struct Batch {
+pub(crate) struct EventBatch {
     /// The whole revisions that have selected events, in order.
     pub(crate) changes: Vec<EncodedChange>,
     /// The revision up to which the feed has now read everything. None if no revision is complete.
-    pub(crate) seen: Option<Revision>,
+    pub(crate) seen_revision: Option<Revision>,
     /// Whether the store has reported that last revision as progress, and not with changes.
     pub(crate) is_progress: bool,
     /// A large revision or an error that follows these changes, and needs special handling.
-    pub(crate) interruption: Option<Interruption>,
+    pub(crate) interruption: Option<BatchInterruption>,
 }
 
-pub(crate) enum Interruption {
+pub(crate) enum BatchInterruption {
     /// The first part of a revision that is too large to buffer. See [`FeedReader::next_part`].
     LargeRevision(EncodedChange),
     Ended(WatchError),
 }
 
 /// Reads a watch of the client library, and buffers the revision that has arrived only in part.
-pub(crate) struct Reader {
+pub(crate) struct FeedReader {
     watch: Watch,
-    unfinished: EncodedChange,
+    incomplete_change: EncodedChange,
 }
 
-impl Reader {
+impl FeedReader {
     /// Starts a new watch at a revision above 0, without waiting for a node.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         client: &Client,
-        selection: &Selection,
+        selection: &WatchSelection,
         from: Revision,
     ) -> Result<Self, WatchError> {
-        Self::open(client, selection.watch(from).into())
+        Self::open(client, selection.watch_request(from).into())
     }
 
     /// Waits until a node has accepted a new watch. [`read_batch`](Self::read_batch) repeats the
     /// error.
-    pub(crate) async fn started(&mut self) -> Result<(), WatchError> {
+    pub(crate) async fn wait_until_accepted(&mut self) -> Result<(), WatchError> {
         watch_started(&mut self.watch).await
     }
 
     /// Opens a reader that continues watches that were already created, without waiting for a node.
     pub(crate) fn resume(
         client: &Client,
-        selection: &Selection,
+        selection: &WatchSelection,
         from: Revision,
     ) -> Result<Self, WatchError> {
-        Self::open(client, WatchCursor::continuing(selection.watch(from)))
+        Self::open(
+            client,
+            WatchCursor::already_accepted(selection.watch_request(from)),
+        )
     }
 
     fn open(client: &Client, cursor: WatchCursor) -> Result<Self, WatchError> {
         Ok(Self {
             watch: open_watch(client, cursor)?,
-            unfinished: EncodedChange::default(),
+            incomplete_change: EncodedChange::default(),
         })
     }
 
     /// Returns the revision up to which the reader has read all events.
-    pub(crate) fn seen(&self) -> Revision {
+    pub(crate) fn seen_revision(&self) -> Revision {
         self.watch.seen()
     }
 
@@ -425,32 +428,32 @@ impl Reader {
 
     /// Takes the updates that have arrived. Unless the batch is interrupted, `waker` is woken when
     /// there are more.
-    pub(crate) fn read(&mut self, selection: &Selection, waker: &Waker) -> Batch {
+    pub(crate) fn read_batch(&mut self, selection: &WatchSelection, waker: &Waker) -> EventBatch {
         let mut context = Context::from_waker(waker);
-        let mut batch = Batch::default();
+        let mut batch = EventBatch::default();
         let mut bytes = 0;
 
         while bytes < BATCH_BYTES {
             let update = match poll_watch(&mut self.watch, &mut context) {
                 Poll::Ready(Ok(update)) => update,
                 Poll::Ready(Err(error)) => {
-                    batch.interruption = Some(Interruption::Ended(error));
+                    batch.interruption = Some(BatchInterruption::Ended(error));
                     return batch;
                 }
                 Poll::Pending => return batch,
             };
 
             let is_progress = update.events.is_empty();
-            if !self.unfinished.add(update, selection) {
+            if !self.incomplete_change.add_update(update, selection) {
                 continue;
             }
-            let change = std::mem::take(&mut self.unfinished);
+            let change = std::mem::take(&mut self.incomplete_change);
             if !change.is_complete {
-                batch.interruption = Some(Interruption::LargeRevision(change));
+                batch.interruption = Some(BatchInterruption::LargeRevision(change));
                 return batch;
             }
 
-            batch.seen = Some(change.revision);
+            batch.seen_revision = Some(change.revision);
             batch.is_progress = is_progress;
             bytes += change.bytes;
             if !change.events.is_empty() {
@@ -465,10 +468,10 @@ impl Reader {
     /// Waits for the next part of a large revision.
     pub(crate) async fn next_part(
         &mut self,
-        selection: &Selection,
+        selection: &WatchSelection,
     ) -> Result<EncodedChange, WatchError> {
         let mut part = EncodedChange::default();
-        while !part.add(self.watch.next().await?, selection) {}
+        while !part.add_update(self.watch.next().await?, selection) {}
         Ok(part)
     }
 }
@@ -478,16 +481,16 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::WatchResponse;
 
-    fn selection(fragment: bool) -> Selection {
+    fn selection(fragment: bool) -> WatchSelection {
         let request = WatchCreateRequest {
             fragment,
             ..WatchCreateRequest::default()
         };
-        Selection::new(&KeyRange::Key("k".into()), &request)
+        WatchSelection::new(&KeyRange::Key("k".into()), &request)
     }
 
     /// Builds a revision with put events whose values have these sizes.
-    fn change(revision: Revision, sizes: &[usize]) -> EncodedChange {
+    fn change_with_value_sizes(revision: Revision, sizes: &[usize]) -> EncodedChange {
         let put = |&size: &usize| Event::Put {
             kv: KeyValue {
                 key: "k".into(),
@@ -505,13 +508,13 @@ mod tests {
         update.complete = true;
 
         let mut change = EncodedChange::default();
-        assert!(change.add(update, &selection(false)));
+        assert!(change.add_update(update, &selection(false)));
         change
     }
 
     /// Returns what a client decodes from each message: the revisions of its events, and whether it
     /// is a fragment.
-    fn received(changes: &[EncodedChange], wants_fragments: bool) -> Vec<(Vec<i64>, bool)> {
+    fn decoded_messages(changes: &[EncodedChange], wants_fragments: bool) -> Vec<(Vec<i64>, bool)> {
         let header = |revision: Revision| {
             Some(ResponseHeader {
                 revision: revision.cast_signed(),
@@ -520,7 +523,7 @@ mod tests {
         };
 
         let mut received = Vec::new();
-        for mut message in selection(wants_fragments).messages(changes, header) {
+        for mut message in selection(wants_fragments).split_into_messages(changes, header) {
             message.watch_id = 7;
             let response = WatchResponse::decode(&*message.encode_to_vec()).unwrap();
             let kvs = response.events.into_iter().map(|event| event.kv.unwrap());
@@ -534,25 +537,25 @@ mod tests {
     }
 
     #[test]
-    fn small_revisions_share_a_message_and_none_is_divided() {
+    fn small_revisions_share_a_watch_response_and_are_not_split() {
         let changes = [
-            change(2, &[10]),
-            change(3, &[10, 3000]),
-            change(5, &[10, 3000]),
-            change(6, &[10]),
-            change(7, &[1 << 20, 1 << 20]),
+            change_with_value_sizes(2, &[10]),
+            change_with_value_sizes(3, &[10, 3000]),
+            change_with_value_sizes(5, &[10, 3000]),
+            change_with_value_sizes(6, &[10]),
+            change_with_value_sizes(7, &[1 << 20, 1 << 20]),
         ];
         let expected = [vec![2, 3, 3], vec![5, 5, 6], vec![7, 7]];
         assert_eq!(
-            received(&changes, false),
+            decoded_messages(&changes, false),
             expected.map(|revisions| (revisions, false))
         );
     }
 
     #[test]
-    fn a_large_revision_is_not_copied_while_it_waits() {
+    fn events_of_a_large_revision_are_not_copied_while_queued() {
         for sizes in [vec![1 << 20], vec![1000; 1000]] {
-            let events = change(2, &sizes).events;
+            let events = change_with_value_sizes(2, &sizes).events;
             let copies = events
                 .iter()
                 .filter(|event| matches!(event, SharedEvent::Encoded(_)));
@@ -561,11 +564,11 @@ mod tests {
     }
 
     #[test]
-    fn fragments_contain_no_other_revision() {
+    fn watch_fragments_contain_only_one_revision() {
         let changes = [
-            change(2, &[10]),
-            change(3, &[10, 1 << 20, 2 << 20, 10]),
-            change(4, &[10]),
+            change_with_value_sizes(2, &[10]),
+            change_with_value_sizes(3, &[10, 1 << 20, 2 << 20, 10]),
+            change_with_value_sizes(4, &[10]),
         ];
         let expected = [
             (vec![2], false),
@@ -574,11 +577,11 @@ mod tests {
             (vec![3], false),
             (vec![4], false),
         ];
-        assert_eq!(received(&changes, true), expected);
+        assert_eq!(decoded_messages(&changes, true), expected);
     }
 
     #[test]
-    fn the_chunks_of_a_message_decode_to_it_and_share_its_large_values() {
+    fn chunked_watch_response_round_trips_without_copying_large_values() {
         let value = Bytes::from(vec![7; 2 * CHUNK_BYTES]);
         let kv = |length| PbKeyValue {
             key: "key".into(),
@@ -608,7 +611,10 @@ mod tests {
         let chunks: Vec<Bytes> = message.chunks().collect();
 
         assert!(chunks.iter().any(|chunk| chunk.as_ptr() == value.as_ptr()));
-        let (encoded, whole) = (chunks.concat(), crate::body::frame(&message));
+        let (encoded, whole) = (
+            chunks.concat(),
+            crate::response_body::encode_grpc_message(&message),
+        );
         assert_eq!((encoded.len(), &encoded[..5]), (whole.len(), &whole[..5]));
         let decoded = crate::proto::etcdserverpb::WatchResponse::decode(&encoded[5..]).unwrap();
         assert_eq!((decoded.watch_id, decoded.fragment), (9, true));

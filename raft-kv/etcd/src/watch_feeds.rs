@@ -21,7 +21,9 @@ use raft_kv_client::{Client, WatchError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use crate::watch_events::{Batch, EncodedChange, Interruption, Reader, Selection};
+use crate::watch_events::{
+    BatchInterruption, EncodedChange, EventBatch, FeedReader, WatchSelection,
+};
 
 /// The most watches of a node that may share feeds. Each further watch has its own feed, so the
 /// node's limits on watches apply to it.
@@ -36,33 +38,33 @@ pub(crate) struct FeedId(u64);
 /// The state of one watch of an etcd client.
 pub(crate) struct Watcher {
     /// The first revision that the watch needs from its feed.
-    pub(crate) start: Revision,
+    pub(crate) start_revision: Revision,
     /// When the last message was sent to the watch.
-    pub(crate) sent_at: Instant,
+    pub(crate) last_sent_at: Instant,
     /// The revision of the store when the watch was created.
-    created: Revision,
+    created_revision: Revision,
     wants_progress: bool,
     /// Whether the watch has joined an existing feed.
-    has_joined: bool,
+    has_joined_feed: bool,
     /// The permit to share a feed, one of [`SHARING_WATCHES_MAX`]. Without it, the watch has its
     /// own feed.
-    permit: Option<OwnedSemaphorePermit>,
+    sharing_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Watcher {
     pub(crate) fn new(
-        start: Revision,
-        created: Revision,
+        start_revision: Revision,
+        created_revision: Revision,
         wants_progress: bool,
-        permit: Option<OwnedSemaphorePermit>,
+        sharing_permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
         Self {
-            start,
-            sent_at: Instant::now(),
-            created,
+            start_revision,
+            last_sent_at: Instant::now(),
+            created_revision,
             wants_progress,
-            has_joined: false,
-            permit,
+            has_joined_feed: false,
+            sharing_permit,
         }
     }
 
@@ -70,26 +72,29 @@ impl Watcher {
     /// for this watch. See [`EventBatch::is_progress`].
     pub(crate) fn is_progress_due(
         &self,
-        seen: Revision,
+        seen_revision: Revision,
         is_progress: bool,
         interval: Duration,
     ) -> bool {
         // As in etcd, a watch reports no progress while it reads the history, or starts in the
         // future.
-        if !self.wants_progress || seen < self.created || seen + 1 < self.start {
+        if !self.wants_progress
+            || seen_revision < self.created_revision
+            || seen_revision + 1 < self.start_revision
+        {
             return false;
         }
 
         // The store reports progress early if there are many writes relative to its history, which
         // is always true in a new store. etcd's clients do not expect that: Kubernetes' tests would
         // find their cache ahead.
-        let silence = self.sent_at.elapsed();
-        if seen < NEW_STORE_REVISIONS && silence < interval / 2 {
+        let idle_time = self.last_sent_at.elapsed();
+        if seen_revision < NEW_STORE_REVISIONS && idle_time < interval / 2 {
             return false;
         }
 
         // The store reports no progress while it sends changes, which the filters may remove.
-        is_progress || silence >= interval
+        is_progress || idle_time >= interval
     }
 }
 
@@ -99,14 +104,14 @@ type Watchers = BTreeMap<i64, Box<Watcher>>;
 
 /// One watch of the client library, and the etcd watches that get its events.
 pub(crate) struct Feed {
-    pub(crate) selection: Selection,
+    pub(crate) selection: WatchSelection,
     /// The watches that get the events of this feed. Never empty.
     pub(crate) watchers: Watchers,
     /// All events up to this revision were sent.
-    pub(crate) seen: Revision,
+    pub(crate) seen_revision: Revision,
     /// The source of the events. None for a feed that takes over the watches of another feed, until
     /// it is first served.
-    reader: Option<Box<Reader>>,
+    reader: Option<Box<FeedReader>>,
     /// Queues the feed to be served by the task of its stream.
     waker: Waker,
 }
@@ -114,27 +119,31 @@ pub(crate) struct Feed {
 impl Feed {
     /// Gives a new feed its reader, which may start at an earlier revision than its watch.
     /// `requested_revision` is that of the stream's pending progress request, or 0.
-    pub(crate) fn attach(&mut self, reader: Box<Reader>, wanted: Revision) {
-        self.seen = reader.seen();
-        reader.request_progress(wanted);
+    pub(crate) fn attach_reader(&mut self, reader: Box<FeedReader>, requested_revision: Revision) {
+        self.seen_revision = reader.seen_revision();
+        reader.request_progress(requested_revision);
         self.reader = Some(reader);
     }
 
     /// Takes the updates that have arrived, and opens a reader first if there is none.
     /// `requested_revision` is that of the stream's pending progress request, or 0.
-    pub(crate) fn read(&mut self, client: &Client, wanted: Revision) -> Batch {
+    pub(crate) fn read_batch(
+        &mut self,
+        client: &Client,
+        requested_revision: Revision,
+    ) -> EventBatch {
         if let Some(reader) = &mut self.reader {
-            return reader.read(&self.selection, &self.waker);
+            return reader.read_batch(&self.selection, &self.waker);
         }
 
-        match Reader::resume(client, &self.selection, self.seen + 1) {
+        match FeedReader::resume(client, &self.selection, self.seen_revision + 1) {
             Ok(reader) => {
-                self.attach(Box::new(reader), wanted);
-                self.read(client, wanted)
+                self.attach_reader(Box::new(reader), requested_revision);
+                self.read_batch(client, requested_revision)
             }
-            Err(error) => Batch {
-                interruption: Some(Interruption::Ended(error)),
-                ..Batch::default()
+            Err(error) => EventBatch {
+                interruption: Some(BatchInterruption::Ended(error)),
+                ..EventBatch::default()
             },
         }
     }
@@ -152,38 +161,38 @@ impl Feed {
 
 /// A waker that puts a feed into the queue of ready feeds. So the task of a stream never visits
 /// feeds without updates.
-struct Turn {
+struct FeedWaker {
     feed: FeedId,
-    turns: mpsc::UnboundedSender<FeedId>,
+    ready_feeds: mpsc::UnboundedSender<FeedId>,
 }
 
-impl Wake for Turn {
+impl Wake for FeedWaker {
     fn wake(self: Arc<Self>) {
         // The stream may have ended.
-        let _ = self.turns.send(self.feed);
+        let _ = self.ready_feeds.send(self.feed);
     }
 }
 
 /// The feeds of one watch stream.
 pub(crate) struct Feeds {
     feeds: HashMap<FeedId, Feed>,
-    shared: HashMap<Selection, FeedId>,
+    shared_feeds: HashMap<WatchSelection, FeedId>,
     /// The feed of each watch.
-    feed_of: HashMap<i64, FeedId>,
-    last_id: u64,
-    turns: mpsc::UnboundedSender<FeedId>,
+    feed_by_watch: HashMap<i64, FeedId>,
+    last_feed_id: u64,
+    ready_feeds: mpsc::UnboundedSender<FeedId>,
 }
 
 impl Feeds {
     /// Creates an empty set of feeds. `ready_feeds` receives the id of each feed that needs to be
     /// served. The feed may be gone by then.
-    pub(crate) fn new(turns: mpsc::UnboundedSender<FeedId>) -> Self {
+    pub(crate) fn new(ready_feeds: mpsc::UnboundedSender<FeedId>) -> Self {
         Self {
             feeds: HashMap::new(),
-            shared: HashMap::new(),
-            feed_of: HashMap::new(),
-            last_id: 0,
-            turns,
+            shared_feeds: HashMap::new(),
+            feed_by_watch: HashMap::new(),
+            last_feed_id: 0,
+            ready_feeds,
         }
     }
 
@@ -192,7 +201,7 @@ impl Feeds {
     }
 
     pub(crate) fn has_watch(&self, watch_id: i64) -> bool {
-        self.feed_of.contains_key(&watch_id)
+        self.feed_by_watch.contains_key(&watch_id)
     }
 
     pub(crate) fn get_mut(&mut self, id: FeedId) -> Option<&mut Feed> {
@@ -207,37 +216,40 @@ impl Feeds {
     }
 
     /// Adds a watch with an unused id. Returns its new feed, unless it has joined an existing feed.
-    pub(crate) fn add(
+    pub(crate) fn add_watch(
         &mut self,
         watch_id: i64,
         watcher: Watcher,
-        selection: Selection,
+        selection: WatchSelection,
     ) -> Option<&mut Feed> {
-        let start = watcher.start;
-        let created = watcher.created;
-        let id = self.open(
+        let start_revision = watcher.start_revision;
+        let created_revision = watcher.created_revision;
+        let id = self.open_feed(
             selection,
-            start - 1,
+            start_revision - 1,
             BTreeMap::from([(watch_id, Box::new(watcher))]),
         );
 
         // Only the store can tell whether an earlier start is compacted.
-        if start > created && !self.join_shared(id) && start == created + 1 {
-            self.offer(id);
+        if start_revision > created_revision
+            && !self.try_join_shared_feed(id)
+            && start_revision == created_revision + 1
+        {
+            self.offer_as_shared_feed(id);
         }
         self.feeds.get_mut(&id)
     }
 
     /// Removes a watch, and its feed if no other watch uses it. Returns whether the watch existed.
-    pub(crate) fn remove(&mut self, watch_id: i64) -> bool {
-        let Some(id) = self.feed_of.remove(&watch_id) else {
+    pub(crate) fn remove_watch(&mut self, watch_id: i64) -> bool {
+        let Some(id) = self.feed_by_watch.remove(&watch_id) else {
             return false;
         };
 
         if let Some(feed) = self.feeds.get_mut(&id) {
             feed.watchers.remove(&watch_id);
             if feed.watchers.is_empty() {
-                self.close(id);
+                self.close_feed(id);
             }
         }
         true
@@ -245,74 +257,74 @@ impl Feeds {
 
     /// Merges a feed into the shared feed, or makes it the shared feed if it has caught up. Call
     /// this after the feed has received an update, which proves that its start is not compacted.
-    pub(crate) fn share(&mut self, id: FeedId) {
-        if self.join_shared(id) {
+    pub(crate) fn share_if_caught_up(&mut self, id: FeedId) {
+        if self.try_join_shared_feed(id) {
             return;
         }
 
         let has_caught_up = |feed: &Feed| {
             let first = feed.watchers.values().next();
-            first.is_some_and(|watcher| feed.seen >= watcher.created)
+            first.is_some_and(|watcher| feed.seen_revision >= watcher.created_revision)
         };
         if self.feeds.get(&id).is_some_and(has_caught_up) {
-            self.offer(id);
+            self.offer_as_shared_feed(id);
         }
     }
 
     /// Leaves only one watch in a feed, for a revision that is too large to buffer for the other
     /// watches. They read that revision again, from a new feed.
-    pub(crate) fn isolate(&mut self, id: FeedId, revision: Revision) {
+    pub(crate) fn isolate_first_watch(&mut self, id: FeedId, revision: Revision) {
         let Some(feed) = self.feeds.get_mut(&id) else {
             return;
         };
-        feed.seen = revision - 1;
+        feed.seen_revision = revision - 1;
 
         let mut others = std::mem::take(&mut feed.watchers);
         if let Some((watch_id, mut watcher)) = others.pop_first() {
             // Once the watch has received fragments, it cannot restart on another feed.
-            watcher.has_joined = false;
+            watcher.has_joined_feed = false;
             feed.watchers.insert(watch_id, watcher);
         }
 
         let selection = feed.selection.clone();
-        self.reopen(selection, revision - 1, others);
+        self.reopen_feed(selection, revision - 1, others);
     }
 
     /// Removes a feed that has failed, and returns the watches that end with it. The other watches
     /// continue on a new feed.
-    pub(crate) fn end(&mut self, id: FeedId, error: &WatchError) -> Vec<i64> {
-        let Some(feed) = self.close(id) else {
+    pub(crate) fn remove_failed_feed(&mut self, id: FeedId, error: &WatchError) -> Vec<i64> {
+        let Some(feed) = self.close_feed(id) else {
             return Vec::new();
         };
 
         let continues = |watcher: &Watcher| match error {
             // A watch continues if it does not need the compacted revisions.
             WatchError::Compacted { oldest } => {
-                watcher.start >= *oldest && watcher.start > feed.seen + 1
+                watcher.start_revision >= *oldest && watcher.start_revision > feed.seen_revision + 1
             }
             // The error may be older than the watch, such as the loss of a permission that was
             // granted again.
-            _ => watcher.has_joined,
+            _ => watcher.has_joined_feed,
         };
         let watchers = feed.watchers.into_iter();
         let (continuing, ended): (BTreeMap<_, _>, BTreeMap<_, _>) =
             watchers.partition(|(_, watcher)| continues(watcher));
 
-        self.reopen(feed.selection, feed.seen, continuing);
+        self.reopen_feed(feed.selection, feed.seen_revision, continuing);
         for watch_id in ended.keys() {
-            self.feed_of.remove(watch_id);
+            self.feed_by_watch.remove(watch_id);
         }
         ended.into_keys().collect()
     }
 
     /// Moves the watches of a feed to the shared feed, unless that is ahead of them. Returns
     /// whether they were moved.
-    fn join_shared(&mut self, id: FeedId) -> bool {
+    fn try_join_shared_feed(&mut self, id: FeedId) -> bool {
         let Some(feed) = self.feeds.get(&id).filter(|feed| may_share(feed)) else {
             return false;
         };
         let Some(&shared_id) = self
-            .shared
+            .shared_feeds
             .get(&feed.selection)
             .filter(|other| **other != id)
         else {
@@ -321,60 +333,74 @@ impl Feeds {
         let [Some(feed), Some(shared)] = self.feeds.get_disjoint_mut([&id, &shared_id]) else {
             return false;
         };
-        if shared.seen > feed.seen {
+        if shared.seen_revision > feed.seen_revision {
             return false;
         }
 
         for (watch_id, mut watcher) in std::mem::take(&mut feed.watchers) {
-            watcher.start = watcher.start.max(feed.seen + 1);
-            watcher.has_joined = true;
+            watcher.start_revision = watcher.start_revision.max(feed.seen_revision + 1);
+            watcher.has_joined_feed = true;
             shared.watchers.insert(watch_id, watcher);
-            self.feed_of.insert(watch_id, shared_id);
+            self.feed_by_watch.insert(watch_id, shared_id);
         }
-        self.close(id);
+        self.close_feed(id);
         true
     }
 
     /// Makes a feed the shared feed of its selection, if the selection has none.
-    fn offer(&mut self, id: FeedId) {
+    fn offer_as_shared_feed(&mut self, id: FeedId) {
         if let Some(feed) = self.feeds.get(&id)
             && may_share(feed)
-            && !self.shared.contains_key(&feed.selection)
+            && !self.shared_feeds.contains_key(&feed.selection)
         {
-            self.shared.insert(feed.selection.clone(), id);
+            self.shared_feeds.insert(feed.selection.clone(), id);
         }
     }
 
     /// Opens a new feed for watches that have all events up to `seen_revision`. Does nothing
     /// without watches.
-    fn reopen(&mut self, selection: Selection, seen: Revision, mut watchers: Watchers) {
-        let Some(start) = watchers.values().map(|watcher| watcher.start).min() else {
+    fn reopen_feed(
+        &mut self,
+        selection: WatchSelection,
+        seen_revision: Revision,
+        mut watchers: Watchers,
+    ) {
+        let Some(start_revision) = watchers
+            .values()
+            .map(|watcher| watcher.start_revision)
+            .min()
+        else {
             return;
         };
 
         for watcher in watchers.values_mut() {
-            watcher.has_joined = false;
+            watcher.has_joined_feed = false;
         }
-        self.open(selection, seen.max(start - 1), watchers);
+        self.open_feed(selection, seen_revision.max(start_revision - 1), watchers);
     }
 
-    fn open(&mut self, selection: Selection, seen: Revision, watchers: Watchers) -> FeedId {
-        self.last_id += 1;
-        let id = FeedId(self.last_id);
+    fn open_feed(
+        &mut self,
+        selection: WatchSelection,
+        seen_revision: Revision,
+        watchers: Watchers,
+    ) -> FeedId {
+        self.last_feed_id += 1;
+        let id = FeedId(self.last_feed_id);
         for &watch_id in watchers.keys() {
-            self.feed_of.insert(watch_id, id);
+            self.feed_by_watch.insert(watch_id, id);
         }
 
-        let waker = Waker::from(Arc::new(Turn {
+        let waker = Waker::from(Arc::new(FeedWaker {
             feed: id,
-            turns: self.turns.clone(),
+            ready_feeds: self.ready_feeds.clone(),
         }));
         waker.wake_by_ref();
 
         let feed = Feed {
             selection,
             watchers,
-            seen,
+            seen_revision,
             reader: None,
             waker,
         };
@@ -382,10 +408,10 @@ impl Feeds {
         id
     }
 
-    fn close(&mut self, id: FeedId) -> Option<Feed> {
+    fn close_feed(&mut self, id: FeedId) -> Option<Feed> {
         let feed = self.feeds.remove(&id)?;
-        if self.shared.get(&feed.selection) == Some(&id) {
-            self.shared.remove(&feed.selection);
+        if self.shared_feeds.get(&feed.selection) == Some(&id) {
+            self.shared_feeds.remove(&feed.selection);
         }
         Some(feed)
     }
@@ -395,7 +421,7 @@ impl Feeds {
 /// first watch is enough.
 fn may_share(feed: &Feed) -> bool {
     let first = feed.watchers.values().next();
-    first.is_some_and(|watcher| watcher.permit.is_some())
+    first.is_some_and(|watcher| watcher.sharing_permit.is_some())
 }
 
 #[cfg(test)]
@@ -406,17 +432,17 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::WatchCreateRequest;
 
-    fn selection(key: &'static str) -> Selection {
-        Selection::new(&KeyRange::Key(key.into()), &WatchCreateRequest::default())
+    fn selection(key: &'static str) -> WatchSelection {
+        WatchSelection::new(&KeyRange::Key(key.into()), &WatchCreateRequest::default())
     }
 
-    fn watcher(start: Revision, created: Revision) -> Watcher {
+    fn watcher(start_revision: Revision, created_revision: Revision) -> Watcher {
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().ok();
-        Watcher::new(start, created, true, permit)
+        Watcher::new(start_revision, created_revision, true, permit)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_writes_of_a_store_cause_no_early_progress() {
+    async fn first_writes_of_a_new_store_cause_no_early_progress_notification() {
         let interval = Duration::from_secs(5);
         let watcher = watcher(2, 1);
 
@@ -430,23 +456,23 @@ mod tests {
     }
 
     /// Creates watches of one key at revision 10, with these start revisions and ids from 0 on.
-    fn starting_at(starts: &[Revision]) -> Feeds {
+    fn feeds_with_start_revisions(starts: &[Revision]) -> Feeds {
         let mut feeds = Feeds::new(mpsc::unbounded_channel().0);
-        for (watch_id, &start) in (0..).zip(starts) {
-            feeds.add(watch_id, watcher(start, 10), selection("k"));
+        for (watch_id, &start_revision) in (0..).zip(starts) {
+            feeds.add_watch(watch_id, watcher(start_revision, 10), selection("k"));
         }
         feeds
     }
 
     /// Lets the feed of a watch receive everything up to a revision.
-    fn advance(feeds: &mut Feeds, watch_id: i64, seen: Revision) {
-        let id = feeds.feed_of[&watch_id];
-        feeds.get_mut(id).unwrap().seen = seen;
-        feeds.share(id);
+    fn advance_feed(feeds: &mut Feeds, watch_id: i64, seen_revision: Revision) {
+        let id = feeds.feed_by_watch[&watch_id];
+        feeds.get_mut(id).unwrap().seen_revision = seen_revision;
+        feeds.share_if_caught_up(id);
     }
 
     /// Returns the watch ids of each feed.
-    fn groups(feeds: &Feeds) -> Vec<Vec<i64>> {
+    fn watch_ids_by_feed(feeds: &Feeds) -> Vec<Vec<i64>> {
         let ids = |feed: &Feed| feed.watchers.keys().copied().collect();
         let mut groups: Vec<Vec<i64>> = feeds.feeds.values().map(ids).collect();
         groups.sort();
@@ -454,116 +480,142 @@ mod tests {
     }
 
     /// Returns the next revision that the feed of a watch reads, and the next that the watch gets.
-    fn next(feeds: &Feeds, watch_id: i64) -> (Revision, Revision) {
-        let feed = &feeds.feeds[&feeds.feed_of[&watch_id]];
-        let start = feed.watchers[&watch_id].start;
-        (feed.seen + 1, start.max(feed.seen + 1))
+    fn next_revisions(feeds: &Feeds, watch_id: i64) -> (Revision, Revision) {
+        let feed = &feeds.feeds[&feeds.feed_by_watch[&watch_id]];
+        let start_revision = feed.watchers[&watch_id].start_revision;
+        (
+            feed.seen_revision + 1,
+            start_revision.max(feed.seen_revision + 1),
+        )
     }
 
     #[test]
-    fn new_watches_share_a_feed_that_has_not_passed_their_start() {
-        let mut feeds = starting_at(&[11, 11, 20]);
-        feeds.add(3, watcher(11, 10), selection("other"));
-        advance(&mut feeds, 0, 11);
-        feeds.add(4, watcher(11, 10), selection("k"));
-        feeds.add(5, watcher(12, 11), selection("k"));
-        assert_eq!(groups(&feeds), [vec![0, 1, 2, 5], vec![3], vec![4]]);
+    fn new_watches_share_a_feed_that_has_not_passed_their_start_revision() {
+        let mut feeds = feeds_with_start_revisions(&[11, 11, 20]);
+        feeds.add_watch(3, watcher(11, 10), selection("other"));
+        advance_feed(&mut feeds, 0, 11);
+        feeds.add_watch(4, watcher(11, 10), selection("k"));
+        feeds.add_watch(5, watcher(12, 11), selection("k"));
+        assert_eq!(
+            watch_ids_by_feed(&feeds),
+            [vec![0, 1, 2, 5], vec![3], vec![4]]
+        );
 
         for watch_id in 0..6 {
-            assert!(feeds.remove(watch_id));
+            assert!(feeds.remove_watch(watch_id));
         }
-        assert!(feeds.is_empty() && feeds.shared.is_empty() && !feeds.remove(0));
+        assert!(feeds.is_empty() && feeds.shared_feeds.is_empty() && !feeds.remove_watch(0));
     }
 
     #[test]
-    fn a_start_in_the_past_is_left_to_the_store() {
-        let mut feeds = starting_at(&[11]);
-        feeds.add(1, watcher(15, 30), selection("k"));
-        assert_eq!(groups(&feeds), [[0], [1]]);
+    fn watch_starting_at_a_past_revision_gets_its_own_feed() {
+        let mut feeds = feeds_with_start_revisions(&[11]);
+        feeds.add_watch(1, watcher(15, 30), selection("k"));
+        assert_eq!(watch_ids_by_feed(&feeds), [[0], [1]]);
     }
 
     #[test]
-    fn no_watch_waits_for_a_feed_in_the_past_or_in_the_future() {
-        let mut feeds = starting_at(&[2, 50]);
-        advance(&mut feeds, 0, 9);
-        feeds.add(2, watcher(11, 10), selection("k"));
-        feeds.add(3, watcher(11, 10), selection("k"));
-        assert_eq!(groups(&feeds), [vec![0], vec![1], vec![2, 3]]);
+    fn new_watch_does_not_join_a_feed_that_is_behind_or_starts_in_the_future() {
+        let mut feeds = feeds_with_start_revisions(&[2, 50]);
+        advance_feed(&mut feeds, 0, 9);
+        feeds.add_watch(2, watcher(11, 10), selection("k"));
+        feeds.add_watch(3, watcher(11, 10), selection("k"));
+        assert_eq!(watch_ids_by_feed(&feeds), [vec![0], vec![1], vec![2, 3]]);
     }
 
     #[test]
-    fn a_watch_that_has_caught_up_joins_without_a_gap_or_a_repetition() {
-        let mut feeds = starting_at(&[11, 2]);
-        advance(&mut feeds, 0, 12);
-        advance(&mut feeds, 1, 11);
-        assert_eq!(groups(&feeds), [[0], [1]]);
+    fn caught_up_watch_joins_the_shared_feed_without_gaps_or_duplicates() {
+        let mut feeds = feeds_with_start_revisions(&[11, 2]);
+        advance_feed(&mut feeds, 0, 12);
+        advance_feed(&mut feeds, 1, 11);
+        assert_eq!(watch_ids_by_feed(&feeds), [[0], [1]]);
 
-        advance(&mut feeds, 1, 14);
-        assert_eq!(groups(&feeds), [[0, 1]]);
-        assert_eq!((next(&feeds, 0), next(&feeds, 1)), ((13, 13), (13, 15)));
+        advance_feed(&mut feeds, 1, 14);
+        assert_eq!(watch_ids_by_feed(&feeds), [[0, 1]]);
+        assert_eq!(
+            (next_revisions(&feeds, 0), next_revisions(&feeds, 1)),
+            ((13, 13), (13, 15))
+        );
     }
 
     #[test]
-    fn the_first_feed_that_catches_up_is_shared() {
-        let mut feeds = starting_at(&[2, 3]);
-        advance(&mut feeds, 1, 10);
-        advance(&mut feeds, 0, 10);
-        assert_eq!(groups(&feeds), [[0, 1]]);
+    fn first_feed_that_catches_up_becomes_the_shared_feed() {
+        let mut feeds = feeds_with_start_revisions(&[2, 3]);
+        advance_feed(&mut feeds, 1, 10);
+        advance_feed(&mut feeds, 0, 10);
+        assert_eq!(watch_ids_by_feed(&feeds), [[0, 1]]);
     }
 
     #[test]
-    fn a_watch_without_a_permit_stays_alone() {
-        let mut feeds = starting_at(&[]);
+    fn watch_without_a_sharing_permit_keeps_its_own_feed() {
+        let mut feeds = feeds_with_start_revisions(&[]);
         for watch_id in [0, 2] {
-            feeds.add(watch_id, Watcher::new(11, 10, false, None), selection("k"));
-            feeds.add(watch_id + 1, watcher(11, 10), selection("k"));
-            advance(&mut feeds, watch_id, 12);
+            feeds.add_watch(watch_id, Watcher::new(11, 10, false, None), selection("k"));
+            feeds.add_watch(watch_id + 1, watcher(11, 10), selection("k"));
+            advance_feed(&mut feeds, watch_id, 12);
         }
-        assert_eq!(groups(&feeds), [vec![0], vec![1, 3], vec![2]]);
+        assert_eq!(watch_ids_by_feed(&feeds), [vec![0], vec![1, 3], vec![2]]);
     }
 
     #[test]
-    fn a_compaction_ends_only_the_watches_that_need_what_is_gone() {
-        let mut feeds = starting_at(&[11, 19, 20, 30]);
+    fn compaction_cancels_only_watches_that_need_compacted_revisions() {
+        let mut feeds = feeds_with_start_revisions(&[11, 19, 20, 30]);
         let compacted = WatchError::Compacted { oldest: 20 };
-        assert_eq!(feeds.end(feeds.feed_of[&0], &compacted), [0, 1]);
+        assert_eq!(
+            feeds.remove_failed_feed(feeds.feed_by_watch[&0], &compacted),
+            [0, 1]
+        );
         assert!(!feeds.has_watch(0));
-        assert_eq!((next(&feeds, 2), next(&feeds, 3)), ((20, 20), (20, 30)));
+        assert_eq!(
+            (next_revisions(&feeds, 2), next_revisions(&feeds, 3)),
+            ((20, 20), (20, 30))
+        );
     }
 
     #[test]
-    fn a_watch_is_refused_only_by_a_feed_that_was_opened_for_it() {
-        let mut feeds = starting_at(&[11, 11, 11]);
-        advance(&mut feeds, 0, 15);
-        let refused = WatchError::Refused(RequestError::Invalid(String::new()));
-        assert_eq!(feeds.end(feeds.feed_of[&0], &refused), [0]);
-        assert_eq!(next(&feeds, 1), (16, 16));
+    fn rejected_feed_does_not_cancel_watches_that_joined_later() {
+        let mut feeds = feeds_with_start_revisions(&[11, 11, 11]);
+        advance_feed(&mut feeds, 0, 15);
+        let rejection = WatchError::Rejected(RequestError::Invalid(String::new()));
+        assert_eq!(
+            feeds.remove_failed_feed(feeds.feed_by_watch[&0], &rejection),
+            [0]
+        );
+        assert_eq!(next_revisions(&feeds, 1), (16, 16));
 
-        assert_eq!(feeds.end(feeds.feed_of[&1], &refused), [1, 2]);
+        assert_eq!(
+            feeds.remove_failed_feed(feeds.feed_by_watch[&1], &rejection),
+            [1, 2]
+        );
         assert!(feeds.is_empty());
     }
 
     #[test]
-    fn a_large_revision_is_read_again_for_the_other_watches() {
-        let mut feeds = starting_at(&[11, 11, 11, 11]);
-        feeds.remove(0);
-        feeds.isolate(feeds.feed_of[&1], 15);
-        assert_eq!(groups(&feeds), [vec![1], vec![2, 3]]);
-        assert_eq!(next(&feeds, 2), (15, 15));
+    fn large_revision_moves_all_but_one_watch_to_a_new_feed() {
+        let mut feeds = feeds_with_start_revisions(&[11, 11, 11, 11]);
+        feeds.remove_watch(0);
+        feeds.isolate_first_watch(feeds.feed_by_watch[&1], 15);
+        assert_eq!(watch_ids_by_feed(&feeds), [vec![1], vec![2, 3]]);
+        assert_eq!(next_revisions(&feeds, 2), (15, 15));
 
-        let refused = WatchError::Refused(RequestError::Invalid(String::new()));
-        assert_eq!(feeds.end(feeds.feed_of[&1], &refused), [1]);
+        let rejection = WatchError::Rejected(RequestError::Invalid(String::new()));
+        assert_eq!(
+            feeds.remove_failed_feed(feeds.feed_by_watch[&1], &rejection),
+            [1]
+        );
     }
 
     #[test]
-    fn progress_is_due_between_the_history_and_the_future() {
-        let is_due = |start, seen| watcher(start, 100).is_progress_due(seen, true, Duration::MAX);
+    fn watch_reports_no_progress_while_replaying_history_or_before_its_start() {
+        let is_due = |start_revision, seen_revision| {
+            watcher(start_revision, 100).is_progress_due(seen_revision, true, Duration::MAX)
+        };
         assert!(!is_due(2, 99) && is_due(2, 100));
         assert!(!is_due(200, 198) && is_due(200, 199));
     }
 
     #[test]
-    fn events_that_the_filters_remove_count_as_progress_once_in_an_interval() {
+    fn filtered_events_cause_one_progress_notification_per_interval() {
         assert!(watcher(1, 0).is_progress_due(5, false, Duration::ZERO));
         assert!(!watcher(1, 0).is_progress_due(5, false, Duration::MAX));
     }

@@ -14,19 +14,19 @@
 #![allow(missing_docs)]
 
 mod backend;
-pub mod blocks;
+pub mod block_file;
 pub mod data;
-mod directory;
+mod data_directory;
+pub mod fetch_objects;
 pub mod history;
-mod machine;
-pub mod objects;
-pub mod trailer;
+pub mod snapshot_trailer;
+mod state_machine;
 mod verify;
 mod worker;
 
 pub use backend::StoreBackend;
-pub use directory::StoreFiles;
-pub use machine::{HoldsStore, StoreImage};
+pub use data_directory::StoreFiles;
+pub use state_machine::{HoldsStore, StoreImage};
 pub use verify::verify;
 pub use worker::{
     ItemsStored, StoreJob, StoreObjectToRead, StoreResult, StoreWorker, take_snapshot,

@@ -9,13 +9,13 @@ use raft_kv_store::ItemIds;
 use raft_log::{Files, OsFiles};
 use raft_node_disk::verify::BackendFindings;
 use raft_node_protocol::FileKind;
-use raft_node_replica::FoundDamage;
+use raft_node_replica::Corruption;
 
 use crate::data::{DataFiles, MissingItems};
 use crate::history::Archive;
 
 /// The name under which a data file is reported if its real name is unknown.
-const ALL_DATA_FILES: &str = "data-*";
+const DATA_FILE_PATTERN: &str = "data-*";
 
 /// Reads all data files and history files, and reports the corrupt ones. `log` has the incarnation
 /// of the directory and the items that its snapshot lists. It is None if the log is corrupt.
@@ -32,10 +32,10 @@ pub fn verify(dir: &Path, log: Option<(Incarnation, Option<&ItemIds>)>) -> Backe
         }
     }
 
-    let history = Archive::check_directory(&OsFiles, dir, names);
+    let history = Archive::scrub_directory(&OsFiles, dir, names);
     findings
         .files
-        .extend(found_damage(FileKind::History, history));
+        .extend(corruption_reports(FileKind::History, history));
     findings
 }
 
@@ -48,24 +48,26 @@ fn add_data_files(
     let mut data = match DataFiles::open(OsFiles, dir, incarnation) {
         Ok(data) => data,
         Err(error) => {
-            let all_files = dir.join(ALL_DATA_FILES);
-            let what = format!("{}: {error}", all_files.display());
-            let found = FoundDamage::new(FileKind::Data, &all_files, what);
-            return findings.files.push(found);
+            let all_files = dir.join(DATA_FILE_PATTERN);
+            let description = format!("{}: {error}", all_files.display());
+            let corruption = Corruption::new(FileKind::Data, &all_files, description);
+            return findings.files.push(corruption);
         }
     };
 
     // Only the check matters, so do not keep large values in memory.
     data.config.value_memory = 0;
     data.verify(|_| true);
-    let damaged = data.catalog.damaged_files();
+    let corrupt_files = data.catalog.corrupt_files();
     // Without the list of items, it is unknown whether a start needs the corrupt files.
-    findings.may_lack_parts |= items.is_none() && !damaged.is_empty();
-    findings.files.extend(found_damage(FileKind::Data, damaged));
+    findings.may_lack_snapshot_parts |= items.is_none() && !corrupt_files.is_empty();
+    findings
+        .files
+        .extend(corruption_reports(FileKind::Data, corrupt_files));
 
     if let Some(Err(error)) = items.map(|ids| data.load(ids, &|| false)) {
-        findings.lacks_parts = true;
-        if let Some(absent) = absent_data_file(&error) {
+        findings.lacks_snapshot_parts = true;
+        if let Some(absent) = missing_data_file(&error) {
             findings.lacks_file = true;
             findings.files.push(absent);
         }
@@ -73,19 +75,21 @@ fn add_data_files(
 }
 
 /// Converts the path and the description of each corrupt file into a report.
-pub(crate) fn found_damage(
+pub(crate) fn corruption_reports(
     kind: FileKind,
     files: Vec<(PathBuf, String)>,
-) -> impl Iterator<Item = FoundDamage> {
-    let found = move |(path, what): (PathBuf, String)| FoundDamage::new(kind, &path, what);
-    files.into_iter().map(found)
+) -> impl Iterator<Item = Corruption> {
+    let to_report =
+        move |(path, description): (PathBuf, String)| Corruption::new(kind, &path, description);
+    files.into_iter().map(to_report)
 }
 
 /// Reports a missing data file, if `error` says that items are missing although no file is corrupt.
-pub(crate) fn absent_data_file(error: &io::Error) -> Option<FoundDamage> {
-    let missing = MissingItems::in_error(error).filter(|missing| missing.corruption.is_none())?;
-    let file = Path::new(ALL_DATA_FILES);
-    Some(FoundDamage::new(FileKind::Data, file, missing.to_string()))
+pub(crate) fn missing_data_file(error: &io::Error) -> Option<Corruption> {
+    let missing =
+        MissingItems::from_io_error(error).filter(|missing| missing.corruption.is_none())?;
+    let file = Path::new(DATA_FILE_PATTERN);
+    Some(Corruption::new(FileKind::Data, file, missing.to_string()))
 }
 
 /// The incarnations in the names of the data files, for a directory whose log is too corrupt to

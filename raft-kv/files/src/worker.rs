@@ -9,17 +9,17 @@ use raft_kv_api::Revision;
 use raft_kv_store::{Item, ItemId, ItemIds, Store};
 use raft_log::{Files, FinishedSnapshot, Snapshots};
 use raft_node_disk::snapshot::write_draft;
-use raft_node_disk::{BackendWorker, TakeError};
+use raft_node_disk::{BackendWorker, TakeSnapshotError};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
-use raft_node_replica::fetch::{Block, pack};
+use raft_node_replica::fetch::{Block, pack_blocks};
 use raft_node_replica::wire::FetchRequest;
-use raft_node_replica::{Context, Garbage, Lane, SnapshotRequest, WorkerResult};
+use raft_node_replica::{Context, GarbagePolicy, Lane, SnapshotRequest, WorkerResult};
 use tracing::warn;
 
 use crate::data::{DataFiles, HeldFiles, ItemReader, ItemReceiver, LostValues, SnapshotForm};
+use crate::fetch_objects::item_id_of_block;
 use crate::history::{Archive, ChangeReader, HistoryResult, HistoryTask, HistoryWorker};
-use crate::objects::block_item;
-use crate::{HoldsStore, StoreBackend, StoreImage, trailer};
+use crate::{HoldsStore, StoreBackend, StoreImage, snapshot_trailer};
 
 /// A job on the store's files, for a worker thread.
 #[derive(Debug)]
@@ -37,37 +37,37 @@ pub enum StoreJob {
     },
     /// Mark the corrupt data files, so that the next start does not use the snapshot, and stop the
     /// node.
-    GiveUpValues {
+    AbandonCorruptValues {
         /// A description of the corruption.
-        why: String,
+        reason: String,
     },
     /// Remove the items that incomplete transfers have left.
     RemoveStaged,
     /// Start the transfer of a checkpoint: find the items that neither the files nor `store` have.
-    BeginItems {
+    FindMissingItems {
         transfer: u64,
         list: Bytes,
         store: Box<Store>,
     },
     /// Store the next fetched items of the checkpoint.
-    AddItems {
+    StoreFetchedItems {
         transfer: u64,
         blocks: Vec<Block>,
     },
     /// Keep the items of an incomplete transfer for the next one.
-    SaveItems,
+    StageFetchedItems,
 }
 
 impl StoreJob {
     pub(crate) fn start<M: HoldsStore>(self, context: &mut Context<'_, StoreBackend<M>>) {
         let lane = match self {
-            Self::RemoveRetired { .. } => Lane::Take,
-            Self::LoadValues { .. } | Self::GiveUpValues { .. } => Lane::StateRead,
+            Self::RemoveRetired { .. } => Lane::SnapshotTake,
+            Self::LoadValues { .. } | Self::AbandonCorruptValues { .. } => Lane::StateRead,
             Self::RemoveStaged
-            | Self::BeginItems { .. }
-            | Self::AddItems { .. }
-            | Self::SaveItems
-            | Self::History(HistoryTask::Free(_)) => Lane::Receive,
+            | Self::FindMissingItems { .. }
+            | Self::StoreFetchedItems { .. }
+            | Self::StageFetchedItems
+            | Self::History(HistoryTask::FreeMemory(_)) => Lane::SnapshotReceive,
             Self::History(_) => Lane::StateWrite,
         };
         context.start_job(lane, self);
@@ -81,9 +81,9 @@ pub enum StoreResult {
     /// The values for a command are in memory, or cannot be read.
     ValuesLoaded(Result<(), LostValues>),
     /// A snapshot was not taken, because evicted values cannot be read.
-    LacksValues(LostValues),
+    SnapshotLacksValues(LostValues),
     /// The result of storing fetched items, with the number of their transfer.
-    Items(u64, io::Result<ItemsStored>),
+    ItemsStored(u64, io::Result<ItemsStored>),
 }
 
 /// The progress of storing the items of a fetched checkpoint.
@@ -113,7 +113,7 @@ pub struct StoreWorker<F: Files> {
     data: DataFiles<F>,
     history: HistoryWorker<F>,
     /// The data files of each announced snapshot, which stay readable for followers.
-    held: BTreeMap<SnapshotFile, HeldFiles>,
+    held_files: BTreeMap<SnapshotFile, HeldFiles>,
     /// Stores the items of the checkpoint that this node is fetching.
     receiver: Option<ItemReceiver>,
 }
@@ -123,12 +123,12 @@ impl<F: Files> StoreWorker<F> {
         Self {
             history: HistoryWorker::new(data.files.clone(), &data.dir),
             data,
-            held: BTreeMap::new(),
+            held_files: BTreeMap::new(),
             receiver: None,
         }
     }
 
-    fn begin_items(
+    fn find_missing_items(
         &mut self,
         list: Bytes,
         store: &Store,
@@ -139,20 +139,20 @@ impl<F: Files> StoreWorker<F> {
         self.finish_if_complete(receiver, ItemsStored::Missing(missing), is_cancelled)
     }
 
-    fn add_items(
+    fn store_fetched_items(
         &mut self,
         blocks: &[Block],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<ItemsStored> {
         let mut receiver = self.receiver.take().expect("items are missing");
-        let count = receiver.add(blocks, &self.data, is_cancelled)?;
+        let count = receiver.add_fetched_blocks(blocks, &self.data, is_cancelled)?;
         self.finish_if_complete(receiver, ItemsStored::Added(count), is_cancelled)
     }
 
     fn finish_if_complete(
         &mut self,
         receiver: ItemReceiver,
-        otherwise: ItemsStored,
+        if_incomplete: ItemsStored,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<ItemsStored> {
         if receiver.is_complete() {
@@ -160,7 +160,7 @@ impl<F: Files> StoreWorker<F> {
             return Ok(ItemsStored::Durable);
         }
         self.receiver = Some(receiver);
-        Ok(otherwise)
+        Ok(if_incomplete)
     }
 }
 
@@ -186,26 +186,33 @@ impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<
                 let loaded = loaded.map_err(|error| self.data.lost_values(&items, &error));
                 Some(WorkerResult::Backend(StoreResult::ValuesLoaded(loaded)))
             }
-            StoreJob::GiveUpValues { why } => {
+            StoreJob::AbandonCorruptValues { reason } => {
                 // If marking fails, the next start finds the corruption again.
-                let _ = self.data.mark_damaged();
-                Some(WorkerResult::PartsLost(why))
+                let _ = self.data.write_corruption_markers();
+                Some(WorkerResult::PartsLost(reason))
             }
-            StoreJob::BeginItems {
+            StoreJob::FindMissingItems {
                 transfer,
                 list,
                 store,
             } => {
-                let stored = self.begin_items(list, &store, is_cancelled);
-                Some(WorkerResult::Backend(StoreResult::Items(transfer, stored)))
+                let stored = self.find_missing_items(list, &store, is_cancelled);
+                Some(WorkerResult::Backend(StoreResult::ItemsStored(
+                    transfer, stored,
+                )))
             }
-            StoreJob::AddItems { transfer, blocks } => {
-                let stored = self.add_items(&blocks, is_cancelled);
-                Some(WorkerResult::Backend(StoreResult::Items(transfer, stored)))
+            StoreJob::StoreFetchedItems { transfer, blocks } => {
+                let stored = self.store_fetched_items(&blocks, is_cancelled);
+                Some(WorkerResult::Backend(StoreResult::ItemsStored(
+                    transfer, stored,
+                )))
             }
-            StoreJob::SaveItems => {
+            StoreJob::StageFetchedItems => {
                 // If this fails, the next transfer fetches these items again.
-                let _ = self.receiver.take()?.save(&self.data, is_cancelled);
+                let _ = self
+                    .receiver
+                    .take()?
+                    .write_staged_file(&self.data, is_cancelled);
                 None
             }
             StoreJob::RemoveStaged => {
@@ -221,39 +228,41 @@ impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<
         SnapshotRequest { head, garbage }: &SnapshotRequest,
         image: StoreImage,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<FinishedSnapshot, TakeError<StoreResult>> {
+    ) -> Result<FinishedSnapshot, TakeSnapshotError<StoreResult>> {
         let taken = take_snapshot(snapshots, &self.data, head, image, *garbage, is_cancelled);
         // Lost values get their own result, because the node can fetch them from other nodes.
         taken.map_err(|error| match error.downcast::<LostValues>() {
             Ok(lost) => {
                 let last = head.snapshot.last;
                 warn!(%last, values = lost.items.len(), "a snapshot needs corrupt values; asking the other nodes for them: {lost}");
-                TakeError::Backend(StoreResult::LacksValues(lost))
+                TakeSnapshotError::Backend(StoreResult::SnapshotLacksValues(lost))
             }
-            Err(error) => TakeError::Io(error),
+            Err(error) => TakeSnapshotError::Io(error),
         })
     }
 
     fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>) {
-        self.held.retain(|file, _| snapshots.contains(file));
+        self.held_files.retain(|file, _| snapshots.contains(file));
         for &file in snapshots {
-            self.held
+            self.held_files
                 .entry(file)
-                .or_insert_with(|| self.data.catalog.hold());
+                .or_insert_with(|| self.data.catalog.hold_files());
         }
     }
 
     fn read_blocks(&self, request: &FetchRequest, object: StoreObjectToRead) -> Bytes {
         match object {
             StoreObjectToRead::Items { store } => {
-                let ids = request.blocks.iter().copied().map(block_item);
-                let held = self.held.values();
+                let ids = request.blocks.iter().copied().map(item_id_of_block);
+                let held = self.held_files.values();
                 let mut items = ItemReader::new(&self.data.catalog, held, store.as_deref(), ids);
-                pack(request, |block, out| items.read(block_item(block), out))
+                pack_blocks(request, |block, out| {
+                    items.read(item_id_of_block(block), out)
+                })
             }
             StoreObjectToRead::History { archive, compacted } => {
                 let mut changes = ChangeReader::new(&archive, compacted);
-                pack(request, |block, out| changes.read(block, out))
+                pack_blocks(request, |block, out| changes.read(block, out))
             }
         }
     }
@@ -265,12 +274,12 @@ pub fn take_snapshot<F: Files>(
     data: &DataFiles<F>,
     head: &SnapshotHead,
     image: StoreImage,
-    garbage: Garbage,
+    garbage: GarbagePolicy,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<FinishedSnapshot> {
     let last = head.snapshot.last;
     let required = data.catalog.required_form(last.index);
-    let plan = data.plan(image.store(), garbage, required)?;
+    let plan = data.plan_checkpoint(image.store(), garbage, required)?;
     let form = required.unwrap_or(match plan {
         Some(_) => SnapshotForm::Checkpoint,
         None => SnapshotForm::Whole,
@@ -281,16 +290,16 @@ pub fn take_snapshot<F: Files>(
     let draft = write_draft(snapshots, last, is_cancelled, |out| {
         // Writing consumes the image. While an image exists, the store must copy whatever it
         // changes.
-        trailer::write_payload(out, head, checkpoint.map(|plan| &plan.ids), image)
+        snapshot_trailer::write_payload(out, head, checkpoint.map(|plan| &plan.ids), image)
     })?;
 
     let finish = || {
         let finished = draft.finish()?;
-        data.catalog.note_snapshot(last.index, form);
+        data.catalog.record_snapshot(last.index, form);
         Ok(finished)
     };
     match plan {
-        Some(plan) => data.carry_out(plan, last.index, finish, is_cancelled),
+        Some(plan) => data.execute_plan(plan, last.index, finish, is_cancelled),
         None => finish(),
     }
 }

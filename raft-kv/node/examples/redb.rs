@@ -31,8 +31,8 @@ impl Database for Counters {
 
     fn fault(error: &redb::Error) -> Fault {
         match error {
-            redb::Error::Corrupted(_) => Fault::Damaged,
-            redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => Fault::Damaged,
+            redb::Error::Corrupted(_) => Fault::Corrupt,
+            redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => Fault::Corrupt,
             _ => Fault::Other, // Also a full disk, because redb has to be opened again after that.
         }
     }

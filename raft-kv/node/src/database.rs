@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_database::{DatabaseBackend, DatabaseFiles, Host, ReadAccess};
+use raft_node_database::{DatabaseBackend, DatabaseFiles, DatabaseHost, ReadAccess};
 use raft_node_disk::WatchedFiles;
-use raft_node_machine::Validator;
+use raft_node_machine::CommandValidator;
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_replica::{Exit, Freshness};
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::common::common_methods;
+use crate::handle_methods::common_methods;
 use crate::{ClusterInfo, NodeId, Release, Term};
 
 pub use crate::import::{Import, unpack};
@@ -36,21 +36,25 @@ pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Sca
 pub use raft_node_disk::file_system_bytes;
 
 /// The maximum number of concurrent database reads on a node. Further reads wait.
-const READS_MAX: usize = 16;
+const CONCURRENT_READS_MAX: usize = 16;
 /// The pause before a read is tried again.
-const PAUSE: Duration = Duration::from_millis(20);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The first timeout for collecting the members' statuses, and its increase for each retry. A
 /// member that is down uses up the whole timeout.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Service = AnyService<DatabaseFiles<WatchedFiles>>;
 
-type Starting = Pin<Box<dyn Future<Output = Result<Handle<Service>, StartError>> + Send>>;
+type StartFuture = Pin<Box<dyn Future<Output = Result<Handle<Service>, StartError>> + Send>>;
 
 /// Starts a node with a type-erased database. The function is neither generic nor inlined, so that
 /// the node is compiled with this crate, and not again with each application.
 #[inline(never)]
-fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Starting {
+fn start_type_erased(
+    config: NodeConfig,
+    host: Arc<DatabaseHost>,
+    validator: CommandValidator,
+) -> StartFuture {
     let backend = DatabaseBackend::new(host);
     let application = Service::with_backend(backend, validator);
     #[cfg(feature = "http")]
@@ -73,7 +77,7 @@ fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Start
 #[must_use = "the node stops as soon as its last handle is dropped"]
 pub struct DatabaseHandle<D> {
     handle: Handle<Service>,
-    reads: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     database: PhantomData<fn(&D)>,
 }
 
@@ -141,13 +145,13 @@ impl<D: Database> DatabaseHandle<D> {
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         Ok(Self {
-            handle: start_any(
+            handle: start_type_erased(
                 config,
-                Host::with_release(release, open),
+                DatabaseHost::with_release(release, open),
                 Arc::new(validate),
             )
             .await?,
-            reads: Arc::new(Semaphore::new(READS_MAX)),
+            read_permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)),
             database: PhantomData,
         })
     }
@@ -252,7 +256,7 @@ impl<D: Database> DatabaseHandle<D> {
                 // Pause before each repeated check, so that the checks leave permits for other
                 // reads under a write load.
                 if freshness == Freshness::Stale {
-                    sleep(PAUSE).await;
+                    sleep(READ_RETRY_DELAY).await;
                 }
                 self.read_with(freshness, move |reader| condition(reader))
                     .await
@@ -281,12 +285,14 @@ impl<D: Database> DatabaseHandle<D> {
         let mut timeout = STATUS_TIMEOUT;
 
         loop {
-            let end = deadline.min(Instant::now() + timeout);
-            let handle = self.timeout(end.saturating_duration_since(Instant::now()));
+            let attempt_deadline = deadline.min(Instant::now() + timeout);
+            let handle = self.timeout(attempt_deadline.saturating_duration_since(Instant::now()));
             match releases(&handle.control().overview().await?) {
                 Ok(releases) => return Ok(releases),
-                Err(why) if end == deadline => return Err(NodeError::NotApplied(why)),
-                Err(_) => sleep_until(end).await,
+                Err(reason) if attempt_deadline == deadline => {
+                    return Err(NodeError::NotApplied(reason));
+                }
+                Err(_) => sleep_until(attempt_deadline).await,
             }
             timeout += STATUS_TIMEOUT;
         }
@@ -304,28 +310,32 @@ impl<D: Database> DatabaseHandle<D> {
         F: FnOnce(&D::Reader) -> Result<T, D::Error> + Send + 'static,
     {
         let deadline = self.handle.deadline();
-        let mut unused = Some(read);
+        let mut pending_read = Some(read);
 
         loop {
-            let access = access(&self.handle, freshness, deadline).await?;
-            let turn = timeout_at(deadline, self.reads.clone().acquire_owned())
+            let access = wait_for_read_access(&self.handle, freshness, deadline).await?;
+            let permit = timeout_at(deadline, self.read_permits.clone().acquire_owned())
                 .await
                 .map_err(|_| NodeError::NotApplied("too many reads are running".into()))?;
 
-            let ran = spawn_blocking(move || {
-                let read =
-                    |reader: &D::Reader| unused.take().expect("a read runs at most once")(reader);
+            let read_task = spawn_blocking(move || {
+                let read = |reader: &D::Reader| {
+                    pending_read.take().expect("a read runs at most once")(reader)
+                };
                 let result = access.read::<D, T>(read);
-                drop(turn);
-                (result, unused)
+                drop(permit);
+                (result, pending_read)
             });
-            match ran.await.map_err(tokio::task::JoinError::try_into_panic) {
+            match read_task
+                .await
+                .map_err(tokio::task::JoinError::try_into_panic)
+            {
                 Ok((Some(result), _)) => return result.map_err(ReadError::Database),
-                Ok((None, read)) => unused = read,
+                Ok((None, read)) => pending_read = read,
                 Err(Ok(panic)) => resume_unwind(panic),
                 Err(Err(_)) => return Err(NodeError::Stopped(Exit::RuntimeEnded).into()),
             }
-            pause(deadline).await?;
+            wait_before_retry(deadline).await?;
         }
     }
 }
@@ -338,9 +348,11 @@ fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
         .and_then(|id| cluster.nodes.get(&id))
         .ok_or("no leader tells its release")?;
 
-    let is_short = |silence| silence <= leader.election_timeout;
+    let is_within_election_timeout = |silence| silence <= leader.election_timeout;
     for member in &leader.members {
-        if member.silent_for.is_some_and(is_short) && !cluster.nodes.contains_key(&member.id) {
+        if member.silent_for.is_some_and(is_within_election_timeout)
+            && !cluster.nodes.contains_key(&member.id)
+        {
             return Err(format!("node {} does not tell its release", member.id));
         }
     }
@@ -351,7 +363,7 @@ fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
 
 /// Waits until the database is as up to date as `freshness` requires, and returns access for one
 /// read.
-async fn access(
+async fn wait_for_read_access(
     handle: &Handle<Service>,
     freshness: Freshness,
     deadline: Instant,
@@ -363,19 +375,19 @@ async fn access(
             .await?
         {
             Some(access) => return Ok(access),
-            None => pause(deadline).await?,
+            None => wait_before_retry(deadline).await?,
         }
     }
 }
 
 /// Waits before the next attempt, because the database is being replaced.
-async fn pause(deadline: Instant) -> Result<(), NodeError> {
-    if Instant::now() + PAUSE >= deadline {
-        let why =
+async fn wait_before_retry(deadline: Instant) -> Result<(), NodeError> {
+    if Instant::now() + READ_RETRY_DELAY >= deadline {
+        let reason =
             "the database of this node is being replaced; ask another node, or try again later";
-        return Err(NodeError::NotApplied(why.into()));
+        return Err(NodeError::NotApplied(reason.into()));
     }
-    sleep(PAUSE).await;
+    sleep(READ_RETRY_DELAY).await;
     Ok(())
 }
 
@@ -383,7 +395,7 @@ impl<D> Clone for DatabaseHandle<D> {
     fn clone(&self) -> Self {
         Self {
             handle: self.handle.clone(),
-            reads: self.reads.clone(),
+            read_permits: self.read_permits.clone(),
             database: PhantomData,
         }
     }

@@ -5,13 +5,13 @@ use std::path::Path;
 use raft_core::{ClusterId, Index, LogId, NodeId};
 use raft_log::OsFiles;
 use raft_node_database::{Image, offline};
-use raft_node_disk::{INDEX_JUMP, draw_incarnation, is_new, log_options, restored_state};
+use raft_node_disk::{INDEX_JUMP, generate_incarnation, is_new, log_options, restored_state};
 use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState, summary_of};
 use raft_node_machine::wire::{RestoredStateHead, SnapshotFile};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
 
-use crate::restore::checked_members;
+use crate::restore::validate_initial_members;
 use crate::{BackupError, DirectoryError, NodeConfig, RestoreError, StateKind, Summary};
 
 /// Like [`restore`](crate::restore), for the files of a database: those of a stopped node, or ones
@@ -31,7 +31,7 @@ impl<'a> Import<'a> {
     /// # Errors
     /// The settings are invalid, or the data directory is not empty.
     pub fn begin(config: &'a NodeConfig) -> Result<Self, RestoreError> {
-        let members = checked_members(config)?;
+        let members = validate_initial_members(config)?;
         if !is_new(&config.data_dir)? {
             let dir = config.data_dir.clone();
             return Err(DirectoryError::NotNew { dir }.into());
@@ -66,8 +66,8 @@ impl<'a> Import<'a> {
         };
         let identity = DirectoryIdentity {
             node: NodeId(self.config.id),
-            incarnation: draw_incarnation(),
-            restored: true,
+            incarnation: generate_incarnation(),
+            is_restored: true,
             kind: StateKind::Database,
         };
         let log = log_options(self.config.segment_bytes);

@@ -45,15 +45,15 @@
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 #![warn(missing_debug_implementations)]
 
-#[cfg(any(feature = "memory", feature = "database"))]
-mod common;
 #[cfg(feature = "database")]
 pub mod database;
 pub mod error;
+#[cfg(any(feature = "memory", feature = "database"))]
+mod handle_methods;
 #[cfg(feature = "database")]
 mod import;
 #[cfg(feature = "memory")]
-mod node;
+mod node_handle;
 #[cfg(feature = "memory")]
 pub mod recovery;
 #[cfg(feature = "memory")]
@@ -78,7 +78,7 @@ pub use raft_node_protocol::wire::Encoded;
 
 // Exports for running and controlling a node.
 #[cfg(feature = "memory")]
-pub use node::NodeHandle;
+pub use node_handle::NodeHandle;
 pub use raft_node_protocol::Opaque;
 pub use raft_node_runtime::{
     COMMAND_BYTES_MAX, Changes, ClusterView, Leadership, NodeConfig, NodeControl,
@@ -91,8 +91,8 @@ pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
 pub use raft_core::{ClusterId, NodeId};
 pub use raft_node_client::{JoinAs, MemberKind};
 pub use raft_node_protocol::{
-    Advisor, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint, NodeRole, Problem,
-    ProblemKind, StateKind,
+    Advisor, AlarmKind, CorruptFile, FileKind, LeaderHint, NodeRole, Problem, ProblemKind,
+    ScrubReport, StateKind,
 };
 pub use raft_node_replica::Divergence;
 
@@ -107,7 +107,7 @@ pub type MemberChange = raft_node_client::MemberChange<NodeId>;
 /// The membership after a [`MemberChange`].
 pub type Members = raft_node_client::Members<NodeId>;
 /// The hashes of the members' states after the same log entry.
-pub type Comparison = raft_node_client::Comparison<NodeId>;
+pub type DivergenceReport = raft_node_client::DivergenceReport<NodeId>;
 
 // Exports for backup and restore.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, NewerBackup, Summary};

@@ -8,5 +8,5 @@ pub use raft_log::inspect::InspectError;
 pub use raft_log::salvage::FlippedBit;
 pub use raft_node_machine::backup_file::BackupWriteError;
 pub use raft_node_recover::{
-    Candidate, Obstacle, RecoverError, Recovered, Report, Unapplied, Unused, recover,
+    Obstacle, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory, recover,
 };

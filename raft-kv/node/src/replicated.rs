@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use raft_node_runtime::{AnyService, Handle};
 
-use crate::common::common_methods;
+use crate::handle_methods::common_methods;
 use crate::{
     Changes, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, RequestError, StartError,
     State, Summary, Term,
@@ -64,15 +64,15 @@ impl<T: State> Replicated<T> {
     /// See [`NodeError`]. If the future is dropped, the command may still be applied.
     pub async fn apply(&self, command: T::Command) -> Result<T::Output, NodeError> {
         let encoded = Machine::<T>::encode_command(&command)
-            .map_err(|error| NodeError::Refused(RequestError::Invalid(error.to_string())))?;
+            .map_err(|error| NodeError::Rejected(RequestError::Invalid(error.to_string())))?;
 
         let version = T::needs(&command);
         let output = match self.0.propose_for(version, encoded).await {
-            Err(NodeError::NotApplied(why))
+            Err(NodeError::NotApplied(reason))
                 if version > self.watch_cluster().borrow().version.max(1) =>
             {
                 let hint = "if the old version knows this command, say so in `State::needs`";
-                return Err(NodeError::NotApplied(format!("{why}; {hint}")));
+                return Err(NodeError::NotApplied(format!("{reason}; {hint}")));
             }
             output => output?,
         };
@@ -90,12 +90,12 @@ impl<T: State> Replicated<T> {
     ///
     /// # Panics
     /// If `inspect` panics. The node continues.
-    pub async fn read<R, L>(&self, look: L) -> Result<R, NodeError>
+    pub async fn read<R, L>(&self, inspect: L) -> Result<R, NodeError>
     where
         R: Send + 'static,
         L: FnOnce(&T) -> R + Send + 'static,
     {
-        self.0.read(move |machine| look(machine.state())).await
+        self.0.read(move |machine| inspect(machine.state())).await
     }
 
     /// Reads this node's local state, which may be stale. This contacts no other node, so it also
@@ -109,13 +109,13 @@ impl<T: State> Replicated<T> {
     ///
     /// # Panics
     /// If `inspect` panics. The node continues.
-    pub async fn read_local<R, L>(&self, look: L) -> Result<R, NodeError>
+    pub async fn read_local<R, L>(&self, inspect: L) -> Result<R, NodeError>
     where
         R: Send + 'static,
         L: FnOnce(&T) -> R + Send + 'static,
     {
         self.0
-            .read_local(move |machine| look(machine.state()))
+            .read_local(move |machine| inspect(machine.state()))
             .await
     }
 
@@ -147,13 +147,13 @@ impl<T: State> Replicated<T> {
     ///
     /// # Panics
     /// If `inspect` panics. The node continues.
-    pub async fn follow<R, L>(&self, look: L) -> Result<(R, StateChanges<T>), NodeError>
+    pub async fn follow<R, L>(&self, inspect: L) -> Result<(R, StateChanges<T>), NodeError>
     where
         R: Send + 'static,
         L: FnOnce(&T) -> R + Send + 'static,
     {
-        let looked = self.0.follow(move |machine| look(machine.state()));
-        let (state, changes) = looked.await?;
+        let following = self.0.follow(move |machine| inspect(machine.state()));
+        let (state, changes) = following.await?;
         let changes = StateChanges {
             changes: Some(changes),
             state_type: PhantomData,

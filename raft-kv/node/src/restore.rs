@@ -6,13 +6,13 @@ use std::path::Path;
 use raft_core::NodeId;
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, INDEX_JUMP, NotRestored, RestoreParams, draw_incarnation, log_options,
-    restore_with,
+    DirectoryError, INDEX_JUMP, NotRestored, RestoreParams, generate_incarnation, log_options,
+    restore_data_dir,
 };
 use raft_node_machine::backup_file::{
     Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
 };
-use raft_node_machine::{SessionSettings, Sessions, StateMachine, restore_all};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine, restore_exact};
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::bootstrap::{NodeAddresses, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
@@ -54,7 +54,7 @@ pub enum RestoreError {
 /// # Errors
 /// See [`RestoreError`].
 pub fn restore(config: &NodeConfig, backup: impl AsRef<Path>) -> Result<Summary, RestoreError> {
-    restore_if(config, backup.as_ref(), |_| Ok(()))
+    check_and_restore(config, backup.as_ref(), |_| Ok(()))
 }
 
 /// Like [`restore`], but creates nothing unless `machine` can read the state in the backup. It must
@@ -67,33 +67,33 @@ pub fn restore_checked(
     backup: impl AsRef<Path>,
     machine: impl StateMachine<Output = Encoded>,
 ) -> Result<Summary, RestoreError> {
-    let mut machine = Sessions::of_any(machine, SessionSettings::default());
-    restore_if(config, backup.as_ref(), |backup| {
+    let mut machine = Sessions::with_erased_type(machine, SessionSettings::default());
+    check_and_restore(config, backup.as_ref(), |backup| {
         let mut state = Vec::new();
         backup.state.to_snapshot().write_to(&mut state)?;
-        restore_all(&mut machine, backup.file.last, state.as_slice())
+        restore_exact(&mut machine, backup.file.last, state.as_slice())
     })
 }
 
-fn restore_if(
+fn check_and_restore(
     config: &NodeConfig,
     backup: &Path,
     check: impl FnOnce(&Backup<EncodedState>) -> io::Result<()>,
 ) -> Result<Summary, RestoreError> {
-    let members = checked_members(config)?;
+    let members = validate_initial_members(config)?;
 
     let backup = Backup::<EncodedState>::read(backup)?;
     check(&backup).map_err(RestoreError::State)?;
 
     let params = RestoreParams {
         node_id: config.id,
-        incarnation: draw_incarnation(),
+        incarnation: generate_incarnation(),
         log_options: log_options(config.segment_bytes),
         initial_members: &members,
         predecessors: None,
         jump: INDEX_JUMP,
     };
-    let restored = restore_with(&OsFiles, &config.data_dir, backup, params);
+    let restored = restore_data_dir(&OsFiles, &config.data_dir, backup, params);
 
     match restored {
         Ok(restored) => Ok(restored.backup),
@@ -103,7 +103,9 @@ fn restore_if(
 }
 
 /// Validates the settings, and returns the initial members of the new cluster.
-pub(crate) fn checked_members(config: &NodeConfig) -> Result<NodeAddresses, NodeConfigError> {
+pub(crate) fn validate_initial_members(
+    config: &NodeConfig,
+) -> Result<NodeAddresses, NodeConfigError> {
     // Check the member list first. The node's own address is taken from it, and may be empty.
     let members = initial_members_of(config);
     check_initial_members(&members, NodeId(config.id))?;

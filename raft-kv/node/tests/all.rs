@@ -6,18 +6,18 @@
     reason = "a test may fail so"
 )]
 
-mod nodes;
+mod helpers;
 
-mod copies;
+mod copied_data_directory;
 #[cfg(feature = "database")]
 mod database;
 mod divergence;
+mod leader_work_and_waits;
 mod lifecycle;
 mod one_port;
-mod replay;
+mod replay_changed_outputs;
 mod replicated;
-mod services;
 mod shared_state;
+mod state_types;
 mod test_cluster;
 mod toolkit_version;
-mod types;

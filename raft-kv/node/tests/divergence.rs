@@ -7,7 +7,9 @@ use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind, Replicated, State};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::nodes::{comparison_fails, found, full_comparison, soon};
+use crate::helpers::{
+    full_divergence_check, wait_for_divergence_check_error, wait_for_some, with_timeout,
+};
 
 /// Three nodes that compare their states as often as they can.
 fn cluster() -> Cluster {
@@ -42,7 +44,7 @@ impl<const IS_ODD: bool> State for Queue<IS_ODD> {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_leader_with_another_output_is_named_and_gives_way() {
+async fn a_leader_with_a_diverged_output_is_reported_and_steps_down() {
     let mut cluster = Cluster::new(3).without_snapshots();
     let nodes = cluster
         .start_all(Replicated::<Queue<false>>::start)
@@ -52,7 +54,7 @@ async fn a_leader_with_another_output_is_named_and_gives_way() {
         .restart(3, Replicated::<Queue<true>>::start)
         .await
         .unwrap();
-    found(async || {
+    wait_for_some(async || {
         odd.control()
             .transfer_leadership(Some(NodeId(3)))
             .await
@@ -64,21 +66,21 @@ async fn a_leader_with_another_output_is_named_and_gives_way() {
     let before = odd.status().await.unwrap().applied;
     odd.apply(Command::Ask).await.unwrap();
 
-    let divergence = soon(nodes[0].control().diverged()).await.unwrap();
+    let divergence = with_timeout(nodes[0].control().diverged()).await.unwrap();
     assert_eq!(divergence.members, [NodeId(3)]);
     assert!(divergence.has_different_outputs && !divergence.is_outvoted);
     assert!(*divergence.entries.start() > before, "{divergence}");
-    soon(odd.watch_cluster().wait_for(|view| !view.is_leader))
+    with_timeout(odd.watch_cluster().wait_for(|view| !view.is_leader))
         .await
         .unwrap();
 
-    let compared = full_comparison(nodes[0].control()).await;
+    let compared = full_divergence_check(nodes[0].control()).await;
     assert!(compared.has_equal_states() && !compared.is_equal());
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_reordered_list_is_reported_until_the_member_is_corrected() {
+async fn a_diverged_list_order_is_reported_until_the_member_is_corrected() {
     let mut cluster = cluster();
     let nodes = cluster
         .start_all(Replicated::<Queue<false>>::start)
@@ -91,14 +93,14 @@ async fn a_reordered_list_is_reported_until_the_member_is_corrected() {
 
     odd.apply(Command::Push(1)).await.unwrap();
     odd.apply(Command::Push(2)).await.unwrap();
-    let divergence = soon(nodes[0].control().diverged()).await.unwrap();
+    let divergence = with_timeout(nodes[0].control().diverged()).await.unwrap();
     assert!(!divergence.has_different_outputs);
 
     let _corrected = cluster
         .restart(3, Replicated::<Queue<false>>::start)
         .await
         .unwrap();
-    soon(
+    with_timeout(
         nodes[0]
             .watch_cluster()
             .wait_for(|view| view.divergence.is_none()),
@@ -145,7 +147,7 @@ impl State for CountedGroups {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn hash_maps_and_a_new_field_raise_no_alarm() {
+async fn hash_maps_and_a_new_field_cause_no_false_divergence() {
     let mut cluster = cluster();
     let old = cluster
         .start_all(Replicated::<Groups>::start)
@@ -162,7 +164,7 @@ async fn hash_maps_and_a_new_field_raise_no_alarm() {
                 .await
                 .unwrap(),
         );
-        comparison_fails(new[0].control(), "different versions or types").await;
+        wait_for_divergence_check_error(new[0].control(), "different versions or types").await;
         assert_eq!(old[2].watch_cluster().borrow().divergence, None);
     }
 
@@ -196,7 +198,7 @@ impl State for HiddenSet {
 }
 
 #[tokio::test]
-async fn a_state_without_a_stable_order_is_said_to_be_not_comparable() {
+async fn a_state_without_a_stable_order_is_reported_as_not_comparable() {
     let mut cluster = cluster();
     let nodes = cluster
         .start_all(Replicated::<HiddenSet>::start)
@@ -204,16 +206,16 @@ async fn a_state_without_a_stable_order_is_said_to_be_not_comparable() {
         .unwrap();
     nodes[0].apply(20).await.unwrap();
 
-    found(async || {
+    wait_for_some(async || {
         nodes[0]
             .status()
             .await
             .ok()?
             .problems
             .into_iter()
-            .find(|problem| problem.kind == ProblemKind::NotComparable)
+            .find(|problem| problem.kind == ProblemKind::DivergenceCheckImpossible)
     })
     .await;
-    comparison_fails(nodes[0].control(), "HashSet").await;
+    wait_for_divergence_check_error(nodes[0].control(), "HashSet").await;
     assert_eq!(nodes[0].watch_cluster().borrow().divergence, None);
 }

@@ -8,15 +8,15 @@ use futures_util::future::join_all;
 use raft_node::testing::Cluster;
 use raft_node::{Exit, NodeConfig, NodeError, NodeId, Term};
 
-use crate::nodes::{Count, counters, found, of, soon};
+use crate::helpers::{CounterNode, node_by_id, start_counter_cluster, wait_for_some, with_timeout};
 
 #[tokio::test]
-async fn a_stopping_node_finishes_open_commands_and_refuses_new_ones() {
+async fn a_stopping_node_finishes_open_commands_and_rejects_new_ones() {
     for stops_leader in [true, false] {
-        let (cluster, nodes) = counters(3).await;
+        let (cluster, nodes) = start_counter_cluster(3).await;
         let leader = cluster.leader().await.unwrap();
         let follower = NodeId(leader.0 % 3 + 1);
-        let mut pair = [of(&nodes, follower), of(&nodes, leader)];
+        let mut pair = [node_by_id(&nodes, follower), node_by_id(&nodes, leader)];
         if stops_leader {
             pair.reverse();
         }
@@ -26,8 +26,8 @@ async fn a_stopping_node_finishes_open_commands_and_refuses_new_ones() {
         assert!(open.as_mut().now_or_never().is_none());
         stopped.stop();
 
-        let refused = stopped.apply(100).await;
-        assert!(matches!(refused, Err(NodeError::NotApplied(_))));
+        let rejected = stopped.apply(100).await;
+        assert!(matches!(rejected, Err(NodeError::NotApplied(_))));
         for output in open.await {
             output.unwrap();
         }
@@ -39,15 +39,15 @@ async fn a_stopping_node_finishes_open_commands_and_refuses_new_ones() {
 }
 
 #[tokio::test]
-async fn a_node_reports_its_stop_while_it_waits_for_open_commands() {
-    let (_cluster, nodes) = counters(1).await;
+async fn a_node_reports_stopping_while_it_waits_for_open_commands() {
+    let (_cluster, nodes) = start_counter_cluster(1).await;
     let node = &nodes[0];
     let mut open = pin!(node.apply(1));
     assert!(open.as_mut().now_or_never().is_none());
 
     node.stop();
 
-    found(async || {
+    wait_for_some(async || {
         node.control()
             .summary()
             .await
@@ -60,41 +60,50 @@ async fn a_node_reports_its_stop_while_it_waits_for_open_commands() {
 }
 
 /// Checks that each call on an ended node fails. The calls have no timeout, so none may block.
-async fn assert_has_ended(node: &Count) {
+async fn assert_has_ended(node: &CounterNode) {
     let node = node.timeout(Duration::MAX);
-    let exit = soon(node.ended()).await;
+    let exit = with_timeout(node.ended()).await;
 
     let view = node.watch_cluster().borrow().clone();
     assert_eq!((view.is_leader, view.leader), (false, None));
     assert!(!node.is_live());
-    assert_eq!(soon(node.leadership()).await.unwrap_err(), exit);
+    assert_eq!(with_timeout(node.leadership()).await.unwrap_err(), exit);
 
     let stopped: NodeError = NodeError::Stopped(exit);
-    let refused = NodeError::NotApplied(stopped.to_string());
-    assert_eq!(soon(node.apply(100)).await.unwrap_err(), refused);
-    let removed = soon(node.control().remove_member(2)).await;
-    assert_eq!(removed.unwrap_err(), refused);
+    let rejected = NodeError::NotApplied(stopped.to_string());
+    assert_eq!(with_timeout(node.apply(100)).await.unwrap_err(), rejected);
+    let removed = with_timeout(node.control().remove_member(2)).await;
+    assert_eq!(removed.unwrap_err(), rejected);
 
     let dir = tempfile::tempdir().unwrap();
-    let backup = soon(node.backup(dir.path().join("backup"))).await;
+    let backup = with_timeout(node.backup(dir.path().join("backup"))).await;
     assert_eq!(backup.unwrap_err(), stopped);
-    assert_eq!(soon(node.read_local(|_| ())).await.unwrap_err(), stopped);
-    assert_eq!(soon(node.wait_until(|_| true)).await.unwrap_err(), stopped);
-    assert_eq!(soon(node.status()).await.unwrap_err(), stopped);
-    assert_eq!(soon(node.compare_states()).await.unwrap_err(), stopped);
+    assert_eq!(
+        with_timeout(node.read_local(|_| ())).await.unwrap_err(),
+        stopped
+    );
+    assert_eq!(
+        with_timeout(node.wait_until(|_| true)).await.unwrap_err(),
+        stopped
+    );
+    assert_eq!(with_timeout(node.status()).await.unwrap_err(), stopped);
+    assert_eq!(
+        with_timeout(node.compare_states()).await.unwrap_err(),
+        stopped
+    );
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn after_the_deadline_only_a_command_that_was_sent_has_an_unknown_outcome() {
-    let (cluster, nodes) = counters(2).await;
+    let (cluster, nodes) = start_counter_cluster(2).await;
     let id = cluster.leader().await.unwrap();
-    let leader = of(&nodes, id);
-    let follower = of(&nodes, NodeId(3 - id.0));
+    let leader = node_by_id(&nodes, id);
+    let follower = node_by_id(&nodes, NodeId(3 - id.0));
     leader.apply(1).await.unwrap();
     cluster.isolate(id);
 
-    let stop = async { nodes.iter().for_each(Count::stop) };
+    let stop = async { nodes.iter().for_each(CounterNode::stop) };
     let (sent, unsent, ()) = tokio::join!(biased; leader.apply(1), follower.apply(1), stop);
 
     let why = "the node has stopped";
@@ -105,39 +114,42 @@ async fn after_the_deadline_only_a_command_that_was_sent_has_an_unknown_outcome(
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_that_has_failed_neither_leads_nor_writes() {
-    let (cluster, nodes) = counters(3).await;
+    let (cluster, nodes) = start_counter_cluster(3).await;
     let id = cluster.leader().await.unwrap();
-    let leader = of(&nodes, id);
-    let leadership = soon(leader.leadership()).await.unwrap();
+    let leader = node_by_id(&nodes, id);
+    let leadership = with_timeout(leader.leadership()).await.unwrap();
     leader.apply(1).await.unwrap();
 
     std::fs::rename(&cluster.config(id).data_dir, cluster.path().join("lost")).unwrap();
 
-    assert_ne!(soon(leader.ended()).await, Exit::Stopped);
-    soon(leadership.lost()).await;
+    assert_ne!(with_timeout(leader.ended()).await, Exit::Stopped);
+    with_timeout(leadership.lost()).await;
     assert_has_ended(leader).await;
-    assert_eq!(of(&nodes, NodeId(id.0 % 3 + 1)).apply(0).await, Ok(1));
+    assert_eq!(
+        node_by_id(&nodes, NodeId(id.0 % 3 + 1)).apply(0).await,
+        Ok(1)
+    );
 }
 
 #[test]
 fn a_node_ends_with_its_runtime() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
-    let (_cluster, nodes) = runtime().block_on(counters(1));
+    let (_cluster, nodes) = runtime().block_on(start_counter_cluster(1));
 
     assert_eq!(nodes[0].control().exit(), Some(Exit::RuntimeEnded));
     runtime().block_on(assert_has_ended(&nodes[0]));
 }
 
 #[tokio::test]
-async fn a_node_starts_and_reads_without_a_majority() {
+async fn a_node_starts_and_serves_local_reads_without_a_quorum() {
     let mut cluster = Cluster::new(3).without_snapshots();
-    let nodes = cluster.start_all(Count::start).await.unwrap();
+    let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].apply(7).await.unwrap();
     nodes[0].ready().await.unwrap();
     cluster.stop_all().await;
 
     let alone = cluster
-        .start(1, Count::start_without_waiting)
+        .start(1, CounterNode::start_without_waiting)
         .await
         .unwrap();
     assert!(alone.is_live());
@@ -145,13 +157,13 @@ async fn a_node_starts_and_reads_without_a_majority() {
     let view = alone.watch_cluster().borrow().clone();
     assert!(view.members.into_keys().eq([1, 2, 3].map(NodeId)));
 
-    let _ = cluster.start(2, Count::start).await.unwrap();
+    let _ = cluster.start(2, CounterNode::start).await.unwrap();
     assert_eq!(alone.apply(1).await, Ok(8));
 }
 
 #[tokio::test]
-async fn no_argument_causes_a_panic() {
-    let (cluster, nodes) = counters(1).await;
+async fn extreme_arguments_to_a_handle_cause_no_panic() {
+    let (cluster, nodes) = start_counter_cluster(1).await;
     let term = nodes[0].leadership().await.unwrap().term();
 
     for limit in [Duration::MAX, Duration::ZERO] {
@@ -188,7 +200,7 @@ async fn no_argument_causes_a_panic() {
 }
 
 #[tokio::test]
-async fn an_extreme_setting_is_refused_or_works() {
+async fn an_extreme_setting_is_rejected_or_works() {
     let settings: [fn(&mut NodeConfig, u64); 11] = [
         |config, n| config.request_timeout = Duration::from_secs(n),
         |config, n| config.election_timeout = Duration::from_secs(n),
@@ -210,13 +222,13 @@ async fn an_extreme_setting_is_refused_or_works() {
         for extreme in [0, u64::MAX] {
             let mut cluster = Cluster::new(1);
             set(cluster.config_mut(1), extreme);
-            let started = cluster.start(1, Count::start).await;
+            let started = cluster.start(1, CounterNode::start).await;
             assert_eq!(started.is_ok(), cluster.config(1).validate().is_ok());
 
             let Ok(node) = started else { continue };
             let node = node.timeout(Duration::MAX);
-            soon(join_all((0..12).map(|_| node.apply(1)))).await;
-            assert_eq!(soon(node.read(|count| count.0)).await, Ok(12));
+            with_timeout(join_all((0..12).map(|_| node.apply(1)))).await;
+            assert_eq!(with_timeout(node.read(|count| count.0)).await, Ok(12));
             assert_eq!(cluster.stop(1).await, Exit::Stopped);
         }
     }

@@ -19,12 +19,12 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use xtask_fixtures::free_ports::addresses;
 
-use crate::nodes::{Counter, WAIT_TIMEOUT, found, soon};
+use crate::helpers::{Counter, WAIT_TIMEOUT, wait_for_some, with_timeout};
 
 const SECRET: &str = "secret";
 
 /// Starts these nodes on one port, and returns them in the same order.
-async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Counter>> {
+async fn start_application(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Counter>> {
     let mut app = Router::new();
     let mut starts = Vec::new();
     for mut config in configs {
@@ -38,7 +38,13 @@ async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Count
 
     let mut nodes = Vec::new();
     for start in starts {
-        nodes.push(soon(start).await.unwrap().unwrap().timeout(WAIT_TIMEOUT));
+        nodes.push(
+            with_timeout(start)
+                .await
+                .unwrap()
+                .unwrap()
+                .timeout(WAIT_TIMEOUT),
+        );
     }
     nodes
 }
@@ -51,7 +57,7 @@ fn runtime() -> Runtime {
 /// Each application has its own runtime, and dropping it closes all connections abruptly.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
+fn two_clusters_share_three_ports_and_survive_the_crash_of_an_application() {
     let home = tempfile::tempdir().unwrap();
     let ports = addresses(3);
     let start = |id: u64| {
@@ -62,7 +68,10 @@ fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
             NodeConfig::new(id, home.path().join(format!("{group}{id}")), cluster)
         };
         let runtime = runtime();
-        let nodes = runtime.spawn(program(ports[&id].clone(), vec![config("a"), config("b")]));
+        let nodes = runtime.spawn(start_application(
+            ports[&id].clone(),
+            vec![config("a"), config("b")],
+        ));
         (runtime, nodes)
     };
 
@@ -75,50 +84,57 @@ fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
     };
 
     // At least two of the applications forward their commands to the leader.
-    let mut programs = Vec::from([1, 2, 3].map(start).map(ready));
-    for (count, (_, nodes)) in (1..).zip(&programs) {
+    let mut applications = Vec::from([1, 2, 3].map(start).map(ready));
+    for (count, (_, nodes)) in (1..).zip(&applications) {
         assert_eq!(add(nodes), [count, 100 * count]);
     }
 
-    let status = test.block_on(programs[0].1[0].status()).unwrap();
+    let status = test.block_on(applications[0].1[0].status()).unwrap();
     let leader = status.leader.map_or(1, |leader| leader.0);
-    drop(programs.remove(leader as usize - 1));
-    assert_eq!(add(&programs[0].1), [4, 400]);
+    drop(applications.remove(leader as usize - 1));
+    assert_eq!(add(&applications[0].1), [4, 400]);
 
     let (_runtime, nodes) = ready(start(leader));
     assert_eq!(add(&nodes), [5, 500]);
     test.block_on(nodes[0].backup(home.path().join("backup")))
         .unwrap();
 
-    let refused = test.block_on(tunnel::open(&format!("{}/a", ports[&1]), "guess"));
-    assert!(refused.unwrap_err().to_string().contains("401"));
+    let rejected = test.block_on(tunnel::open(&format!("{}/a", ports[&1]), "guess"));
+    assert!(rejected.unwrap_err().to_string().contains("401"));
 }
 
 #[tokio::test]
-async fn a_node_is_added_while_strangers_fill_the_port() {
+async fn a_node_is_added_while_idle_connections_fill_the_port() {
     let home = tempfile::tempdir().unwrap();
     let ports = addresses(2);
     let address = |id: u64| format!("{}/a", ports[&id]);
     let first = NodeConfig::new(1, home.path().join("1"), [(1, address(1))]);
-    let first = program(ports[&1].clone(), vec![first]).await.remove(0);
+    let first = start_application(ports[&1].clone(), vec![first])
+        .await
+        .remove(0);
     assert_eq!(first.apply(1).await.unwrap(), 1);
 
     // These clients send nothing. One more than the limit closes the oldest connection.
-    let mut strangers = Vec::new();
+    let mut idle_clients = Vec::new();
     for _ in 0..=port::CONNECTIONS_MAX {
-        strangers.push(TcpStream::connect(&ports[&1]).await.unwrap());
+        idle_clients.push(TcpStream::connect(&ports[&1]).await.unwrap());
     }
-    assert_eq!(soon(strangers[0].read(&mut [0])).await.unwrap(), 0);
-    soon(tunnel::open(&address(1), SECRET)).await.unwrap();
+    assert_eq!(
+        with_timeout(idle_clients[0].read(&mut [0])).await.unwrap(),
+        0
+    );
+    with_timeout(tunnel::open(&address(1), SECRET))
+        .await
+        .unwrap();
 
     let second = NodeConfig::joining(2, home.path().join("2"), address(2));
-    let second = tokio::spawn(program(ports[&2].clone(), vec![second]));
+    let second = tokio::spawn(start_application(ports[&2].clone(), vec![second]));
     first.control().add_member(2, address(2)).await.unwrap();
     let second = second.await.unwrap().remove(0);
     assert_eq!(second.apply(1).await.unwrap(), 2);
 
     // Only a voter can lead.
-    found(async || {
+    wait_for_some(async || {
         first
             .control()
             .transfer_leadership(Some(2.into()))
@@ -141,12 +157,12 @@ fn tunnels(node: &CustomTransport, caller: Remote, callee: Remote) -> Tunnels {
 }
 
 #[tokio::test]
-async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
+async fn a_tunnel_has_only_the_permissions_of_the_identity_that_the_application_gives_it() {
     let home = tempfile::tempdir().unwrap();
     let transport = CustomTransport::new(|_| async { Err(std::io::Error::other("alone")) });
     let mut config = NodeConfig::new(1, home.path(), [(1, "one")]);
     config.transport = Some(transport.clone());
-    let _node = soon(Replicated::<Counter>::start(config.clone()))
+    let _node = with_timeout(Replicated::<Counter>::start(config.clone()))
         .await
         .unwrap();
     let user = |name: &str| Remote::User(name.into());
@@ -160,8 +176,8 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
         options.tunnels = Some(tunnels(&transport, caller.clone(), Remote::Node(1)));
         let client = Client::<Opaque>::connect(["one"], options).unwrap();
         let is_confirmed = tokio::select! {
-            confirmed = client.confirm() => confirmed.is_ok(),
-            () = client.stopped() => false,
+            confirmed = client.confirm_quorum() => confirmed.is_ok(),
+            () = client.wait_for_permanent_failure() => false,
         };
         assert_eq!(is_confirmed, is_admitted, "{caller:?}");
     }
@@ -179,7 +195,7 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
         let mut network = NetworkConfig::default();
         network.connect_timeout = WAIT_TIMEOUT;
         let dial = Dial::new(network, Role::Peer, move || {
-            Local::new(wire::PROTOCOL, identity)
+            Local::new(wire::PROTOCOL_VERSIONS, identity)
         })
         .transport(Arc::new(tunnels(&transport, caller, callee)))
         .expect_node(1);
@@ -196,7 +212,7 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
     );
 }
 
-fn count(dir: &str) -> usize {
+fn count_dir_entries(dir: &str) -> usize {
     std::fs::read_dir(dir).unwrap().count()
 }
 
@@ -232,19 +248,20 @@ fn idle_nodes_are_cheap() {
     let dir = |group: usize| home.path().join(group.to_string());
     let config = |group| NodeConfig::new(1, dir(group), [(1, format!("{port}/{group}"))]);
     runtime().block_on(async {
-        let nodes = program(port.clone(), (0..NODES).map(config).collect()).await;
+        let nodes = start_application(port.clone(), (0..NODES).map(config).collect()).await;
         for node in &nodes {
             assert_eq!(node.apply(1).await.unwrap(), 1);
         }
 
         // Expect one thread for each node, and a few for the process and for scrubbing.
-        found(async || (count("/proc/self/task") <= NODES + 10).then_some(())).await;
+        wait_for_some(async || (count_dir_entries("/proc/self/task") <= NODES + 10).then_some(()))
+            .await;
         let disk = (0..NODES).map(|group| bytes_in(&dir(group))).max().unwrap();
         assert!(disk <= 2 << 20, "{disk}");
-        let descriptors = count("/proc/self/fd");
+        let descriptors = count_dir_entries("/proc/self/fd");
         assert!(descriptors <= 8 * NODES, "{descriptors}");
 
-        let threads = count("/proc/self/task");
+        let threads = count_dir_entries("/proc/self/task");
         println!("{threads} threads, {descriptors} descriptors, and {disk} bytes for each node");
     });
 }

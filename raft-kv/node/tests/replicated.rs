@@ -18,7 +18,9 @@ use xtask_cluster::local::Forwarder;
 use xtask_fixtures::free_ports::{addresses, port};
 use xtask_process::hermetic_command;
 
-use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, of, soon, use_ports};
+use crate::helpers::{
+    SHORT_TIMEOUT, WAIT_TIMEOUT, node_by_id, use_ports, wait_for_some, with_timeout,
+};
 
 /// The first version of a bank application. Version 2 can also transfer money.
 mod v1 {
@@ -152,7 +154,7 @@ async fn every_node_applies_commands_and_reads_them() {
 /// Checks that requests share round trips. Otherwise, this test would take minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn distant_nodes_with_default_settings_serve_a_crowd() {
+async fn a_multi_region_cluster_with_default_settings_serves_ten_thousand_tasks() {
     const TASKS: i64 = 10_000;
     let network = Forwarder::new();
     network.delay(Duration::from_millis(150));
@@ -183,7 +185,7 @@ async fn distant_nodes_with_default_settings_serve_a_crowd() {
         });
     }
 
-    let mut balances = soon(crowd.join_all()).await;
+    let mut balances = with_timeout(crowd.join_all()).await;
     balances.sort_unstable();
     assert!(balances.into_iter().eq(1..=TASKS));
 }
@@ -191,7 +193,7 @@ async fn distant_nodes_with_default_settings_serve_a_crowd() {
 /// An application can keep a view of the state, and read it while the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_program_follows_the_changes_of_its_state() {
+async fn follow_streams_changes_until_the_reader_lags_or_the_node_stops() {
     let mut cluster = Cluster::new(2);
     let mut nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -252,7 +254,7 @@ async fn commands_survive_a_change_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_of_a_read_ends_only_the_caller() {
+async fn a_panic_in_a_read_does_not_stop_the_node() {
     let mut cluster = Cluster::new(1);
     let nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -266,7 +268,7 @@ async fn a_panic_of_a_read_ends_only_the_caller() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
+async fn new_commands_are_accepted_only_after_the_last_node_is_upgraded() {
     let mut cluster = Cluster::new(3);
     let mut old = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -287,12 +289,12 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
             assert_eq!(node.apply(v2::deposit(1)).await, Ok(balance));
         }
         if !old.is_empty() {
-            let hasty = new[0].timeout(SHORT_TIMEOUT);
-            let refused = hasty.apply(v2::transfer(1)).await.unwrap_err();
-            assert!(matches!(refused, NodeError::NotApplied(_)), "{refused}");
-            let refused = refused.to_string();
-            assert!(refused.contains("needs version 2"), "{refused}");
-            assert!(!refused.ends_with(": "), "{refused}");
+            let with_short_timeout = new[0].timeout(SHORT_TIMEOUT);
+            let rejected = with_short_timeout.apply(v2::transfer(1)).await.unwrap_err();
+            assert!(matches!(rejected, NodeError::NotApplied(_)), "{rejected}");
+            let rejected = rejected.to_string();
+            assert!(rejected.contains("needs version 2"), "{rejected}");
+            assert!(!rejected.ends_with(": "), "{rejected}");
         }
     }
     assert_eq!(new[0].apply(v2::transfer(3)).await, Ok(3));
@@ -301,12 +303,12 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     cluster.check().await.unwrap();
     cluster.stop_all().await;
 
-    let refused = cluster
+    let rejected = cluster
         .start(1, Replicated::<v1::Bank>::start)
         .await
         .unwrap_err()
         .to_string();
-    assert!(refused.contains("start the new program"), "{refused}");
+    assert!(rejected.contains("start the new program"), "{rejected}");
 }
 
 #[tokio::test]
@@ -331,15 +333,15 @@ async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error
 }
 
 #[test]
-fn a_state_can_be_converted_at_any_time() {
+fn assert_convertible_accepts_a_correct_conversion() {
     assert_convertible::<v1::Bank, v2::Bank>((1..5).map(v1::deposit));
 }
 
 /// A version 2 whose default state differs from the converted default of version 1.
 #[derive(Default, Serialize, Deserialize)]
-struct Limited(u64, BTreeMap<String, i64>);
+struct BankWithOtherDefault(u64, BTreeMap<String, i64>);
 
-impl State for Limited {
+impl State for BankWithOtherDefault {
     type Command = v1::Command;
     type Output = i64;
     const VERSION: u16 = 2;
@@ -356,21 +358,21 @@ impl State for Limited {
 
 #[test]
 #[should_panic(expected = "after 0 commands, `convert` returns another state")]
-fn a_default_that_is_not_converted_is_found() {
-    assert_convertible::<v1::Bank, Limited>([]);
+fn assert_convertible_detects_a_default_that_differs_from_the_converted_default() {
+    assert_convertible::<v1::Bank, BankWithOtherDefault>([]);
 }
 
 /// Divides a number by each command. The corrected version ignores a division by zero.
 #[derive(Serialize, Deserialize)]
-struct Divided<const CORRECT: bool>(u64);
+struct Quotient<const CORRECT: bool>(u64);
 
-impl<const CORRECT: bool> Default for Divided<CORRECT> {
+impl<const CORRECT: bool> Default for Quotient<CORRECT> {
     fn default() -> Self {
         Self(1000)
     }
 }
 
-impl<const CORRECT: bool> State for Divided<CORRECT> {
+impl<const CORRECT: bool> State for Quotient<CORRECT> {
     type Command = u64;
     type Output = u64;
 
@@ -386,14 +388,14 @@ impl<const CORRECT: bool> State for Divided<CORRECT> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
+async fn a_panic_in_apply_stops_the_node_and_a_fixed_application_resumes() {
     let mut cluster = Cluster::new(3);
     let nodes = cluster
-        .start_all(Replicated::<Divided<false>>::start)
+        .start_all(Replicated::<Quotient<false>>::start)
         .await
         .unwrap();
     assert_eq!(nodes[0].apply(10).await, Ok(100));
-    let leader = of(&nodes, cluster.leader().await.unwrap());
+    let leader = node_by_id(&nodes, cluster.leader().await.unwrap());
     let failed = leader.apply(0).await.unwrap_err();
     let exit = &leader.ended().await;
     assert_eq!(
@@ -404,11 +406,11 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
         panic!("{exit}");
     };
     assert_eq!(message, "cannot divide 100 by zero");
-    let said = exit.to_string();
+    let message_text = exit.to_string();
     for part in [&at.to_string()[..], message, "continues from this entry"] {
-        assert!(said.contains(part), "{said}");
+        assert!(message_text.contains(part), "{message_text}");
     }
-    assert!(!said.contains("disk"), "{said}");
+    assert!(!message_text.contains("disk"), "{message_text}");
     assert_eq!(
         leader.read(|_| ()).await,
         Err(NodeError::Stopped(exit.clone()))
@@ -424,7 +426,7 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
     }
 
     let nodes = cluster
-        .start_all(Replicated::<Divided<true>>::start)
+        .start_all(Replicated::<Quotient<true>>::start)
         .await
         .unwrap();
     for node in &nodes {
@@ -435,11 +437,11 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
 
 /// A nondeterministic state. It counts in a static variable, so every node gets another number.
 #[derive(Default, Serialize, Deserialize)]
-struct Undetermined(u64);
+struct Nondeterministic(u64);
 
 static CALLS: AtomicU64 = AtomicU64::new(0);
 
-impl State for Undetermined {
+impl State for Nondeterministic {
     type Command = ();
     type Output = ();
 
@@ -449,26 +451,29 @@ impl State for Undetermined {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_comparison_finds_states_that_differ() {
+async fn a_divergence_check_detects_a_nondeterministic_state() {
     let mut cluster = Cluster::new(3);
     let nodes = cluster
-        .start_all(Replicated::<Undetermined>::start)
+        .start_all(Replicated::<Nondeterministic>::start)
         .await
         .unwrap();
     let node = &nodes[0];
     cluster.check().await.unwrap();
     node.apply(()).await.unwrap();
     let error = cluster.check().await.unwrap_err();
-    let ClusterError::Different(compared) = error else {
+    let ClusterError::Diverged(compared) = error else {
         panic!("{error}")
     };
     assert_eq!(compared.hashes.len(), 3);
 }
 
 /// Waits until a node's view of the cluster satisfies `wanted`.
-async fn sees<T: State>(node: &Replicated<T>, wanted: impl FnMut(&raft_node::ClusterView) -> bool) {
+async fn wait_for_view<T: State>(
+    node: &Replicated<T>,
+    wanted: impl FnMut(&raft_node::ClusterView) -> bool,
+) {
     let mut view = node.watch_cluster();
-    soon(view.wait_for(wanted)).await.unwrap();
+    with_timeout(view.wait_for(wanted)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -482,7 +487,7 @@ async fn members_are_added_moved_replaced_and_removed() {
         .unwrap();
     nodes[0].apply(v1::deposit(7)).await.unwrap();
     let first = nodes[0].control();
-    let program = Replicated::<v1::Bank>::start_without_waiting;
+    let start_node = Replicated::<v1::Bank>::start_without_waiting;
     let give_port = |config: &mut NodeConfig| {
         config.transport = None;
         config.listen = format!("127.0.0.1:{}", port());
@@ -492,13 +497,13 @@ async fn members_are_added_moved_replaced_and_removed() {
     // A fourth node, which reads the state when it is ready.
     let id = cluster.add_node();
     let address = give_port(cluster.config_mut(id));
-    let fourth = cluster.start(id, program).await.unwrap();
+    let fourth = cluster.start(id, start_node).await.unwrap();
     // If a client knows only this node, the error says what it waits for.
-    let stranger = Client::<Opaque>::connect([&*address], Options::default())
+    let client = Client::<Opaque>::connect([&*address], Options::default())
         .unwrap()
         .timeout(Duration::from_millis(200));
-    let says_it = async {
-        let ask = || stranger.transfer_leadership(None);
+    let has_expected_error = async {
+        let ask = || client.transfer_leadership(None);
         while !ask()
             .await
             .unwrap_err()
@@ -506,12 +511,12 @@ async fn members_are_added_moved_replaced_and_removed() {
             .contains("waiting to be added")
         {}
     };
-    soon(says_it).await;
+    with_timeout(has_expected_error).await;
     let members = first.add_member(4, &address).await.unwrap();
     assert_eq!(members.len(), 4);
-    soon(fourth.ready()).await.unwrap();
+    with_timeout(fourth.ready()).await.unwrap();
     assert_eq!(fourth.read(|bank| bank.0["ann"]).await, Ok(7));
-    sees(&fourth, |view| view.members.get(&id) == Some(&address)).await;
+    wait_for_view(&fourth, |view| view.members.get(&id) == Some(&address)).await;
 
     // Node 3 loses its disk, and comes back at another address.
     assert_eq!(cluster.stop(3).await, Exit::Stopped);
@@ -520,18 +525,18 @@ async fn members_are_added_moved_replaced_and_removed() {
     config.cluster.clear();
     config.join = true;
     let address = give_port(config);
-    let third = cluster.start(3, program).await.unwrap();
+    let third = cluster.start(3, start_node).await.unwrap();
     first.remove_member(3).await.unwrap();
     first.add_member(3, &address).await.unwrap();
-    soon(third.ready()).await.unwrap();
+    with_timeout(third.ready()).await.unwrap();
     assert_eq!(third.read(|bank| bank.0["ann"]).await, Ok(7));
 
     // Node 2 moves.
     let address = give_port(cluster.config_mut(2));
-    let second = cluster.start(2, program).await.unwrap();
+    let second = cluster.start(2, start_node).await.unwrap();
     first.move_member(2, &address).await.unwrap();
-    soon(second.ready()).await.unwrap();
-    sees(&third, |view| {
+    with_timeout(second.ready()).await.unwrap();
+    wait_for_view(&third, |view| {
         view.members.get(&NodeId(2)) == Some(&address)
     })
     .await;
@@ -550,12 +555,12 @@ async fn members_are_added_moved_replaced_and_removed() {
         first.transfer_leadership(Some(NodeId(id))).await,
         Ok(NodeId(id))
     );
-    sees(next, |view| view.is_leader).await;
-    sees(&second, |view| view.leader == Some(NodeId(id))).await;
+    wait_for_view(next, |view| view.is_leader).await;
+    wait_for_view(&second, |view| view.leader == Some(NodeId(id))).await;
     // The address of the leader changes, without an election.
     let address = format!("localhost:{}", next.control().local_addr().port());
     first.move_member(id, &address).await.unwrap();
-    sees(&second, |view| {
+    wait_for_view(&second, |view| {
         view.leader_address.as_ref() == Some(&address)
     })
     .await;
@@ -566,7 +571,7 @@ async fn members_are_added_moved_replaced_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_becomes_another_cluster() {
+async fn a_backup_is_restored_as_a_new_cluster() {
     let mut cluster = Cluster::new(3);
     let nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -588,9 +593,9 @@ async fn a_backup_becomes_another_cluster() {
 
 /// A state that stores all its commands.
 #[derive(Default, Serialize, Deserialize)]
-struct Pile(Vec<Bytes>);
+struct ByteList(Vec<Bytes>);
 
-impl State for Pile {
+impl State for ByteList {
     type Command = Bytes;
     type Output = u64;
 
@@ -613,8 +618,11 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
         config.election_timeout = Duration::from_secs(1);
         config.heartbeat = Duration::from_millis(100);
     });
-    let nodes = cluster.start_all(Replicated::<Pile>::start).await.unwrap();
-    let leader = of(&nodes, cluster.leader().await.unwrap());
+    let nodes = cluster
+        .start_all(Replicated::<ByteList>::start)
+        .await
+        .unwrap();
+    let leader = node_by_id(&nodes, cluster.leader().await.unwrap());
     for _ in 0..CHUNKS {
         leader.apply(vec![7; 1 << 20].into()).await.unwrap();
     }
@@ -626,14 +634,14 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
                 leader.apply(Bytes::new()).await.unwrap();
             }
         };
-        soon(has_snapshot).await;
+        with_timeout(has_snapshot).await;
     }
     let after = leader.status().await.unwrap();
     assert_eq!((after.role, after.term), (before.role, before.term));
 }
 
 /// Removes white space and trailing commas from code, so that formatting does not matter.
-fn squeeze(code: &str) -> String {
+fn strip_formatting(code: &str) -> String {
     let code: String = code.split_whitespace().collect();
     [",}", ",)", ",]"]
         .iter()
@@ -641,7 +649,7 @@ fn squeeze(code: &str) -> String {
 }
 
 /// Returns the example at the beginning of the guide.
-fn program_of_the_guide() -> &'static str {
+fn example_in_the_guide() -> &'static str {
     let guide = include_str!("../GUIDE.md");
     let begin = guide.find("#[derive(Default").unwrap();
     let begin = guide[..begin].rfind("```").unwrap();
@@ -650,16 +658,16 @@ fn program_of_the_guide() -> &'static str {
 }
 
 #[test]
-fn the_program_of_the_guide_is_an_example_and_has_30_lines() {
-    let program = program_of_the_guide();
+fn the_code_in_the_guide_matches_the_bank_example_and_fits_in_30_lines() {
+    let program = example_in_the_guide();
     assert!(program.lines().count() <= 30, "{program}");
     let example = include_str!("../examples/bank.rs").replace("pub(crate)", "");
-    assert!(squeeze(&example).contains(&squeeze(program)));
+    assert!(strip_formatting(&example).contains(&strip_formatting(program)));
 }
 
 #[test]
-fn the_tests_of_the_guide_are_among_ours() {
-    let ours = squeeze(concat!(
+fn the_tests_in_the_guide_match_tests_that_run() {
+    let ours = strip_formatting(concat!(
         include_str!("../examples/bank.rs"),
         include_str!("replicated.rs")
     ));
@@ -669,14 +677,14 @@ fn the_tests_of_the_guide_are_among_ours() {
     assert_eq!(tests.len(), 2);
     for test in tests {
         let (test, _) = test.split_once("```").unwrap();
-        assert!(ours.contains(&squeeze(test)), "{test}");
+        assert!(ours.contains(&strip_formatting(test)), "{test}");
     }
 }
 
 #[path = "../examples/bank.rs"]
 mod bank;
 
-/// Not a test: `the_program_of_the_guide_runs_as_three_processes` starts it as a process.
+/// Not a test: `the_bank_example_runs_as_three_processes` starts it as a process.
 #[test]
 fn bank_process() {
     if std::env::var_os(IS_BANK).is_some() {
@@ -687,11 +695,11 @@ fn bank_process() {
 const IS_BANK: &str = "RAFT_KV_TEST_BANK";
 
 #[tokio::test]
-async fn the_program_of_the_guide_runs_as_three_processes() {
+async fn the_bank_example_runs_as_three_processes() {
     // The example has fixed ports, which another run of this test may use at the moment. They
     // belong to the process that has bound the first one for UDP.
     let reserve = async || std::net::UdpSocket::bind("127.0.0.1:7201").ok();
-    let _reservation = found(reserve).await;
+    let _reservation = wait_for_some(reserve).await;
 
     let home = tempfile::tempdir().unwrap();
     let mut processes = Vec::new();

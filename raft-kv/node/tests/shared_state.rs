@@ -49,9 +49,9 @@ async fn the_shared_state_follows_commands_received_snapshots_and_restarts() {
 
 /// A faulty state machine whose `empty` clones the `Arc`, and so shares the live state.
 #[derive(Clone, Default)]
-struct Careless(Arc<AtomicU64>);
+struct SharesLiveState(Arc<AtomicU64>);
 
-impl StateMachine for Careless {
+impl StateMachine for SharesLiveState {
     type Output = Encoded;
 
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
@@ -78,9 +78,9 @@ impl StateMachine for Careless {
 }
 
 #[tokio::test]
-async fn an_empty_that_shares_the_state_loses_nothing_and_is_named() {
+async fn an_empty_method_that_shares_the_live_state_is_reported_and_loses_no_data() {
     let mut cluster = Cluster::new(1);
-    let start = |config| NodeHandle::start(config, Careless::default());
+    let start = |config| NodeHandle::start(config, SharesLiveState::default());
     let node = cluster.start(1, start).await.unwrap();
 
     increment(&node, 100).await;
@@ -91,8 +91,8 @@ async fn an_empty_that_shares_the_state_loses_nothing_and_is_named() {
 }
 
 #[test]
-fn a_shared_state_is_also_rejected_when_it_is_empty_again() {
-    let mut machine = AnyMachine::new(Careless::default());
+fn restore_detects_a_shared_live_state_even_if_it_equals_the_empty_state() {
+    let mut machine = AnyMachine::new(SharesLiveState::default());
     machine.apply(LogId::new(1, 1), &"+".into()).unwrap();
     machine.apply(LogId::new(2, 1), &"-".into()).unwrap();
 

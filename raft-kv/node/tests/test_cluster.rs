@@ -4,13 +4,13 @@ use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{OldState, Replicated, State, StateError};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Count, counters};
+use crate::helpers::{CounterNode, start_counter_cluster};
 
 /// Later versions of the counter. Each converts only the one before it.
 #[derive(Default, Serialize, Deserialize)]
-struct Later<const V: u16>(u64);
+struct LaterCounter<const V: u16>(u64);
 
-impl<const V: u16> State for Later<V> {
+impl<const V: u16> State for LaterCounter<V> {
     type Command = u64;
     type Output = u64;
     const VERSION: u16 = V;
@@ -30,58 +30,64 @@ impl<const V: u16> State for Later<V> {
 }
 
 #[tokio::test]
-async fn a_restart_reads_a_snapshot_even_after_one_command() {
-    let (mut cluster, nodes) = counters(3).await;
+async fn cluster_restart_starts_from_a_snapshot_even_after_one_command() {
+    let (mut cluster, nodes) = start_counter_cluster(3).await;
     nodes[0].apply(1).await.unwrap();
 
-    let refused = cluster.restart(3, Replicated::<Later<3>>::start).await;
+    let rejected = cluster
+        .restart(3, Replicated::<LaterCounter<3>>::start)
+        .await;
     assert!(
-        matches!(refused, Err(ClusterError::Start(_))),
-        "{refused:?}"
+        matches!(rejected, Err(ClusterError::Start(_))),
+        "{rejected:?}"
     );
 
-    let _ = cluster.restart(3, Count::start).await.unwrap();
+    let _ = cluster.restart(3, CounterNode::start).await.unwrap();
     cluster.check().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_that_was_down_meets_a_snapshot_too() {
-    let (mut cluster, _nodes) = counters(3).await;
+async fn cluster_restart_starts_a_stopped_node_from_a_snapshot_too() {
+    let (mut cluster, _nodes) = start_counter_cluster(3).await;
     cluster.stop(3).await;
 
-    let refused = cluster.restart(3, Replicated::<Later<3>>::start).await;
+    let rejected = cluster
+        .restart(3, Replicated::<LaterCounter<3>>::start)
+        .await;
     assert!(
-        matches!(refused, Err(ClusterError::Start(_))),
-        "{refused:?}"
+        matches!(rejected, Err(ClusterError::Start(_))),
+        "{rejected:?}"
     );
 }
 
 #[tokio::test]
-async fn a_check_passes_within_an_upgrade_and_the_next_one_may_follow_at_once() {
-    let (mut cluster, nodes) = counters(3).await;
+async fn cluster_check_passes_during_an_upgrade_and_allows_the_next_upgrade_at_once() {
+    let (mut cluster, nodes) = start_counter_cluster(3).await;
     nodes[0].apply(7).await.unwrap();
 
     let _ = cluster
-        .restart(3, Replicated::<Later<2>>::start)
+        .restart(3, Replicated::<LaterCounter<2>>::start)
         .await
         .unwrap();
     cluster.check().await.unwrap();
 
     cluster
-        .start_all(Replicated::<Later<2>>::start)
+        .start_all(Replicated::<LaterCounter<2>>::start)
         .await
         .unwrap();
-    let nodes = cluster.start_all(Replicated::<Later<3>>::start).await;
+    let nodes = cluster
+        .start_all(Replicated::<LaterCounter<3>>::start)
+        .await;
     assert_eq!(nodes.unwrap()[0].apply(1).await, Ok(8));
 }
 
 /// The next version of the counter has another form. Its `convert` is wrong by `ERROR`.
 #[derive(Default, Serialize, Deserialize)]
-struct Named<const ERROR: u64> {
+struct CounterWithField<const ERROR: u64> {
     count: u64,
 }
 
-impl<const ERROR: u64> State for Named<ERROR> {
+impl<const ERROR: u64> State for CounterWithField<ERROR> {
     type Command = u64;
     type Output = u64;
     const VERSION: u16 = 2;
@@ -99,12 +105,12 @@ impl<const ERROR: u64> State for Named<ERROR> {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_check_passes_no_node_whose_state_has_another_form() {
-    let (mut cluster, nodes) = counters(3).await;
+async fn cluster_check_fails_if_state_types_differ_or_a_conversion_is_wrong() {
+    let (mut cluster, nodes) = start_counter_cluster(3).await;
     nodes[0].apply(7).await.unwrap();
 
     let _ = cluster
-        .restart(3, Replicated::<Named<0>>::start)
+        .restart(3, Replicated::<CounterWithField<0>>::start)
         .await
         .unwrap();
     let error = cluster.check().await.unwrap_err().to_string();
@@ -112,11 +118,11 @@ async fn a_check_passes_no_node_whose_state_has_another_form() {
 
     // Two nodes of the new version can be compared.
     let _ = cluster
-        .restart(2, Replicated::<Named<1>>::start)
+        .restart(2, Replicated::<CounterWithField<1>>::start)
         .await
         .unwrap();
     let error = cluster.check().await.unwrap_err();
-    assert!(matches!(error, ClusterError::Different(_)), "{error}");
+    assert!(matches!(error, ClusterError::Diverged(_)), "{error}");
 }
 
 /// A state that cannot be encoded after its first command.
@@ -138,7 +144,7 @@ impl State for Unwritable {
 }
 
 #[tokio::test]
-async fn a_check_finds_a_state_that_has_no_snapshot() {
+async fn cluster_check_detects_a_state_that_cannot_be_encoded() {
     let mut cluster = Cluster::new(1);
     let node = cluster.start(1, Replicated::<Unwritable>::start).await;
     node.unwrap().apply(()).await.unwrap();
@@ -150,15 +156,15 @@ async fn a_check_finds_a_state_that_has_no_snapshot() {
 /// A state whose snapshots can be read, but restore another state.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(from = "u64")]
-struct Forgetful(u64);
+struct RestoresAsZero(u64);
 
-impl From<u64> for Forgetful {
+impl From<u64> for RestoresAsZero {
     fn from(_: u64) -> Self {
         Self(0)
     }
 }
 
-impl State for Forgetful {
+impl State for RestoresAsZero {
     type Command = ();
     type Output = ();
 
@@ -168,9 +174,9 @@ impl State for Forgetful {
 }
 
 #[tokio::test]
-async fn a_check_finds_a_snapshot_that_restores_another_state() {
+async fn cluster_check_detects_a_snapshot_that_restores_another_state() {
     let mut cluster = Cluster::new(3);
-    let nodes = cluster.start_all(Replicated::<Forgetful>::start).await;
+    let nodes = cluster.start_all(Replicated::<RestoresAsZero>::start).await;
     nodes.unwrap()[0].apply(()).await.unwrap();
 
     let error = cluster.check().await.unwrap_err();
@@ -179,8 +185,8 @@ async fn a_check_finds_a_snapshot_that_restores_another_state() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_check_fails_if_a_node_is_isolated_or_has_ended() {
-    let (mut cluster, nodes) = counters(3).await;
+async fn cluster_check_fails_if_a_node_is_isolated_or_has_stopped() {
+    let (mut cluster, nodes) = start_counter_cluster(3).await;
     cluster.isolate(3);
     let error = cluster.check().await.unwrap_err();
     assert!(matches!(error, ClusterError::NotCompared(_)), "{error}");

@@ -11,13 +11,13 @@ use raft_node::{
 };
 use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 
-use crate::nodes::{Counter, found};
+use crate::helpers::{Counter, wait_for_some};
 
-const NEXT: u8 = TOOLKIT_VERSION_MAX + 1;
+const NEXT_TOOLKIT_VERSION: u8 = TOOLKIT_VERSION_MAX + 1;
 
 /// Waits until a node has this toolkit version in force.
-async fn reaches(node: &impl AsRef<NodeControl>, version: u8) {
-    found(async || {
+async fn wait_for_toolkit_version(node: &impl AsRef<NodeControl>, version: u8) {
+    wait_for_some(async || {
         let status = node.as_ref().status().await.ok()?;
         (status.toolkit_version == version).then_some(())
     })
@@ -33,7 +33,7 @@ pub(crate) async fn check_upgrade<H, F>(
     F: Future<Output = Result<H, StartError>>,
 {
     let mut successor = Release::new("next", 1);
-    successor.toolkit_version_max = NEXT;
+    successor.toolkit_version_max = NEXT_TOOLKIT_VERSION;
     let old = |config| start(config, Release::default());
     let new = |config| start(config, successor.clone());
 
@@ -43,12 +43,12 @@ pub(crate) async fn check_upgrade<H, F>(
     cluster.start(2, old).await.unwrap();
     let first = cluster.restart(1, old).await.unwrap();
     cluster.check().await.unwrap();
-    assert!(first.as_ref().status().await.unwrap().toolkit_version < NEXT);
+    assert!(first.as_ref().status().await.unwrap().toolkit_version < NEXT_TOOLKIT_VERSION);
 
     let first = cluster.restart(1, new).await.unwrap();
     let second = cluster.restart(2, new).await.unwrap();
-    reaches(&first, NEXT).await;
-    reaches(&second, NEXT).await;
+    wait_for_toolkit_version(&first, NEXT_TOOLKIT_VERSION).await;
+    wait_for_toolkit_version(&second, NEXT_TOOLKIT_VERSION).await;
     cluster.check().await.unwrap();
 
     // The code that verifies a backup is that of this release.
@@ -58,26 +58,26 @@ pub(crate) async fn check_upgrade<H, F>(
     cluster.stop_all().await;
 
     // The old release does not start, and does not report the data as corrupt.
-    let refused = cluster
+    let rejected = cluster
         .start(1, old)
         .await
         .map(drop)
         .unwrap_err()
         .to_string();
-    assert!(refused.contains("release"), "{refused}");
+    assert!(rejected.contains("release"), "{rejected}");
     assert!(
-        !refused.contains("replace") && !refused.contains("corrupt"),
-        "{refused}"
+        !rejected.contains("replace") && !rejected.contains("corrupt"),
+        "{rejected}"
     );
 
     // Without a quorum, the version can only come from the node's own files.
-    reaches(&cluster.start(1, new).await.unwrap(), NEXT).await;
+    wait_for_toolkit_version(&cluster.start(1, new).await.unwrap(), NEXT_TOOLKIT_VERSION).await;
 }
 
 /// A `State` in a build with this release.
-struct Built(Machine<Counter>, Release);
+struct CounterWithRelease(Machine<Counter>, Release);
 
-impl StateMachine for Built {
+impl StateMachine for CounterWithRelease {
     type Output = Encoded;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
@@ -102,10 +102,13 @@ impl StateMachine for Built {
 }
 
 #[tokio::test]
-async fn the_members_of_a_state_agree_on_the_toolkit_version() {
+async fn in_memory_nodes_upgrade_the_toolkit_version_after_the_last_node() {
     check_upgrade(
         |config, release| {
-            NodeHandle::start_without_waiting(config, Built(Machine::default(), release))
+            NodeHandle::start_without_waiting(
+                config,
+                CounterWithRelease(Machine::default(), release),
+            )
         },
         async |node, file| node.backup(file).await,
     )

@@ -13,11 +13,11 @@
 //!    `partial_state` apply the entries after it.
 //! 4. The `report` says which keys are lost.
 
-mod items;
+mod item_finder;
+mod partial_state;
 mod rebuild;
 mod report;
 mod snapshot;
-mod state;
 #[cfg(test)]
 mod tests;
 
@@ -28,12 +28,12 @@ use raft_log::{Files, OsFiles};
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_protocol::StateKind;
-use raft_node_recover::{Directories, Log, Output, Rebuilt};
+use raft_node_recover::{BackupOutput, Directories, MergedLog, ReplayResult};
 
-use items::Items;
-use rebuild::Rebuild;
+use item_finder::ItemFinder;
+use rebuild::StateBuilder;
 
-pub use raft_node_recover::{Candidate, Obstacle, RecoverError, Report, Unapplied, Unused};
+pub use raft_node_recover::{Obstacle, RecoverError, Report, Unapplied, Unused, UsedDirectory};
 pub use report::{OlderState, Recovered};
 
 /// Compiles the example of the README.
@@ -48,7 +48,7 @@ struct Readme;
 /// # Errors
 /// See [`RecoverError`].
 pub fn recover(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Recovered, RecoverError> {
-    let output = Output::create(dirs, out, force)?;
+    let output = BackupOutput::create(dirs, out, force)?;
     recover_with(&OsFiles, dirs, |head, state| {
         output.write::<BackupState>(head, state)
     })
@@ -60,18 +60,22 @@ fn recover_with<F: Files>(
     dirs: &[PathBuf],
     write: impl FnOnce(&SnapshotHead, StateSnapshot) -> Result<Summary, RecoverError>,
 ) -> Result<Recovered, RecoverError> {
-    let directories = Directories::read(files, dirs, StateKind::Store)?;
-    let log = Log::new(&directories)?;
-    let items = Items::open(files, dirs, &directories, &log);
+    let directories = Directories::lock_and_scan(files, dirs, StateKind::Store)?;
+    let log = MergedLog::new(&directories)?;
+    let items = ItemFinder::open(files, dirs, &directories, &log);
 
-    let mut rebuild = Rebuild::new(&directories, &log, &items);
+    let mut rebuild = StateBuilder::new(&directories, &log, &items);
     let mut state = rebuild.newest_state()?;
-    let Rebuilt { head, report } = state.replay.finish(&log, rebuild.unused)?;
+    let ReplayResult { head, report } = state.replay.finish(&log, rebuild.unused_snapshots)?;
 
     // `finish` also removes the keys that cannot be written to a backup.
     let lost = state.losses.finish(&mut state.store);
-    let older = if lost.is_empty() { None } else { rebuild.older };
-    let backup = write(&head, state.store.backup())?;
+    let older = if lost.is_empty() {
+        None
+    } else {
+        rebuild.older_state
+    };
+    let backup = write(&head, state.store.backup_snapshot())?;
     Ok(Recovered {
         report,
         lost,

@@ -8,10 +8,10 @@ use raft_kv_api::{
     Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Step, Watch,
     validate_command, validate_query, validate_range,
 };
-use raft_kv_store::access::Rules;
-use raft_kv_store::access::need::{self, Need};
+use raft_kv_store::access::AccessRules;
+use raft_kv_store::access::required_permissions::{self, Requirement};
 use raft_node_protocol::access::Caller;
-use raft_node_runtime::{Admit, Admitted, Authentication, MAY_LACK_USERS, Observed};
+use raft_node_runtime::{Admit, Admitted, Authentication, NOT_CAUGHT_UP_MESSAGE, ObservedState};
 
 use crate::reads::StoreRead;
 
@@ -26,7 +26,7 @@ pub enum WatchRequest {
 
 /// The permissions of all users, as the node loop published them at the end of a round.
 #[derive(Clone, Debug)]
-pub struct KvRules(pub Arc<Rules>);
+pub struct KvRules(pub Arc<AccessRules>);
 
 impl PartialEq for KvRules {
     /// The store replaces its rules as a whole, so the same pointer means no change.
@@ -43,9 +43,9 @@ impl Admit for KvRules {
     const HAS_USERS: bool = true;
 
     fn authenticate(&self, caller: &Caller) -> Authentication {
-        if self.0.knows(caller) {
+        if self.0.allows_connection(caller) {
             Authentication::Known
-        } else if self.0.admit(caller).is_ok() {
+        } else if self.0.check_credentials(caller).is_ok() {
             Authentication::Unknown
         } else {
             Authentication::Rejected
@@ -57,40 +57,52 @@ impl Admit for KvRules {
     fn authorize(
         &self,
         caller: &Caller,
-        observed: &Observed,
+        observed: &ObservedState,
         request: &Request,
     ) -> Result<(), RequestError> {
         let rules = &*self.0;
-        rules.admit(caller)?;
+        rules.check_credentials(caller)?;
         if caller.by_common_name {
-            check_common_name(rules, caller, observed, request)?;
+            restrict_common_name_user(rules, caller, observed, request)?;
         }
 
         // Whether the user owns a lease is checked later, against the state.
-        let owns = |_| true;
+        let owns_lease = |_| true;
 
         // Validating an access document is slow, so first check that the user may change access.
         if let Request::Write(command) = request
             && let Some(Operation::SetAccess(_)) = command.operation
         {
-            rules.authorize(&caller.user, &owns, |check| check(Need::ChangeAccess))?;
+            rules.authorize(&caller.user, &owns_lease, |check| {
+                check(Requirement::ChangeAccess)
+            })?;
         }
 
-        if !knows_rights(rules, observed) && needs_current_rights(request) {
-            let why = "this node may not know the latest permissions yet";
-            return Err(RequestError::NotNow(why.into()));
+        if !knows_current_permissions(rules, observed) && needs_current_permissions(request) {
+            let reason = "this node may not know the latest permissions yet";
+            return Err(RequestError::NotNow(reason.into()));
         }
 
         // Before they enable authentication, operators ask the leader which requests would have
         // been rejected. So the leader must see these reads.
-        if !observed.leads && !rules.is_closed() && !rules.is_idle() && is_follower_read(request) {
-            let why = "only the leader serves reads while permissions are defined but not enforced";
-            return Err(RequestError::NotNow(why.into()));
+        if !observed.is_established_leader
+            && !rules.is_auth_enabled()
+            && !rules.has_nothing_to_check()
+            && is_follower_read(request)
+        {
+            let reason =
+                "only the leader serves reads while permissions are defined but not enforced";
+            return Err(RequestError::NotNow(reason.into()));
         }
 
         // Reads of a removed user must not keep the leader busy.
-        if observed.leads && rules.is_closed() && !matches!(request, Request::Write(_)) {
-            rules.authorize(&caller.user, &owns, |check| check(Need::KnownUser))?;
+        if observed.is_established_leader
+            && rules.is_auth_enabled()
+            && !matches!(request, Request::Write(_))
+        {
+            rules.authorize(&caller.user, &owns_lease, |check| {
+                check(Requirement::KnownUser)
+            })?;
         }
 
         // Commands of a node's own client have no user, and need one while authentication is
@@ -99,8 +111,10 @@ impl Admit for KvRules {
             Request::Write(command) => &command.principal,
             _ => &caller.user,
         };
-        if decides(rules, observed, request) && !rules.is_idle() {
-            rules.authorize(user, &owns, |check| need::of_request(request, check))?;
+        if is_authorized_at_admission(rules, observed, request) && !rules.has_nothing_to_check() {
+            rules.authorize(user, &owns_lease, |check| {
+                required_permissions::of_request(request, check)
+            })?;
         }
         Ok(())
     }
@@ -150,10 +164,10 @@ impl Admit for KvRules {
 
 /// Denies administrative requests to a user who is identified only by a certificate's common name,
 /// even while authentication is disabled.
-fn check_common_name(
-    rules: &Rules,
+fn restrict_common_name_user(
+    rules: &AccessRules,
     caller: &Caller,
-    observed: &Observed,
+    observed: &ObservedState,
     request: &Request,
 ) -> Result<(), RequestError> {
     // Kubernetes' API server compacts the history, so compaction is exempt. While authentication is
@@ -165,9 +179,9 @@ fn check_common_name(
             ..
         })
     );
-    need::of_request(request, &mut |need| match need {
-        Need::Admin | Need::Backup if !is_compaction => {
-            Err(rules.denied(&caller.user, Need::Admin))
+    required_permissions::of_request(request, &mut |need| match need {
+        Requirement::Admin | Requirement::Backup if !is_compaction => {
+            Err(rules.denial(&caller.user, Requirement::Admin))
         }
         _ => Ok(()),
     })?;
@@ -176,19 +190,19 @@ fn check_common_name(
     // needs no permission.
     let ends_watch = matches!(request, Request::App(KvRequest::Unwatch { .. }));
     if !observed.has_caught_up && !ends_watch {
-        return Err(RequestError::NotNow(MAY_LACK_USERS.into()));
+        return Err(RequestError::NotNow(NOT_CAUGHT_UP_MESSAGE.into()));
     }
     Ok(())
 }
 
 /// Whether this node knows the current permissions, or knows that authentication is disabled.
-fn knows_rights(rules: &Rules, observed: &Observed) -> bool {
-    observed.has_caught_up && (observed.hears_leader || !rules.is_closed())
+fn knows_current_permissions(rules: &AccessRules, observed: &ObservedState) -> bool {
+    observed.has_caught_up && (observed.hears_leader || !rules.is_auth_enabled())
 }
 
 /// Whether a request is served without confirming that this node is up to date. Then only the local
 /// rules keep out a user whose permissions were revoked.
-fn needs_current_rights(request: &Request) -> bool {
+fn needs_current_permissions(request: &Request) -> bool {
     matches!(
         request,
         Request::App(
@@ -207,10 +221,14 @@ fn needs_current_rights(request: &Request) -> bool {
 
 /// Whether admission checks the permissions for a request. Otherwise, they are checked only against
 /// the state that serves it.
-fn decides(rules: &Rules, observed: &Observed, request: &Request) -> bool {
+fn is_authorized_at_admission(
+    rules: &AccessRules,
+    observed: &ObservedState,
+    request: &Request,
+) -> bool {
     match request {
         // Reject a forbidden write early, so that a removed user cannot fill the log.
-        Request::Write(_) => observed.leads && rules.is_closed(),
+        Request::Write(_) => observed.is_established_leader && rules.is_auth_enabled(),
         Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
         Request::Confirm { .. }
         | Request::App(

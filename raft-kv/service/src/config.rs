@@ -71,7 +71,7 @@ impl StoreConfig {
     }
 
     /// The maximum number of files that the store keeps open. `u64::MAX` if there is no limit.
-    pub(crate) fn open_files(&self) -> u64 {
+    pub(crate) fn open_files_max(&self) -> u64 {
         // A data file stays open. At worst, there is one for each 16 MiB of the state.
         match self.state_max {
             0 => u64::MAX,

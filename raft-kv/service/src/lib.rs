@@ -19,7 +19,7 @@
 mod access_tests;
 mod admission;
 mod config;
-mod data_limit;
+mod evicted_reads;
 mod fair_queue;
 mod long_reads;
 mod long_writes;
@@ -27,9 +27,9 @@ mod metrics;
 pub mod reads;
 mod service;
 pub mod status;
+mod storage_quota;
 #[cfg(test)]
 mod tests;
-mod value_reads;
 mod watch_streams;
 pub mod watchers;
 

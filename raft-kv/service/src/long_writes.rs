@@ -8,36 +8,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use raft_kv_api::Kv;
 use raft_kv_store::Store;
-use raft_kv_store::work::user_if_long;
-use raft_node_runtime::{ClientWrite, WorkPermit};
+use raft_kv_store::command_work::user_of_long_command;
+use raft_node_runtime::{WorkPermit, WriteWaiter};
 
 use crate::fair_queue::FairQueue;
 
 /// The limit on the estimated work of all long writes in progress; further ones wait. Applying this
 /// much work takes about 10 ms.
-const WORK_MAX: usize = 10_000;
+const WORK_IN_PROGRESS_MAX: usize = 10_000;
 
 type Write = raft_node_runtime::Write<Kv>;
 
 /// The long writes that wait to be proposed, and the budget that limits them.
 #[derive(Debug, Default)]
 pub(crate) struct LongWrites {
-    waiting: FairQueue<Write>,
+    queue: FairQueue<Write>,
     /// The estimated work of the long writes that are proposed and have not completed.
-    in_progress: Arc<AtomicUsize>,
+    work_in_progress: Arc<AtomicUsize>,
 }
 
 impl LongWrites {
     /// Moves the long writes of a batch into the fair queue, and then appends as many queued writes
     /// to the batch as the budget allows.
-    pub(crate) fn take_turns(&mut self, batch: &mut Vec<Write>, store: &Store) {
-        for write in batch.extract_if(.., |(command, _)| user_if_long(command).is_some()) {
-            let user = user_if_long(&write.0).unwrap_or_default();
-            self.waiting.push(&Bytes::copy_from_slice(user), write);
+    pub(crate) fn schedule_batch(&mut self, batch: &mut Vec<Write>, store: &Store) {
+        for write in batch.extract_if(.., |(command, _)| user_of_long_command(command).is_some()) {
+            let user = user_of_long_command(&write.0).unwrap_or_default();
+            self.queue.push(&Bytes::copy_from_slice(user), write);
         }
 
-        while self.is_ready()
-            && let Some((user, (command, waiter))) = self.waiting.pop()
+        while self.can_admit_next()
+            && let Some((user, (command, waiter))) = self.queue.pop()
         {
             // The client has left. The command was not proposed, so dropping it is safe.
             if waiter.is_closed() {
@@ -46,21 +46,22 @@ impl LongWrites {
 
             // Estimate the work only now, because the state may have changed while the write
             // waited.
-            let work = store.work_of(&command);
-            self.waiting.add_work(&user, work as u64);
-            let permit = WorkPermit::new(self.in_progress.clone(), work);
-            batch.push((command, ClientWrite::Holding(Box::new(waiter), permit)));
+            let work = store.work_of_command(&command);
+            self.queue.add_work(&user, work as u64);
+            let permit = WorkPermit::new(self.work_in_progress.clone(), work);
+            batch.push((command, WriteWaiter::WithPermit(Box::new(waiter), permit)));
         }
     }
 
     /// Whether a write is queued, and the budget allows proposing it.
-    pub(crate) fn is_ready(&mut self) -> bool {
-        self.in_progress.load(Ordering::Relaxed) < WORK_MAX && self.waiting.next().is_some()
+    pub(crate) fn can_admit_next(&mut self) -> bool {
+        self.work_in_progress.load(Ordering::Relaxed) < WORK_IN_PROGRESS_MAX
+            && self.queue.peek().is_some()
     }
 
     /// Removes and returns all queued writes, when the node is stopping.
-    pub(crate) fn end(&mut self) -> Vec<Write> {
-        let waiting = std::iter::from_fn(|| self.waiting.pop());
+    pub(crate) fn drain(&mut self) -> Vec<Write> {
+        let waiting = std::iter::from_fn(|| self.queue.pop());
         waiting.map(|(_, write)| write).collect()
     }
 }
@@ -85,7 +86,7 @@ mod tests {
             principal: user.into(),
             operation: Some(operation),
         };
-        let waiter = ClientWrite::Process(oneshot::channel().0);
+        let waiter = WriteWaiter::Internal(oneshot::channel().0);
         (wire::encode_command(&command), waiter)
     }
 
@@ -99,18 +100,18 @@ mod tests {
     /// If queued writes outlived their connection, a user could reconnect again and again, and
     /// leave work for hours.
     #[test]
-    fn a_long_write_whose_client_is_gone_is_dropped() {
+    fn queued_long_write_is_dropped_when_its_client_disconnects() {
         let client = TestConnection::new();
         let (command, _) = write("eve", transaction(vec![]));
-        let mut batch = vec![(command, ClientWrite::Client(client.responder(1)))];
+        let mut batch = vec![(command, WriteWaiter::Client(client.responder(1)))];
         drop(client);
         let mut writes = LongWrites::default();
-        writes.take_turns(&mut batch, &Store::new(Settings::default()));
-        assert!(batch.is_empty() && !writes.is_ready());
+        writes.schedule_batch(&mut batch, &Store::new(Settings::default()));
+        assert!(batch.is_empty() && !writes.can_admit_next());
     }
 
     #[test]
-    fn a_user_with_many_long_writes_delays_only_itself() {
+    fn long_writes_of_one_user_do_not_delay_other_users() {
         let mut store = Store::new(Settings::default());
         for number in 0..1000 {
             let put = Put::new(format!("k{number:04}"), "");
@@ -140,18 +141,18 @@ mod tests {
             batch.extend((0..100).map(|_| write("eve", short.clone())));
             // Clients without TLS have no user, and bypass the queue.
             batch.extend((0..100).map(|_| write("", long.clone())));
-            writes.take_turns(&mut batch, &store);
+            writes.schedule_batch(&mut batch, &store);
             let first = batch.len() - 200;
             assert!((5..=10).contains(&first), "{first} of {long:?}");
 
             let mut more = vec![write("eve", long.clone()), write("web", long)];
-            writes.take_turns(&mut more, &store);
-            assert!(more.is_empty() && !writes.is_ready());
+            writes.schedule_batch(&mut more, &store);
+            assert!(more.is_empty() && !writes.can_admit_next());
             batch.truncate(200);
-            assert!(writes.is_ready());
-            writes.take_turns(&mut more, &store);
-            assert_eq!(user_if_long(&more[0].0), Some(&b"web"[..]));
-            assert_eq!(writes.end().len(), 102 - first - more.len());
+            assert!(writes.can_admit_next());
+            writes.schedule_batch(&mut more, &store);
+            assert_eq!(user_of_long_command(&more[0].0), Some(&b"web"[..]));
+            assert_eq!(writes.drain().len(), 102 - first - more.len());
         }
     }
 }

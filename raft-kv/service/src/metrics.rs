@@ -23,23 +23,23 @@ pub(crate) struct StoreMetrics {
 }
 
 impl StoreMetrics {
-    pub(crate) fn of(
+    pub(crate) fn collect(
         backend: &StoreBackend<impl HoldsStore>,
         size: StateSize,
         watches: usize,
     ) -> Self {
         let store = backend.store();
         let keeper = backend.history();
-        let (data_files, data_file_bytes) = backend.catalog().size();
+        let (data_files, data_file_bytes) = backend.catalog().count_and_bytes();
 
         Self {
             data_files: data_files as u64,
             data_file_bytes,
             history_bytes: keeper.archive().bytes(),
             history_bytes_max: keeper.bytes_max(),
-            oldest_revision: keeper.archive().oldest(store.history()),
-            compacted_revision: store.history().compacted(),
-            share_percent: size.share_percent,
+            oldest_revision: keeper.archive().oldest_revision(store.history()),
+            compacted_revision: store.history().compacted_revision(),
+            share_percent: size.user_quota_percent,
             keys: store.key_count() as u64,
             revision: store.revision(),
             leases: store.lease_count() as u64,

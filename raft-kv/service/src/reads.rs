@@ -7,8 +7,8 @@ use raft_kv_api::{
     KvError, KvReply, LeaseReply, LeaseRequest, Query, Reply, RequestError, Transaction,
 };
 use raft_kv_files::history::{Archive, read_with_evicted};
-use raft_kv_store::access::need;
-use raft_kv_store::large_value::{Fetch, without_evicted};
+use raft_kv_store::access::required_permissions;
+use raft_kv_store::large_value::{FetchValue, without_evicted};
 use raft_kv_store::{Item, Store};
 use raft_node_runtime::PendingRead;
 
@@ -27,7 +27,7 @@ const LEASES_MAX: usize = 50_000;
 /// takes up to about 0.1 ms. A background thread serves longer reads.
 const VISITED_MAX: usize = 1000;
 /// Replaces [`VISITED_MAX`] when the current round of the node loop has no time left.
-const VISITED_LATE_MAX: usize = 128;
+const VISITED_WHEN_LATE_MAX: usize = 128;
 
 /// A request that reads from the store.
 #[derive(Clone, Debug)]
@@ -45,17 +45,17 @@ impl StoreRead {
         let visited = match self {
             // Sorting by value counts as many visits, so it runs on a thread, which can wait for
             // evicted values.
-            Self::Query(query) => store.visited_by(query),
+            Self::Query(query) => store.visited_by_query(query),
             Self::Transaction(transaction) => {
-                let exceeds = |keys_max| store.may_visit_more(transaction, keys_max);
-                return exceeds(VISITED_LATE_MAX) && (exceeds(VISITED_MAX) || !has_time());
+                let exceeds = |keys_max| store.may_visit_more_than(transaction, keys_max);
+                return exceeds(VISITED_WHEN_LATE_MAX) && (exceeds(VISITED_MAX) || !has_time());
             }
             Self::Lease(LeaseRequest::Info { lease, .. }) => store.lease_key_count(*lease),
             Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
         };
 
-        visited > VISITED_MAX || visited > VISITED_LATE_MAX && !has_time()
+        visited > VISITED_MAX || visited > VISITED_WHEN_LATE_MAX && !has_time()
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn read_store(
     user: &[u8],
     request: &StoreRead,
 ) -> Result<Reply, RequestError> {
-    read_with_evicted(|fetch| read_store_with(term, store, archive, user, request, fetch))
+    read_with_evicted(|fetch| read_store_with_fetch(term, store, archive, user, request, fetch))
         .map(Reply::App)
 }
 
@@ -81,17 +81,17 @@ pub(crate) fn read_from_memory(
     archive: &Archive,
 ) -> (Result<KvReply, RequestError>, Vec<Item>) {
     let user = &read.caller.user;
-    without_evicted(|fetch| read_store_with(term, store, archive, user, &read.request, fetch))
+    without_evicted(|fetch| read_store_with_fetch(term, store, archive, user, &read.request, fetch))
 }
 
 /// Like [`read_store`], but lets the caller supply evicted values.
-fn read_store_with(
+fn read_store_with_fetch(
     term: Term,
     store: &mut Store,
     archive: &Archive,
     user: &[u8],
     request: &StoreRead,
-    fetch: Fetch<'_>,
+    fetch: FetchValue<'_>,
 ) -> Result<KvReply, RequestError> {
     match (authorize(store, user, request), request) {
         // Nobody owns a lease that does not exist.
@@ -112,7 +112,7 @@ fn read_store_with(
             store.read_transaction(transaction, fetch),
         )),
         StoreRead::Lease(request) => {
-            answer_lease_request(store, user, term, request).map(KvReply::Lease)
+            serve_lease_request(store, user, term, request).map(KvReply::Lease)
         }
         StoreRead::Access => Ok(KvReply::Access(store.access_reply())),
     }
@@ -120,14 +120,16 @@ fn read_store_with(
 
 /// Checks a user's permissions for a read, against the state that serves the read.
 fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), RequestError> {
-    if store.rules().is_idle() {
+    if store.rules().has_nothing_to_check() {
         return Ok(());
     }
     let allowed = store.authorize(user, |check| match request {
-        StoreRead::Query(query) => need::of_query(query, check),
-        StoreRead::Transaction(transaction) => need::of_transaction(transaction, check),
-        StoreRead::Lease(request) => need::of_lease_request(request, check),
-        StoreRead::Access => check(need::Need::Admin),
+        StoreRead::Query(query) => required_permissions::of_query(query, check),
+        StoreRead::Transaction(transaction) => {
+            required_permissions::of_transaction(transaction, check)
+        }
+        StoreRead::Lease(request) => required_permissions::of_lease_request(request, check),
+        StoreRead::Access => check(required_permissions::Requirement::Admin),
     });
 
     allowed.map_err(|denied| match denied.action {
@@ -140,7 +142,7 @@ fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), Requ
     })
 }
 
-fn answer_lease_request(
+fn serve_lease_request(
     store: &mut Store,
     user: &[u8],
     term: Term,
@@ -148,11 +150,11 @@ fn answer_lease_request(
 ) -> Result<LeaseReply, RequestError> {
     Ok(match request {
         LeaseRequest::Info { lease, after } => {
-            LeaseReply::Info(store.lease_for(user, *lease, after, REPLY_BYTES_MAX))
+            LeaseReply::Info(store.lease_info_for_user(user, *lease, after, REPLY_BYTES_MAX))
         }
         LeaseRequest::List { after, limit } => {
-            let limit = at_most(*limit, LEASES_MAX);
-            let leases = store.leases_for(user, *after);
+            let limit = effective_limit(*limit, LEASES_MAX);
+            let leases = store.leases_visible_to(user, *after);
             // One lease beyond the limit shows whether more follow.
             let mut leases: Vec<_> = leases.take(limit + 1).collect();
             let more = leases.len() > limit;
@@ -166,7 +168,7 @@ fn answer_lease_request(
 }
 
 /// Applies the client's limit, where 0 means no limit, and the maximum for one reply.
-fn at_most(limit: u64, max: usize) -> usize {
+fn effective_limit(limit: u64, max: usize) -> usize {
     match usize::try_from(limit) {
         Ok(0) | Err(_) => max,
         Ok(limit) => limit.min(max),
@@ -186,7 +188,7 @@ mod tests {
         store.execute(Index(number), &Operation::Put(put, vec![]));
     }
 
-    fn ask(machine: &mut Store, query: Query) -> Result<QueryReply, RequestError> {
+    fn run_query(machine: &mut Store, query: Query) -> Result<QueryReply, RequestError> {
         match read_store(
             Term(1),
             machine,
@@ -194,7 +196,7 @@ mod tests {
             &[],
             &StoreRead::Query(query),
         )? {
-            Reply::App(KvReply::Query(found)) => Ok(found),
+            Reply::App(KvReply::Query(query_reply)) => Ok(query_reply),
             reply => panic!("{reply:?}"),
         }
     }
@@ -221,16 +223,16 @@ mod tests {
             ..all.clone()
         };
         for (query, key) in [(&newest, "k100000"), (&after_fifth, "k000006")] {
-            let found = ask(&mut store, query.clone()).unwrap();
-            assert_eq!(found.kvs[0].key, key);
+            let query_reply = run_query(&mut store, query.clone()).unwrap();
+            assert_eq!(query_reply.kvs[0].key, key);
         }
 
         put_key(&mut store, 100_001);
         for query in [&newest, &after_fifth] {
-            let refused = ask(&mut store, query.clone());
+            let rejected = run_query(&mut store, query.clone());
             assert!(
-                matches!(refused, Err(RequestError::Invalid(_))),
-                "{refused:?}"
+                matches!(rejected, Err(RequestError::Invalid(_))),
+                "{rejected:?}"
             );
         }
         let smaller = Query {
@@ -242,13 +244,13 @@ mod tests {
             ..newest
         };
         for (query, count) in [(all, 100_001), (smaller, 2), (count, 100_001)] {
-            assert_eq!(ask(&mut store, query).unwrap().count, count);
+            assert_eq!(run_query(&mut store, query).unwrap().count, count);
         }
     }
 
     /// The node loop serves all other reads itself, any number of them in one round.
     #[test]
-    fn reads_that_visit_many_keys_or_changes_are_long() {
+    fn reads_that_visit_many_keys_or_changes_are_classified_as_long() {
         let mut store = Store::new(Settings::default());
         for number in 1..=20_000 {
             put_key(&mut store, number);

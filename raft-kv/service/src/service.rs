@@ -8,31 +8,31 @@ use raft_kv_api::{Kv, KvReply, NodeStatus, Reply, RequestError};
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles};
-use raft_kv_store::access::need::Need;
+use raft_kv_store::access::required_permissions::Requirement;
 use raft_kv_store::{CLOCK_STEP_MS, Settings, Store, with_sessions};
 use raft_node_disk::WatchedFiles;
 use raft_node_machine::{EntryReply, Sessions};
 use raft_node_protocol::access::Caller;
 use raft_node_replica::ticks::TICK;
-use raft_node_replica::{NotApplied, View, WriteFailure};
+use raft_node_replica::{NodeView, NotApplied, WriteFailure};
 use raft_node_runtime::monitoring::StateSize;
 use raft_node_runtime::{
-    Access, Application, Context, PendingRead, Polled, Right, Scheduler, ServeHttp, Service,
-    ServiceMetrics, StreamRequest, Viewer, Write, not_applied,
+    AccessControlState, Application, Context, NodePermission, PendingRead, PollOutcome, Scheduler,
+    ServeHttp, Service, ServiceMetrics, StatusViewer, StreamRequest, Write, not_applied_error,
 };
 use tokio::time::Instant;
 
 use crate::admission::{KvRules, WatchRequest};
 use crate::config::StoreConfig;
-use crate::data_limit::limit_data;
+use crate::evicted_reads::{EvictedRead, EvictedReads};
 use crate::long_reads::LongReads;
 use crate::long_writes::LongWrites;
 use crate::metrics::StoreMetrics;
 use crate::reads;
 use crate::status::{self, header};
-use crate::value_reads::{ValueRead, ValueReads};
-use crate::watch_streams::{ConnectionWatches, ENDED, WatchStreams};
-use crate::watchers::Bounds;
+use crate::storage_quota::enforce_storage_quota;
+use crate::watch_streams::{ConnectionWatches, WATCH_ENDED, WatchStreams};
+use crate::watchers::WatchLimits;
 
 // When the store decides whether a lease has expired, it allows for a clock that is late by one
 // tick.
@@ -45,24 +45,24 @@ pub struct KvService<M = Sessions<Store>> {
     state_max: u64,
     watch_streams: WatchStreams,
     long_reads: LongReads,
-    value_reads: ValueReads,
+    evicted_reads: EvictedReads,
     long_writes: LongWrites,
     machine: PhantomData<M>,
 }
 
 impl KvService {
     /// Returns the service and the backend with which a node runs the store. The settings must be
-    /// [valid](StoreConfig::validate). Set [`Application::http2`] if the HTTP server speaks HTTP/2.
+    /// [valid](StoreConfig::validate). Set [`Application::supports_http2`] if the HTTP server speaks HTTP/2.
     pub fn application(config: &StoreConfig, http: Option<ServeHttp<Self>>) -> Application<Self> {
         let progress_every_ms = config.watch_progress_notify_interval.as_millis();
-        let bounds = Bounds {
+        let limits = WatchLimits {
             progress_every_ms: u64::try_from(progress_every_ms).unwrap_or(u64::MAX),
-            ..Bounds::default()
+            ..WatchLimits::default()
         };
 
         let data = DataConfig::new(config.value_memory);
         Application {
-            service: Self::new(config.state_max, bounds),
+            service: Self::new(config.state_max, limits),
             backend: StoreBackend::new(
                 with_sessions(Settings::default()),
                 HistoryConfig::new(config.history_max),
@@ -70,21 +70,21 @@ impl KvService {
             ),
             // The rules of the store change only with its cluster version.
             build: None,
-            open_files: config.open_files(),
+            open_files_max: config.open_files_max(),
             http,
-            http2: false,
+            supports_http2: false,
         }
     }
 }
 
 impl<M: HoldsStore> KvService<M> {
     /// Creates the service with a [storage quota](StoreConfig::state_max) and limits for watchers.
-    pub fn new(state_max: u64, bounds: Bounds) -> Self {
+    pub fn new(state_max: u64, limits: WatchLimits) -> Self {
         Self {
             state_max,
-            watch_streams: WatchStreams::new(bounds),
+            watch_streams: WatchStreams::new(limits),
             long_reads: LongReads::default(),
-            value_reads: ValueReads::default(),
+            evicted_reads: EvictedReads::default(),
             long_writes: LongWrites::default(),
             machine: PhantomData,
         }
@@ -93,18 +93,18 @@ impl<M: HoldsStore> KvService<M> {
     /// Serves a read from memory, or passes it to a background thread. Returns the read if it must
     /// wait, which happens only to the renewal of a long lease: the state must first record the
     /// lease's full time.
-    pub(crate) fn read(
+    pub(crate) fn serve_or_defer_read(
         &self,
         pending: PendingRead<KvRules>,
         backend: &mut StoreBackend<M>,
-        view: View,
+        view: NodeView,
         scheduler: &Scheduler,
         deadline: Instant,
     ) -> Option<PendingRead<KvRules>> {
-        let (store, archive) = backend.for_reading();
+        let (store, archive) = backend.store_and_archive();
 
         // A follower may have learned only while the read waited that the token was revoked.
-        if let Err(error) = store.rules().admit(&pending.caller) {
+        if let Err(error) = store.rules().check_credentials(&pending.caller) {
             let header = header(&view, store);
             pending.responder.send(header, Err(error));
             return None;
@@ -114,7 +114,7 @@ impl<M: HoldsStore> KvService<M> {
             .request
             .is_long(store, || scheduler.now() < deadline)
         {
-            self.long_reads.add(pending);
+            self.long_reads.enqueue(pending);
             return None;
         }
 
@@ -123,17 +123,17 @@ impl<M: HoldsStore> KvService<M> {
         match body {
             Err(RequestError::Busy) => return Some(pending),
             Ok(KvReply::Query(reply)) if !evicted.is_empty() => {
-                let read = ValueRead {
+                let read = EvictedRead {
                     pending,
                     header,
                     reply,
                     evicted,
                 };
-                self.value_reads.add(read, scheduler);
+                self.evicted_reads.enqueue(read, scheduler);
             }
             // The evicted values may decide which branch is executed, so a thread runs the whole
             // transaction again.
-            Ok(KvReply::Transaction(_)) if !evicted.is_empty() => self.long_reads.add(pending),
+            Ok(KvReply::Transaction(_)) if !evicted.is_empty() => self.long_reads.enqueue(pending),
             body => pending.responder.send(header, body.map(Reply::App)),
         }
         None
@@ -157,33 +157,35 @@ where
     fn authorize(
         backend: &Self::Backend,
         caller: &Caller,
-        right: Right,
+        permission: NodePermission,
     ) -> Result<(), RequestError> {
         let store = backend.store();
-        store.rules().admit(caller)?;
+        store.rules().check_credentials(caller)?;
 
-        let need = match right {
-            Right::User if store.rules().is_idle() => return Ok(()),
-            Right::User => Need::KnownUser,
+        let required = match permission {
+            NodePermission::User if store.rules().has_nothing_to_check() => return Ok(()),
+            NodePermission::User => Requirement::KnownUser,
             // While authentication is disabled, denials are only counted, and admission has already
             // counted this one.
-            Right::Backup | Right::Admin if !store.rules().is_closed() => return Ok(()),
-            Right::Backup => Need::Backup,
-            Right::Admin => Need::Admin,
+            NodePermission::Backup | NodePermission::Admin if !store.rules().is_auth_enabled() => {
+                return Ok(());
+            }
+            NodePermission::Backup => Requirement::Backup,
+            NodePermission::Admin => Requirement::Admin,
         };
-        Ok(store.authorize(&caller.user, |check| check(need))?)
+        Ok(store.authorize(&caller.user, |check| check(required))?)
     }
 
     fn select_writes(&mut self, batch: &mut Vec<Write<Kv>>, context: &Context<'_, Self>) {
         let store: &Sessions<Store> = context.backend().machine.borrow();
         // Fair queueing adds long writes of earlier rounds, so it must run before the quota check.
-        self.long_writes.take_turns(batch, store);
-        if store.limits_data(self.state_max) {
-            limit_data(batch, store, &context.view(), self.state_max);
+        self.long_writes.schedule_batch(batch, store);
+        if store.may_reach_quota(self.state_max) {
+            enforce_storage_quota(batch, store, &context.view(), self.state_max);
         }
     }
 
-    fn answer_read(
+    fn serve_read(
         &mut self,
         pending: PendingRead<KvRules>,
         context: &mut Context<'_, Self>,
@@ -191,25 +193,28 @@ where
         let view = context.view();
         let scheduler = context.scheduler;
         let deadline = context.deadline;
-        self.read(pending, context.backend_mut(), view, scheduler, deadline)
+        self.serve_or_defer_read(pending, context.backend_mut(), view, scheduler, deadline)
     }
 
-    fn change_stream(&mut self, stream: StreamRequest<Self>, context: &mut Context<'_, Self>) {
+    fn on_stream_request(&mut self, stream: StreamRequest<Self>, context: &mut Context<'_, Self>) {
         // The connection has closed meanwhile. Do not leave a watch behind.
         let Some(watches) = stream.streams.upgrade() else {
             return;
         };
         let responder = stream.responder;
         let connect = || {
-            self.watch_streams
-                .connect(responder.outlet(), stream.protocol, context.scheduler)
+            self.watch_streams.register_connection(
+                responder.response_sender(),
+                stream.protocol,
+                context.scheduler,
+            )
         };
         let watches = watches.get_or_init(connect);
 
         let header = context.header();
         let watch = match stream.request {
             WatchRequest::Begin(watch) => watch,
-            WatchRequest::End { request } => return watches.end(request, responder, header),
+            WatchRequest::End { request } => return watches.end_watch(request, responder, header),
             WatchRequest::Progress { request, revision } => {
                 return watches.request_progress(request, revision);
             }
@@ -217,52 +222,55 @@ where
 
         // On a stale state, a watch "from now" would begin in the past. Before bootstrap, the state
         // may come from a backup, and the client may still belong to the old cluster.
-        if let Some(why) = context.reason_not_to_show() {
-            return responder.send(header, Err(not_applied(why)));
+        if let Some(reason) = context.stale_read_rejection() {
+            return responder.send(header, Err(not_applied_error(reason)));
         }
         if context.is_leaving() {
-            return responder.send(header, Ok(ENDED));
+            return responder.send(header, Ok(WATCH_ENDED));
         }
 
         let store = context.backend().store();
-        watches.begin(responder, &stream.caller, watch, store, header);
+        watches.start_watch(responder, &stream.caller, watch, store, header);
 
         // Protect the new watcher's history now, and not only in `poll`, because this round may
         // still apply a compaction.
-        let watched_from = self.watch_streams.needed_from();
+        let watched_from = self.watch_streams.oldest_needed_revision();
         context
             .backend_mut()
             .keep_history_for_watchers(watched_from);
     }
 
-    fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<KvRules> {
+    fn poll(&mut self, context: &mut Context<'_, Self>) -> PollOutcome<KvRules> {
         let scheduler = context.scheduler;
         let view = context.view();
         let store = context.backend().store();
         let archive = context.backend().archive();
         let rules = store.rules();
-        self.long_reads.begin(store, archive, view, scheduler);
+        self.long_reads
+            .start_thread_if_idle(store, archive, view, scheduler);
 
         // Without a leader, this node may not know which users were removed. So it ends all
         // watches, and clients resume them on other nodes.
-        let may_miss_rights = rules.is_closed() && !view.hears_leader;
+        let may_have_stale_permissions = rules.is_auth_enabled() && !view.has_live_leader;
         let header = header(&view, store);
-        if may_miss_rights || context.is_leaving() {
+        if may_have_stale_permissions || context.is_leaving() {
             self.watch_streams.end_all(header);
         }
-        let has_more_changes = self.watch_streams.notify(store, archive, header, scheduler);
+        let has_more_changes = self
+            .watch_streams
+            .send_notifications(store, archive, header, scheduler);
 
-        let polled = Polled {
+        let polled = PollOutcome {
             rules: KvRules(rules.clone()),
-            access: Access {
+            access: AccessControlState {
                 version: rules.version(),
-                is_closed: rules.is_closed(),
+                is_auth_enabled: rules.is_auth_enabled(),
             },
-            leads: store.leads(),
-            has_work: has_more_changes || self.long_writes.is_ready(),
+            is_established_leader: store.is_leader(),
+            has_work: has_more_changes || self.long_writes.can_admit_next(),
         };
 
-        let watched_from = self.watch_streams.needed_from();
+        let watched_from = self.watch_streams.oldest_needed_revision();
         context
             .backend_mut()
             .keep_history_for_watchers(watched_from);
@@ -271,9 +279,9 @@ where
 
     fn stop(&mut self, context: &Context<'_, Self>) {
         let header = context.header();
-        self.long_reads.stop(header);
-        for (_, waiter) in self.long_writes.end() {
-            waiter.done(header, Err(WriteFailure::NotApplied(NotApplied::Stopping)));
+        self.long_reads.reject_all(header);
+        for (_, waiter) in self.long_writes.drain() {
+            waiter.complete(header, Err(WriteFailure::NotApplied(NotApplied::Stopping)));
         }
     }
 
@@ -281,10 +289,15 @@ where
         &self,
         node: &mut NodeStatus,
         backend: &Self::Backend,
-        viewer: Option<Viewer<'_>>,
+        viewer: Option<StatusViewer<'_>>,
     ) {
         let store = backend.store();
-        status::add_store(node, store, self.state_max, self.watch_streams.count());
+        status::add_store_status(
+            node,
+            store,
+            self.state_max,
+            self.watch_streams.watch_count(),
+        );
         if let Some(counts) = &mut node.store {
             counts.undo_bytes_max = backend.history().undo_bytes_max(store);
         }
@@ -298,10 +311,11 @@ where
         let size = StateSize {
             bytes: store.used_bytes(self.state_max),
             bytes_max: self.state_max,
-            share_percent: store.share_percent_max(self.state_max),
+            user_quota_percent: store.share_percent_max(self.state_max),
         };
 
-        let gauges = StoreMetrics::of(backend, size, self.watch_streams.count()).gauges();
+        let gauges =
+            StoreMetrics::collect(backend, size, self.watch_streams.watch_count()).gauges();
         ServiceMetrics { size, gauges }
     }
 }

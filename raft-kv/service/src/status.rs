@@ -2,19 +2,19 @@
 
 use raft_kv_api::{AccessMode, Header, KvStatus, NodeStatus, Problem, ProblemKind};
 use raft_kv_store::Store;
-use raft_kv_store::access::Rules;
+use raft_kv_store::access::AccessRules;
 use raft_node_protocol::access::may_monitor;
-use raft_node_replica::View;
-use raft_node_runtime::header_at;
+use raft_node_replica::NodeView;
+use raft_node_runtime::response_header_at;
 
 /// Builds the header of a response that is served from `store`.
-pub fn header(view: &View, store: &Store) -> Header {
-    header_at(view, store.revision())
+pub fn header(view: &NodeView, store: &Store) -> Header {
+    response_header_at(view, store.revision())
 }
 
 /// Adds the store's counts, size, access mode and alarms to a node's status. `state_max` is the
 /// storage quota in bytes; 0 for none.
-pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: usize) {
+pub fn add_store_status(node: &mut NodeStatus, store: &Store, state_max: u64, watches: usize) {
     node.set_counts(
         store.key_count() as u64,
         store.lease_count() as u64,
@@ -26,10 +26,10 @@ pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: 
     let rules = store.rules();
     // Version 0 means that nobody has set an access document.
     if rules.version() > 0 {
-        node.access = Some(if rules.is_closed() {
-            AccessMode::Closed
+        node.access = Some(if rules.is_auth_enabled() {
+            AccessMode::AuthEnabled
         } else {
-            AccessMode::Open
+            AccessMode::AuthDisabled
         });
     }
 
@@ -45,8 +45,13 @@ pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: 
 
 /// Removes the hashes, key names and sizes that a user may not see from a node's status. Until the
 /// node has caught up, it assumes that authentication is enabled, whatever its own rules say.
-pub(crate) fn hide_secrets(node: &mut NodeStatus, rules: &Rules, user: &[u8], has_caught_up: bool) {
-    let is_secret = rules.is_closed() || !has_caught_up;
+pub(crate) fn hide_secrets(
+    node: &mut NodeStatus,
+    rules: &AccessRules,
+    user: &[u8],
+    has_caught_up: bool,
+) {
+    let is_secret = rules.is_auth_enabled() || !has_caught_up;
     if !is_secret || rules.is_admin(user) {
         return;
     }
@@ -64,8 +69,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problems_name_no_keys_while_access_may_be_closed() {
-        let rules = Rules::default();
+    fn status_hides_key_names_while_authentication_may_be_enabled() {
+        let rules = AccessRules::default();
         for kind in [
             ProblemKind::EntryNeedsLostValue,
             ProblemKind::ValueLost,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_kv_api::access::{Caller, Token};
 use raft_kv_api::{
     CommandReply, Freshness, Header, KeyRange, KeyValue, Kv, KvReply, KvRequest, PutReply, Query,
-    QueryReply, Refusal, Reply, RequestError, Response, TransactionReply, Watch, WatchReply,
+    QueryReply, Rejection, Reply, RequestError, Response, TransactionReply, Watch, WatchReply,
 };
 use raft_kv_files::history::Archive;
 use raft_kv_store::{Settings, Store};
@@ -14,15 +14,17 @@ use raft_node_machine::EntryReply;
 use raft_node_protocol::Protocol;
 use raft_node_protocol::release::ProtocolVersion;
 use raft_node_runtime::testing::TestConnection;
-use raft_node_runtime::{Admit, Admitted, PreparedResponse, Scheduler, StreamRequest, for_applied};
+use raft_node_runtime::{
+    Admit, Admitted, PreparedResponse, Scheduler, StreamRequest, applied_response,
+};
 
 use crate::watch_streams::WatchStreams;
-use crate::watchers::Bounds;
+use crate::watchers::WatchLimits;
 use crate::{KvRules, KvService, WatchRequest};
 
 /// If reads reserved memory for their replies, only a few could share one leadership confirmation.
 #[test]
-fn a_range_read_reserves_nothing_for_its_reply() {
+fn admission_reserves_no_memory_for_the_reply_of_a_range_read() {
     let read = KvRequest::Read {
         query: Query::new(KeyRange::Prefix(Bytes::new())),
         freshness: Freshness::Linearizable,
@@ -38,7 +40,7 @@ fn a_range_read_reserves_nothing_for_its_reply() {
 /// Otherwise, small commands that return large values could fill the memory of the node.
 #[test]
 fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
-    let mut client = TestConnection::<Kv>::of_user("eve".into());
+    let mut client = TestConnection::<Kv>::for_user("eve".into());
     let header = Header::default();
     let value = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..100 {
@@ -82,7 +84,7 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
 /// Without this limit, a client could send progress requests faster than the node loop processes
 /// them.
 #[test]
-fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
+fn progress_request_counts_against_the_quota_until_it_is_processed() {
     let client = TestConnection::new();
     let progress = WatchRequest::Progress {
         request: 1,
@@ -96,19 +98,19 @@ fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
         responder: client.responder(2),
         streams: Weak::new(),
     };
-    assert!(!client.is_free());
+    assert!(!client.is_idle());
     drop(change);
-    assert!(client.is_free());
+    assert!(client.is_idle());
 }
 
 /// Without this limit, a client that does not read its responses could fill the node's memory.
 #[test]
-fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
+fn watch_responses_count_against_the_quota_until_they_are_sent() {
     let mut client = TestConnection::new();
-    let mut streams = WatchStreams::new(Bounds::default());
+    let mut streams = WatchStreams::new(WatchLimits::default());
     let header = Header::default();
-    let watcher = streams.connect(
-        client.outlet.clone(),
+    let watcher = streams.register_connection(
+        client.response_sender.clone(),
         ProtocolVersion::NEWEST,
         &Scheduler::default(),
     );
@@ -119,7 +121,7 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
             from: 0,
             want_previous: false,
         };
-        watcher.begin(responder, caller, watch, &store, header);
+        watcher.start_watch(responder, caller, watch, &store, header);
     };
 
     let revoked = Caller {
@@ -128,37 +130,41 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
         ..Caller::default()
     };
     begin(client.responder(7), &revoked);
-    assert!(!client.is_free());
-    let refusal = client.responses.try_recv().unwrap();
-    assert!(refusal.response.error().is_some());
-    drop(refusal);
-    assert!(client.is_free());
+    assert!(!client.is_idle());
+    let rejection = client.responses.try_recv().unwrap();
+    assert!(rejection.response.error().is_some());
+    drop(rejection);
+    assert!(client.is_idle());
 
     begin(client.responder(7), &Caller::default());
-    assert!(!client.is_free());
+    assert!(!client.is_idle());
     let started = client
         .responses
         .try_recv()
-        .map(|sent| sent.response.decoded().body);
+        .map(|sent| sent.response.into_decoded().body);
     assert_eq!(started, Ok(Ok(KvReply::Watch(WatchReply::Started).into())));
-    assert!(client.is_free());
-    assert_eq!(streams.count(), 1);
-    watcher.end(7, client.responder(8), header);
-    assert!(!client.is_free());
+    assert!(client.is_idle());
+    assert_eq!(streams.watch_count(), 1);
+    watcher.end_watch(7, client.responder(8), header);
+    assert!(!client.is_idle());
     assert_eq!(client.responses.try_recv().unwrap().request_id, 7);
-    assert!(client.is_free());
-    assert_eq!(streams.count(), 0);
+    assert!(client.is_idle());
+    assert_eq!(streams.watch_count(), 0);
 }
 
 #[test]
-fn a_client_of_protocol_2_gets_only_messages_that_it_knows() {
+fn protocol_2_client_gets_a_separate_progress_message_for_each_watch() {
     let mut client = TestConnection::new();
-    let mut streams = WatchStreams::new(Bounds {
+    let mut streams = WatchStreams::new(WatchLimits {
         progress_every_ms: 0,
-        ..Bounds::default()
+        ..WatchLimits::default()
     });
     let scheduler = Scheduler::default();
-    let watches = streams.connect(client.outlet.clone(), ProtocolVersion::V2, &scheduler);
+    let watches = streams.register_connection(
+        client.response_sender.clone(),
+        ProtocolVersion::V2,
+        &scheduler,
+    );
     let store = Store::new(Settings::default());
     let header = Header::default();
 
@@ -169,17 +175,17 @@ fn a_client_of_protocol_2_gets_only_messages_that_it_knows() {
             want_previous: false,
         };
         let responder = client.responder(request_id);
-        watches.begin(responder, &Caller::default(), watch, &store, header);
+        watches.start_watch(responder, &Caller::default(), watch, &store, header);
     }
     for _ in 0..2 {
-        streams.notify(&store, &Archive::default(), header, &scheduler);
+        streams.send_notifications(&store, &Archive::default(), header, &scheduler);
     }
 
     let progress: Reply = KvReply::Watch(WatchReply::Progress { revision: 1 }).into();
     for request_id in [7, 8] {
         let sent = client.responses.try_recv().unwrap();
         assert_eq!(sent.request_id, request_id);
-        assert_eq!(sent.response.decoded().body, Ok(progress.clone()));
+        assert_eq!(sent.response.into_decoded().body, Ok(progress.clone()));
     }
     assert!(client.responses.is_empty());
 }
@@ -197,7 +203,7 @@ fn encoded_and_decoded_replies_give_the_same_response() {
         lease: 0,
     };
     let replies = [
-        (CommandReply::Refused(Refusal::NoSuchLease), true),
+        (CommandReply::Rejected(Rejection::NoSuchLease), true),
         (
             CommandReply::ConditionFailed {
                 current: Some(kv.clone()),
@@ -223,15 +229,15 @@ fn encoded_and_decoded_replies_give_the_same_response() {
         (CommandReply::ClusterVersion(1), false),
     ];
     let header = Header::default();
-    for (reply, refusal) in replies {
+    for (reply, rejection) in replies {
         let encoded = reply.encode();
         // Large values are shared, not copied.
         if encoded.byte_count() > value.len() {
             let shared = |chunk: &Bytes| chunk.as_ptr() == value.as_ptr();
             assert!(encoded.chunks().any(shared), "{reply:?}");
         }
-        assert_eq!(Kv::is_refusal(&encoded), refusal, "{reply:?}");
-        let applied = for_applied::<Kv>(header, EntryReply::Machine(encoded));
+        assert_eq!(Kv::is_rejection(&encoded), rejection, "{reply:?}");
+        let applied = applied_response::<Kv>(header, EntryReply::Machine(encoded));
         let body = Ok(Reply::Command(reply));
         let plain = PreparedResponse::Response(Response { header, body });
         assert_eq!(

@@ -9,70 +9,71 @@ use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchRe
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_node_runtime::{
-    Held, InFlight, OnSent, Outgoing, Outlet, PreparedResponse, Responder, Scheduler,
+    HeldResources, InFlight, OnSent, OutgoingResponse, PreparedResponse, Responder, ResponseSender,
+    Scheduler,
 };
 
-use crate::watchers::{Bounds, Notification, WatchId, Watchers};
+use crate::watchers::{Notification, WatchId, WatchLimits, Watchers};
 
 /// The first message of a watch.
-const STARTED: Reply = Reply::App(KvReply::Watch(WatchReply::Started));
+const WATCH_STARTED: Reply = Reply::App(KvReply::Watch(WatchReply::Started));
 /// The last message of a watch.
-pub(super) const ENDED: Reply = Reply::App(KvReply::Watch(WatchReply::Ended));
+pub(super) const WATCH_ENDED: Reply = Reply::App(KvReply::Watch(WatchReply::Ended));
 
 /// The watches of all connections. They are behind a lock, because a connection reports sent
 /// messages and its own end outside the node loop. The lock is never held during I/O.
 pub(super) struct WatchStreams {
-    shared: Arc<Mutex<Streams>>,
-    last_connection: u64,
+    shared: Arc<Mutex<SharedWatchState>>,
+    last_connection_id: u64,
 }
 
-struct Streams {
+struct SharedWatchState {
     watches: Watchers<u64>,
-    clients: BTreeMap<u64, Client>,
+    clients: BTreeMap<u64, ClientConnection>,
 }
 
-struct Client {
-    outlet: Outlet<Kv>,
+struct ClientConnection {
+    outlet: ResponseSender<Kv>,
     protocol: ProtocolVersion,
     on_sent: OnSent,
 }
 
-fn lock(shared: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
+fn lock(shared: &Mutex<SharedWatchState>) -> MutexGuard<'_, SharedWatchState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl WatchStreams {
-    pub(super) fn new(bounds: Bounds) -> Self {
-        let streams = Streams {
-            watches: Watchers::new(bounds),
+    pub(super) fn new(limits: WatchLimits) -> Self {
+        let streams = SharedWatchState {
+            watches: Watchers::new(limits),
             clients: BTreeMap::new(),
         };
         Self {
             shared: Arc::new(Mutex::new(streams)),
-            last_connection: 0,
+            last_connection_id: 0,
         }
     }
 
     /// Registers a connection. Dropping the result ends its watches.
-    pub(super) fn connect(
+    pub(super) fn register_connection(
         &mut self,
-        outlet: Outlet<Kv>,
+        outlet: ResponseSender<Kv>,
         protocol: ProtocolVersion,
         scheduler: &Scheduler,
     ) -> ConnectionWatches {
-        self.last_connection += 1;
-        let connection = self.last_connection;
+        self.last_connection_id += 1;
+        let connection = self.last_connection_id;
 
         let shared = self.shared.clone();
         let scheduler = scheduler.clone();
         let on_sent: OnSent = Arc::new(move |bytes| {
-            if lock(&shared).watches.taken(connection, bytes) {
+            if lock(&shared).watches.on_message_sent(connection, bytes) {
                 scheduler.wake();
             }
         });
 
         let shared = self.shared.clone();
-        let client = Client {
+        let client = ClientConnection {
             outlet,
             protocol,
             on_sent,
@@ -86,14 +87,14 @@ impl WatchStreams {
     }
 
     /// The number of active watches.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn watch_count(&self) -> usize {
         lock(&self.shared).watches.count()
     }
 
     /// The oldest revision that watchers still need in memory. See
     /// [`Watchers::oldest_needed_revision`].
-    pub(super) fn needed_from(&self) -> Revision {
-        lock(&self.shared).watches.needed_from()
+    pub(super) fn oldest_needed_revision(&self) -> Revision {
+        lock(&self.shared).watches.oldest_needed_revision()
     }
 
     /// Ends all watches. Clients continue them on other nodes.
@@ -110,7 +111,7 @@ impl WatchStreams {
     }
 
     /// Sends new changes to the watchers. Returns whether work is left for the next round.
-    pub(super) fn notify(
+    pub(super) fn send_notifications(
         &self,
         store: &Store,
         archive: &Archive,
@@ -119,7 +120,7 @@ impl WatchStreams {
     ) -> bool {
         let now_ms = u64::try_from(scheduler.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut shared = lock(&self.shared);
-        let (notifications, more) = shared.watches.poll(store, archive, now_ms);
+        let (notifications, has_more_work) = shared.watches.poll(store, archive, now_ms);
 
         if let Some(read) = shared.watches.take_read() {
             let shared = self.shared.clone();
@@ -134,11 +135,11 @@ impl WatchStreams {
         for (watch, notification) in notifications {
             shared.send(watch, header, notification);
         }
-        more
+        has_more_work
     }
 }
 
-impl Streams {
+impl SharedWatchState {
     fn send(
         &mut self,
         (connection, request_id): WatchId<u64>,
@@ -169,33 +170,33 @@ impl Streams {
 
         let body = body.map(|reply| KvReply::Watch(reply).into());
         let on_sent = client.on_sent.clone();
-        let sent = client.outlet.send(Outgoing {
+        let sent = client.outlet.send(OutgoingResponse {
             request_id,
             response: PreparedResponse::Response(Response { header, body }),
-            held: Held::Stream(InFlight { bytes, on_sent }),
+            held: HeldResources::Stream(InFlight { bytes, on_sent }),
         });
 
         // The connection is closing. The message's drop handler would lock again, and the caller
         // holds the lock.
         if let Err(unsent) = sent
-            && let Held::Stream(in_flight) = unsent.0.held
+            && let HeldResources::Stream(in_flight) = unsent.0.held
         {
             in_flight.cancel();
-            self.watches.taken(connection, bytes);
+            self.watches.on_message_sent(connection, bytes);
         }
     }
 }
 
 /// The watches of a connection. Dropping it ends them.
 pub struct ConnectionWatches {
-    shared: Arc<Mutex<Streams>>,
+    shared: Arc<Mutex<SharedWatchState>>,
     connection: u64,
     protocol: ProtocolVersion,
 }
 
 impl ConnectionWatches {
     /// Starts a watch, and tells the client whether it has started.
-    pub(super) fn begin(
+    pub(super) fn start_watch(
         &self,
         responder: Responder<Kv>,
         caller: &Caller,
@@ -205,15 +206,17 @@ impl ConnectionWatches {
     ) {
         let id = (self.connection, responder.request_id);
         // A watch from a compacted revision soon ends with an error, so it gets no `Started`.
-        let is_compacted = (1..store.history().compacted()).contains(&watch.from);
+        let is_compacted = (1..store.history().compacted_revision()).contains(&watch.from);
 
         // A separate statement releases the lock before responding. A response may drop the
         // channel, whose messages take the lock when they are dropped.
-        let begun = lock(&self.shared).watches.begin(id, caller, watch, store);
-        match begun {
+        let started = lock(&self.shared)
+            .watches
+            .start_watch(id, caller, watch, store);
+        match started {
             Err(error) => responder.send(header, Err(error)),
             Ok(()) if is_compacted || self.protocol < ProtocolVersion::V3 => {}
-            Ok(()) => responder.uncounted().send(header, Ok(STARTED)),
+            Ok(()) => responder.without_metrics().send(header, Ok(WATCH_STARTED)),
         }
     }
 
@@ -224,14 +227,14 @@ impl ConnectionWatches {
     }
 
     /// Ends a watch, and confirms that to the client even if the watch does not exist.
-    pub(super) fn end(&self, request_id: u64, mut responder: Responder<Kv>, header: Header) {
+    pub(super) fn end_watch(&self, request_id: u64, mut responder: Responder<Kv>, header: Header) {
         lock(&self.shared)
             .watches
-            .end((self.connection, request_id));
+            .end_watch((self.connection, request_id));
 
         // The response is the last message of the watch, so it carries the watch's request id.
         responder.request_id = request_id;
-        responder.uncounted().send(header, Ok(ENDED));
+        responder.without_metrics().send(header, Ok(WATCH_ENDED));
     }
 }
 

@@ -19,31 +19,31 @@
 //! Otherwise every watcher receives all changes of its keys, from the requested revision on, once
 //! and in order.
 
-mod connections;
+mod background_reads;
+mod flow_control;
 mod index;
 mod messages;
-mod old;
 mod progress;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_api::access::Caller;
-use raft_kv_api::range_ends::{End, is_prefix, range_ends};
+use raft_kv_api::range_ends::{ExclusiveEnd, is_prefix, range_ends};
 use raft_kv_api::{Change, KeyRange, KvError, RequestError, Revision, Watch, WatchReply};
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
-use raft_kv_store::access::{Counts, need};
+use raft_kv_store::access::{UserCounts, required_permissions};
 use raft_kv_store::history::{FoundChanges, History};
 
 use crate::config::PROGRESS_EVERY_MS;
-use connections::Connections;
-pub use connections::WatchId;
-use index::Index;
+pub use background_reads::BackgroundRead;
+use background_reads::BackgroundReadQueue;
+use flow_control::FlowControl;
+pub use flow_control::WatchId;
+use index::WatcherIndex;
 use messages::{MESSAGE_BYTES_MAX, split_into_messages};
-pub use old::OldRead;
-use old::OldWatchers;
-use progress::Progress;
+use progress::ProgressSchedule;
 
 /// The maximum number of watchers on a node.
 const WATCHERS_MAX: usize = 50_000;
@@ -74,7 +74,7 @@ const RELEASE_EVERY_MS: u64 = 1000;
 /// Limits for watchers. The simulator uses lower ones than a node, so that small changes reach
 /// them.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct WatchLimits {
     /// The flow control window: the limit on the bytes in flight to one connection, though one
     /// revision is always allowed.
     pub window_bytes: u64,
@@ -90,7 +90,7 @@ pub struct Bounds {
     pub progress_every_ms: u64,
 }
 
-impl Default for Bounds {
+impl Default for WatchLimits {
     fn default() -> Self {
         Self {
             window_bytes: WINDOW_BYTES,
@@ -117,7 +117,7 @@ pub struct Notification {
 pub type Notifications<C> = Vec<(WatchId<C>, Notification)>;
 
 /// The changes that each synced watcher is about to receive in this round.
-type Shares<C> = BTreeMap<WatchId<C>, Vec<Change>>;
+type PendingBatches<C> = BTreeMap<WatchId<C>, Vec<Change>>;
 
 #[derive(Debug)]
 struct Watcher {
@@ -128,30 +128,30 @@ struct Watcher {
     /// The watched keys, in the form that the index finds fastest.
     keys: KeyRange,
     /// The first revision that the watcher has not received. It may be in the future.
-    next: Revision,
+    next_revision: Revision,
     /// How many changes of `next_revision` the watcher has already passed. Only background reads
     /// stop within a revision.
-    next_nth: usize,
+    next_change_index: usize,
     /// The watcher's latest position in the queue for background reads.
-    turn: u64,
-    synced: bool,
+    queue_ticket: u64,
+    is_synced: bool,
     /// Whether the watch's first revision was already compacted when the watch started.
-    began_compacted: bool,
+    started_at_compacted_revision: bool,
     /// Whether the watcher has received changes since the last progress message.
-    busy: bool,
+    had_recent_changes: bool,
     /// The revision at which the client wants a progress notification. 0 if it has not asked.
-    wanted_progress: Revision,
+    requested_progress_revision: Revision,
 }
 
 impl Watcher {
     /// Whether the watcher is synced at `synced_revision`, and does not start at a future revision.
-    fn has_reached(&self, seen: Revision) -> bool {
-        self.synced && self.next <= seen + 1
+    fn has_reached(&self, synced_revision: Revision) -> bool {
+        self.is_synced && self.next_revision <= synced_revision + 1
     }
 
     /// Whether the watcher's next changes are in memory, and were not compacted before it started.
-    fn may_read_memory(&self, history: &History) -> bool {
-        !self.began_compacted && self.next >= history.first()
+    fn can_catch_up_from_memory(&self, history: &History) -> bool {
+        !self.started_at_compacted_revision && self.next_revision >= history.first_in_memory()
     }
 }
 
@@ -160,50 +160,50 @@ impl Watcher {
 pub struct Watchers<C> {
     watchers: BTreeMap<WatchId<C>, Watcher>,
     /// The number of watchers of each user.
-    owners: Counts,
+    watchers_per_user: UserCounts,
     /// The number of range watchers of each user.
-    range_owners: Counts,
+    range_watchers_per_user: UserCounts,
     /// The synced watchers, indexed by their keys.
-    index: Index<WatchId<C>>,
+    index: WatcherIndex<WatchId<C>>,
     /// Flow control for all connections, and the fair queue of the unsynced watchers.
-    connections: Connections<C>,
-    old: OldWatchers<C>,
+    flow_control: FlowControl<C>,
+    background: BackgroundReadQueue<C>,
     /// Synced watchers have received everything up to this revision.
-    seen: Revision,
+    synced_revision: Revision,
     /// The oldest revision that must stay in memory for the watchers, even if it is compacted.
-    needed_from: Revision,
+    oldest_needed_revision: Revision,
     /// When to advance `oldest_needed_revision` again, in milliseconds.
     release_at_ms: u64,
     /// The compacted revision when `oldest_needed_revision` last advanced.
     compacted_at_release: Revision,
-    progress: Progress<C>,
+    progress: ProgressSchedule<C>,
     /// The version of the access document that all watches are checked against.
     access_version: u64,
-    bounds: Bounds,
+    limits: WatchLimits,
 }
 
 impl<C> Default for Watchers<C> {
     fn default() -> Self {
-        Self::new(Bounds::default())
+        Self::new(WatchLimits::default())
     }
 }
 
 impl<C> Watchers<C> {
     /// Creates an empty set of watchers with these limits.
-    pub fn new(bounds: Bounds) -> Self {
+    pub fn new(limits: WatchLimits) -> Self {
         Self {
-            bounds,
+            limits,
             watchers: BTreeMap::new(),
-            owners: Counts::default(),
-            range_owners: Counts::default(),
-            index: Index::default(),
-            connections: Connections::new(bounds),
-            old: OldWatchers::default(),
-            seen: 0,
-            needed_from: 0,
+            watchers_per_user: UserCounts::default(),
+            range_watchers_per_user: UserCounts::default(),
+            index: WatcherIndex::default(),
+            flow_control: FlowControl::new(limits),
+            background: BackgroundReadQueue::default(),
+            synced_revision: 0,
+            oldest_needed_revision: 0,
             release_at_ms: 0,
             compacted_at_release: 0,
-            progress: Progress::default(),
+            progress: ProgressSchedule::default(),
             access_version: 0,
         }
     }
@@ -217,15 +217,15 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// The first revision that should stay in memory until the next [`poll`](Self::poll), even if
     /// it is compacted.
-    pub fn needed_from(&self) -> Revision {
-        self.needed_from
+    pub fn oldest_needed_revision(&self) -> Revision {
+        self.oldest_needed_revision
     }
 
     /// Starts the watch of a user.
     ///
     /// # Errors
     /// There are too many watches, or the user may not read all of these keys.
-    pub fn begin(
+    pub fn start_watch(
         &mut self,
         id: WatchId<C>,
         caller: &Caller,
@@ -236,21 +236,24 @@ impl<C: Ord + Copy> Watchers<C> {
         let keys = keys_for_index(&watch.keys);
         // Each event is compared with every range, so there may be fewer of them.
         let is_range = matches!(keys, KeyRange::Range(..));
-        if !self.owners.has_capacity_for(user, WATCHERS_MAX)
-            || is_range && !self.range_owners.has_capacity_for(user, RANGE_WATCHERS_MAX)
+        if !self.watchers_per_user.has_capacity_for(user, WATCHERS_MAX)
+            || is_range
+                && !self
+                    .range_watchers_per_user
+                    .has_capacity_for(user, RANGE_WATCHERS_MAX)
         {
             return Err(RequestError::App(KvError::TooManyWatches));
         }
         authorize(caller, &watch, store)?;
 
         // The client may use the id of an earlier watch again.
-        self.end(id);
+        self.end_watch(id);
         // No watcher is synced, so none is waiting for the changes up to here.
         if self.index.is_empty() {
-            self.seen = store.revision();
+            self.synced_revision = store.revision();
         }
 
-        let next = match watch.from {
+        let next_revision = match watch.from {
             0 => store.revision() + 1,
             from => from,
         };
@@ -262,24 +265,24 @@ impl<C: Ord + Copy> Watchers<C> {
                 ..watch
             },
             keys,
-            next,
-            next_nth: 0,
-            turn: 0,
-            synced: false,
-            began_compacted: next < store.history().compacted(),
-            busy: true,
-            wanted_progress: 0,
+            next_revision,
+            next_change_index: 0,
+            queue_ticket: 0,
+            is_synced: false,
+            started_at_compacted_revision: next_revision < store.history().compacted_revision(),
+            had_recent_changes: true,
+            requested_progress_revision: 0,
         };
 
-        if watcher.may_read_memory(store.history()) {
-            self.needed_from = self.needed_from.min(next);
+        if watcher.can_catch_up_from_memory(store.history()) {
+            self.oldest_needed_revision = self.oldest_needed_revision.min(next_revision);
         }
-        self.owners.add(user);
+        self.watchers_per_user.add(user);
         if is_range {
-            self.range_owners.add(user);
+            self.range_watchers_per_user.add(user);
         }
         self.watchers.insert(id, watcher);
-        self.connections.add(id, user);
+        self.flow_control.add_unsynced(id, user);
         self.sync_if_possible(id);
         Ok(())
     }
@@ -287,36 +290,37 @@ impl<C: Ord + Copy> Watchers<C> {
     /// Makes a watcher synced if it has received everything that the synced watchers have. Returns
     /// whether it is synced now.
     fn sync_if_possible(&mut self, id: WatchId<C>) -> bool {
-        let found = self.watchers.get_mut(&id);
-        let is_current =
-            |watcher: &&mut Watcher| watcher.next > self.seen && !watcher.began_compacted;
-        let Some(watcher) = found.filter(is_current) else {
+        let candidate = self.watchers.get_mut(&id);
+        let is_current = |watcher: &&mut Watcher| {
+            watcher.next_revision > self.synced_revision && !watcher.started_at_compacted_revision
+        };
+        let Some(watcher) = candidate.filter(is_current) else {
             return false;
         };
-        watcher.synced = true;
+        watcher.is_synced = true;
         self.index.insert(id, &watcher.keys);
-        self.connections.remove(id);
+        self.flow_control.remove_unsynced(id);
         true
     }
 
     /// Ends a watch. Returns whether it existed.
-    pub fn end(&mut self, id: WatchId<C>) -> bool {
+    pub fn end_watch(&mut self, id: WatchId<C>) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
 
-        self.old.remove(id, &watcher);
+        self.background.remove(id, &watcher);
         let Watcher { caller, keys, .. } = watcher;
         self.progress
             .requests
-            .remove(&(watcher.wanted_progress, id));
-        self.owners.remove(&caller.user);
+            .remove(&(watcher.requested_progress_revision, id));
+        self.watchers_per_user.remove(&caller.user);
         if matches!(keys, KeyRange::Range(..)) {
-            self.range_owners.remove(&caller.user);
+            self.range_watchers_per_user.remove(&caller.user);
         }
 
         self.index.remove(id, &keys);
-        self.connections.remove(id);
+        self.flow_control.remove_unsynced(id);
         true
     }
 
@@ -326,7 +330,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let watchers = self.watchers.range(of_connection);
         let ids: Vec<WatchId<C>> = watchers.map(|(&id, _)| id).collect();
         for id in ids {
-            self.end(id);
+            self.end_watch(id);
         }
     }
 
@@ -334,15 +338,15 @@ impl<C: Ord + Copy> Watchers<C> {
     pub fn end_all(&mut self) -> Vec<WatchId<C>> {
         let ids: Vec<WatchId<C>> = self.watchers.keys().copied().collect();
         for &id in &ids {
-            self.end(id);
+            self.end_watch(id);
         }
         ids
     }
 
     /// Records that a message of `bytes` is no longer in flight. Returns whether to call
     /// [`poll`](Self::poll) soon, because changes were waiting for that capacity.
-    pub fn taken(&mut self, connection: C, bytes: u64) -> bool {
-        self.connections.taken(connection, bytes)
+    pub fn on_message_sent(&mut self, connection: C, bytes: u64) -> bool {
+        self.flow_control.on_message_sent(connection, bytes)
     }
 
     /// Returns the messages to send now, and whether to poll again at once. `now_ms` must not
@@ -355,18 +359,18 @@ impl<C: Ord + Copy> Watchers<C> {
     ) -> (Notifications<C>, bool) {
         let mut notifications = Vec::new();
         if self.watchers.is_empty() {
-            self.seen = store.revision();
-            self.needed_from = self.seen + 1;
+            self.synced_revision = store.revision();
+            self.oldest_needed_revision = self.synced_revision + 1;
             return (notifications, false);
         }
 
         // Check permissions first, so that a watcher receives no change that follows their
         // revocation.
-        self.end_forbidden(store, &mut notifications);
+        self.end_forbidden_watches(store, &mut notifications);
         self.notify_synced(store, &mut notifications);
-        self.notify_old(now_ms, &mut notifications);
+        self.deliver_background_read(now_ms, &mut notifications);
         self.notify_unsynced(store, &mut notifications);
-        self.read_old(store, archive, &mut notifications);
+        self.prepare_background_read(store, archive, &mut notifications);
 
         let has_more_progress = self.notify_progress(store, now_ms, &mut notifications);
 
@@ -375,27 +379,31 @@ impl<C: Ord + Copy> Watchers<C> {
             self.release_history(store.history());
         }
 
-        let more = has_more_progress
-            || self.seen < store.revision()
-            || self.connections.has_ready()
-            || self.old.has_work();
-        (notifications, more)
+        let has_more_work = has_more_progress
+            || self.synced_revision < store.revision()
+            || self.flow_control.has_ready_watcher()
+            || self.background.has_work();
+        (notifications, has_more_work)
     }
 
     /// Advances `oldest_needed_revision` to the next revision of the slowest watcher that keeps up.
     fn release_history(&mut self, history: &History) {
         // A watcher that has not passed a compaction for a whole interval is stuck, or too slow.
-        let compacted = std::mem::replace(&mut self.compacted_at_release, history.compacted());
-        let keeps_up =
-            |watcher: &&Watcher| watcher.may_read_memory(history) && watcher.next >= compacted;
+        let compacted =
+            std::mem::replace(&mut self.compacted_at_release, history.compacted_revision());
+        let keeps_up = |watcher: &&Watcher| {
+            watcher.can_catch_up_from_memory(history) && watcher.next_revision >= compacted
+        };
 
-        let unsynced = self.watchers.values().filter(|watcher| !watcher.synced);
-        let needed = unsynced.filter(keeps_up).map(|watcher| watcher.next);
-        self.needed_from = needed.fold(self.seen + 1, Revision::min);
+        let unsynced = self.watchers.values().filter(|watcher| !watcher.is_synced);
+        let needed = unsynced
+            .filter(keeps_up)
+            .map(|watcher| watcher.next_revision);
+        self.oldest_needed_revision = needed.fold(self.synced_revision + 1, Revision::min);
     }
 
     /// Appends a message to `notifications`, and counts it as in flight to its connection.
-    fn push(
+    fn push_message(
         &mut self,
         id: WatchId<C>,
         body: Result<WatchReply, RequestError>,
@@ -403,27 +411,27 @@ impl<C: Ord + Copy> Watchers<C> {
         notifications: &mut Notifications<C>,
     ) {
         let bytes = content_bytes + MESSAGE_OVERHEAD_BYTES;
-        self.connections.sent(id.0, bytes);
+        self.flow_control.on_message_queued(id.0, bytes);
         notifications.push((id, Notification { body, bytes }));
     }
 
     /// Ends the watches that a change of the access document has forbidden.
-    fn end_forbidden(&mut self, store: &Store, notifications: &mut Notifications<C>) {
+    fn end_forbidden_watches(&mut self, store: &Store, notifications: &mut Notifications<C>) {
         let version = store.rules().version();
         if version == std::mem::replace(&mut self.access_version, version) {
             return;
         }
 
-        let refusal = |watcher: &Watcher| authorize(&watcher.caller, &watcher.watch, store).err();
-        let refused: Vec<(WatchId<C>, RequestError)> = self
+        let denial = |watcher: &Watcher| authorize(&watcher.caller, &watcher.watch, store).err();
+        let forbidden: Vec<(WatchId<C>, RequestError)> = self
             .watchers
             .iter()
-            .filter_map(|(&id, watcher)| Some((id, refusal(watcher)?)))
+            .filter_map(|(&id, watcher)| Some((id, denial(watcher)?)))
             .collect();
 
-        for (id, why) in refused {
-            self.end(id);
-            self.push(id, Err(why), 0, notifications);
+        for (id, error) in forbidden {
+            self.end_watch(id);
+            self.push_message(id, Err(error), 0, notifications);
         }
     }
 
@@ -431,19 +439,20 @@ impl<C: Ord + Copy> Watchers<C> {
     fn notify_synced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
         // No watcher is synced. Unsynced watchers read these changes from the history.
         if self.index.is_empty() {
-            self.seen = store.revision();
+            self.synced_revision = store.revision();
             return;
         }
 
-        let chunk_bytes = self.bounds.chunk_bytes;
-        let mut left = self.bounds.work_max;
-        let found = store
-            .history()
-            .changes(self.seen + 1, None, true, chunk_bytes, left);
+        let chunk_bytes = self.limits.chunk_bytes;
+        let mut work_left = self.limits.work_max;
+        let found =
+            store
+                .history()
+                .changes(self.synced_revision + 1, None, true, chunk_bytes, work_left);
         let Ok(FoundChanges {
             changes,
-            next,
-            incomplete,
+            next_revision,
+            revisions_with_evicted_values,
             ..
         }) = found
         else {
@@ -451,35 +460,35 @@ impl<C: Ord + Copy> Watchers<C> {
             return self.unsync_all(store);
         };
 
-        self.seen = next - 1;
-        let mut shares = Shares::new();
+        self.synced_revision = next_revision - 1;
+        let mut batches = PendingBatches::new();
         for change in changes {
             let events = change.events.iter();
-            let work: usize = events.map(|event| self.index.work(event)).sum();
-            let is_complete = !incomplete.contains(&change.revision);
-            if is_complete && work <= left {
-                left -= work;
-                self.share(&change, &mut shares);
+            let work: usize = events.map(|event| self.index.fan_out_cost(event)).sum();
+            let is_complete = !revisions_with_evicted_values.contains(&change.revision);
+            if is_complete && work <= work_left {
+                work_left -= work;
+                self.add_to_batches(&change, &mut batches);
             } else {
                 // The change is too expensive for this round, or has evicted values. Its watchers
                 // read it from the history, with fair queueing.
-                self.unsync_close(&change, &mut shares);
+                self.unsync_candidates(&change, &mut batches);
             }
         }
 
-        for (id, mut share) in shares {
-            let has_capacity = self.connections.has_capacity(id.0);
+        for (id, mut batch) in batches {
+            let has_capacity = self.flow_control.has_capacity(id.0);
             let Some(watcher) = self.watchers.get_mut(&id) else {
                 continue;
             };
 
             // A watcher may begin at a later revision.
-            share.retain(|change| change.revision >= watcher.next);
-            let Some(first) = share.first() else { continue };
+            batch.retain(|change| change.revision >= watcher.next_revision);
+            let Some(first) = batch.first() else { continue };
 
             if has_capacity {
-                watcher.next = next;
-                self.send(id, share, false, notifications);
+                watcher.next_revision = next_revision;
+                self.push_changes(id, batch, false, notifications);
             } else {
                 // The client reads too slowly. The watcher continues from the history later.
                 self.unsync(id, first.revision);
@@ -488,15 +497,15 @@ impl<C: Ord + Copy> Watchers<C> {
     }
 
     /// Appends each event of a change to the batches of the synced watchers of its key.
-    fn share(&self, change: &Change, shares: &mut Shares<C>) {
+    fn add_to_batches(&self, change: &Change, batches: &mut PendingBatches<C>) {
         let revision = change.revision;
         for event in &change.events {
-            self.index.concerned(event, |id| {
-                let share = shares.entry(id).or_default();
+            self.index.for_each_match(event, |id| {
+                let batch = batches.entry(id).or_default();
                 // All events of a revision form one change.
-                match share.last_mut() {
+                match batch.last_mut() {
                     Some(last) if last.revision == revision => last.events.push(event.clone()),
-                    _ => share.push(Change {
+                    _ => batch.push(Change {
                         revision,
                         events: vec![event.clone()],
                     }),
@@ -507,11 +516,11 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Marks every watcher that may match `change` as unsynced. Each resumes from the history, at
     /// its first undelivered revision.
-    fn unsync_close(&mut self, change: &Change, shares: &mut Shares<C>) {
+    fn unsync_candidates(&mut self, change: &Change, batches: &mut PendingBatches<C>) {
         for event in &change.events {
-            for id in self.index.close(event) {
-                let share = shares.remove(&id).unwrap_or_default();
-                let first = share.first().unwrap_or(change);
+            for id in self.index.candidates(event) {
+                let batch = batches.remove(&id).unwrap_or_default();
+                let first = batch.first().unwrap_or(change);
                 self.unsync(id, first.revision);
             }
         }
@@ -521,23 +530,23 @@ impl<C: Ord + Copy> Watchers<C> {
     /// if that is later.
     fn unsync(&mut self, id: WatchId<C>, from: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
-            watcher.next = watcher.next.max(from);
-            watcher.synced = false;
+            watcher.next_revision = watcher.next_revision.max(from);
+            watcher.is_synced = false;
             self.index.remove(id, &watcher.keys);
-            self.connections.add(id, &watcher.caller.user);
+            self.flow_control.add_unsynced(id, &watcher.caller.user);
         }
     }
 
     /// Creates messages with older changes for the unsynced watchers.
     fn notify_unsynced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
-        let mut left = self.bounds.work_max;
-        while left > 0
-            && let Some((user, id)) = self.connections.next()
+        let mut work_left = self.limits.work_max;
+        while work_left > 0
+            && let Some((user, id)) = self.flow_control.next_watcher()
         {
-            let scanned = self.catch_up(id, store, left, notifications);
+            let scanned = self.catch_up(id, store, work_left, notifications);
             let work = scanned + MESSAGE_WORK;
-            self.connections.add_work(&user, work);
-            left = left.saturating_sub(work);
+            self.flow_control.add_work(&user, work);
+            work_left = work_left.saturating_sub(work);
         }
     }
 
@@ -555,42 +564,46 @@ impl<C: Ord + Copy> Watchers<C> {
         }
         let chunk_bytes = self.chunk_bytes();
         let Some(watcher) = self.watchers.get_mut(&id) else {
-            self.connections.remove(id);
+            self.flow_control.remove_unsynced(id);
             return 0;
         };
 
-        let first = watcher.next;
+        let first = watcher.next_revision;
         let keys = Some(&watcher.keys);
         let history = store.history();
         let want_previous = watcher.watch.want_previous;
         // A background thread reads a large revision in chunks. Otherwise, each watcher would block
         // the node loop for the whole revision, and need memory for all of it.
-        let is_large = history.count_at(first) > WORK_MAX;
-        let found = (watcher.next_nth == 0 && !is_large && watcher.may_read_memory(history))
-            .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
-            .and_then(Result::ok);
+        let is_large = history.change_count_at(first) > WORK_MAX;
+        let found = (watcher.next_change_index == 0
+            && !is_large
+            && watcher.can_catch_up_from_memory(history))
+        .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
+        .and_then(Result::ok);
         let scanned = found.as_ref().map_or(0, |found| found.work);
 
         let Some(FoundChanges {
             changes,
-            next,
-            incomplete,
+            next_revision: next,
+            revisions_with_evicted_values,
             ..
-        }) = found.filter(|found| !found.incomplete.contains(&first))
+        }) = found.filter(|found| !found.revisions_with_evicted_values.contains(&first))
         else {
             // The changes are too many, or they or their values are no longer in memory.
-            self.connections.remove(id);
-            self.old.add(id, watcher);
+            self.flow_control.remove_unsynced(id);
+            self.background.add(id, watcher);
             return scanned;
         };
 
-        let last = incomplete
+        let last = revisions_with_evicted_values
             .first()
-            .map_or(self.seen, |revision| self.seen.min(revision - 1));
+            .map_or(self.synced_revision, |revision| {
+                self.synced_revision.min(revision - 1)
+            });
         // Stop at the revision of the synced watchers, and receive later ones together with them.
-        let (changes, to) = up_to(changes, next, last);
-        watcher.next = to;
-        self.send(id, changes, false, notifications);
+        let (changes, next_revision) = truncate_after(changes, next, last);
+        watcher.next_revision = next_revision;
+        self.push_changes(id, changes, false, notifications);
         self.sync_if_possible(id);
         scanned
     }
@@ -598,13 +611,15 @@ impl<C: Ord + Copy> Watchers<C> {
     /// The size limit on the next chunk for an unsynced watcher. When clients that do not read fill
     /// the memory, the others receive smaller chunks.
     fn chunk_bytes(&self) -> u64 {
-        let most = self.bounds.chunk_bytes;
-        self.connections.window().clamp(most / 8, most)
+        let bytes_max = self.limits.chunk_bytes;
+        self.flow_control
+            .window_bytes()
+            .clamp(bytes_max / 8, bytes_max)
     }
 
     /// Creates the messages with these changes for a watcher. `is_unfinished` tells whether more
     /// changes of the last revision follow.
-    fn send(
+    fn push_changes(
         &mut self,
         id: WatchId<C>,
         changes: Vec<Change>,
@@ -614,30 +629,30 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return;
         };
-        watcher.busy |= !changes.is_empty();
+        watcher.had_recent_changes |= !changes.is_empty();
         let want_previous = watcher.watch.want_previous;
         for (reply, bytes) in split_into_messages(
             changes,
             want_previous,
-            self.bounds.message_bytes_max,
+            self.limits.message_bytes_max,
             is_unfinished,
         ) {
-            self.push(id, Ok(reply), bytes, notifications);
+            self.push_message(id, Ok(reply), bytes, notifications);
         }
     }
 
     fn unsync_all(&mut self, store: &Store) {
         for (&id, watcher) in &mut self.watchers {
-            if watcher.synced {
-                watcher.synced = false;
+            if watcher.is_synced {
+                watcher.is_synced = false;
                 // A synced watcher has received everything up to `synced_revision`.
-                watcher.next = watcher.next.max(self.seen + 1);
-                self.connections.add(id, &watcher.caller.user);
+                watcher.next_revision = watcher.next_revision.max(self.synced_revision + 1);
+                self.flow_control.add_unsynced(id, &watcher.caller.user);
             }
         }
 
-        self.index = Index::default();
-        self.seen = store.revision();
+        self.index = WatcherIndex::default();
+        self.synced_revision = store.revision();
     }
 }
 
@@ -653,7 +668,7 @@ fn keys_for_index(keys: &KeyRange) -> KeyRange {
             KeyRange::Prefix(from.clone()).copied()
         }
         (KeyRange::Prefix(prefix), Some(ends)) if prefix.len() > PREFIX_BYTES_MAX => {
-            KeyRange::Range(prefix.clone(), ends.to.map(End::to_bytes)).copied()
+            KeyRange::Range(prefix.clone(), ends.to.map(ExclusiveEnd::to_bytes)).copied()
         }
         _ => keys.copied(),
     }
@@ -661,15 +676,21 @@ fn keys_for_index(keys: &KeyRange) -> KeyRange {
 
 /// Checks whether a user may watch these keys.
 fn authorize(caller: &Caller, watch: &Watch, store: &Store) -> Result<(), RequestError> {
-    store.rules().admit(caller)?;
-    if !store.rules().is_idle() {
-        store.authorize(&caller.user, |check| need::of_watch(watch, check))?;
+    store.rules().check_credentials(caller)?;
+    if !store.rules().has_nothing_to_check() {
+        store.authorize(&caller.user, |check| {
+            required_permissions::of_watch(watch, check)
+        })?;
     }
     Ok(())
 }
 
 /// Drops the changes after revision `last`, and adjusts the revision to continue from.
-fn up_to(mut changes: Vec<Change>, next: Revision, last: Revision) -> (Vec<Change>, Revision) {
+fn truncate_after(
+    mut changes: Vec<Change>,
+    next: Revision,
+    last: Revision,
+) -> (Vec<Change>, Revision) {
     changes.retain(|change| change.revision <= last);
     (changes, next.min(last + 1))
 }

@@ -7,6 +7,6 @@
 
 mod history_harness;
 
-mod history;
 mod history_fetch;
+mod history_files;
 mod watchers;

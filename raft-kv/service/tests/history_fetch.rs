@@ -4,26 +4,28 @@ use raft_kv_api::{Compact, Operation, ProblemKind, Put, RequestError, Step, Tran
 use raft_kv_files::history::HistoryConfig;
 use raft_log_sim::{Fault, SimDisk};
 
-use crate::history_harness::{Cluster, Node, SMALL, all, at, dir, empty_store, joined};
+use crate::history_harness::{
+    Cluster, Node, SMALL_FILES, all_keys, dir, empty_store, join_changes, query_at,
+};
 
 /// Flips a bit in each file of a node, at this share of its length, and lets the node find that.
-fn damage_all_files(node: &Node, percent: usize) {
+fn corrupt_all_files(node: &Node, percent: usize) {
     for file in node.disk.files() {
         node.disk.rot(&file, |bytes| {
             let at = bytes.len() * percent / 100;
             bytes[at] ^= 1;
         });
     }
-    assert_eq!(node.check(), node.disk.files().len());
+    assert_eq!(node.scrub(), node.disk.files().len());
 }
 
 /// Nodes whose files end at different revisions, some of which have many changes.
-fn with_different_files(nodes: usize) -> Cluster {
-    let mut cluster = Cluster::new(0, SMALL);
+fn cluster_with_different_file_boundaries(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::new(0, SMALL_FILES);
     for file_bytes in [8000, 11_000].into_iter().take(nodes) {
         let config = HistoryConfig {
             file_bytes,
-            ..SMALL
+            ..SMALL_FILES
         };
         (cluster.nodes).push(Node::start(SimDisk::new(), config, &empty_store(3)));
     }
@@ -40,82 +42,82 @@ fn with_different_files(nodes: usize) -> Cluster {
 }
 
 #[test]
-fn damage_to_any_byte_is_an_error_until_another_member_has_repaired_it() {
-    let mut cluster = Cluster::with_puts(2, SMALL, 12);
-    let sound = cluster.nodes[0].disk.fork();
-    let query = at(1, all());
-    let file = sound.files().remove(0);
-    let expected = cluster.expected_changes(&all(), 1);
-    for byte in 0..sound.content(&file).unwrap().len() {
-        let disk = sound.fork();
+fn corruption_of_any_history_byte_is_detected_and_repaired_from_a_peer() {
+    let mut cluster = Cluster::with_puts(2, SMALL_FILES, 12);
+    let intact = cluster.nodes[0].disk.fork();
+    let query = query_at(1, all_keys());
+    let file = intact.files().remove(0);
+    let expected = cluster.expected_changes(&all_keys(), 1);
+    for byte in 0..intact.content(&file).unwrap().len() {
+        let disk = intact.fork();
         disk.rot(&file, |bytes| bytes[byte] ^= 1 << (byte % 8));
-        cluster.nodes[0] = Node::start(disk, SMALL, &cluster.nodes[0].store);
+        cluster.nodes[0] = Node::start(disk, SMALL_FILES, &cluster.nodes[0].store);
         cluster.settle();
         // The watcher waits.
         let read = cluster.nodes[0].query(&query);
-        let changes = joined(cluster.nodes[0].watch(all(), 1).unwrap());
-        assert!(read == Err(RequestError::ReadFailed) || read == cluster.expected(&query));
+        let changes = join_changes(cluster.nodes[0].watch(all_keys(), 1).unwrap());
+        assert!(read == Err(RequestError::ReadFailed) || read == cluster.expected_reply(&query));
         assert!(expected.starts_with(&changes));
         // Readers skip the length blocks.
         if read.is_ok() && changes == expected {
-            assert_eq!(cluster.nodes[0].check(), 1, "byte {byte}");
+            assert_eq!(cluster.nodes[0].scrub(), 1, "byte {byte}");
         }
-        cluster.wait(1);
-        assert_eq!(cluster.nodes[0].disk.content(&file), sound.content(&file));
-        assert_eq!(cluster.nodes[0].oldest(), 1);
+        cluster.advance_seconds(1);
+        assert_eq!(cluster.nodes[0].disk.content(&file), intact.content(&file));
+        assert_eq!(cluster.nodes[0].oldest_revision(), 1);
     }
 }
 
 #[test]
-fn files_that_are_damaged_on_all_nodes_complete_each_other() {
-    let mut cluster = Cluster::with_puts(3, SMALL, 60);
-    let sound = cluster.nodes[0].disk.fork();
+fn history_that_is_corrupt_on_all_nodes_is_repaired_from_the_intact_blocks() {
+    let mut cluster = Cluster::with_puts(3, SMALL_FILES, 60);
+    let intact = cluster.nodes[0].disk.fork();
     // The first block of records, a later one, and the table.
     for (node, percent) in cluster.nodes.iter().zip([5, 40, 90]) {
-        damage_all_files(node, percent);
+        corrupt_all_files(node, percent);
     }
 
-    cluster.wait(1);
+    cluster.advance_seconds(1);
     for nth in 0..3 {
         cluster.assert_history(nth, 1);
-        assert_eq!(cluster.nodes[nth].check(), 0);
-        assert!(cluster.nodes[nth].disk.files().len() <= sound.files().len());
+        assert_eq!(cluster.nodes[nth].scrub(), 0);
+        assert!(cluster.nodes[nth].disk.files().len() <= intact.files().len());
     }
 }
 
 #[test]
-fn files_with_different_revisions_complete_each_other() {
-    let mut cluster = with_different_files(2);
+fn corrupt_history_is_repaired_from_files_with_different_boundaries() {
+    let mut cluster = cluster_with_different_file_boundaries(2);
     assert_ne!(cluster.nodes[0].disk.files(), cluster.nodes[1].disk.files());
-    damage_all_files(&cluster.nodes[0], 20);
+    corrupt_all_files(&cluster.nodes[0], 20);
     // Only the tables.
-    damage_all_files(&cluster.nodes[1], 97);
+    corrupt_all_files(&cluster.nodes[1], 97);
 
-    cluster.wait(1);
+    cluster.advance_seconds(1);
     cluster.assert_history(0, 1);
     cluster.assert_history(1, 1);
 }
 
 #[test]
-fn a_damaged_table_needs_no_other_member() {
-    let mut cluster = with_different_files(1);
-    damage_all_files(&cluster.nodes[0], 97);
+fn corrupt_history_table_is_repaired_without_a_peer() {
+    let mut cluster = cluster_with_different_file_boundaries(1);
+    corrupt_all_files(&cluster.nodes[0], 97);
 
-    cluster.wait(1);
+    cluster.advance_seconds(1);
     cluster.assert_history(0, 1);
 }
 
 #[test]
-fn a_damaged_file_stays_until_its_replacement_is_complete() {
-    let mut cluster = Cluster::with_puts(2, SMALL, 60);
+fn corrupt_history_file_stays_until_its_replacement_is_complete() {
+    let mut cluster = Cluster::with_puts(2, SMALL_FILES, 60);
     let mut files = cluster.nodes[0].disk.files();
     // The node writes the newest one again from its memory.
     files.pop();
-    damage_all_files(&cluster.nodes[0], 5);
+    corrupt_all_files(&cluster.nodes[0], 5);
     let away = cluster.nodes.pop().unwrap();
 
-    cluster.wait(60);
-    let oldest = cluster.nodes[0].oldest();
+    cluster.advance_seconds(60);
+    let oldest = cluster.nodes[0].oldest_revision();
     assert!(oldest > 50, "{oldest}");
     cluster.assert_history(0, oldest);
     let left = cluster.nodes[0].disk.files();
@@ -123,84 +125,87 @@ fn a_damaged_file_stays_until_its_replacement_is_complete() {
 
     // The parts of its replacements stay too.
     cluster.nodes[0].restart();
-    cluster.wait(1);
+    cluster.advance_seconds(1);
     assert_eq!(cluster.nodes[0].disk.files(), left);
-    cluster.nodes[0].check();
+    cluster.nodes[0].scrub();
 
     // Now each node has the only copy of some changes.
-    damage_all_files(&away, 40);
+    corrupt_all_files(&away, 40);
     cluster.nodes.push(away);
-    cluster.wait(120);
+    cluster.advance_seconds(120);
     for nth in 0..2 {
         cluster.assert_history(nth, 1);
     }
 }
 
 #[test]
-fn a_change_without_a_copy_delays_no_other_repair_and_the_advice_works() {
-    let mut cluster = Cluster::with_puts(2, SMALL, 60);
+fn lost_revision_does_not_block_other_repairs_and_compaction_clears_it() {
+    let mut cluster = Cluster::with_puts(2, SMALL_FILES, 60);
     let files = cluster.nodes[0].disk.files();
     for node in &cluster.nodes {
         node.disk.rot(&files[5], |bytes| bytes[15] ^= 1);
     }
     cluster.nodes[0].disk.rot(&files[1], |bytes| bytes[15] ^= 1);
-    assert_eq!(cluster.nodes[0].check(), 2);
+    assert_eq!(cluster.nodes[0].scrub(), 2);
 
-    cluster.nodes[1].hangs = true;
-    cluster.wait(4000);
-    let advice = cluster.nodes[0].keeper.missing_changes().unwrap();
+    cluster.nodes[1].is_disk_hung = true;
+    cluster.advance_seconds(4000);
+    let advice = cluster.nodes[0].keeper.lost_history_problem().unwrap();
     assert!(advice.text.contains("start node 1"), "{advice}");
 
-    cluster.nodes[1].hangs = false;
-    cluster.wait(60);
-    assert_eq!(cluster.nodes[0].check(), 1);
-    let advice = cluster.nodes[0].keeper.missing_changes().unwrap();
+    cluster.nodes[1].is_disk_hung = false;
+    cluster.advance_seconds(60);
+    assert_eq!(cluster.nodes[0].scrub(), 1);
+    let advice = cluster.nodes[0].keeper.lost_history_problem().unwrap();
     assert_eq!(advice.kind, ProblemKind::HistoryLost { revision: 21 });
 
     cluster.apply(&Operation::Compact(Compact { revision: 22 }));
-    cluster.wait(1);
-    assert_eq!(cluster.nodes[0].check(), 0);
+    cluster.advance_seconds(1);
+    assert_eq!(cluster.nodes[0].scrub(), 0);
     cluster.assert_history(0, 22);
 }
 
 #[test]
-fn changes_that_only_a_silent_member_has_delay_no_other_repair_for_good() {
-    let mut cluster = Cluster::with_puts(3, SMALL, 60);
+fn unresponsive_member_does_not_block_the_repair_of_other_history_files() {
+    let mut cluster = Cluster::with_puts(3, SMALL_FILES, 60);
     let files = cluster.nodes[0].disk.files();
     for (node, file) in [(0, 1), (0, 4), (1, 4), (0, 7), (1, 7), (0, 10), (1, 10)] {
         (cluster.nodes[node].disk).rot(&files[file], |bytes| bytes[15] ^= 1);
     }
-    assert_eq!(cluster.nodes[0].check(), 4);
+    assert_eq!(cluster.nodes[0].scrub(), 4);
 
-    cluster.nodes[2].hangs = true;
-    cluster.wait(100);
-    assert_eq!(cluster.nodes[0].check(), 3);
+    cluster.nodes[2].is_disk_hung = true;
+    cluster.advance_seconds(100);
+    assert_eq!(cluster.nodes[0].scrub(), 3);
 }
 
 #[test]
 fn a_lost_file_that_no_member_has_counts_as_compacted() {
-    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    let mut cluster = Cluster::with_puts(1, SMALL_FILES, 30);
     let node = &cluster.nodes[0];
     node.disk.lose(&node.disk.files()[1]);
-    assert_eq!(node.query(&at(1, all())), Err(RequestError::ReadFailed));
-    cluster.wait(1);
+    assert_eq!(
+        node.query(&query_at(1, all_keys())),
+        Err(RequestError::ReadFailed)
+    );
+    cluster.advance_seconds(1);
     cluster.assert_history(0, 9);
 }
 
 #[test]
-fn errors_of_the_own_disk_lose_no_history_that_others_have() {
-    let mut cluster = Cluster::with_puts(1, SMALL, 30);
-    let new = cluster.join();
+fn local_disk_errors_lose_no_history_that_peers_have() {
+    let mut cluster = Cluster::with_puts(1, SMALL_FILES, 30);
+    let new = cluster.add_node();
     let received = dir().join("history-received.part");
     cluster.nodes[new]
         .disk
         .fail_next(raft_log_sim::Operation::Create, &received, Fault::Io);
     cluster.settle();
     assert_eq!(
-        cluster.nodes[new].query(&at(5, all())),
+        cluster.nodes[new].query(&query_at(5, all_keys())),
         Err(RequestError::ReadFailed)
     );
-    cluster.wait(3);
+    cluster.advance_seconds(3);
     cluster.assert_history(new, 1);
 
     // After the directory is listed, its first file cannot be opened, however often it is tried.
@@ -212,44 +217,47 @@ fn errors_of_the_own_disk_lose_no_history_that_others_have() {
 }
 
 #[test]
-fn a_new_node_lets_readers_wait_while_it_fetches_from_a_member_that_answers() {
-    let mut cluster = Cluster::with_puts(2, SMALL, 50);
-    cluster.nodes[0].hangs = true;
-    let new = cluster.join();
+fn new_node_delays_old_reads_until_it_has_fetched_the_history() {
+    let mut cluster = Cluster::with_puts(2, SMALL_FILES, 50);
+    cluster.nodes[0].is_disk_hung = true;
+    let new = cluster.add_node();
     cluster.settle();
     assert_eq!(
-        cluster.nodes[new].query(&at(5, all())),
+        cluster.nodes[new].query(&query_at(5, all_keys())),
         Err(RequestError::ReadFailed)
     );
-    assert_eq!(joined(cluster.nodes[new].watch(all(), 5).unwrap()), []);
-    cluster.wait(3);
+    assert_eq!(
+        join_changes(cluster.nodes[new].watch(all_keys(), 5).unwrap()),
+        []
+    );
+    cluster.advance_seconds(3);
     cluster.assert_history(new, 1);
 }
 
 #[test]
-fn a_node_that_was_away_receives_only_what_it_lacks() {
-    let mut cluster = Cluster::with_puts(2, SMALL, 500);
+fn returning_node_fetches_only_the_revisions_that_it_lacks() {
+    let mut cluster = Cluster::with_puts(2, SMALL_FILES, 500);
     let away = cluster.nodes.remove(1);
     cluster.put_many(20);
     cluster.nodes.push(away);
     let snapshot = cluster.nodes[0].store.clone();
     cluster.nodes[1].install(&snapshot);
     cluster.settle();
-    assert_eq!(cluster.nodes[1].oldest(), 1);
+    assert_eq!(cluster.nodes[1].oldest_revision(), 1);
     assert!(cluster.sent_bytes as u64 * 10 < cluster.nodes[1].keeper.archive().bytes());
 }
 
 #[test]
-fn a_member_with_a_damaged_file_is_asked_less_and_less_often() {
-    let mut cluster = Cluster::with_puts(1, SMALL, 7);
+fn fetching_from_a_member_with_a_corrupt_file_backs_off() {
+    let mut cluster = Cluster::with_puts(1, SMALL_FILES, 7);
     let disk = &cluster.nodes[0].disk;
     // All its records.
     disk.rot(&disk.files()[0], |bytes| bytes[..120].fill(0));
-    let new = cluster.join();
+    let new = cluster.add_node();
     cluster.settle();
     cluster.assert_history(new, 5);
     let before = cluster.sent_bytes;
-    cluster.wait(3600);
+    cluster.advance_seconds(3600);
     assert!(cluster.sent_bytes < 12 * before);
     assert_eq!(
         cluster.nodes[new].disk.files().len(),

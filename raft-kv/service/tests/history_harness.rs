@@ -10,24 +10,26 @@ use raft_kv_api::{
     Change, Delete, Event, KeyRange, Operation, Put, Query, QueryReply, RequestError, Revision,
     RevisionError, Watch, WatchReply,
 };
-use raft_kv_files::history::{ChangeReader, HistoryConfig, HistoryTask, HistoryWorker, Keeper};
-use raft_kv_files::objects::StoreObject;
-use raft_kv_service::watchers::{Bounds, Watchers};
+use raft_kv_files::fetch_objects::StoreObject;
+use raft_kv_files::history::{
+    ChangeReader, HistoryConfig, HistoryKeeper, HistoryTask, HistoryWorker,
+};
+use raft_kv_service::watchers::{WatchLimits, Watchers};
 use raft_kv_store::{Settings, Store};
 use raft_log::Files;
 use raft_log_sim::{Keep, SimDisk};
-use raft_node_disk::Progress;
+use raft_node_disk::ScrubProgress;
 use raft_node_replica::fetch::{self, FetchConfig, Requester};
 use raft_node_replica::wire::{FetchRequest, FetchResponse};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
-pub(crate) const SMALL: HistoryConfig = HistoryConfig {
+pub(crate) const SMALL_FILES: HistoryConfig = HistoryConfig {
     bytes_max: u64::MAX,
     file_bytes: 8000,
     unsaved_bytes_max: u64::MAX,
 };
 
-const FETCH: FetchConfig = FetchConfig {
+const FETCH_CONFIG: FetchConfig = FetchConfig {
     response_bytes: 300,
     window: 2,
     bytes_per_tick: u64::MAX,
@@ -45,7 +47,7 @@ pub(crate) fn dir() -> &'static Path {
     Path::new("/data")
 }
 
-pub(crate) fn all() -> KeyRange {
+pub(crate) fn all_keys() -> KeyRange {
     KeyRange::Prefix(Bytes::new())
 }
 
@@ -60,7 +62,7 @@ pub(crate) fn delete(keys: KeyRange) -> Delete {
     }
 }
 
-pub(crate) fn at(revision: Revision, keys: KeyRange) -> Query {
+pub(crate) fn query_at(revision: Revision, keys: KeyRange) -> Query {
     Query {
         revision,
         ..Query::new(keys)
@@ -74,9 +76,9 @@ pub(crate) fn empty_store(history_revisions_max: u64) -> Store {
     })
 }
 
-struct Unhurried;
+struct UnthrottledScrub;
 
-impl Progress for Unhurried {
+impl ScrubProgress for UnthrottledScrub {
     fn add_bytes(&mut self, _: u64) -> bool {
         true
     }
@@ -89,28 +91,28 @@ pub(crate) struct Node {
     pub(crate) config: HistoryConfig,
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: HistoryKeeper,
     requester: Requester,
     pub(crate) worker: HistoryWorker<SimDisk>,
     pub(crate) tasks: VecDeque<HistoryTask>,
     /// Whether the disk hangs, so that no task runs.
-    pub(crate) hangs: bool,
+    pub(crate) is_disk_hung: bool,
 }
 
 impl Node {
     pub(crate) fn start(disk: SimDisk, config: HistoryConfig, snapshot: &Store) -> Self {
         disk.create_dir(dir()).unwrap();
-        let mut requester = Requester::new(FETCH, Boot(1));
+        let mut requester = Requester::new(FETCH_CONFIG, Boot(1));
         requester.tick(1);
         let mut node = Self {
             config,
             cluster: CLUSTER,
             store: empty_store(1),
-            keeper: Keeper::new(config),
+            keeper: HistoryKeeper::new(config),
             requester,
             worker: HistoryWorker::new(disk.clone(), dir()),
             tasks: VecDeque::new(),
-            hangs: false,
+            is_disk_hung: false,
             disk,
         };
         node.install(snapshot);
@@ -121,7 +123,7 @@ impl Node {
         let mut bytes = Vec::new();
         snapshot.write_to(&mut bytes).unwrap();
         self.store = Store::read_from(&mut &bytes[..]).unwrap();
-        self.store.keep_history();
+        self.store.retain_history();
     }
 
     pub(crate) fn restart(&mut self) {
@@ -131,30 +133,30 @@ impl Node {
 
     /// None while its disk hangs, or it has not listed its files.
     fn respond(&self, request: &FetchRequest) -> Option<FetchResponse> {
-        let Some(StoreObject::History { compacted }) = StoreObject::with_name(&request.object)
+        let Some(StoreObject::History { compacted }) = StoreObject::from_name(&request.object)
         else {
             panic!("{request:?}");
         };
-        let archive = self.keeper.listed_files().filter(|_| !self.hangs)?;
+        let archive = self.keeper.listed_files().filter(|_| !self.is_disk_hung)?;
 
         let mut changes = ChangeReader::new(archive, compacted);
         Some(FetchResponse {
             id: request.id,
             applied: 0,
-            blocks: fetch::pack(request, |block, out| changes.read(block, out)),
+            blocks: fetch::pack_blocks(request, |block, out| changes.read(block, out)),
         })
     }
 
     /// Scrubs all files, and returns the number of corrupt ones.
-    pub(crate) fn check(&self) -> usize {
+    pub(crate) fn scrub(&self) -> usize {
         self.keeper
             .archive()
-            .check_files(&self.disk, &mut Unhurried);
-        self.keeper.damaged_files().len()
+            .scrub(&self.disk, &mut UnthrottledScrub);
+        self.keeper.corrupt_files().len()
     }
 
-    pub(crate) fn oldest(&self) -> Revision {
-        self.keeper.archive().oldest(self.store.history())
+    pub(crate) fn oldest_revision(&self) -> Revision {
+        self.keeper.archive().oldest_revision(self.store.history())
     }
 
     pub(crate) fn query(&self, query: &Query) -> Result<QueryReply, RequestError> {
@@ -169,21 +171,21 @@ impl Node {
         keys: KeyRange,
         from: Revision,
     ) -> Result<Vec<WatchReply>, RequestError> {
-        let mut watchers = Watchers::new(Bounds {
+        let mut watchers = Watchers::new(WatchLimits {
             chunk_bytes: self.config.file_bytes / 8,
-            ..Bounds::default()
+            ..WatchLimits::default()
         });
         let watch = Watch {
             keys,
             from,
             want_previous: true,
         };
-        watchers.begin((1, 1), &Caller::default(), watch, &self.store)?;
+        watchers.start_watch((1, 1), &Caller::default(), watch, &self.store)?;
         let mut replies = Vec::new();
         loop {
             let (sent, more) = watchers.poll(&self.store, self.keeper.archive(), 0);
             for (_, message) in sent {
-                watchers.taken(1, message.bytes);
+                watchers.on_message_sent(1, message.bytes);
                 replies.push(message.body?);
             }
             match watchers.take_read() {
@@ -196,7 +198,7 @@ impl Node {
 }
 
 /// Joins the parts of revisions, as a client does.
-pub(crate) fn joined(replies: Vec<WatchReply>) -> Vec<Change> {
+pub(crate) fn join_changes(replies: Vec<WatchReply>) -> Vec<Change> {
     let mut all = Vec::<Change>::new();
     let mut is_open = false;
     for reply in replies {
@@ -277,7 +279,7 @@ impl Cluster {
     }
 
     /// Adds a node that begins with a snapshot.
-    pub(crate) fn join(&mut self) -> usize {
+    pub(crate) fn add_node(&mut self) -> usize {
         let first = &self.nodes[0];
         let node = Node::start(SimDisk::new(), first.config, &first.store);
         self.nodes.push(node);
@@ -298,7 +300,7 @@ impl Cluster {
             is_busy |= self.fetch(me);
 
             let node = &mut self.nodes[me];
-            if let Some(task) = node.tasks.pop_front_if(|_| !node.hangs) {
+            if let Some(task) = node.tasks.pop_front_if(|_| !node.is_disk_hung) {
                 is_busy = true;
                 if let Some(result) = node.worker.run(task, &|| false) {
                     node.keeper.on_result(result);
@@ -337,7 +339,7 @@ impl Cluster {
         while self.step() {}
     }
 
-    pub(crate) fn wait(&mut self, seconds: u64) {
+    pub(crate) fn advance_seconds(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now_ms += 1000;
             self.nodes
@@ -347,7 +349,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn expected(&self, query: &Query) -> Result<QueryReply, RequestError> {
+    pub(crate) fn expected_reply(&self, query: &Query) -> Result<QueryReply, RequestError> {
         Ok(self.reference.query(query, usize::MAX)?)
     }
 
@@ -362,17 +364,24 @@ impl Cluster {
     /// Checks that a node has everything from a revision on, and nothing before.
     pub(crate) fn assert_history(&self, node: usize, oldest: Revision) {
         let node = &self.nodes[node];
-        assert_eq!(node.oldest(), oldest);
+        assert_eq!(node.oldest_revision(), oldest);
         for revision in oldest..=self.reference.revision() {
-            let query = at(revision, all());
-            assert_eq!(node.query(&query), self.expected(&query), "{revision}");
+            let query = query_at(revision, all_keys());
+            assert_eq!(
+                node.query(&query),
+                self.expected_reply(&query),
+                "{revision}"
+            );
         }
-        let changes = joined(node.watch(all(), oldest).unwrap());
-        assert_eq!(changes, self.expected_changes(&all(), oldest));
+        let changes = join_changes(node.watch(all_keys(), oldest).unwrap());
+        assert_eq!(changes, self.expected_changes(&all_keys(), oldest));
         if oldest > 1 {
             let gone = RequestError::from(RevisionError::Compacted { oldest });
-            assert_eq!(node.query(&at(oldest - 1, all())), Err(gone.clone()));
-            assert_eq!(node.watch(all(), oldest - 1), Err(gone));
+            assert_eq!(
+                node.query(&query_at(oldest - 1, all_keys())),
+                Err(gone.clone())
+            );
+            assert_eq!(node.watch(all_keys(), oldest - 1), Err(gone));
         }
     }
 }

@@ -11,22 +11,22 @@ use raft_kv_api::{
     RevisionError, VALUE_BYTES_MAX, Watch, WatchReply,
 };
 use raft_kv_files::history::Archive;
-use raft_kv_service::watchers::{Bounds, Notification, WatchId, Watchers};
+use raft_kv_service::watchers::{Notification, WatchId, WatchLimits, Watchers};
 use raft_kv_store::{Settings, Store};
 
-fn bounds() -> Bounds {
-    Bounds::default()
+fn default_limits() -> WatchLimits {
+    WatchLimits::default()
 }
 
 /// Each watch has a connection of its own, unless a test says otherwise.
-struct World {
+struct WatchedStore {
     store: Store,
     watchers: Watchers<u64>,
     applied: Index,
     now_ms: u64,
 }
 
-impl World {
+impl WatchedStore {
     fn new(settings: Settings) -> Self {
         Self {
             store: Store::new(settings),
@@ -36,14 +36,14 @@ impl World {
         }
     }
 
-    fn run(&mut self, operation: Operation) -> CommandReply {
+    fn execute(&mut self, operation: Operation) -> CommandReply {
         self.applied = self.applied.next();
         self.store.execute(self.applied, &operation)
     }
 
     fn put(&mut self, key: &str, value: usize) {
         let put = Put::new(key, vec![b'v'; value]);
-        self.run(Operation::Put(put, vec![]));
+        self.execute(Operation::Put(put, vec![]));
     }
 
     fn watch(&mut self, id: u64, keys: KeyRange, from: Revision) {
@@ -64,7 +64,7 @@ impl World {
             user: user.into(),
             ..Caller::default()
         };
-        let begun = self.watchers.begin(id, &caller, watch, &self.store);
+        let begun = self.watchers.start_watch(id, &caller, watch, &self.store);
         assert_eq!(begun, Ok(()));
     }
 
@@ -91,7 +91,7 @@ fn prefix(name: &str) -> KeyRange {
     KeyRange::Prefix(Bytes::copy_from_slice(name.as_bytes()))
 }
 
-fn revisions(sent: &[(u64, Notification)], of: u64) -> Vec<Revision> {
+fn received_revisions(sent: &[(u64, Notification)], of: u64) -> Vec<Revision> {
     let mut revisions = Vec::new();
     for (id, sent) in sent {
         if let Ok(WatchReply::Changes { changes, .. }) = &sent.body
@@ -105,7 +105,7 @@ fn revisions(sent: &[(u64, Notification)], of: u64) -> Vec<Revision> {
 
 #[test]
 fn a_watcher_receives_only_the_changes_that_it_watches() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     world.watch(1, key("a"), 0);
     world.watch(2, prefix("a"), 0);
     let range = KeyRange::Range("b".into(), Some("c".into()));
@@ -116,18 +116,18 @@ fn a_watcher_receives_only_the_changes_that_it_watches() {
         world.put(name, 1);
     }
     let sent = world.poll();
-    assert_eq!(revisions(&sent, 1), [2]);
-    assert_eq!(revisions(&sent, 2), [2, 3]);
-    assert_eq!(revisions(&sent, 3), [4]);
-    assert_eq!(revisions(&sent, 4), [2, 3, 4, 5]);
-    assert!(world.watchers.end((4, 1)));
+    assert_eq!(received_revisions(&sent, 1), [2]);
+    assert_eq!(received_revisions(&sent, 2), [2, 3]);
+    assert_eq!(received_revisions(&sent, 3), [4]);
+    assert_eq!(received_revisions(&sent, 4), [2, 3, 4, 5]);
+    assert!(world.watchers.end_watch((4, 1)));
     world.put("a", 1);
-    assert!(revisions(&world.poll(), 4).is_empty());
+    assert!(received_revisions(&world.poll(), 4).is_empty());
 }
 
 #[test]
 fn a_watch_can_start_in_the_past_now_or_in_the_future() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     for _ in 0..4 {
         world.put("a", 1);
     }
@@ -135,19 +135,19 @@ fn a_watch_can_start_in_the_past_now_or_in_the_future() {
     world.watch(2, key("a"), 0);
     world.watch(3, key("a"), 7);
     let sent = world.poll();
-    assert_eq!(revisions(&sent, 1), [3, 4, 5]);
+    assert_eq!(received_revisions(&sent, 1), [3, 4, 5]);
     for _ in 0..3 {
         world.put("a", 1);
     }
     let sent = world.poll();
-    assert_eq!(revisions(&sent, 1), [6, 7, 8]);
-    assert_eq!(revisions(&sent, 2), [6, 7, 8]);
-    assert_eq!(revisions(&sent, 3), [7, 8]);
+    assert_eq!(received_revisions(&sent, 1), [6, 7, 8]);
+    assert_eq!(received_revisions(&sent, 2), [6, 7, 8]);
+    assert_eq!(received_revisions(&sent, 3), [7, 8]);
 }
 
 #[test]
-fn a_slow_watcher_is_disconnected() {
-    let mut world = World::new(Settings {
+fn slow_watcher_ends_when_its_next_revision_is_compacted() {
+    let mut world = WatchedStore::new(Settings {
         history_revisions_max: 10,
         ..Settings::default()
     });
@@ -159,9 +159,9 @@ fn a_slow_watcher_is_disconnected() {
     }
     assert!(sent.iter().all(|(_, sent)| sent.body.is_ok()));
     let in_flight: u64 = sent.iter().map(|(_, sent)| sent.bytes).sum();
-    assert!(in_flight < 2 * bounds().window_bytes, "{in_flight}");
+    assert!(in_flight < 2 * default_limits().window_bytes, "{in_flight}");
     // It receives everything now, but the next revision is compacted.
-    world.watchers.taken(1, in_flight);
+    world.watchers.on_message_sent(1, in_flight);
     let oldest = world.store.oldest_revision();
     let end = RevisionError::Compacted { oldest };
     let sent = world.poll();
@@ -172,8 +172,8 @@ fn a_slow_watcher_is_disconnected() {
 
 /// A client that does not read could fill the memory of the node otherwise.
 #[test]
-fn starting_watches_again_does_not_put_more_in_flight() {
-    let mut world = World::new(Settings {
+fn restarting_watches_does_not_exceed_the_flow_control_window() {
+    let mut world = WatchedStore::new(Settings {
         history_revisions_max: 20,
         ..Settings::default()
     });
@@ -193,12 +193,12 @@ fn starting_watches_again_does_not_put_more_in_flight() {
             world.begin((1, round % 3), watch);
             in_flight += world.poll().iter().map(|(_, sent)| sent.bytes).sum::<u64>();
         }
-        let limit = bounds().window_bytes + bounds().chunk_bytes + 100_000;
+        let limit = default_limits().window_bytes + default_limits().chunk_bytes + 100_000;
         assert!((1000..limit).contains(&in_flight), "{in_flight}");
         // Another client is not affected.
         world.watch(2, key("a"), oldest + 19);
-        assert_eq!(revisions(&world.poll(), 2), [oldest + 19]);
-        world.watchers.taken(1, in_flight);
+        assert_eq!(received_revisions(&world.poll(), 2), [oldest + 19]);
+        world.watchers.on_message_sent(1, in_flight);
         world.watchers.end_connection(1);
         world.watchers.end_connection(2);
     }
@@ -206,8 +206,8 @@ fn starting_watches_again_does_not_put_more_in_flight() {
 
 /// The memory for all messages is limited, but nobody waits for those who do not read.
 #[test]
-fn clients_that_do_not_read_do_not_stop_others() {
-    let mut world = World::new(Settings::default());
+fn watch_clients_that_do_not_read_do_not_block_other_watchers() {
+    let mut world = WatchedStore::new(Settings::default());
     for _ in 0..15 {
         world.put("a", 1_000_000);
     }
@@ -216,29 +216,29 @@ fn clients_that_do_not_read_do_not_stop_others() {
     }
     let in_flight: u64 = world.poll().iter().map(|(_, sent)| sent.bytes).sum();
     // Each of them receives one revision, and only the first ones receive more.
-    let limit = bounds().in_flight_bytes_max + 2000 * 1_001_000;
+    let limit = default_limits().in_flight_bytes_max + 2000 * 1_001_000;
     assert!(in_flight < limit, "{in_flight}");
     world.watch(3000, key("a"), 2);
     for revision in 2..=16 {
         let sent = world.poll();
-        assert_eq!(revisions(&sent, 3000), [revision]);
+        assert_eq!(received_revisions(&sent, 3000), [revision]);
         assert_eq!(sent.len(), 1);
-        world.watchers.taken(3000, sent[0].1.bytes);
+        world.watchers.on_message_sent(3000, sent[0].1.bytes);
     }
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn too_many_watches_stop_no_other_user() {
+fn user_at_the_watch_limit_does_not_block_other_users() {
     let range = KeyRange::Range("x".into(), Some("z".into()));
     for (keys, max) in [(key("x"), 50_000), (range, 2000)] {
-        let mut world = World::new(Settings::default());
+        let mut world = WatchedStore::new(Settings::default());
         let watch = Watch {
             keys,
             from: 0,
             want_previous: false,
         };
-        let fill = |world: &mut World, user: &'static str, connection, count| {
+        let fill = |world: &mut WatchedStore, user: &'static str, connection, count| {
             for request_id in 0..count {
                 world.begin_for(user, (connection, request_id), watch.clone());
             }
@@ -249,7 +249,7 @@ fn too_many_watches_stop_no_other_user() {
             let id = (connection, count);
             let excess = world
                 .watchers
-                .begin(id, &caller, watch.clone(), &world.store);
+                .start_watch(id, &caller, watch.clone(), &world.store);
             assert_eq!(excess, Err(RequestError::App(KvError::TooManyWatches)));
         };
 
@@ -260,15 +260,15 @@ fn too_many_watches_stop_no_other_user() {
 
         world.poll();
         world.put("x", 1);
-        assert_eq!(revisions(&world.poll(), 2), [2]);
+        assert_eq!(received_revisions(&world.poll(), 2), [2]);
     }
 }
 
 /// etcd's clients watch a prefix as a range. Other ranges cost time for each change, so there is a
 /// limit for them.
 #[test]
-fn a_range_that_is_a_prefix_does_not_count_as_a_range() {
-    let mut world = World::new(Settings::default());
+fn watch_of_a_prefix_range_does_not_count_against_the_range_limit() {
+    let mut world = WatchedStore::new(Settings::default());
     let caller = Caller::default();
     let mut begin = |id: u64, from: &'static str, to: &'static str| {
         let watch = Watch {
@@ -276,7 +276,9 @@ fn a_range_that_is_a_prefix_does_not_count_as_a_range() {
             from: 0,
             want_previous: false,
         };
-        world.watchers.begin((id, 1), &caller, watch, &world.store)
+        world
+            .watchers
+            .start_watch((id, 1), &caller, watch, &world.store)
     };
     for id in 0..3000 {
         assert_eq!(begin(id, "/a/", "/a0"), Ok(()));
@@ -289,14 +291,14 @@ fn a_range_that_is_a_prefix_does_not_count_as_a_range() {
         world.put(name, 1);
     }
     let sent = world.poll();
-    assert_eq!(revisions(&sent, 0), [2]);
-    assert_eq!(revisions(&sent, 3000), [2, 3]);
-    assert_eq!(revisions(&sent, 9999), [4]);
+    assert_eq!(received_revisions(&sent, 0), [2]);
+    assert_eq!(received_revisions(&sent, 3000), [2, 3]);
+    assert_eq!(received_revisions(&sent, 9999), [4]);
 }
 
 #[test]
 fn a_large_revision_is_sent_in_several_messages() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     for number in 0..40 {
         world.put(&format!("k{number:02}"), 50_000);
     }
@@ -308,7 +310,7 @@ fn a_large_revision_is_sent_in_several_messages() {
     };
     world.begin((2, 1), watch);
     world.poll();
-    world.run(Operation::Delete(
+    world.execute(Operation::Delete(
         Delete {
             keys: KeyRange::Prefix("k".into()),
             want_previous: false,
@@ -324,7 +326,7 @@ fn a_large_revision_is_sent_in_several_messages() {
                 changes,
                 unfinished,
             }) => {
-                assert!(sent.bytes <= bounds().message_bytes_max + 512);
+                assert!(sent.bytes <= default_limits().message_bytes_max + 512);
                 assert!(changes.iter().all(|change| change.revision == 42));
                 let events: usize = changes.iter().map(|change| change.events.len()).sum();
                 (events, *unfinished)
@@ -338,17 +340,17 @@ fn a_large_revision_is_sent_in_several_messages() {
     assert!(before.iter().all(|(_, unfinished)| *unfinished));
     assert!(!last.1);
     // Without previous values, one message is enough.
-    assert_eq!(revisions(&sent, 1), [42]);
+    assert_eq!(received_revisions(&sent, 1), [42]);
 }
 
 #[test]
-fn a_poll_scans_a_limited_number_of_changes() {
-    let mut world = World::new(Settings::default());
-    let keys = bounds().work_max / 2 + 1;
+fn watcher_poll_scans_a_limited_number_of_changes() {
+    let mut world = WatchedStore::new(Settings::default());
+    let keys = default_limits().work_max / 2 + 1;
     for number in 0..keys {
         world.put(&format!("k{number}"), 1);
     }
-    world.run(Operation::Delete(
+    world.execute(Operation::Delete(
         Delete {
             keys: KeyRange::Prefix("k".into()),
             want_previous: false,
@@ -368,7 +370,7 @@ fn a_poll_scans_a_limited_number_of_changes() {
 
 #[test]
 fn the_largest_event_fits_into_a_message_with_the_previous_value() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     world.put("k", VALUE_BYTES_MAX);
     let watch = Watch {
         keys: key("k"),
@@ -398,10 +400,10 @@ fn the_largest_event_fits_into_a_message_with_the_previous_value() {
 
 #[test]
 fn an_idle_watcher_receives_progress() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     world.watch(1, key("a"), 0);
     world.poll();
-    world.now_ms += bounds().progress_every_ms;
+    world.now_ms += default_limits().progress_every_ms;
     world.put("b", 1);
     let revision = 2;
     for _ in 0..2 {
@@ -410,17 +412,17 @@ fn an_idle_watcher_receives_progress() {
         assert_eq!(sent[0].1.body, Ok(WatchReply::Progress { revision }));
 
         // The next message waits until the client has taken this one.
-        world.now_ms += bounds().progress_every_ms;
+        world.now_ms += default_limits().progress_every_ms;
         assert_eq!(world.poll(), []);
-        world.watchers.taken(1, sent[0].1.bytes);
-        world.now_ms += bounds().progress_every_ms;
+        world.watchers.on_message_sent(1, sent[0].1.bytes);
+        world.now_ms += default_limits().progress_every_ms;
     }
 }
 
 /// With a message for each watch, the window of the connection was full after 4,096 of them.
 #[test]
 fn one_message_reports_the_progress_of_all_idle_watches_of_a_connection() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     for request_id in 0..10_000 {
         let watch = Watch {
             keys: key(&format!("quiet{request_id}")),
@@ -433,7 +435,7 @@ fn one_message_reports_the_progress_of_all_idle_watches_of_a_connection() {
     world.put("quiet0", 1);
     world.poll();
 
-    world.now_ms += bounds().progress_every_ms;
+    world.now_ms += default_limits().progress_every_ms;
     let sent = world.poll();
     let progress = WatchReply::SharedProgress {
         revision: 2,
@@ -444,7 +446,7 @@ fn one_message_reports_the_progress_of_all_idle_watches_of_a_connection() {
 }
 
 /// Returns the number of watches whose progress the messages report.
-fn progressed<'a>(sent: impl IntoIterator<Item = &'a Notification>) -> usize {
+fn count_progress_reports<'a>(sent: impl IntoIterator<Item = &'a Notification>) -> usize {
     let count = |sent: &Notification| match &sent.body {
         Ok(WatchReply::Progress { .. }) => 1,
         Ok(WatchReply::SharedProgress { watches, .. }) => watches.len(),
@@ -455,11 +457,11 @@ fn progressed<'a>(sent: impl IntoIterator<Item = &'a Notification>) -> usize {
 
 #[test]
 fn a_round_reports_the_progress_of_a_limited_number_of_connections() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     (0..5000).for_each(|connection| world.watch(connection, key("a"), 0));
     world.poll();
 
-    world.now_ms += bounds().progress_every_ms;
+    world.now_ms += default_limits().progress_every_ms;
     let archive = Archive::default();
     let (sent, more) = world.watchers.poll(&world.store, &archive, world.now_ms);
     assert!(more && (100..1000).contains(&sent.len()), "{}", sent.len());
@@ -467,8 +469,8 @@ fn a_round_reports_the_progress_of_a_limited_number_of_connections() {
 }
 
 #[test]
-fn a_poll_creates_a_limited_number_of_messages() {
-    let mut world = World::new(Settings::default());
+fn watcher_poll_creates_a_limited_number_of_messages() {
+    let mut world = WatchedStore::new(Settings::default());
     for request_id in 0..5000 {
         let watch = Watch {
             keys: key("hot"),
@@ -495,10 +497,10 @@ fn a_poll_creates_a_limited_number_of_messages() {
         let first: Vec<_> = first.into_iter().map(|(id, sent)| (id.0, sent)).collect();
         few(first.len());
         assert!(more);
-        assert_eq!(revisions(&first, 11), [revision]);
-        assert_eq!(revisions(&first, 12), [revision + 1]);
+        assert_eq!(received_revisions(&first, 11), [revision]);
+        assert_eq!(received_revisions(&first, 12), [revision + 1]);
     }
-    assert!(revisions(&world.poll(), 11).is_empty());
+    assert!(received_revisions(&world.poll(), 11).is_empty());
 
     // The responses to progress requests are limited too.
     let revision = world.store.revision();
@@ -509,16 +511,16 @@ fn a_poll_creates_a_limited_number_of_messages() {
     let (sent, more) = world
         .watchers
         .poll(&world.store, &Archive::default(), world.now_ms);
-    let first = progressed(sent.iter().map(|(_, sent)| sent));
+    let first = count_progress_reports(sent.iter().map(|(_, sent)| sent));
     few(first);
     assert!(more);
-    let rest = progressed(world.poll().iter().map(|(_, sent)| sent));
+    let rest = count_progress_reports(world.poll().iter().map(|(_, sent)| sent));
     assert_eq!(first + rest, 5000);
 }
 
 #[test]
-fn a_client_gets_the_progress_that_it_asks_for() {
-    let mut world = World::new(Settings::default());
+fn requested_progress_is_reported_once_its_revision_is_applied() {
+    let mut world = WatchedStore::new(Settings::default());
     let progress = |revision| Ok(WatchReply::Progress { revision });
     for (id, name) in [(1, "a"), (2, "b")] {
         world.watch(id, key(name), 0);
@@ -527,7 +529,7 @@ fn a_client_gets_the_progress_that_it_asks_for() {
     world.put("b", 1);
     world.watchers.request_progress((1, 1), 2);
     let sent = world.poll();
-    assert_eq!(revisions(&sent, 2), [2]);
+    assert_eq!(received_revisions(&sent, 2), [2]);
     assert_eq!(
         sent[1],
         (
@@ -556,7 +558,7 @@ fn a_client_gets_the_progress_that_it_asks_for() {
 /// history.
 #[test]
 fn an_idle_watcher_can_always_resume_from_its_last_progress() {
-    let mut world = World::new(Settings {
+    let mut world = WatchedStore::new(Settings {
         history_revisions_max: 100,
         ..Settings::default()
     });
@@ -566,12 +568,12 @@ fn an_idle_watcher_can_always_resume_from_its_last_progress() {
     let mut sent = 0;
     for _ in 0..2000 {
         world.put("loud", 1);
-        world.now_ms += bounds().progress_every_ms / 100;
+        world.now_ms += default_limits().progress_every_ms / 100;
         for (_, notification) in world.poll() {
             let Ok(WatchReply::Progress { revision }) = notification.body else {
                 panic!("{notification:?}");
             };
-            world.watchers.taken(1, notification.bytes);
+            world.watchers.on_message_sent(1, notification.bytes);
             progress = revision;
             sent += 1;
         }
@@ -587,7 +589,7 @@ fn an_idle_watcher_can_always_resume_from_its_last_progress() {
 /// The other watch fills the window of the connection again and again.
 #[test]
 fn progress_does_not_wait_for_a_busy_watch_of_the_same_connection() {
-    let mut world = World::new(Settings::default());
+    let mut world = WatchedStore::new(Settings::default());
     for _ in 0..100 {
         world.put("busy", 100_000);
     }
@@ -600,7 +602,7 @@ fn progress_does_not_wait_for_a_busy_watch_of_the_same_connection() {
         world.begin((1, request_id), watch);
     }
     world.poll();
-    world.now_ms += bounds().progress_every_ms;
+    world.now_ms += default_limits().progress_every_ms;
     let sent = world.poll();
     assert_eq!(sent.len(), 1);
     let revision = world.store.revision();
@@ -609,8 +611,8 @@ fn progress_does_not_wait_for_a_busy_watch_of_the_same_connection() {
 
 /// Otherwise, the copies could fill the memory of the node.
 #[test]
-fn a_revision_with_many_events_for_many_watchers_is_read_one_after_the_other() {
-    let mut world = World::new(Settings::default());
+fn large_revision_for_many_watchers_is_delivered_over_several_rounds() {
+    let mut world = WatchedStore::new(Settings::default());
     for number in 0..1000 {
         world.put(&format!("k{number:03}"), 1);
     }
@@ -622,13 +624,13 @@ fn a_revision_with_many_events_for_many_watchers_is_read_one_after_the_other() {
         keys: prefix("k"),
         want_previous: false,
     };
-    world.run(Operation::Delete(delete, vec![]));
+    world.execute(Operation::Delete(delete, vec![]));
     let (first, more) = world.watchers.poll(&world.store, &Archive::default(), 0);
     assert!(more && first.len() < 50, "{}", first.len());
     let sent = world.poll();
     for id in 1..=200 {
         let first = first.iter().filter(|((other, _), _)| *other == id).count();
-        assert_eq!(first + revisions(&sent, id).len(), 1);
+        assert_eq!(first + received_revisions(&sent, id).len(), 1);
     }
     // They are synced again.
     world.put("k", 1);
@@ -644,7 +646,7 @@ fn every_watcher_receives_every_change_once() {
     for seed in xtask_testing::seeds(1..7) {
         let mut random = Rng::with_seed(seed);
         let revisions_kept = 5 + random.u64(0..60);
-        let mut world = World::new(Settings {
+        let mut world = WatchedStore::new(Settings {
             history_revisions_max: revisions_kept,
             ..Settings::default()
         });
@@ -675,7 +677,7 @@ fn every_watcher_receives_every_change_once() {
                 _ => {
                     for (&id, (.., in_flight)) in &mut watchers {
                         if let Some(bytes) = in_flight.pop() {
-                            world.watchers.taken(id, bytes);
+                            world.watchers.on_message_sent(id, bytes);
                         }
                     }
                 }
@@ -691,7 +693,7 @@ fn every_watcher_receives_every_change_once() {
                     Err(RequestError::App(KvError::Revision(RevisionError::Compacted {
                         oldest,
                     }))) => {
-                        let expected = expected(&truth, watched, *from);
+                        let expected = expected_revisions(&truth, watched, *from);
                         let next = expected.get(seen.len());
                         // Its next change must be compacted.
                         assert!(
@@ -704,23 +706,32 @@ fn every_watcher_receives_every_change_once() {
                 }
             }
             for (id, (watched, from, seen, in_flight)) in &watchers {
-                let expected = expected(&truth, watched, *from);
+                let expected = expected_revisions(&truth, watched, *from);
                 assert!(
                     expected.starts_with(seen),
                     "seed {seed}, watcher {id}: {seen:?} of {expected:?}"
                 );
                 let waits: u64 = in_flight.iter().sum();
                 assert!(
-                    *seen == expected || waits > bounds().window_bytes,
+                    *seen == expected || waits > default_limits().window_bytes,
                     "seed {seed}, watcher {id} did not receive everything: {seen:?} of {expected:?}"
                 );
-                assert!(waits <= bounds().window_bytes + 2 * bounds().chunk_bytes + 300_000);
+                assert!(
+                    waits
+                        <= default_limits().window_bytes
+                            + 2 * default_limits().chunk_bytes
+                            + 300_000
+                );
             }
         }
     }
 }
 
-fn expected(truth: &[(Revision, String)], range: &KeyRange, from: Revision) -> Vec<Revision> {
+fn expected_revisions(
+    truth: &[(Revision, String)],
+    range: &KeyRange,
+    from: Revision,
+) -> Vec<Revision> {
     let concerned = truth
         .iter()
         .filter(|(revision, name)| *revision >= from && range.contains(name.as_bytes()));

@@ -81,14 +81,12 @@ impl Model for Book {
 
     fn step(&self, balance: &i64, amount: &i64, output: Option<&Option<i64>>) -> Option<i64> {
         let sum = balance + amount;
-        let (next, answer) = if sum < 0 {
+        let (next, reply) = if sum < 0 {
             (*balance, None)
         } else {
             (sum, Some(sum))
         };
-        output
-            .is_none_or(|output| *output == answer)
-            .then_some(next)
+        output.is_none_or(|output| *output == reply).then_some(next)
     }
 }
 

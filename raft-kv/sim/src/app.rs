@@ -11,7 +11,7 @@ use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_replica::{Backend, NotApplied, ReadRequest, Replica, WriteFailure};
-use raft_node_runtime::Inspection;
+use raft_node_runtime::StatusInputs;
 
 use crate::clock::Clock;
 use crate::coverage::Marks;
@@ -62,26 +62,44 @@ pub(crate) trait App: Sized {
     fn state_hash(backend: &Self::Backend) -> u64;
 
     /// Wakes a client at the time that it requested. Each client is woken once at the start.
-    fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>);
+    fn wake_client(&mut self, client: usize, sim: &mut SimContext<'_, Self>);
 
     /// The connection of a client to a node is open.
-    fn connected(
+    fn on_connected(
         &mut self,
         client: usize,
         link: LinkId,
         cluster: [u8; 16],
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     );
 
     /// The connection of a client was closed, or could not be opened.
-    fn disconnected(&mut self, client: usize, link: LinkId, reason: &str, sim: &mut Sim<'_, Self>);
+    fn on_disconnected(
+        &mut self,
+        client: usize,
+        link: LinkId,
+        reason: &str,
+        sim: &mut SimContext<'_, Self>,
+    );
 
     /// A client has received a response.
-    fn answered(&mut self, client: usize, link: LinkId, frame: Frame, sim: &mut Sim<'_, Self>);
+    fn on_response(
+        &mut self,
+        client: usize,
+        link: LinkId,
+        frame: Frame,
+        sim: &mut SimContext<'_, Self>,
+    );
 
     /// A node has applied an entry. `leader` is the leader of its term. Each entry is reported at
     /// least once.
-    fn applied(&mut self, now: Time, at: LogId, command: Option<&Bytes>, leader: Option<usize>) {
+    fn on_entry_applied(
+        &mut self,
+        now: Time,
+        at: LogId,
+        command: Option<&Bytes>,
+        leader: Option<usize>,
+    ) {
         let _ = (now, at, command, leader);
     }
 
@@ -91,7 +109,12 @@ pub(crate) trait App: Sized {
     }
 
     /// A node has accepted the connection of a client.
-    fn accepted(&mut self, replica: &AppReplica<Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
+    fn on_client_accepted(
+        &mut self,
+        replica: &AppReplica<Self>,
+        link: LinkId,
+        sim: &mut SimContext<'_, Self>,
+    ) {
         let _ = (replica, link, sim);
     }
 
@@ -100,7 +123,7 @@ pub(crate) trait App: Sized {
         &mut self,
         replica: &AppReplica<Self>,
         members: MemberAddresses,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         let _ = (replica, members, sim);
     }
@@ -123,17 +146,17 @@ pub(crate) trait App: Sized {
     }
 
     /// Runs a background job that is due. See [`Effect::StartJob`].
-    fn run_job(&mut self, host: usize, sim: &mut Sim<'_, Self>) {
+    fn run_job(&mut self, host: usize, sim: &mut SimContext<'_, Self>) {
         let _ = (host, sim);
     }
 
     /// A node has finished a round.
-    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut SimContext<'_, Self>) {
         let _ = (replica, sim);
     }
 
     /// A node that was told to stop has finished its last round.
-    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut SimContext<'_, Self>) {
         let _ = (replica, sim);
     }
 
@@ -148,34 +171,34 @@ pub(crate) trait App: Sized {
     }
 
     /// A node has the result of a write.
-    fn written(
+    fn on_write_result(
         &mut self,
         replica: &AppReplica<Self>,
         waiter: Self::Write,
         result: Result<(LogId, Output<Self>), WriteFailure>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     );
 
     /// A node can serve a read now, or the read has failed.
-    fn read(
+    fn on_read_result(
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Self::Read,
         result: Result<(), NotApplied>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     );
 
     /// A node reports its status.
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Self::Backend, Self::Write, Self::Read>,
+        inspection: &StatusInputs<'_, Self::Backend, Self::Write, Self::Read>,
         waiter: Self::Status,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     );
 
     /// Pauses or resumes the clients. Paused clients start no operations, and only finish the open
     /// ones.
-    fn set_resting(&mut self, rest: bool);
+    fn set_clients_paused(&mut self, is_paused: bool);
 
     /// Returns whether clients send commands that need the newer cluster version.
     fn sends_newer_commands(&self) -> bool {
@@ -187,13 +210,13 @@ pub(crate) trait App: Sized {
     fn stop_newer_commands(&mut self) {}
 
     /// Returns the number of acknowledged operations.
-    fn acknowledged(&self) -> u64;
+    fn acknowledged_count(&self) -> u64;
 
     /// Returns the number of operations that overlapped with another one on the same key.
-    fn concurrent(&self) -> u64;
+    fn concurrent_count(&self) -> u64;
 
     /// Returns the number of open operations.
-    fn open(&self) -> usize;
+    fn open_operation_count(&self) -> usize;
 
     /// Returns the sum of the revisions that all watches have reached.
     fn watched_revisions(&self) -> u64 {
@@ -201,7 +224,7 @@ pub(crate) trait App: Sized {
     }
 
     /// The cluster has recovered with these nodes. The others never come back.
-    fn recovered(&mut self, hosts: &[usize]) {
+    fn on_cluster_recovered(&mut self, hosts: &[usize]) {
         let _ = hosts;
     }
 
@@ -240,11 +263,11 @@ pub(crate) fn concurrent(spans: impl Iterator<Item = (u64, u64)>) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HistoryResult {
     /// The history passes all checks.
-    Good,
+    Passed,
     /// The check gave up.
     Inconclusive(String),
     /// The history violates an invariant, such as linearizability.
-    Bad(Violation),
+    Violated(Violation),
 }
 
 /// A request of a client, as a node understands it.
@@ -315,14 +338,14 @@ pub(crate) enum LocalRequest<A: App> {
 
 /// The context of an application's callbacks: the time, random numbers, and the list of effects
 /// that the simulator carries out afterwards.
-pub(crate) struct Sim<'a, A: App> {
+pub(crate) struct SimContext<'a, A: App> {
     pub(crate) now: Time,
     pub(crate) rng: &'a mut Rng,
     pub(crate) last_link: &'a mut u64,
     pub(crate) effects: &'a mut Vec<Effect<A>>,
 }
 
-impl<A: App> Sim<'_, A> {
+impl<A: App> SimContext<'_, A> {
     pub(crate) fn emit(&mut self, effect: Effect<A>) {
         self.effects.push(effect);
     }
@@ -333,7 +356,7 @@ impl<A: App> Sim<'_, A> {
     }
 
     /// Returns the id for a new connection.
-    pub(crate) fn fresh_link(&mut self) -> LinkId {
+    pub(crate) fn new_link_id(&mut self) -> LinkId {
         *self.last_link += 1;
         LinkId(*self.last_link)
     }

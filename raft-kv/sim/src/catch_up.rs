@@ -10,7 +10,7 @@ use crate::node::host::COMMAND_BYTES_MAX;
 use crate::run::POLL_INTERVAL;
 use crate::world::{Checked, World};
 
-const NAME: &str = "L3 all nodes catch up";
+const ALL_NODES_CATCH_UP: &str = "L3 all nodes catch up";
 
 impl<A: App> World<A> {
     /// Checks L3. Runs until these nodes have caught up.
@@ -27,7 +27,7 @@ impl<A: App> World<A> {
         while !self.have_caught_up(hosts) {
             let allowed = wait_timeout + self.time_for_reported_blocks(hosts);
             if self.now() >= begun + allowed {
-                return Err(self.timed_out(NAME, allowed));
+                return Err(self.timed_out(ALL_NODES_CATCH_UP, allowed));
             }
             self.run_until(self.now() + POLL_INTERVAL)?;
         }
@@ -124,7 +124,7 @@ mod tests {
 
     /// A cluster in which a follower has stored the first blocks of a snapshot. Each takes a
     /// round trip.
-    fn during_a_slow_transfer() -> World<Kv> {
+    fn cluster_in_slow_snapshot_transfer() -> World<Kv> {
         let mut setup = Setup {
             nodes: HOSTS.len(),
             faults: Faults::NONE,
@@ -141,12 +141,12 @@ mod tests {
         let mut world = World::new(setup.clone(), Kv::new(&setup), false);
         world.wait_for_acknowledged(MINUTE, 10).unwrap();
 
-        world.hosts[FOLLOWER].abandoned = true;
+        world.hosts[FOLLOWER].is_abandoned = true;
         world.kill_process(FOLLOWER, "stopped");
         world.wait_for_acknowledged(MINUTE * 5, 1000).unwrap();
         world.stop_clients().unwrap();
 
-        world.hosts[FOLLOWER].abandoned = false;
+        world.hosts[FOLLOWER].is_abandoned = false;
         world.start(FOLLOWER).unwrap();
         let has_begun = |world: &World<Kv>| !world.time_for_reported_blocks(&HOSTS).is_zero();
         world
@@ -156,8 +156,8 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_transfer_may_end_after_the_timeout() {
-        let mut world = during_a_slow_transfer();
+    fn slow_snapshot_transfer_extends_the_catch_up_deadline() {
+        let mut world = cluster_in_slow_snapshot_transfer();
         let begun = world.now();
 
         world.wait_for_catch_up(TIMEOUT, &HOSTS).unwrap();
@@ -167,14 +167,14 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_that_hangs_is_a_violation() {
-        let mut world = during_a_slow_transfer();
+    fn stalled_snapshot_transfer_fails_the_catch_up_check() {
+        let mut world = cluster_in_slow_snapshot_transfer();
         let begun = world.now();
         world.hosts[FOLLOWER].stalled_until = begun + MINUTE;
 
         let result = world.wait_for_catch_up(TIMEOUT, &HOSTS);
 
-        assert_eq!(result.unwrap_err().invariant, NAME);
+        assert_eq!(result.unwrap_err().invariant, ALL_NODES_CATCH_UP);
         let waited = world.now().saturating_sub(begun);
         assert!(waited < TIMEOUT * 2, "the check waited for {waited:?}");
     }

@@ -11,7 +11,7 @@ pub type Time = Duration;
 #[derive(Debug)]
 pub(crate) struct EventQueue<E> {
     now: Time,
-    scheduled: u64,
+    scheduled_count: u64,
     heap: BinaryHeap<Reverse<ScheduledEvent<E>>>,
 }
 
@@ -52,7 +52,7 @@ impl<E> EventQueue<E> {
     pub(crate) fn new() -> Self {
         Self {
             now: Time::ZERO,
-            scheduled: 0,
+            scheduled_count: 0,
             heap: BinaryHeap::new(),
         }
     }
@@ -64,8 +64,8 @@ impl<E> EventQueue<E> {
     /// Schedules an event. If `at` is in the past, the event happens now.
     pub(crate) fn schedule(&mut self, at: Time, event: E) {
         // Events at the same time happen in this order, so that a run can be repeated.
-        let number = self.scheduled;
-        self.scheduled += 1;
+        let number = self.scheduled_count;
+        self.scheduled_count += 1;
 
         let at = at.max(self.now);
         self.heap
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_as_they_were_planned() {
+    fn events_are_ordered_by_time_then_by_scheduling_order() {
         let at = Duration::from_secs;
         let mut events = EventQueue::new();
         for (time, event) in [(3, "d"), (1, "a"), (2, "b"), (2, "c"), (9, "late")] {

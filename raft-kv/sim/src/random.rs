@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 /// Seeds that differ by a multiple of this have the same setup and faults, but other requests and
 /// delays. They are the best candidates to show a rare failure again after the code has changed.
-const VARIANT: u64 = 1_000_000_000;
+const SEED_VARIANT_STEP: u64 = 1_000_000_000;
 
 /// What random numbers are used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,9 +34,9 @@ pub(crate) enum Purpose {
 
 /// Returns a stream. `part` distinguishes streams with the same purpose.
 #[must_use]
-pub(crate) fn stream(seed: u64, purpose: Purpose, part: u64) -> Rng {
+pub(crate) fn rng_stream(seed: u64, purpose: Purpose, part: u64) -> Rng {
     let seed = match purpose {
-        Purpose::Setup | Purpose::Faults | Purpose::Fault => seed % VARIANT,
+        Purpose::Setup | Purpose::Faults | Purpose::Fault => seed % SEED_VARIANT_STEP,
         _ => seed,
     };
 
@@ -46,20 +46,20 @@ pub(crate) fn stream(seed: u64, purpose: Purpose, part: u64) -> Rng {
 }
 
 /// Returns true with this probability, in millionths.
-pub(crate) fn happens(rng: &mut Rng, millionths: u32) -> bool {
+pub(crate) fn with_probability(rng: &mut Rng, millionths: u32) -> bool {
     rng.u32(0..1_000_000) < millionths
 }
 
 /// Returns a random duration between `least` and `most`, in whole microseconds.
-pub(crate) fn between(rng: &mut Rng, least: Duration, most: Duration) -> Duration {
+pub(crate) fn random_duration(rng: &mut Rng, least: Duration, most: Duration) -> Duration {
     let (least, most) = (micros(least), micros(most).max(micros(least)));
     Duration::from_micros(rng.u64(least..=most))
 }
 
 /// Returns a random delay with this mean. It is uniformly distributed from 0 to twice the mean, so
 /// there are no very long delays.
-pub(crate) fn until_next(rng: &mut Rng, mean: Duration) -> Duration {
-    between(rng, Duration::from_micros(1), mean * 2)
+pub(crate) fn random_delay(rng: &mut Rng, mean: Duration) -> Duration {
+    random_duration(rng, Duration::from_micros(1), mean * 2)
 }
 
 fn micros(time: Duration) -> u64 {

@@ -12,7 +12,7 @@ use raft_node_replica::Backend;
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
 use crate::event_queue::Time;
-use crate::faults::damage::Data;
+use crate::faults::corruption::DataState;
 use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
@@ -26,9 +26,9 @@ use crate::world::{Checked, World};
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The minimum number of acknowledged operations. A run with fewer proves too little.
-const ENOUGH: u64 = 200;
+const ACKNOWLEDGED_MIN: u64 = 200;
 /// The longest time that a client operation may take, even if it cannot succeed.
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
+const OPERATION_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The longest time that a watcher may make no progress. After that, it is stuck or up to date.
 const WATCHER_PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -68,7 +68,7 @@ impl Report {
     /// were acknowledged.
     #[must_use]
     pub fn is_vacuous(&self) -> bool {
-        self.ended < Duration::from_secs(60) || self.acknowledged < ENOUGH
+        self.ended < Duration::from_secs(60) || self.acknowledged < ACKNOWLEDGED_MIN
     }
 }
 
@@ -80,12 +80,12 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
 
     let mut inconclusive = None;
     let violation = match outcome {
-        Ok(Ok(HistoryResult::Good)) => None,
+        Ok(Ok(HistoryResult::Passed)) => None,
         Ok(Ok(HistoryResult::Inconclusive(what))) => {
             inconclusive = Some(what);
             None
         }
-        Ok(Ok(HistoryResult::Bad(violation)) | Err(violation)) => Some(violation),
+        Ok(Ok(HistoryResult::Violated(violation)) | Err(violation)) => Some(violation),
         Err(panic) => Some(Violation {
             invariant: "nothing panics",
             what: panic_message(panic.as_ref()),
@@ -99,10 +99,10 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
         hash: world.trace.hash(),
         steps: world.trace.steps(),
         ended: world.now(),
-        acknowledged: world.app.acknowledged(),
-        concurrent: world.app.concurrent(),
+        acknowledged: world.app.acknowledged_count(),
+        concurrent: world.app.concurrent_count(),
         committed: world.checks.committed(),
-        elections: world.checks.elections(),
+        elections: world.checks.election_count(),
         marks: world.marks.clone(),
         occurrences: std::mem::take(&mut world.occurrences),
         records: world.trace.take(),
@@ -111,30 +111,30 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
 
 thread_local! {
     /// The location of the last panic in this thread.
-    static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
+    static PANIC_LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Stops panics from printing. A run reports its panic with the location. Only for binaries that do
 /// nothing but simulate.
 pub fn keep_panics_quiet() {
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string);
-        LOCATION.with(|kept| *kept.borrow_mut() = place.unwrap_or_default());
+        let location = panic.location().map(ToString::to_string);
+        PANIC_LOCATION.with(|kept| *kept.borrow_mut() = location.unwrap_or_default());
     }));
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let place = LOCATION.with(RefCell::take);
+    let location = PANIC_LOCATION.with(RefCell::take);
     let what = panic
         .downcast_ref::<&str>()
         .map(ToString::to_string)
         .or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".into());
 
-    if place.is_empty() {
+    if location.is_empty() {
         what
     } else {
-        format!("{what} ({place})")
+        format!("{what} ({location})")
     }
 }
 
@@ -143,9 +143,9 @@ impl<A: App> World<A> {
     fn run_to_end(&mut self) -> Checked<HistoryResult> {
         let horizon = self.setup.horizon;
         self.run_until(horizon)?;
-        let good = self.recover()?;
+        let intact_hosts = self.recover()?;
 
-        let hosts = self.hosts.iter().filter(|host| !host.damaged);
+        let hosts = self.hosts.iter().filter(|host| !host.was_corrupted);
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
             let store = replica.backend().key_value_store()?.clone();
@@ -156,17 +156,17 @@ impl<A: App> World<A> {
 
         // These checks come last, because corruption may stop the cluster for good. I4 to I6 still
         // show a lost entry.
-        if let HistoryResult::Good = result {
+        if let HistoryResult::Passed = result {
             self.check_divergence()?;
-            self.damage_one_database(&good)?;
-            self.damage_everywhere(&good)?;
+            self.corrupt_one_database(&intact_hosts)?;
+            self.corrupt_all_nodes(&intact_hosts)?;
         }
         Ok(result)
     }
 
     /// Checks that the nodes get the whole history since the last compaction. If faults may have
     /// destroyed a part of it, they must at least end their search for it.
-    fn wait_for_history(&mut self, good: &[usize]) -> Checked {
+    fn wait_for_history(&mut self, intact_hosts: &[usize]) -> Checked {
         let may_be_lost = self.setup.may_lose_history();
         let is_settled = |process: &Process<A>| {
             let keeper = process.replica.backend().history_keeper();
@@ -179,9 +179,9 @@ impl<A: App> World<A> {
                 let archive = keeper.archive();
                 if may_be_lost {
                     // A removed node has no leader, and asks nobody.
-                    !archive.is_fetching(memory) || !process.replica.view().hears_leader
+                    !archive.is_fetching(memory) || !process.replica.view().has_live_leader
                 } else {
-                    archive.oldest(memory) == memory.compacted()
+                    archive.oldest_revision(memory) == memory.compacted_revision()
                 }
             })
         };
@@ -189,7 +189,7 @@ impl<A: App> World<A> {
         // A node that has asked in vain during the faults pauses for a long time.
         let invariant = "L8 every node has the history since the last compaction";
         self.wait_for(Duration::from_secs(240), invariant, |world| {
-            let processes = good.iter().map(|&host| &world.hosts[host].process);
+            let processes = intact_hosts.iter().map(|&host| &world.hosts[host].process);
             processes.flatten().all(is_settled)
         })
     }
@@ -210,13 +210,13 @@ impl<A: App> World<A> {
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up. Returns the nodes that still have their data.
     fn recover(&mut self) -> Checked<Vec<usize>> {
-        let (good, core) = self.end_faults()?;
+        let (intact_hosts, running_hosts) = self.end_faults()?;
         let timeout = self.setup.tuning.election_timeout;
 
         self.wait_for(
             timeout * 20 + Duration::from_secs(5),
             "L1 a leader is elected",
-            |world| world.leader(&core).is_some(),
+            |world| world.leader(&running_hosts).is_some(),
         )?;
 
         // An earlier leader may still lose its leadership, because of messages that were lost
@@ -224,44 +224,45 @@ impl<A: App> World<A> {
         let settled = self.now() + timeout * 4;
         self.run_until(settled)?;
         self.wait_for(timeout * 20, "L1 a leader is elected", |world| {
-            world.leader(&core).is_some()
+            world.leader(&running_hosts).is_some()
         })?;
 
-        let elections = self.checks.elections();
-        let acknowledged = self.app.acknowledged();
+        let elections = self.checks.election_count();
+        let acknowledged = self.app.acknowledged_count();
         // While a member is missing, an upgrade cannot complete. Commands that need it fail at
         // their time limit, and delay the others of their clients.
-        let upgrade_waits = self.setup.faults.has(Fault::Upgrade) && self.is_member_missing(&core);
+        let upgrade_waits =
+            self.setup.faults.has(Fault::Upgrade) && self.is_member_missing(&running_hosts);
         let wait_timeout = if upgrade_waits {
-            timeout * 20 + ENDS_WITHIN
+            timeout * 20 + OPERATION_DURATION_MAX
         } else {
             timeout * 20
         };
-        let wait_timeout = wait_timeout + self.time_for_backlog(&core);
+        let wait_timeout = wait_timeout + self.time_for_backlog(&running_hosts);
         self.wait_for_acknowledged(wait_timeout, acknowledged + 10)?;
 
         // If the faults left time for few operations, wait until there are enough to check.
-        self.wait_for_acknowledged(Duration::from_secs(120), ENOUGH)?;
+        self.wait_for_acknowledged(Duration::from_secs(120), ACKNOWLEDGED_MIN)?;
 
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
-        let wait_timeout = timeout * 20 + self.time_for_backlog(&core);
-        self.wait_for_catch_up(wait_timeout, &core)?;
+        let wait_timeout = timeout * 20 + self.time_for_backlog(&running_hosts);
+        self.wait_for_catch_up(wait_timeout, &running_hosts)?;
 
         // The last membership change may complete only now, and change the leader.
         let elections = if self.setup.changes_members() {
-            self.checks.elections()
+            self.checks.election_count()
         } else {
             elections
         };
 
         let start = self.now();
         self.run_until(start + timeout * 30)?;
-        let since = self.checks.elections() - elections;
+        let since = self.checks.election_count() - elections;
         // A return to a preferred voter is an election on purpose, also if it began just before
         // this wait. L13 checks that these end.
         let is_return = |election: usize| {
-            let mut returns = self.replacements.returns.iter();
+            let mut returns = self.replacements.leadership_returns.iter();
             returns.any(|&(at, before)| before == election && at + timeout >= start)
         };
         if !(elections..elections + since).all(is_return) {
@@ -272,39 +273,44 @@ impl<A: App> World<A> {
         }
 
         // The nodes that were left out come back.
-        for &host in good.iter().filter(|host| !core.contains(host)) {
-            self.hosts[host].abandoned = false;
+        for &host in intact_hosts
+            .iter()
+            .filter(|host| !running_hosts.contains(host))
+        {
+            self.hosts[host].is_abandoned = false;
             self.start(host)?;
         }
 
         // A snapshot may take several seconds, because some seeds send it in very small chunks.
         self.wait_for(timeout * 60, "L4 nodes that come back catch up", |world| {
-            world.have_caught_up(&good)
+            world.have_caught_up(&intact_hosts)
         })?;
 
         self.wait_for(timeout * 20, "L5 pending promotions finish", |world| {
-            world.have_promoted_all(&good)
+            world.have_promoted_all(&intact_hosts)
         })?;
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
-            world.is_version_raised(&good)
+            world.is_version_upgraded(&intact_hosts)
         })?;
 
-        self.wait_for_databases(&good)?;
-        self.check_dead_voters(&good)?;
+        self.wait_for_databases(&intact_hosts)?;
+        self.check_dead_voters(&intact_hosts)?;
         self.check_slow_nodes()?;
-        self.check_orchestration(&good)?;
-        self.wait_for_history(&good)?;
+        self.check_orchestration(&intact_hosts)?;
+        self.wait_for_history(&intact_hosts)?;
         self.wait_for_watchers()?;
-        self.app.recovered(&good);
+        self.app.on_cluster_recovered(&intact_hosts);
 
-        Ok(good)
+        Ok(intact_hosts)
     }
 
     /// Checks L2. Runs until `goal` operations have succeeded since the start of the run.
     pub(crate) fn wait_for_acknowledged(&mut self, wait_timeout: Duration, goal: u64) -> Checked {
         const NAME: &str = "L2 requests succeed";
-        let operations = goal.saturating_sub(self.app.acknowledged());
-        match self.wait_for(wait_timeout, NAME, |world| world.app.acknowledged() >= goal) {
+        let operations = goal.saturating_sub(self.app.acknowledged_count());
+        match self.wait_for(wait_timeout, NAME, |world| {
+            world.app.acknowledged_count() >= goal
+        }) {
             Err(violation) if violation.invariant == NAME && self.is_upgrade_blocked() => {}
             result => return result,
         }
@@ -315,16 +321,20 @@ impl<A: App> World<A> {
         self.app.stop_newer_commands();
         self.resume_clients();
 
-        let goal = self.app.acknowledged() + operations;
-        self.wait_for(wait_timeout, NAME, |world| world.app.acknowledged() >= goal)
+        let goal = self.app.acknowledged_count() + operations;
+        self.wait_for(wait_timeout, NAME, |world| {
+            world.app.acknowledged_count() >= goal
+        })
     }
 
     /// Lets the clients finish their operations, and begin no new ones.
     pub(crate) fn stop_clients(&mut self) -> Checked {
-        self.app.set_resting(true);
-        self.wait_for(ENDS_WITHIN, "I19 every operation ends", |world| {
-            world.app.open() == 0
-        })
+        self.app.set_clients_paused(true);
+        self.wait_for(
+            OPERATION_DURATION_MAX,
+            "I19 every operation ends",
+            |world| world.app.open_operation_count() == 0,
+        )
     }
 
     /// Ends all faults. Returns the nodes that still have their data, and the nodes among them that
@@ -335,51 +345,53 @@ impl<A: App> World<A> {
 
         let changes = self.setup.changes_members();
         // Without membership changes, the spare nodes never join.
-        let belong = if changes {
+        let cluster_size = if changes {
             self.hosts.len()
         } else {
             self.setup.nodes
         };
 
-        for host in 0..belong {
+        for host in 0..cluster_size {
             // Only a start shows whether a corrupt node can repair itself.
-            if let Data::Damaged { .. } = self.hosts[host].data {
+            if let DataState::Corrupt { .. } = self.hosts[host].data_state {
                 self.kill_process(host, "killed");
                 self.start(host)?;
             }
         }
 
-        let good: Vec<usize> = (0..belong)
-            .filter(|&host| !self.hosts[host].wiped && self.hosts[host].data != Data::Refused)
+        let intact_hosts: Vec<usize> = (0..cluster_size)
+            .filter(|&host| {
+                !self.hosts[host].wiped && self.hosts[host].data_state != DataState::StartRejected
+            })
             .collect();
 
-        let majority = belong / 2 + 1;
+        let majority = cluster_size / 2 + 1;
         let rng = &mut self.rngs.nodes;
         // While the membership may change, it is unknown which nodes are a majority. A node that
         // has forgotten something needs survey responses from all voters.
-        let with_all = rng.bool() || changes || self.rollbacks.forgetful_host().is_some();
-        let mut core = good.clone();
+        let with_all = rng.bool() || changes || self.rollbacks.rolled_back_host().is_some();
+        let mut running_hosts = intact_hosts.clone();
         // A node that has lost the end of its log votes only after the next election.
-        core.retain(|&host| with_all || self.hosts[host].data == Data::Whole);
-        while !with_all && core.len() > majority {
-            let out = rng.usize(0..core.len());
-            core.remove(out);
+        running_hosts.retain(|&host| with_all || self.hosts[host].data_state == DataState::Intact);
+        while !with_all && running_hosts.len() > majority {
+            let out = rng.usize(0..running_hosts.len());
+            running_hosts.remove(out);
         }
 
-        for host in (0..belong).filter(|host| !core.contains(host)) {
-            self.hosts[host].on = false;
+        for host in (0..cluster_size).filter(|host| !running_hosts.contains(host)) {
+            self.hosts[host].has_power = false;
             self.kill_process(host, "stopped for good");
-            self.hosts[host].abandoned = true;
+            self.hosts[host].is_abandoned = true;
             self.power_cycle(host);
         }
 
-        for &host in &core {
+        for &host in &running_hosts {
             self.start(host)?;
         }
 
         // Nothing waits for the stopped nodes.
         self.release_packets();
-        Ok((good, core))
+        Ok((intact_hosts, running_hosts))
     }
 
     /// Runs until the condition holds, or reports a violation after `wait_timeout`.
@@ -387,10 +399,10 @@ impl<A: App> World<A> {
         &mut self,
         wait_timeout: Duration,
         invariant: &'static str,
-        is_so: impl Fn(&Self) -> bool,
+        condition: impl Fn(&Self) -> bool,
     ) -> Checked {
         let end = self.now() + wait_timeout;
-        while !is_so(self) {
+        while !condition(self) {
             if self.now() >= end {
                 return Err(self.timed_out(invariant, wait_timeout));
             }
@@ -406,13 +418,13 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(crate) fn leader(&self, core: &[usize]) -> Option<usize> {
+    pub(crate) fn leader(&self, running_hosts: &[usize]) -> Option<usize> {
         let leads = |host: &&usize| {
             let process = self.hosts[**host].process.as_ref();
             // A hanging disk can delay the end of a node that was told to stop.
-            process.is_some_and(|process| process.leads() && process.told_to_stop.is_none())
+            process.is_some_and(|process| process.leads() && process.stop_requested_at.is_none())
         };
-        core.iter().find(leads).copied()
+        running_hosts.iter().find(leads).copied()
     }
 
     /// Returns the machine of each member, or `None` if it is not intact or not among `hosts`. The
@@ -457,13 +469,13 @@ impl<A: App> World<A> {
     fn describe_nodes(&self) -> String {
         let nodes = (0..self.hosts.len()).map(|host| {
             let machine = &self.hosts[host];
-            let state = match (&machine.process, machine.abandoned) {
+            let state = match (&machine.process, machine.is_abandoned) {
                 (Some(process), _) => {
                     let view = process.replica.view();
                     let replica = &process.replica;
                     let problem = replica.backend().report().problems.into_iter().next();
-                    let lacks = match (replica.not_found(), problem) {
-                        (Some(missing), _) => format!(" ({})", missing.what),
+                    let lacks = match (replica.missing_repair_data(), problem) {
+                        (Some(missing), _) => format!(" ({})", missing.description),
                         (None, Some(problem)) => format!(" ({problem})"),
                         (None, None) => String::new(),
                     };
@@ -478,8 +490,8 @@ impl<A: App> World<A> {
             format!("node {} {state}", host + 1)
         });
 
-        let open = self.app.open();
-        let links = self.net.of(Endpoint::Host(0)).len();
+        let open = self.app.open_operation_count();
+        let links = self.net.connections_of(Endpoint::Host(0)).len();
         let nodes: Vec<_> = nodes.collect();
 
         // A deposed leader may not know it yet. If several nodes lead, this shows only the first.

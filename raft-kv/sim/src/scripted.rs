@@ -19,7 +19,7 @@ use raft_log::{Log, Reader, WriteError};
 use raft_log_sim::SimDisk;
 use raft_node_disk::{BackendFiles, Directory, Worker};
 use raft_node_replica::{
-    Action, DiskEvent, Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start,
+    Action, ClusterOrigin, DiskEvent, Exit, Replica, ReplicaConfig, ReplicaError, StartParams,
 };
 
 use crate::node::disk::commit;
@@ -32,7 +32,7 @@ pub struct ScriptedNode<D: BackendFiles<SimDisk>, W = (), R = ()> {
     /// The time since the start. The replica learns it in [`Self::advance`].
     pub now: Duration,
     /// How long the node takes to apply an entry.
-    pub pace: Duration,
+    pub apply_time_per_entry: Duration,
     /// The writes of a node without a disk, except those with a snapshot.
     pub writes: Vec<OwnedBatch>,
     /// While this is set, writes to the log wait.
@@ -50,7 +50,7 @@ struct Files<D: BackendFiles<SimDisk>> {
 
 /// Why a node cannot continue.
 #[derive(Debug, thiserror::Error)]
-pub enum Stop {
+pub enum StopReason {
     /// The log cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -66,22 +66,22 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
     /// Starts a node from an open data directory, whose state is loaded. Its jobs go to the test.
     pub fn start(
         directory: Directory<D, SimDisk>,
-        origin: Origin,
+        origin: ClusterOrigin,
         config: ReplicaConfig,
         backend: D::Backend,
     ) -> Result<Self, ReplicaError> {
-        let start = Start {
+        let start = StartParams {
             member: directory.member,
             boot: directory.boot,
             origin,
-            disk: directory.disk,
+            disk: directory.raft_state,
         };
         let replica = Replica::start(config, start, backend)?;
 
         let files = Files {
             log: directory.log,
             reader: directory.reader,
-            data: directory.data,
+            data: directory.backend_files,
         };
         Ok(Self {
             files: Some(files),
@@ -95,7 +95,7 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         Self {
             replica,
             now: Duration::ZERO,
-            pace: Duration::ZERO,
+            apply_time_per_entry: Duration::ZERO,
             writes: Vec::new(),
             is_disk_paused: false,
             waiting_jobs: Vec::new(),
@@ -126,13 +126,13 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
     pub fn settle(
         &mut self,
         mut script: impl FnMut(&mut Replica<D::Backend, W, R>, Action<D::Backend, W, R>),
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         for job in std::mem::take(&mut self.waiting_jobs) {
             self.persist(job)?;
         }
 
         let clock = Cell::new(self.now);
-        while let Some(action) = next_action(&mut self.replica, &clock, self.pace) {
+        while let Some(action) = next_action(&mut self.replica, &clock, self.apply_time_per_entry) {
             if let Some(action) = self.carry_out(action)? {
                 script(&mut self.replica, action);
             }
@@ -144,11 +144,11 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
     fn carry_out(
         &mut self,
         action: Action<D::Backend, W, R>,
-    ) -> Result<Option<Action<D::Backend, W, R>>, Stop> {
+    ) -> Result<Option<Action<D::Backend, W, R>>, StopReason> {
         let event = match (action, &self.files, &mut self.worker) {
             (Action::Persist(job), ..) => return self.persist(job).map(|()| None),
-            (Action::Fetch(job), Some(files), _) => Some(files.fetch(job)?),
-            (Action::Work(job), _, Some(worker)) => {
+            (Action::FetchLog(job), Some(files), _) => Some(files.fetch(job)?),
+            (Action::RunJob(job), _, Some(worker)) => {
                 worker.run(job, &|| false).map(DiskEvent::Worker)
             }
             (Action::Fatal(why), ..) => return Err(Exit::Fatal(why).into()),
@@ -161,7 +161,7 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         Ok(None)
     }
 
-    fn persist(&mut self, job: PersistJob) -> Result<(), Stop> {
+    fn persist(&mut self, job: PersistJob) -> Result<(), StopReason> {
         if self.is_disk_paused {
             self.waiting_jobs.push(job);
             return Ok(());
@@ -181,8 +181,8 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
 }
 
 impl<D: BackendFiles<SimDisk>> Files<D> {
-    fn fetch(&self, job: FetchJob) -> Result<DiskEvent<D::Backend>, Stop> {
-        raft_node_disk::fetch(&self.reader, job).map_err(Stop::Read)
+    fn fetch(&self, job: FetchJob) -> Result<DiskEvent<D::Backend>, StopReason> {
+        raft_node_disk::fetch_entries(&self.reader, job).map_err(StopReason::Read)
     }
 }
 

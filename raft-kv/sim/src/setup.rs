@@ -8,7 +8,7 @@ use raft_kv_files::history::HistoryConfig;
 
 use crate::event_queue::Time;
 use crate::faults::{Fault, Faults, Occurrence};
-use crate::random::{Purpose, between, stream};
+use crate::random::{Purpose, random_duration, rng_stream};
 
 /// The setup of a run. Equal setups give equal runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Coordination {
 
     /// Draws the numbers of clients. Half of the runs have only single-key clients.
     fn draw(seed: u64) -> Self {
-        let mut rng = stream(seed, Purpose::Setup, 5);
+        let mut rng = rng_stream(seed, Purpose::Setup, 5);
         if rng.bool() {
             return Self::NONE;
         }
@@ -149,7 +149,7 @@ impl Setup {
     /// Returns the setup of a seed: 1, 3 or 5 nodes, with clients, faults and settings.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let mut rng = stream(seed, Purpose::Setup, 0);
+        let mut rng = rng_stream(seed, Purpose::Setup, 0);
         let nodes = match rng.u8(0..8) {
             0 => 1,
             1 | 2 => 5,
@@ -158,7 +158,7 @@ impl Setup {
         let faults = Faults::draw(seed);
         // The number of spares has its own random stream, so that it does not change the other
         // values of a seed.
-        let spares = stream(seed, Purpose::Setup, 2).usize(0..=2);
+        let spares = rng_stream(seed, Purpose::Setup, 2).usize(0..=2);
 
         Self {
             seed,
@@ -255,11 +255,11 @@ impl Tuning {
     fn draw(seed: u64) -> Self {
         let ms = Duration::from_millis;
         let micros = Duration::from_micros;
-        let mut rng = stream(seed, Purpose::Setup, 1);
+        let mut rng = rng_stream(seed, Purpose::Setup, 1);
         let heartbeat = ms(10 * rng.u64(5..=10));
         let timeout = u32::from(rng.u8(5..=10));
-        let near = between(&mut rng, micros(50), ms(2));
-        let fast = between(&mut rng, micros(50), ms(1));
+        let near = random_duration(&mut rng, micros(50), ms(2));
+        let fast = random_duration(&mut rng, micros(50), ms(1));
         let data = draw_data(seed);
 
         Self {
@@ -273,7 +273,7 @@ impl Tuning {
             writes_max: if rng.u8(0..4) == 0 { 4 } else { 1 << 16 },
             // Newer settings have streams of their own, so that the others of a seed stay the same.
             backlog_bytes_max: {
-                let mut rng = stream(seed, Purpose::Setup, 6);
+                let mut rng = rng_stream(seed, Purpose::Setup, 6);
                 if rng.bool() {
                     16 << 20
                 } else {
@@ -281,7 +281,7 @@ impl Tuning {
                 }
             },
             snapshot: {
-                let mut rng = stream(seed, Purpose::Setup, 3);
+                let mut rng = rng_stream(seed, Purpose::Setup, 3);
                 let every = match rng.u8(0..4) {
                     0 => 1_000_000,
                     1 => rng.u64(200..400),
@@ -289,8 +289,8 @@ impl Tuning {
                 };
                 (every, rng.u64(0..20))
             },
-            response_bytes: stream(seed, Purpose::Setup, 4).u32(100..4000),
-            window: stream(seed, Purpose::Setup, 8).usize(1..6),
+            response_bytes: rng_stream(seed, Purpose::Setup, 4).u32(100..4000),
+            window: rng_stream(seed, Purpose::Setup, 8).usize(1..6),
             history: draw_history(seed),
             data: data.unwrap_or(DataConfig::new(u64::MAX)),
             has_large_values: data.is_some(),
@@ -303,7 +303,7 @@ impl Tuning {
 /// Draws the limits of the history files. A file has up to a few hundred changes. A third of the
 /// runs reaches the limits.
 fn draw_history(seed: u64) -> HistoryConfig {
-    let mut rng = stream(seed, Purpose::Setup, 17);
+    let mut rng = rng_stream(seed, Purpose::Setup, 17);
     let file_bytes = rng.u64(5_000..100_000);
     let (bytes_max, unsaved_bytes_max) = match rng.u8(0..3) {
         0 => (file_bytes + rng.u64(0..20_000), rng.u64(2_000..50_000)),
@@ -320,7 +320,7 @@ fn draw_history(seed: u64) -> HistoryConfig {
 /// Draws the limits of the data files. In a third of the runs, snapshots are checkpoints, and few
 /// values or none stay in memory.
 fn draw_data(seed: u64) -> Option<DataConfig> {
-    let mut rng = stream(seed, Purpose::Setup, 18);
+    let mut rng = rng_stream(seed, Purpose::Setup, 18);
     (rng.u8(0..3) == 0).then(|| DataConfig {
         file_bytes: rng.u64(300..6_000),
         value_memory: [0, 0, 600, 2_000][rng.usize(0..4)],

@@ -15,36 +15,36 @@ pub fn shrink(failed: Report, runs_max: usize, run: impl Fn(&Setup) -> Report) -
 
     let mut shrinker = Shrinker {
         invariant: violation.invariant,
-        left: runs_max,
+        runs_left: runs_max,
         best: failed,
         run,
     };
 
     // Shorten the run first, because all other attempts are faster if the run is short.
-    shrinker.horizon();
-    shrinker.classes();
-    shrinker.counts();
-    shrinker.schedule();
+    shrinker.shrink_horizon();
+    shrinker.remove_fault_classes();
+    shrinker.reduce_nodes_and_clients();
+    shrinker.remove_single_faults();
     // Shorten the run again, because the smaller run may fail earlier.
-    shrinker.horizon();
+    shrinker.shrink_horizon();
     shrinker.best
 }
 
 struct Shrinker<R> {
     invariant: &'static str,
-    left: usize,
+    runs_left: usize,
     best: Report,
     run: R,
 }
 
 impl<R: Fn(&Setup) -> Report> Shrinker<R> {
     /// Runs a smaller setup. If it fails in the same way, it becomes the best one so far.
-    fn try_out(&mut self, setup: &Setup) -> bool {
-        if self.left == 0 || *setup == self.best.setup {
+    fn try_setup(&mut self, setup: &Setup) -> bool {
+        if self.runs_left == 0 || *setup == self.best.setup {
             return false;
         }
 
-        self.left -= 1;
+        self.runs_left -= 1;
         let report = (self.run)(setup);
 
         let same = report
@@ -57,7 +57,7 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
         same
     }
 
-    fn with(&self, change: impl FnOnce(&mut Setup)) -> Setup {
+    fn modified_setup(&self, change: impl FnOnce(&mut Setup)) -> Setup {
         let mut setup = self.best.setup.clone();
         change(&mut setup);
         setup
@@ -65,35 +65,36 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
 
     /// Ends the faults right before the violation. If the violation follows after the faults, ends
     /// them as early as possible.
-    fn horizon(&mut self) {
+    fn shrink_horizon(&mut self) {
         let ended = self.best.ended;
         if ended < self.best.setup.horizon {
-            let setup = self.with(|setup| setup.horizon = ended + Duration::from_micros(1));
-            self.try_out(&setup);
+            let setup =
+                self.modified_setup(|setup| setup.horizon = ended + Duration::from_micros(1));
+            self.try_setup(&setup);
             return;
         }
 
         let mut step = self.best.setup.horizon / 2;
         while step > Duration::from_millis(100) {
-            let setup = self.with(|setup| setup.horizon -= step);
-            if !self.try_out(&setup) {
+            let setup = self.modified_setup(|setup| setup.horizon -= step);
+            if !self.try_setup(&setup) {
                 step /= 2;
             }
             step = step.min(self.best.setup.horizon / 2);
         }
     }
 
-    fn classes(&mut self) {
+    fn remove_fault_classes(&mut self) {
         for fault in self.best.setup.faults.iter() {
-            let setup = self.with(|setup| setup.faults = setup.faults.without(fault));
-            self.try_out(&setup);
+            let setup = self.modified_setup(|setup| setup.faults = setup.faults.without(fault));
+            self.try_setup(&setup);
         }
     }
 
-    fn counts(&mut self) {
+    fn reduce_nodes_and_clients(&mut self) {
         for nodes in 1..self.best.setup.nodes {
-            let setup = self.with(|setup| setup.nodes = nodes);
-            if self.try_out(&setup) {
+            let setup = self.modified_setup(|setup| setup.nodes = nodes);
+            if self.try_setup(&setup) {
                 break;
             }
         }
@@ -103,13 +104,13 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
             |coordination| coordination.lockers = 0,
             |coordination| coordination.watchers = 0,
         ] {
-            let setup = self.with(|setup| leave_out(&mut setup.coordination));
-            self.try_out(&setup);
+            let setup = self.modified_setup(|setup| leave_out(&mut setup.coordination));
+            self.try_setup(&setup);
         }
 
         for clients in 1..self.best.setup.clients {
-            let setup = self.with(|setup| setup.clients = clients);
-            if self.try_out(&setup) {
+            let setup = self.modified_setup(|setup| setup.clients = clients);
+            if self.try_setup(&setup) {
                 break;
             }
         }
@@ -117,18 +118,18 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
 
     /// Removes faults: first halves of them, then quarters, and so on (delta debugging, Zeller and
     /// Hildebrandt 2002).
-    fn schedule(&mut self) {
+    fn remove_single_faults(&mut self) {
         let mut all: Vec<Occurrence> = self.best.occurrences.clone();
         let mut parts = 2;
-        while !all.is_empty() && self.left > 0 {
+        while !all.is_empty() && self.runs_left > 0 {
             let size = all.len().div_ceil(parts);
             let mut begin = 0;
             let mut smaller = false;
             while begin < all.len() {
                 let end = (begin + size).min(all.len());
                 let rest: Vec<_> = all[..begin].iter().chain(&all[end..]).copied().collect();
-                let setup = self.with(|setup| setup.only = Some(rest.clone()));
-                if self.try_out(&setup) {
+                let setup = self.modified_setup(|setup| setup.only = Some(rest.clone()));
+                if self.try_setup(&setup) {
                     all = rest;
                     smaller = true;
                 } else {

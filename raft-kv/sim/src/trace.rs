@@ -9,7 +9,7 @@ use raft_core::{Entries, Envelope, HardState, Index, LogId, MemberId, Membership
 use crate::event_queue::Time;
 
 /// The number of records that are kept for reports of violations.
-const KEPT: usize = 10_000;
+const RECORDS_KEPT_MAX: usize = 10_000;
 
 /// The state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -164,18 +164,18 @@ pub struct Record {
 pub(crate) struct Trace {
     steps: u64,
     hasher: DefaultHasher,
-    kept: VecDeque<Record>,
+    recent_records: VecDeque<Record>,
     /// Whether to keep all records, with the states of the nodes.
-    pub(crate) whole: bool,
+    pub(crate) keeps_all_records: bool,
 }
 
 impl Trace {
-    pub(crate) fn new(whole: bool) -> Self {
+    pub(crate) fn new(keeps_all_records: bool) -> Self {
         Self {
             steps: 0,
             hasher: DefaultHasher::new(),
-            kept: VecDeque::new(),
-            whole,
+            recent_records: VecDeque::new(),
+            keeps_all_records,
         }
     }
 
@@ -190,10 +190,10 @@ impl Trace {
         // Hash the records that are not kept too, because equal hashes have to mean equal runs.
         (self.steps, at, node, &what).hash(&mut self.hasher);
 
-        if !self.whole && self.kept.len() >= KEPT {
-            self.kept.pop_front();
+        if !self.keeps_all_records && self.recent_records.len() >= RECORDS_KEPT_MAX {
+            self.recent_records.pop_front();
         }
-        self.kept.push_back(Record {
+        self.recent_records.push_back(Record {
             step: self.steps,
             at,
             node,
@@ -205,7 +205,7 @@ impl Trace {
 
     /// Adds to the newest record the state before its event.
     pub(crate) fn set_before(&mut self, before: Option<NodeState>) {
-        if let Some(record) = self.kept.back_mut() {
+        if let Some(record) = self.recent_records.back_mut() {
             record.before = before;
         }
     }
@@ -220,6 +220,6 @@ impl Trace {
     }
 
     pub(crate) fn take(&mut self) -> Vec<Record> {
-        std::mem::take(&mut self.kept).into()
+        std::mem::take(&mut self.recent_records).into()
     }
 }

@@ -16,7 +16,7 @@ use crate::event_queue::Time;
 use crate::trace::{NodeState, Record, TraceEvent};
 
 /// The state of a node without any data.
-const EMPTY: &str = r#"State("follower", 0, None, Id(0, 0), 0, NoMembers)"#;
+const EMPTY_STATE: &str = r#"State("follower", 0, None, Id(0, 0), 0, NoMembers)"#;
 
 /// Writes a complete trace as a sequence of lines.
 ///
@@ -45,7 +45,7 @@ pub fn write(records: &[Record], out: &mut impl io::Write) -> io::Result<()> {
 #[derive(Default)]
 struct Lines<'a> {
     lines: Vec<String>,
-    names: Names,
+    names: TlaNotation,
     entries: HashMap<LogId, &'a Entry>,
     sent: HashSet<&'a Envelope>,
     /// The running processes, by node id.
@@ -59,9 +59,9 @@ struct Process {
     /// The writes that are not durable yet.
     jobs: VecDeque<u64>,
     /// The terms and roles that the process has left, with the time and the line.
-    left: Vec<(Term, RoleName, Time, usize)>,
+    former_roles: Vec<(Term, RoleName, Time, usize)>,
     /// The messages since its last change. Checking one of them again would show nothing new.
-    checked: HashSet<String>,
+    checked_messages: HashSet<String>,
 }
 
 impl<'a> Lines<'a> {
@@ -114,7 +114,7 @@ impl<'a> Lines<'a> {
 
     /// Adds a line that changes the node or its disk.
     fn push(&mut self, record: &Record, kind: &str, fields: &str) {
-        self.process(record).checked.clear();
+        self.process(record).checked_messages.clear();
         let line = self.line(record, kind, fields);
         self.lines.push(line);
     }
@@ -134,7 +134,7 @@ impl<'a> Lines<'a> {
         let found = if has_data {
             format!("{}, {}", self.names.state(state), state.applied)
         } else {
-            format!("{EMPTY}, 0")
+            format!("{EMPTY_STATE}, 0")
         };
         self.push(record, "Restarts", &found);
     }
@@ -181,7 +181,11 @@ impl<'a> Lines<'a> {
             None if is_same => return,
             None => self.push(record, "Changes", &fields),
             Some(message) if is_same => {
-                if self.process(record).checked.insert(message.clone()) {
+                if self
+                    .process(record)
+                    .checked_messages
+                    .insert(message.clone())
+                {
                     let line = self.line(record, "Receives", &format!("{message}, {fields}"));
                     self.lines.push(line);
                 }
@@ -190,7 +194,7 @@ impl<'a> Lines<'a> {
             Some(message) => self.push(record, "Receives", &format!("{message}, {fields}")),
         }
 
-        let left = &mut self.process(record).left;
+        let left = &mut self.process(record).former_roles;
         left.retain(|&(_, _, at, _)| at == record.at);
         left.push((term, old.role, record.at, line));
     }
@@ -222,9 +226,9 @@ impl<'a> Lines<'a> {
 
         let needs_leader = matches!(
             envelope.message,
-            Message::AppendRequest { .. }
-                | Message::HeartbeatRequest { .. }
-                | Message::SnapshotRequest { .. }
+            Message::AppendEntries { .. }
+                | Message::Heartbeat { .. }
+                | Message::InstallSnapshot { .. }
         );
         let fits =
             |term, role| term == envelope.term && (role == RoleName::Leader || !needs_leader);
@@ -234,10 +238,10 @@ impl<'a> Lines<'a> {
 
         let process = self.process(record);
         let fits_now = (process.state.iter()).any(|now| fits(now.hard_state.term, now.role));
-        let mut left = process.left.iter().rev();
+        let mut left = process.former_roles.iter().rev();
         match left.find(|&&(term, role, at, _)| !fits_now && at == record.at && fits(term, role)) {
             Some(&(.., change)) => self.lines[change].insert_str(0, &format!("{line},\n")),
-            None if process.checked.insert(message) => self.lines.push(line),
+            None if process.checked_messages.insert(message) => self.lines.push(line),
             None => {}
         }
     }
@@ -245,13 +249,13 @@ impl<'a> Lines<'a> {
 
 /// Writes the types of `raft-core` in the notation of the specification.
 #[derive(Default)]
-struct Names {
+struct TlaNotation {
     members: Vec<MemberId>,
     /// Each membership is written once, and has a name.
     memberships: Vec<String>,
 }
 
-impl Names {
+impl TlaNotation {
     fn member(&mut self, member: MemberId) -> u64 {
         let known = position(&mut self.members, member);
         let earlier = self.members[..known].iter();
@@ -313,11 +317,11 @@ impl Names {
     fn message(&mut self, envelope: &Envelope) -> String {
         let from = format!("{}, {}", self.member(envelope.from.member), envelope.term);
         match &envelope.message {
-            Message::VoteRequest { last, .. } => format!("VoteRequestOf({from}, {})", id(*last)),
-            Message::VoteResponse { granted: true, .. } => {
+            Message::RequestVote { last, .. } => format!("VoteRequestOf({from}, {})", id(*last)),
+            Message::RequestVoteResponse { granted: true, .. } => {
                 format!("VoteOf({from}, {})", self.member(envelope.to))
             }
-            Message::AppendRequest {
+            Message::AppendEntries {
                 prev,
                 entries,
                 commit,
@@ -328,14 +332,14 @@ impl Names {
                 let entries = entries.join(", ");
                 format!("AppendOf({from}, {prev}, <<{entries}>>, {commit})")
             }
-            Message::HeartbeatRequest { commit, .. } => format!("HeartbeatOf({from}, {commit})"),
-            Message::SnapshotRequest { snapshot, .. } => {
+            Message::Heartbeat { commit, .. } => format!("HeartbeatOf({from}, {commit})"),
+            Message::InstallSnapshot { snapshot, .. } => {
                 let members = self.membership(&snapshot.membership);
                 format!("SnapshotOf({from}, {}, {members})", id(snapshot.last))
             }
             // The specification has one kind of acknowledgement. A full disk and a heartbeat
             // response also confirm a matching log.
-            Message::AppendResponse {
+            Message::AppendEntriesResponse {
                 result: AppendResult::Matched(index) | AppendResult::Full(index),
                 ..
             }

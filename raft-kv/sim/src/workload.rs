@@ -13,24 +13,24 @@ use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_replica::{Freshness, MemoryBackend, NotApplied, ReadRequest, WriteFailure};
-use raft_node_runtime::Inspection;
+use raft_node_runtime::StatusInputs;
 
 use crate::app::{
-    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, SimContext, concurrent,
 };
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
 use crate::linearizability::{History, Model, OperationId, Verdict, check};
 use crate::network::LinkId;
-use crate::node::observed::Observed;
-use crate::random::until_next;
+use crate::node::recording_machine::RecordingMachine;
+use crate::random::random_delay;
 use crate::run::{Report, run};
 use crate::setup::{Coordination, Setup};
 
 /// The timeout of a request. Afterwards its outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of steps of the search for an order.
-pub(crate) const BUDGET: u64 = 2_000_000;
+pub(crate) const SEARCH_STEPS_MAX: u64 = 2_000_000;
 
 /// A state machine with its clients. The README has an example.
 pub trait Workload {
@@ -79,56 +79,56 @@ pub fn run_workload<W: Workload>(setup: &Setup, workload: W) -> Report {
         coordination: Coordination::NONE,
         ..setup.clone()
     };
-    run(setup, Custom::new(setup, workload), false)
+    run(setup, WorkloadApp::new(setup, workload), false)
 }
 
 /// A request without a reply.
-struct Open<I> {
+struct OpenRequest<I> {
     client: usize,
     ask: I,
     id: OperationId,
     deadline: Time,
 }
 
-struct Custom<W: Workload> {
+struct WorkloadApp<W: Workload> {
     workload: W,
     hosts: usize,
     /// The node to which each client sends its next request.
-    goes_to: Vec<usize>,
+    next_hosts: Vec<usize>,
     /// The next node to try if a client knows no leader. Clients try all nodes round-robin, because
     /// removed nodes may refer to each other forever.
-    turns: Vec<usize>,
+    round_robin_counters: Vec<usize>,
     pause: Duration,
-    open: BTreeMap<u64, Open<<W::Model as Model>::Input>>,
-    last: u64,
+    open: BTreeMap<u64, OpenRequest<<W::Model as Model>::Input>>,
+    last_waiter: u64,
     history: History<<W::Model as Model>::Input, <W::Model as Model>::Output>,
     acknowledged: u64,
-    resting: bool,
+    is_paused: bool,
 }
 
-impl<W: Workload> Custom<W> {
+impl<W: Workload> WorkloadApp<W> {
     fn new(setup: &Setup, workload: W) -> Self {
         Self {
             workload,
             hosts: setup.hosts(),
-            goes_to: (0..setup.clients)
+            next_hosts: (0..setup.clients)
                 .map(|client| client % setup.nodes)
                 .collect(),
-            turns: (0..setup.clients).collect(),
+            round_robin_counters: (0..setup.clients).collect(),
             pause: Duration::from_millis(150),
             open: BTreeMap::new(),
-            last: 0,
+            last_waiter: 0,
             history: History::new(),
             acknowledged: 0,
-            resting: false,
+            is_paused: false,
         }
     }
 
-    fn ask(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
+    fn send_request(&mut self, client: usize, sim: &mut SimContext<'_, Self>) {
         let ask = self.workload.ask(sim.rng);
 
-        self.last += 1;
-        let waiter = self.last;
+        self.last_waiter += 1;
+        let waiter = self.last_waiter;
         let id = self
             .history
             .invoke(client as u64, ask.clone(), nanos(sim.now));
@@ -145,7 +145,7 @@ impl<W: Workload> Custom<W> {
         let deadline = sim.now + REQUEST_TIMEOUT;
         self.open.insert(
             waiter,
-            Open {
+            OpenRequest {
                 client,
                 ask,
                 id,
@@ -153,12 +153,12 @@ impl<W: Workload> Custom<W> {
             },
         );
 
-        let host = self.goes_to[client];
+        let host = self.next_hosts[client];
         sim.emit(Effect::CallNode { host, call });
     }
 
     /// Ends requests that have timed out. Their outcome is unknown.
-    fn give_up(&mut self, now: Time) {
+    fn expire_requests(&mut self, now: Time) {
         let late: Vec<u64> = self
             .open
             .iter()
@@ -169,12 +169,12 @@ impl<W: Workload> Custom<W> {
         for waiter in late {
             if let Some(open) = self.open.remove(&waiter) {
                 // The node may be cut off from the others.
-                self.goes_to[open.client] = (self.goes_to[open.client] + 1) % self.hosts;
+                self.next_hosts[open.client] = (self.next_hosts[open.client] + 1) % self.hosts;
             }
         }
     }
 
-    fn refused(&mut self, waiter: u64, why: &NotApplied) {
+    fn on_rejected(&mut self, waiter: u64, why: &NotApplied) {
         let Some(open) = self.open.remove(&waiter) else {
             return;
         };
@@ -187,15 +187,15 @@ impl<W: Workload> Custom<W> {
             // The same node has capacity again later.
             NotApplied::Busy => return,
             _ => {
-                self.turns[open.client] += 1;
-                self.turns[open.client]
+                self.round_robin_counters[open.client] += 1;
+                self.round_robin_counters[open.client]
             }
         };
 
-        self.goes_to[open.client] = elsewhere % self.hosts;
+        self.next_hosts[open.client] = elsewhere % self.hosts;
     }
 
-    fn answer(
+    fn complete_request(
         &mut self,
         waiter: u64,
         now: Time,
@@ -220,8 +220,8 @@ pub(crate) fn nanos(time: Time) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl<W: Workload> App for Custom<W> {
-    type Backend = MemoryBackend<Observed<Boxed<W>>>;
+impl<W: Workload> App for WorkloadApp<W> {
+    type Backend = MemoryBackend<RecordingMachine<Boxed<W>>>;
     type Write = u64;
     type Read = u64;
     type Status = ();
@@ -231,7 +231,8 @@ impl<W: Workload> App for Custom<W> {
     // The state machine has its own versions.
     fn new_backend(&self, _: &Setup, _: usize, _: &SimDisk, _: u16) -> Self::Backend {
         let machine = AnyMachine::new(self.workload.machine());
-        let machine = Observed::new(machine, |machine| W::state_hash(unboxed::<W>(machine)));
+        let machine =
+            RecordingMachine::new(machine, |machine| W::state_hash(unboxed::<W>(machine)));
         MemoryBackend { machine }
     }
 
@@ -239,63 +240,63 @@ impl<W: Workload> App for Custom<W> {
         backend.machine.current_hash()
     }
 
-    fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
-        self.give_up(sim.now);
-        if !self.resting {
-            self.ask(client, sim);
+    fn wake_client(&mut self, client: usize, sim: &mut SimContext<'_, Self>) {
+        self.expire_requests(sim.now);
+        if !self.is_paused {
+            self.send_request(client, sim);
         }
 
         // A resting client wakes too, because the rest may end.
-        let pause = until_next(sim.rng, self.pause);
+        let pause = random_delay(sim.rng, self.pause);
         sim.wake_in(client, pause);
     }
 
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let (LocalRequest::Write(_, waiter) | LocalRequest::Read(ReadRequest { waiter, .. })) =
             call;
-        self.refused(waiter, &NotApplied::Stopping);
+        self.on_rejected(waiter, &NotApplied::Stopping);
     }
 
-    fn written(
+    fn on_write_result(
         &mut self,
         _: &AppReplica<Self>,
         waiter: u64,
         result: Result<(LogId, <W::Machine as StateMachine>::Output), WriteFailure>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         match result {
-            Ok((_, output)) => self.answer(waiter, sim.now, |workload, ask| {
+            Ok((_, output)) => self.complete_request(waiter, sim.now, |workload, ask| {
                 workload.written(ask, output)
             }),
-            Err(WriteFailure::NotApplied(why)) => self.refused(waiter, &why),
+            Err(WriteFailure::NotApplied(why)) => self.on_rejected(waiter, &why),
             Err(WriteFailure::Unknown) => {
                 self.open.remove(&waiter);
             }
         }
     }
 
-    fn read(
+    fn on_read_result(
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: u64,
         result: Result<(), NotApplied>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         match result {
-            Ok(()) => self.answer(waiter, sim.now, |workload, ask| {
+            Ok(()) => self.complete_request(waiter, sim.now, |workload, ask| {
                 workload.read(unboxed::<W>(&replica.backend().machine.inner), ask)
             }),
-            Err(why) => self.refused(waiter, &why),
+            Err(why) => self.on_rejected(waiter, &why),
         }
     }
 
     // These clients have no connections.
 
-    fn connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut Sim<'_, Self>) {}
+    fn on_connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut SimContext<'_, Self>) {}
 
-    fn disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut Sim<'_, Self>) {}
+    fn on_disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut SimContext<'_, Self>) {}
 
-    fn answered(&mut self, _: usize, _: LinkId, _: Frame, _: &mut Sim<'_, Self>) {}
+    fn on_response(&mut self, _: usize, _: LinkId, _: Frame, _: &mut SimContext<'_, Self>) {}
 
     fn on_request(&mut self, _: &mut AppReplica<Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
         ClientRequest::HangUp
@@ -303,29 +304,29 @@ impl<W: Workload> App for Custom<W> {
 
     fn report_status(
         &mut self,
-        _: &Inspection<'_, Self::Backend, u64, u64>,
+        _: &StatusInputs<'_, Self::Backend, u64, u64>,
         (): (),
-        _: &mut Sim<'_, Self>,
+        _: &mut SimContext<'_, Self>,
     ) {
     }
 
-    fn set_resting(&mut self, rest: bool) {
-        self.resting = rest;
+    fn set_clients_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
-    fn acknowledged(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.acknowledged
     }
 
     /// Counts all overlapping operations, because they all concern the same state.
-    fn concurrent(&self) -> u64 {
+    fn concurrent_count(&self) -> u64 {
         concurrent(self.history.operations().map(|operation| {
             let end = operation.returned().unwrap_or(u64::MAX);
             (operation.invoked, end)
         }))
     }
 
-    fn open(&self) -> usize {
+    fn open_operation_count(&self) -> usize {
         self.open.len()
     }
 
@@ -334,9 +335,9 @@ impl<W: Workload> App for Custom<W> {
         _: &[(Store, Archive)],
         _marks: &mut crate::coverage::Marks,
     ) -> HistoryResult {
-        match check(&self.workload.model(), &self.history, BUDGET) {
-            Verdict::Linearizable => HistoryResult::Good,
-            Verdict::NotLinearizable(violation) => HistoryResult::Bad(Violation {
+        match check(&self.workload.model(), &self.history, SEARCH_STEPS_MAX) {
+            Verdict::Linearizable => HistoryResult::Passed,
+            Verdict::NotLinearizable(violation) => HistoryResult::Violated(Violation {
                 invariant: LINEARIZABILITY,
                 what: violation.to_string(),
             }),

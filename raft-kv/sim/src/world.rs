@@ -6,18 +6,18 @@ use fastrand::Rng;
 use raft_core::{FetchJob, HardState};
 use raft_node_replica::Lane;
 
-use crate::app::{App, Effect, LocalRequest, Sim};
+use crate::app::{App, Effect, LocalRequest, SimContext};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::{EventQueue, Time};
-use crate::faults::divergence::Comparisons;
+use crate::faults::divergence::DivergenceChecks;
 use crate::faults::rollback::{PlannedRollback, Rollbacks};
 use crate::faults::standby::Replacements;
-use crate::faults::upgrade::first_releases;
+use crate::faults::upgrade::initial_versions;
 use crate::faults::{Fault, Occurrence};
-use crate::invariants::{Checks, Violation};
+use crate::invariants::{InvariantChecker, Violation};
 use crate::network::{Channel, Endpoint, Link, LinkId, Net, Packet, Side};
 use crate::node::host::Host;
-use crate::random::{Purpose, stream};
+use crate::random::{Purpose, rng_stream};
 use crate::setup::Setup;
 use crate::trace::{NodeState, Trace, TraceEvent};
 
@@ -56,9 +56,9 @@ pub(crate) enum Event {
         commits: u64,
     },
     /// Close the log of a node that was told to stop.
-    Close { host: usize, epoch: u64 },
+    CloseLog { host: usize, epoch: u64 },
     /// Send a delayed frame.
-    Late {
+    SendDelayed {
         host: usize,
         epoch: u64,
         channel: Channel,
@@ -73,7 +73,7 @@ pub(crate) enum Event {
     /// A connection request arrives.
     DialArrived { link: LinkId },
     /// The response to a connection request arrives.
-    DialAnswered { link: LinkId, up: bool },
+    DialResponse { link: LinkId, up: bool },
     /// Give up a connection request without a response.
     DialDeadline { link: LinkId },
     /// A packet arrives at one end of a connection.
@@ -85,7 +85,7 @@ pub(crate) enum Event {
     /// The timer of one end of a connection expires.
     Timer { link: LinkId, side: Side },
     /// Wake a client.
-    Client { client: usize },
+    WakeClient { client: usize },
     /// Inject a fault of this class.
     Fault(Fault),
     /// Roll back a node's disk, or corrupt its last write.
@@ -102,7 +102,7 @@ pub(crate) enum Heal {
         host: usize,
         epoch: u64,
     },
-    Entries {
+    StalledEntries {
         host: usize,
     },
     Disk {
@@ -112,7 +112,7 @@ pub(crate) enum Heal {
         host: usize,
     },
     /// A running node scrubs its corrupt files.
-    Files {
+    Scrub {
         host: usize,
         epoch: u64,
     },
@@ -125,10 +125,10 @@ pub(crate) struct World<A: App> {
     pub(crate) hosts: Vec<Host<A>>,
     pub(crate) net: Net,
     pub(crate) app: A,
-    pub(crate) checks: Checks,
+    pub(crate) checks: InvariantChecker,
     pub(crate) replacements: Replacements,
     pub(crate) rollbacks: Rollbacks,
-    pub(crate) comparisons: Comparisons,
+    pub(crate) divergence_checks: DivergenceChecks,
     pub(crate) trace: Trace,
     pub(crate) marks: Marks,
     pub(crate) rngs: Rngs,
@@ -136,15 +136,15 @@ pub(crate) struct World<A: App> {
     /// Whether faults still occur.
     pub(crate) faults_active: bool,
     /// Sent messages, for `replay` faults.
-    pub(crate) recorded: Vec<(usize, Channel, NodeFrame)>,
+    pub(crate) frames_to_replay: Vec<(usize, Channel, NodeFrame)>,
     /// The faults that have occurred.
     pub(crate) occurrences: Vec<Occurrence>,
     /// The number of faults of each class, including those that were left out.
     pub(crate) fault_counts: [u32; Fault::ALL.len()],
     /// The probabilities of lost, duplicated and reordered messages, in millionths.
-    pub(crate) loss: u32,
-    pub(crate) duplicate: u32,
-    pub(crate) reorder: u32,
+    pub(crate) loss_ppm: u32,
+    pub(crate) duplicate_ppm: u32,
+    pub(crate) reorder_ppm: u32,
 }
 
 /// The random number generators of a run. Each purpose has its own.
@@ -161,42 +161,42 @@ impl<A: App> World<A> {
     pub(crate) fn new(setup: Setup, app: A, whole_trace: bool) -> Self {
         let seed = setup.seed;
         let rngs = Rngs {
-            net: stream(seed, Purpose::Net, 0),
-            disk: stream(seed, Purpose::Disk, 0),
-            node_loop: stream(seed, Purpose::Loop, 0),
-            clients: stream(seed, Purpose::Clients, 0),
-            nodes: stream(seed, Purpose::Nodes, 0),
+            net: rng_stream(seed, Purpose::Net, 0),
+            disk: rng_stream(seed, Purpose::Disk, 0),
+            node_loop: rng_stream(seed, Purpose::Loop, 0),
+            clients: rng_stream(seed, Purpose::Clients, 0),
+            nodes: rng_stream(seed, Purpose::Nodes, 0),
             // Each class has its own numbers, so that switching one off does not change the others.
             faults: Fault::ALL
                 .iter()
-                .map(|&fault| stream(seed, Purpose::Faults, fault as u64))
+                .map(|&fault| rng_stream(seed, Purpose::Faults, fault as u64))
                 .collect(),
         };
 
         let mut world = Self {
             events: EventQueue::new(),
-            hosts: first_releases(&setup)
+            hosts: initial_versions(&setup)
                 .into_iter()
                 .enumerate()
                 .map(|(host, version_max)| Host::new(host >= setup.nodes, version_max))
                 .collect(),
             net: Net::default(),
             app,
-            checks: Checks::new(setup.hosts()),
+            checks: InvariantChecker::new(setup.hosts()),
             replacements: Replacements::default(),
             rollbacks: Rollbacks::default(),
-            comparisons: Comparisons::default(),
+            divergence_checks: DivergenceChecks::default(),
             trace: Trace::new(whole_trace),
             marks: Marks::default(),
             rngs,
             effects: Vec::new(),
             faults_active: true,
-            recorded: Vec::new(),
+            frames_to_replay: Vec::new(),
             occurrences: Vec::new(),
             fault_counts: [0; Fault::ALL.len()],
-            loss: 0,
-            duplicate: 0,
-            reorder: 0,
+            loss_ppm: 0,
+            duplicate_ppm: 0,
+            reorder_ppm: 0,
             setup,
         };
 
@@ -207,14 +207,14 @@ impl<A: App> World<A> {
 
         for client in 0..world.setup.clients {
             let delay = Time::from_millis(world.rngs.clients.u64(0..1000));
-            world.events.schedule(delay, Event::Client { client });
+            world.events.schedule(delay, Event::WakeClient { client });
         }
 
         // From streams of their own, so that these clients do not change the rest of the run.
         for client in world.setup.clients..world.setup.clients() {
-            let mut rng = stream(seed, Purpose::Coordination, client as u64);
+            let mut rng = rng_stream(seed, Purpose::Coordination, client as u64);
             let delay = Time::from_millis(rng.u64(0..1000));
-            world.events.schedule(delay, Event::Client { client });
+            world.events.schedule(delay, Event::WakeClient { client });
         }
 
         world.schedule_faults();
@@ -235,10 +235,10 @@ impl<A: App> World<A> {
 
     /// Resumes the paused clients. An idle client has no timer, so each is woken.
     pub(crate) fn resume_clients(&mut self) {
-        self.app.set_resting(false);
+        self.app.set_clients_paused(false);
         for client in 0..self.setup.clients() {
             self.events
-                .schedule_in(Time::ZERO, Event::Client { client });
+                .schedule_in(Time::ZERO, Event::WakeClient { client });
         }
     }
 
@@ -267,14 +267,14 @@ impl<A: App> World<A> {
                 epoch,
                 commits,
             } => self.on_idle_disk(host, epoch, commits),
-            Event::Close { host, epoch } => self.close(host, epoch),
-            Event::Late {
+            Event::CloseLog { host, epoch } => self.close_log(host, epoch),
+            Event::SendDelayed {
                 host,
                 epoch,
                 channel,
                 frame,
             } => {
-                self.send_late(host, epoch, channel, frame);
+                self.send_delayed(host, epoch, channel, frame);
                 Ok(())
             }
             Event::Redial {
@@ -289,11 +289,11 @@ impl<A: App> World<A> {
                 self.dial_arrived(link);
                 Ok(())
             }
-            Event::DialAnswered { link, up } => self.dial_answered(link, up),
+            Event::DialResponse { link, up } => self.on_dial_response(link, up),
             Event::DialDeadline { link } => self.dial_deadline(link),
             Event::Deliver { link, to, packet } => self.deliver(link, to, packet),
-            Event::Timer { link, side } => self.timer(link, side),
-            Event::Client { client } => self.with_app(|app, sim| app.wake(client, sim)),
+            Event::Timer { link, side } => self.on_connection_timer(link, side),
+            Event::WakeClient { client } => self.with_app(|app, sim| app.wake_client(client, sim)),
             Event::Fault(fault) => self.inject(fault),
             Event::Rollback(plan) => self.roll_back(plan),
             Event::Heal(heal) => self.heal(heal),
@@ -310,8 +310,8 @@ impl<A: App> World<A> {
             | Event::SnapshotTask { host, .. }
             | Event::AppJob { host, .. }
             | Event::DiskIdle { host, .. }
-            | Event::Close { host, .. }
-            | Event::Late { host, .. }
+            | Event::CloseLog { host, .. }
+            | Event::SendDelayed { host, .. }
             | Event::Redial { host, .. } => *host,
             Event::Deliver { link, to: side, .. } | Event::Timer { link, side } => {
                 let endpoint = self
@@ -324,7 +324,7 @@ impl<A: App> World<A> {
                 };
                 host
             }
-            Event::DialAnswered { link, .. } | Event::DialDeadline { link } => {
+            Event::DialResponse { link, .. } | Event::DialDeadline { link } => {
                 let endpoint = self.net.links.get(link).map(|link| link.dialer.endpoint);
                 let Some(Endpoint::Host(host)) = endpoint else {
                     return false;
@@ -345,9 +345,9 @@ impl<A: App> World<A> {
     }
 
     /// Lets the application act, then carries out its effects.
-    pub(crate) fn with_app(&mut self, act: impl FnOnce(&mut A, &mut Sim<'_, A>)) -> Checked {
+    pub(crate) fn with_app(&mut self, act: impl FnOnce(&mut A, &mut SimContext<'_, A>)) -> Checked {
         let mut effects = std::mem::take(&mut self.effects);
-        let mut sim = Sim {
+        let mut sim = SimContext {
             now: self.events.now(),
             rng: &mut self.rngs.clients,
             last_link: self.net.last_id(),
@@ -363,7 +363,9 @@ impl<A: App> World<A> {
     pub(crate) fn apply_effects(&mut self, effects: &mut Vec<Effect<A>>) -> Checked {
         for effect in effects.drain(..) {
             match effect {
-                Effect::Wake { client, at } => self.events.schedule(at, Event::Client { client }),
+                Effect::Wake { client, at } => {
+                    self.events.schedule(at, Event::WakeClient { client });
+                }
                 Effect::Connect {
                     client,
                     link,
@@ -378,7 +380,7 @@ impl<A: App> World<A> {
                 Effect::SendResponse { link, frame } => {
                     self.send_on(link, Side::Acceptor, frame)?;
                 }
-                Effect::CallNode { host, call } => self.call(host, call),
+                Effect::CallNode { host, call } => self.submit_local_request(host, call),
                 Effect::WakeNode { host } => self.schedule_round(host),
                 Effect::StartJob { host } => {
                     let epoch = self.hosts[host].epoch;
@@ -410,7 +412,7 @@ impl<A: App> World<A> {
 
     /// Passes a request to a node from the application that embeds it. If the node is down, so is
     /// the application.
-    fn call(&mut self, host: usize, call: LocalRequest<A>) {
+    fn submit_local_request(&mut self, host: usize, call: LocalRequest<A>) {
         let Some(process) = self
             .hosts
             .get_mut(host)
@@ -426,7 +428,7 @@ impl<A: App> World<A> {
         self.schedule_round(host);
     }
 
-    pub(crate) fn hit(&mut self, mark: Mark) {
+    pub(crate) fn hit_mark(&mut self, mark: Mark) {
         self.marks.hit(mark);
     }
 
@@ -442,7 +444,10 @@ impl<A: App> World<A> {
 
     /// Returns the state of a node, if the trace is complete.
     pub(crate) fn traced_state(&self, host: usize) -> Option<NodeState> {
-        let host = self.hosts.get(host).filter(|_| self.trace.whole)?;
+        let host = self
+            .hosts
+            .get(host)
+            .filter(|_| self.trace.keeps_all_records)?;
         let status = host.process.as_ref()?.replica.status()?;
 
         Some(NodeState {

@@ -4,7 +4,7 @@ use serde_json::json;
 use xtask_process::hermetic_command;
 
 /// Resumes a campaign whose ten seeds have all run. Two of them are in the list with this name.
-fn status_with_seeds_in(list: Option<&str>) -> Option<i32> {
+fn exit_code_of_resumed_campaign(list: Option<&str>) -> Option<i32> {
     let mut saved = json!({
         "first": 1, "end": 11, "commit": "a", "acknowledged": 9, "concurrent": 9,
         "failed": [], "inconclusive": [], "vacuous": [],
@@ -21,10 +21,10 @@ fn status_with_seeds_in(list: Option<&str>) -> Option<i32> {
 }
 
 #[test]
-fn a_resumed_campaign_forgets_no_reason_to_fail() {
-    assert_eq!(status_with_seeds_in(None), Some(0));
+fn resumed_campaign_fails_on_saved_failed_inconclusive_or_vacuous_seeds() {
+    assert_eq!(exit_code_of_resumed_campaign(None), Some(0));
 
     for list in ["failed", "inconclusive", "vacuous"] {
-        assert_eq!(status_with_seeds_in(Some(list)), Some(1), "{list}");
+        assert_eq!(exit_code_of_resumed_campaign(Some(list)), Some(1), "{list}");
     }
 }

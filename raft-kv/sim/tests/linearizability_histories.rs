@@ -1,28 +1,28 @@
 //! Histories written by hand. They show by example what is linearizable.
 
 use crate::linearizability_harness::brute_force;
-use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, Of, Register};
+use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, ModelOf, Register};
 use crate::linearizability_harness::store::store_history;
 use raft_kv_sim::linearizability::{Verdict, check, kv};
 
-const ENOUGH: u64 = 100_000;
+const SEARCH_STEPS_MAX: u64 = 100_000;
 
 fn verdict<M: Machine>(text: &str) -> Verdict {
     let history = M::history(text);
-    let verdict = check(&Of(M::default()), &history, ENOUGH);
+    let verdict = check(&ModelOf(M::default()), &history, SEARCH_STEPS_MAX);
     assert_eq!(
         verdict.is_linearizable(),
-        brute_force(&Of(M::default()), &history),
+        brute_force(&ModelOf(M::default()), &history),
         "{text}"
     );
     verdict
 }
 
-fn good<M: Machine>(text: &str) {
+fn assert_linearizable<M: Machine>(text: &str) {
     assert_eq!(verdict::<M>(text), Verdict::Linearizable, "{text}");
 }
 
-fn bad<M: Machine>(text: &str) {
+fn assert_not_linearizable<M: Machine>(text: &str) {
     assert!(
         matches!(verdict::<M>(text), Verdict::NotLinearizable(_)),
         "{text}"
@@ -30,14 +30,14 @@ fn bad<M: Machine>(text: &str) {
 }
 
 fn store_verdict(text: &str) -> Verdict {
-    check(&kv::StoreModel, &store_history(text), ENOUGH)
+    check(&kv::StoreModel, &store_history(text), SEARCH_STEPS_MAX)
 }
 
-fn good_store(text: &str) {
+fn assert_store_linearizable(text: &str) {
     assert_eq!(store_verdict(text), Verdict::Linearizable, "{text}");
 }
 
-fn bad_store(text: &str) {
+fn assert_store_not_linearizable(text: &str) {
     assert!(
         matches!(store_verdict(text), Verdict::NotLinearizable(_)),
         "{text}"
@@ -46,27 +46,27 @@ fn bad_store(text: &str) {
 
 #[test]
 fn an_empty_history_is_linearizable() {
-    good::<Register>("");
-    good_store("");
+    assert_linearizable::<Register>("");
+    assert_store_linearizable("");
 }
 
 #[test]
-fn sequential_operations() {
-    good::<Register>(
+fn read_after_a_completed_write_must_return_its_value() {
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..1]
          A read -> 1      [2..3]
          B read -> 1      [4..5]",
     );
-    bad::<Register>(
+    assert_not_linearizable::<Register>(
         "A write 1 -> ok  [0..1]
          A read -> 0      [2..3]",
     );
 }
 
 #[test]
-fn a_read_returns_a_value_that_was_never_written() {
-    bad::<Register>("A read -> 7      [0..1]");
-    bad::<Register>(
+fn read_of_a_value_that_was_never_written_is_a_violation() {
+    assert_not_linearizable::<Register>("A read -> 7      [0..1]");
+    assert_not_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 7      [2..3]",
     );
@@ -74,11 +74,11 @@ fn a_read_returns_a_value_that_was_never_written() {
 
 #[test]
 fn a_read_during_a_write_returns_either_value() {
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 0      [2..4]",
     );
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 1      [2..4]",
     );
@@ -86,18 +86,18 @@ fn a_read_during_a_write_returns_either_value() {
 
 #[test]
 fn later_reads_do_not_return_older_values() {
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 0      [1..3]
          C read -> 1      [4..6]",
     );
-    bad::<Register>(
+    assert_not_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 1      [1..3]
          C read -> 0      [4..6]",
     );
     // The reads overlap, so they may have taken effect in the other order.
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 1      [1..4]
          C read -> 0      [3..6]",
@@ -105,12 +105,12 @@ fn later_reads_do_not_return_older_values() {
 }
 
 #[test]
-fn an_answer_and_a_request_at_the_same_time_overlap() {
-    good::<Register>(
+fn response_and_request_at_the_same_time_count_as_concurrent() {
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..3]
          B read -> 0      [3..5]",
     );
-    bad::<Register>(
+    assert_not_linearizable::<Register>(
         "A write 1 -> ok  [0..3]
          B read -> 0      [4..5]",
     );
@@ -118,13 +118,13 @@ fn an_answer_and_a_request_at_the_same_time_overlap() {
 
 #[test]
 fn all_reads_agree_on_the_order_of_two_writes() {
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1 -> ok  [0..5]
          B write 2 -> ok  [0..5]
          C read -> 2      [6..7]
          D read -> 2      [8..9]",
     );
-    bad::<Register>(
+    assert_not_linearizable::<Register>(
         "A write 1 -> ok  [0..5]
          B write 2 -> ok  [0..5]
          C read -> 2      [6..7]
@@ -133,13 +133,13 @@ fn all_reads_agree_on_the_order_of_two_writes() {
 }
 
 #[test]
-fn an_unanswered_write_may_be_applied_late_or_never() {
-    good::<Register>(
+fn write_without_response_may_be_applied_late_or_never() {
+    assert_linearizable::<Register>(
         "A write 1        [0..?]
          B read -> 0      [5..6]
          B read -> 0      [7..8]",
     );
-    good::<Register>(
+    assert_linearizable::<Register>(
         "A write 1        [0..?]
          B read -> 0      [5..6]
          B write 2 -> ok  [7..8]
@@ -148,8 +148,8 @@ fn an_unanswered_write_may_be_applied_late_or_never() {
 }
 
 #[test]
-fn an_unanswered_write_is_applied_at_most_once() {
-    bad::<Register>(
+fn write_without_response_is_applied_at_most_once() {
+    assert_not_linearizable::<Register>(
         "A write 1        [0..?]
          B read -> 1      [5..6]
          B write 2 -> ok  [7..8]
@@ -158,16 +158,16 @@ fn an_unanswered_write_is_applied_at_most_once() {
 }
 
 #[test]
-fn an_unanswered_write_is_not_applied_before_its_request() {
-    bad::<Register>(
+fn write_without_response_is_not_applied_before_its_request() {
+    assert_not_linearizable::<Register>(
         "B read -> 1      [0..1]
          A write 1        [2..?]",
     );
 }
 
 #[test]
-fn two_equal_unanswered_writes_may_both_be_applied() {
-    good::<Register>(
+fn two_equal_writes_without_response_may_both_be_applied() {
+    assert_linearizable::<Register>(
         "A write 1        [0..?]
          B write 1        [0..?]
          C read -> 1      [1..2]
@@ -175,7 +175,7 @@ fn two_equal_unanswered_writes_may_both_be_applied() {
          C read -> 1      [5..6]",
     );
     // The second write starts too late to explain the response.
-    bad::<Register>(
+    assert_not_linearizable::<Register>(
         "A write 1        [0..?]
          C read -> 1      [1..2]
          C write 2 -> ok  [3..4]
@@ -186,26 +186,26 @@ fn two_equal_unanswered_writes_may_both_be_applied() {
 
 #[test]
 fn one_of_two_swaps_from_the_same_value_succeeds() {
-    good::<Cas>(
+    assert_linearizable::<Cas>(
         "A cas 0 1 -> ok  [0..5]
          B cas 0 2 -> no  [0..5]
          C read -> 1      [6..7]",
     );
-    bad::<Cas>(
+    assert_not_linearizable::<Cas>(
         "A cas 0 1 -> ok  [0..5]
          B cas 0 2 -> ok  [0..5]",
     );
-    bad::<Cas>("A cas 0 1 -> no  [0..5]");
+    assert_not_linearizable::<Cas>("A cas 0 1 -> no  [0..5]");
 }
 
 #[test]
-fn a_refused_swap_shows_that_an_unanswered_one_was_applied() {
-    good::<Cas>(
+fn failed_swap_proves_that_a_swap_without_response_was_applied() {
+    assert_linearizable::<Cas>(
         "A cas 0 1        [0..?]
          B cas 0 2 -> no  [1..2]
          C read -> 1      [3..4]",
     );
-    bad::<Cas>(
+    assert_not_linearizable::<Cas>(
         "A cas 0 1        [0..?]
          B cas 0 2 -> no  [1..2]
          C read -> 0      [3..4]",
@@ -213,14 +213,14 @@ fn a_refused_swap_shows_that_an_unanswered_one_was_applied() {
 }
 
 #[test]
-fn swaps_form_a_chain() {
-    good::<Cas>(
+fn chained_swaps_must_respect_real_time_order() {
+    assert_linearizable::<Cas>(
         "A cas 2 3 -> ok  [0..9]
          B cas 1 2 -> ok  [0..9]
          C cas 0 1 -> ok  [0..9]
          D read -> 3      [10..11]",
     );
-    bad::<Cas>(
+    assert_not_linearizable::<Cas>(
         "A cas 2 3 -> ok  [0..4]
          B cas 1 2 -> ok  [5..9]
          C cas 0 1 -> ok  [0..9]",
@@ -229,34 +229,34 @@ fn swaps_form_a_chain() {
 
 #[test]
 fn each_addition_is_applied_once() {
-    good::<Counter>(
+    assert_linearizable::<Counter>(
         "A add 1 -> 2     [0..5]
          B add 1 -> 1     [0..5]",
     );
-    bad::<Counter>(
+    assert_not_linearizable::<Counter>(
         "A add 1 -> 1     [0..5]
          B add 1 -> 1     [0..5]",
     );
-    bad::<Counter>(
+    assert_not_linearizable::<Counter>(
         "A add 1 -> 2     [0..1]
          B add 1 -> 1     [2..5]",
     );
 }
 
 #[test]
-fn unanswered_additions_explain_a_sum() {
-    good::<Counter>(
+fn additions_without_response_count_at_most_once_each() {
+    assert_linearizable::<Counter>(
         "A add 1          [0..?]
          B add 1          [0..?]
          C add 0 -> 1     [3..4]
          C add 0 -> 2     [5..6]",
     );
-    bad::<Counter>(
+    assert_not_linearizable::<Counter>(
         "A add 1          [0..?]
          B add 1          [0..?]
          C add 0 -> 3     [3..4]",
     );
-    bad::<Counter>(
+    assert_not_linearizable::<Counter>(
         "A add 1          [0..?]
          C add 0 -> 1     [3..4]
          C add 0 -> 0     [5..6]",
@@ -265,18 +265,18 @@ fn unanswered_additions_explain_a_sum() {
 
 #[test]
 fn a_lock_has_one_holder() {
-    good::<Lock>(
+    assert_linearizable::<Lock>(
         "A take -> 1      [0..1]
          B take -> held   [2..3]
          A free 1 -> ok   [4..5]
          B take -> 2      [6..7]",
     );
-    bad::<Lock>(
+    assert_not_linearizable::<Lock>(
         "A take -> 1      [0..1]
          B take -> 2      [2..3]",
     );
     // The lock may be free before the response arrives.
-    good::<Lock>(
+    assert_linearizable::<Lock>(
         "A take -> 1      [0..1]
          A free 1 -> ok   [2..9]
          B take -> 2      [3..4]",
@@ -285,12 +285,12 @@ fn a_lock_has_one_holder() {
 
 #[test]
 fn fencing_tokens_increase() {
-    bad::<Lock>(
+    assert_not_linearizable::<Lock>(
         "A take -> 2      [0..1]
          A free 2 -> ok   [2..3]
          B take -> 1      [4..5]",
     );
-    bad::<Lock>(
+    assert_not_linearizable::<Lock>(
         "A take -> 1      [0..1]
          A free 1 -> ok   [2..3]
          B take -> 1      [4..5]",
@@ -299,19 +299,19 @@ fn fencing_tokens_increase() {
 
 #[test]
 fn an_old_token_does_not_free_the_lock() {
-    bad::<Lock>(
+    assert_not_linearizable::<Lock>(
         "A take -> 1      [0..1]
          A free 1 -> ok   [2..3]
          B take -> 2      [4..5]
          A free 1 -> ok   [6..7]",
     );
     // A client without a response has taken and freed the lock in between.
-    good::<Lock>(
+    assert_linearizable::<Lock>(
         "A take           [0..?]
          A free 1         [2..?]
          B take -> 2      [4..5]",
     );
-    bad::<Lock>(
+    assert_not_linearizable::<Lock>(
         "A take           [0..?]
          B take -> 2      [4..5]
          A free 1         [6..?]",
@@ -319,8 +319,8 @@ fn an_old_token_does_not_free_the_lock() {
 }
 
 #[test]
-fn revisions_and_version_of_a_key() {
-    good_store(
+fn read_must_return_the_correct_revisions_and_version_of_a_key() {
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..1]
          A put y 1 -> @2                    [2..3]
          A put x 2 -> @3                    [4..5]
@@ -333,7 +333,7 @@ fn revisions_and_version_of_a_key() {
         "x=1(1,3,v2)",
         "absent",
     ] {
-        bad_store(&format!(
+        assert_store_not_linearizable(&format!(
             "A put x 1 -> @1                    [0..1]
              A put y 1 -> @2                    [2..3]
              A put x 2 -> @3                    [4..5]
@@ -343,15 +343,15 @@ fn revisions_and_version_of_a_key() {
 }
 
 #[test]
-fn a_deleted_key_starts_with_version_1() {
-    good_store(
+fn recreated_key_starts_with_version_1() {
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..1]
          A delete x -> 1 @2                 [2..3]
          A delete x -> 0 @2                 [4..5]
          A put x 2 -> @3                    [6..7]
          B get x -> x=2(3,3,v1)             [8..9]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          A delete x -> 1 @2                 [2..3]
          A put x 2 -> @3                    [6..7]
@@ -360,26 +360,26 @@ fn a_deleted_key_starts_with_version_1() {
 }
 
 #[test]
-fn a_stale_read_of_the_store() {
-    bad_store(
+fn stale_read_of_the_store_is_a_violation() {
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          A put x 2 -> @2                    [2..3]
          B get x -> x=1(1,1,v1) @1          [4..5]",
     );
     // The revision shows that the write to the other key was not the missing one.
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          B get y -> absent @0               [4..5]",
     );
-    good_store(
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..3]
          B get y -> absent @0               [2..5]",
     );
 }
 
 #[test]
-fn an_unanswered_put_that_was_read_has_a_revision() {
-    good_store(
+fn put_without_response_takes_one_revision_once_it_is_read() {
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put x 2                          [2..?]
          C get x -> x=2(1,2,v2) @2          [3..4]
@@ -387,7 +387,7 @@ fn an_unanswered_put_that_was_read_has_a_revision() {
          C get x -> x=3(1,3,v3) @3          [7..8]",
     );
     // It is not applied a second time.
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put x 2                          [2..?]
          C get x -> x=2(1,2,v2) @2          [3..4]
@@ -397,19 +397,19 @@ fn an_unanswered_put_that_was_read_has_a_revision() {
 }
 
 #[test]
-fn an_unanswered_put_can_explain_a_missing_revision() {
-    good_store(
+fn put_without_response_can_explain_a_skipped_revision() {
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put x 2                          [2..?]
          C put x 3 -> @3                    [5..6]
          C get x -> x=3(1,3,v3) @3          [7..8]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          C put x 3 -> @3                    [5..6]
          C get x -> x=3(1,3,v3) @3          [7..8]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          C put x 3 -> @3                    [5..6]
          C get x -> x=3(1,3,v3) @3          [7..8]
@@ -418,20 +418,20 @@ fn an_unanswered_put_can_explain_a_missing_revision() {
 }
 
 #[test]
-fn a_write_was_applied_twice() {
-    bad_store(
+fn write_applied_twice_is_a_violation() {
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put y 1 -> @3                    [2..3]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          B get x -> x=1(1,2,v2)             [2..3]",
     );
 }
 
 #[test]
-fn conditions_of_the_store() {
-    good_store(
+fn conditional_write_succeeds_exactly_if_its_condition_holds() {
+    assert_store_linearizable(
         "A put x 1 if !x -> @1              [0..9]
          B put x 2 if !x -> no @1 x=1(1,1,v1) [0..9]
          B put x 2 if x@1 -> @2             [10..11]
@@ -439,33 +439,33 @@ fn conditions_of_the_store() {
          C delete x if x=2 -> 1 @3          [14..15]
          C delete x if x@0 -> 0 @3          [16..17]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 if !x -> @1              [0..9]
          B put x 2 if !x -> @2              [0..9]",
     );
     // The condition held.
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put x 2 if x=1 -> no @1 x=1(1,1,v1) [2..3]",
     );
 }
 
 #[test]
-fn a_condition_on_an_unknown_revision() {
-    good_store(
+fn revision_condition_can_match_a_put_without_response() {
+    assert_store_linearizable(
         "A put x 1                          [0..?]
          B put x 2 if x@1 -> @2             [2..3]
          B get x -> x=2(1,2,v2) @2          [4..5]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1                          [0..?]
          B put x 2 if x@2 -> @3             [2..3]",
     );
 }
 
 #[test]
-fn a_lost_update() {
-    bad_store(
+fn lost_update_is_a_violation() {
+    assert_store_not_linearizable(
         "A get x -> absent @0               [0..1]
          B get x -> absent @0               [0..1]
          A put x 1 if !x -> @1              [2..3]
@@ -475,7 +475,7 @@ fn a_lost_update() {
 
 #[test]
 fn a_range_read_is_atomic() {
-    good_store(
+    assert_store_linearizable(
         "A put k1 1 -> @1                   [0..9]
          A put k2 1 -> @2                   [0..9]
          B get k* -> k1=1(1,1,v1) @1        [1..2]
@@ -483,13 +483,13 @@ fn a_range_read_is_atomic() {
          B delete k* -> 2 @3                [10..11]",
     );
     // It shows the second write, but not the first.
-    bad_store(
+    assert_store_not_linearizable(
         "A put k1 1 -> @1                   [0..9]
          A put k2 1 -> @2                   [0..9]
          B get k* -> k2=1(2,2,v1)           [1..2]",
     );
     // All deletions of a command have one revision.
-    bad_store(
+    assert_store_not_linearizable(
         "A put k1 1 -> @1                   [0..1]
          A put k2 1 -> @2                   [2..3]
          B delete k* -> 2 @4                [4..5]",
@@ -497,13 +497,13 @@ fn a_range_read_is_atomic() {
 }
 
 #[test]
-fn a_condition_on_another_key() {
-    good_store(
+fn condition_on_another_key_must_hold_when_the_write_is_applied() {
+    assert_store_linearizable(
         "A put x 1 -> @1                    [0..1]
          B put y 1 if x=1 -> @2             [0..9]
          C delete x -> 1 @3                 [4..5]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> @1                    [0..1]
          C delete x -> 1 @2                 [4..5]
          B put y 1 if x=1 -> @3             [6..9]",
@@ -512,15 +512,15 @@ fn a_condition_on_another_key() {
 
 #[test]
 fn a_forgotten_reply_means_that_the_write_was_applied() {
-    good_store(
+    assert_store_linearizable(
         "A put x 1 -> forgotten             [0..5]
          B get x -> x=1(1,1,v1) @1          [7..8]",
     );
-    bad_store(
+    assert_store_not_linearizable(
         "A put x 1 -> forgotten             [0..5]
          B get x -> absent @0               [7..8]",
     );
-    good_store(
+    assert_store_linearizable(
         "A put x 1                          [0..?]
          A put x 2 if x@1 -> forgotten      [0..5]
          B get x -> x=1(1,1,v1) @1          [7..8]",
@@ -528,7 +528,7 @@ fn a_forgotten_reply_means_that_the_write_was_applied() {
 }
 
 #[test]
-fn a_violation_shows_the_operations_that_do_not_fit() {
+fn violation_message_lists_the_operations_that_cannot_be_linearized() {
     let Verdict::NotLinearizable(violation) = store_verdict(
         "A put x 1 -> @1                    [0..1]
          B get x -> x=1(1,1,v1)             [2..3]
@@ -559,18 +559,18 @@ fn a_search_over_its_budget_is_inconclusive() {
                 C write 3 -> ok  [0..5]
                 D read -> 1      [6..7]";
     let history = Register::history(text);
-    let steps = |budget| check(&Of(Register), &history, budget);
+    let steps = |budget| check(&ModelOf(Register), &history, budget);
     assert_eq!(steps(0), Verdict::Inconclusive { steps: 0 });
     assert_eq!(steps(3), Verdict::Inconclusive { steps: 3 });
     assert_eq!(steps(100), Verdict::Linearizable);
     // This also works for a violation.
-    let bad = Register::history(&text.replace("read -> 1", "read -> 4"));
+    let violating = Register::history(&text.replace("read -> 1", "read -> 4"));
     assert!(matches!(
-        check(&Of(Register), &bad, 5),
+        check(&ModelOf(Register), &violating, 5),
         Verdict::Inconclusive { steps: 5 }
     ));
     assert!(matches!(
-        check(&Of(Register), &bad, 100),
+        check(&ModelOf(Register), &violating, 100),
         Verdict::NotLinearizable(_)
     ));
 }

@@ -3,8 +3,8 @@
 
 use std::cell::RefCell;
 
-use crate::linearizability_harness::store::{Asks, RealStore};
-use crate::linearizability_harness::{Plan, Random, Run, run_clients};
+use crate::linearizability_harness::store::{RealStore, RequestGenerator};
+use crate::linearizability_harness::{HistoryPlan, Random, Run, run_clients};
 use raft_kv_sim::linearizability::kv::{Input, Output, StoreModel};
 
 /// A bug in the store.
@@ -22,40 +22,50 @@ enum Bug {
 }
 
 /// Returns the run of the clients, and how often the bug had an effect.
-fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (Run<Input, Output>, u64) {
+fn run(
+    random: &mut Random,
+    plan: &HistoryPlan,
+    requests: RequestGenerator,
+    bug: Bug,
+) -> (Run<Input, Output>, u64) {
     let store = RefCell::new(RealStore::new());
-    let asks = RefCell::new(asks);
+    let requests = RefCell::new(requests);
     let mut old: Vec<RealStore> = Vec::new();
-    let mut shown = 0;
+    let mut visible_effects = 0;
     let mut chance = Random::new(random.below(u64::MAX));
-    let ask = |random: &mut Random| asks.borrow_mut().any(random, store.borrow().revision());
-    let apply = |input: &Input, answered: bool| {
+    let ask = |random: &mut Random| {
+        requests
+            .borrow_mut()
+            .random_request(random, store.borrow().revision())
+    };
+    let apply = |input: &Input, gets_response: bool| {
         let mut store = store.borrow_mut();
         old.push(store.clone());
         // Without a response or a read of the key, the bug has no visible effect.
-        let strikes =
-            answered && asks.borrow().next + 60 < plan.operations as u64 && chance.percent(3);
+        let strikes = gets_response
+            && requests.borrow().next + 60 < plan.operations as u64
+            && chance.percent(3);
         let write = matches!(input, Input::Write(_));
         match bug {
             Bug::StaleRead if strikes && !write => {
                 let at = old.len().saturating_sub(150);
                 // So old that no overlapping write can explain it.
                 if old[at].revision() + 50 < store.revision() {
-                    shown += 1;
+                    visible_effects += 1;
                     return old[at].apply(input);
                 }
             }
             Bug::LostWrite if strikes && write => {
                 let mut lost = store.clone();
                 let output = lost.apply(input);
-                shown += u64::from(lost.revision() > store.revision());
+                visible_effects += u64::from(lost.revision() > store.revision());
                 return output;
             }
             Bug::AppliedTwice if strikes && write => {
                 let output = store.apply(input);
                 let once = store.revision();
                 store.apply(input);
-                shown += u64::from(store.revision() > once);
+                visible_effects += u64::from(store.revision() > once);
                 return output;
             }
             Bug::WrongKey if strikes && !write => {
@@ -65,7 +75,7 @@ fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (Run<Input, Ou
                     && !kv.value.is_empty()
                 {
                     kv.value = "of another key".into();
-                    shown += 1;
+                    visible_effects += 1;
                 }
                 return output;
             }
@@ -74,11 +84,11 @@ fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (Run<Input, Ou
         store.apply(input)
     };
     let run = run_clients(random, plan, ask, apply);
-    (run, shown)
+    (run, visible_effects)
 }
 
-fn asks(keys: u64, ranges_percent: u64, unique_values: bool) -> Asks {
-    Asks {
+fn request_generator(keys: u64, ranges_percent: u64, unique_values: bool) -> RequestGenerator {
+    RequestGenerator {
         keys,
         ranges_percent,
         unique_values,
@@ -86,20 +96,20 @@ fn asks(keys: u64, ranges_percent: u64, unique_values: bool) -> Asks {
     }
 }
 
-fn plan(operations: usize) -> Plan {
-    Plan {
+fn plan(operations: usize) -> HistoryPlan {
+    HistoryPlan {
         clients: 8,
         operations,
         unknown_percent: 5,
     }
 }
 
-fn each_kind(mut run: impl FnMut(u64, Asks)) {
+fn for_each_workload(mut run: impl FnMut(u64, RequestGenerator)) {
     for seed in xtask_testing::seeds(0..2) {
         for keys in [1, 3, 40] {
             for ranges_percent in [0, 20] {
                 for unique_values in [true, false] {
-                    run(seed, asks(keys, ranges_percent, unique_values));
+                    run(seed, request_generator(keys, ranges_percent, unique_values));
                 }
             }
         }
@@ -109,28 +119,31 @@ fn each_kind(mut run: impl FnMut(u64, Asks)) {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn histories_of_the_real_store_are_linearizable() {
-    each_kind(|seed, asks| {
-        let (run, _) = run(&mut Random::new(seed), &plan(250), asks, Bug::None);
+    for_each_workload(|seed, requests| {
+        let (run, _) = run(&mut Random::new(seed), &plan(250), requests, Bug::None);
         assert_eq!(run.check_order(&StoreModel), Ok(()), "seed {seed}");
     });
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn every_bug_is_found() {
+fn checker_detects_stale_reads_and_lost_or_repeated_writes() {
     for bug in [
         Bug::StaleRead,
         Bug::LostWrite,
         Bug::AppliedTwice,
         Bug::WrongKey,
     ] {
-        let mut shown = 0;
-        each_kind(|seed, asks| {
-            let (run, times) = run(&mut Random::new(seed), &plan(400), asks, bug);
+        let mut visible_effects = 0;
+        for_each_workload(|seed, requests| {
+            let (run, times) = run(&mut Random::new(seed), &plan(400), requests, bug);
             let checked = run.check_order(&StoreModel);
             assert_eq!(checked.is_err(), times > 0, "{bug:?} {seed}: {checked:?}");
-            shown += u64::from(times > 0);
+            visible_effects += u64::from(times > 0);
         });
-        assert!(shown > 12, "{bug:?} shows in only {shown} histories");
+        assert!(
+            visible_effects > 12,
+            "{bug:?} shows in only {visible_effects} histories"
+        );
     }
 }

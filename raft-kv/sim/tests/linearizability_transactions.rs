@@ -12,7 +12,7 @@ use raft_kv_sim::linearizability::kv::{History, Input, Output, StoreModel};
 use raft_kv_sim::linearizability::{Outcome, check_order};
 
 use crate::linearizability_harness::store::RealStore;
-use crate::linearizability_harness::{Plan, Random, Run, run_clients};
+use crate::linearizability_harness::{HistoryPlan, Random, Run, run_clients};
 
 /// A bug in the store.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -66,7 +66,7 @@ fn step(random: &mut Random, value: &str, newest: Revision) -> Step {
 }
 
 /// The leases 2 and 3 are granted by the first entries after the session.
-fn ask(random: &mut Random, number: u64, newest: Revision) -> Input {
+fn random_request(random: &mut Random, number: u64, newest: Revision) -> Input {
     let token = newest.saturating_sub(random.below(8)).max(1);
     let holds = Condition::create_revision("k0", token);
     if number < 2 {
@@ -104,7 +104,7 @@ fn ask(random: &mut Random, number: u64, newest: Revision) -> Input {
             },
             vec![holds],
         )),
-        8 | 9 => Input::Ask(LeaseRequest::Info {
+        8 | 9 => Input::Lease(LeaseRequest::Info {
             lease: 2 + random.below(2),
             after: Bytes::new(),
         }),
@@ -118,21 +118,21 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
     let mut chance = Random::new(random.below(u64::MAX));
     let store = RefCell::new(RealStore::new());
     let number = RefCell::new(0);
-    let mut shown = 0;
-    let plan = Plan {
+    let mut visible_effects = 0;
+    let plan = HistoryPlan {
         clients,
         operations: 220,
         unknown_percent,
     };
     let next = |random: &mut Random| {
         let number = number.replace_with(|number| *number + 1);
-        ask(random, number, store.borrow().revision())
+        random_request(random, number, store.borrow().revision())
     };
-    let apply = |input: &Input, answered: bool| {
+    let apply = |input: &Input, gets_response: bool| {
         let mut store = store.borrow_mut();
-        let strikes = bug != Bug::None && answered && chance.percent(30);
+        let strikes = bug != Bug::None && gets_response && chance.percent(30);
         let mut other = store.clone();
-        let answer = other.apply(input);
+        let response = other.apply(input);
         match (bug, input) {
             (Bug::HalfATransaction, Input::Write(Operation::Transaction(whole))) if strikes => {
                 let mut half = whole.clone();
@@ -140,8 +140,8 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
                 half.otherwise.pop();
                 store.apply(&Input::Write(Operation::Transaction(half)));
                 let all = Input::Read(Query::new(KeyRange::Prefix("k".into())));
-                shown += u64::from(store.apply(&all) != other.apply(&all));
-                answer
+                visible_effects += u64::from(store.apply(&all) != other.apply(&all));
+                response
             }
             (
                 Bug::IgnoresTokens,
@@ -162,7 +162,7 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
                     },
                     Vec::new(),
                 )));
-                shown += u64::from(anyway != answer);
+                visible_effects += u64::from(anyway != response);
                 anyway
             }
             _ => store.apply(input),
@@ -171,20 +171,20 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
     let done = run_clients(&mut random, &plan, next, apply);
     // A client normally cannot use a lease whose grant had no response. But these clients guess the
     // ids of leases.
-    let unanswered = done.history.operations().any(|operation| {
+    let has_pending_grant = done.history.operations().any(|operation| {
         let grant = matches!(operation.input, Input::Write(Operation::Grant(_)));
         grant && operation.output().is_none()
     });
-    if unanswered {
+    if has_pending_grant {
         run(seed + 1000, clients, unknown_percent, bug)
     } else {
-        (done, shown)
+        (done, visible_effects)
     }
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn histories_of_the_real_store_are_linearizable() {
+fn store_histories_with_transactions_and_leases_are_linearizable() {
     for seed in xtask_testing::seeds(0..30) {
         let (run, _) = run(seed, 5, 3, Bug::None);
         assert_eq!(run.check_order(&StoreModel), Ok(()), "seed {seed}");
@@ -193,15 +193,18 @@ fn histories_of_the_real_store_are_linearizable() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn every_bug_is_found() {
+fn checker_detects_partial_transactions_and_ignored_fencing_tokens() {
     for bug in [Bug::HalfATransaction, Bug::IgnoresTokens] {
         let mut shows = 0;
         let mut found = 0;
         for seed in 0..30 {
-            let (run, shown) = run(seed, 5, 3, bug);
+            let (run, visible_effects) = run(seed, 5, 3, bug);
             let checked = run.check_order(&StoreModel);
-            assert!(shown > 0 || checked.is_ok(), "{seed}: {checked:?}");
-            shows += u64::from(shown > 0);
+            assert!(
+                visible_effects > 0 || checked.is_ok(),
+                "{seed}: {checked:?}"
+            );
+            shows += u64::from(visible_effects > 0);
             found += u64::from(checked.is_err());
         }
         assert!(
@@ -214,27 +217,27 @@ fn every_bug_is_found() {
 /// With one client, the order is known. It explains the history, but not if a response is replaced.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn the_order_of_execution_explains_the_history() {
+fn check_order_accepts_the_execution_order_and_rejects_a_wrong_response() {
     for seed in 0..30 {
         let (run, _) = run(seed, 1, 0, Bug::None);
         let mut order: Vec<_> = run.history.operations().collect();
         check_order(&StoreModel, &order).unwrap();
-        let place = order.len() / 2;
-        let mut wrong = order[place].clone();
+        let position = order.len() / 2;
+        let mut wrong = order[position].clone();
         if let (Outcome::Returned { output, .. }, Some(other)) =
             (&mut wrong.outcome, order[10].output())
         {
             *output = other.clone();
         }
-        let differs = wrong.output() != order[place].output();
-        order[place] = &wrong;
+        let differs = wrong.output() != order[position].output();
+        order[position] = &wrong;
         assert_eq!(check_order(&StoreModel, &order).is_err(), differs);
     }
 }
 
 /// An order that contradicts the times explains nothing.
 #[test]
-fn an_order_that_contradicts_the_times_is_refused() {
+fn check_order_rejects_an_order_that_contradicts_real_time() {
     let put = |value: &str| {
         Input::Write(Operation::Put(
             Put {

@@ -7,10 +7,10 @@ use raft_node_replica::bootstrap::{
 };
 use raft_node_replica::{Fatal, NotApplied, Notice, WriteFailure};
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, World, initial_members};
+use crate::replica_harness::{ELECTION_TICKS, Response, World, initial_members};
 
 /// Returns every order of these nodes.
-fn orders(nodes: &[u64]) -> Vec<Vec<u64>> {
+fn permutations(nodes: &[u64]) -> Vec<Vec<u64>> {
     if nodes.is_empty() {
         return vec![vec![]];
     }
@@ -23,7 +23,7 @@ fn orders(nodes: &[u64]) -> Vec<Vec<u64>> {
             .map(|(_, node)| *node)
             .collect();
         all.extend(
-            orders(&rest)
+            permutations(&rest)
                 .into_iter()
                 .map(|order| [vec![first], order].concat()),
         );
@@ -32,7 +32,10 @@ fn orders(nodes: &[u64]) -> Vec<Vec<u64>> {
 }
 
 fn waits_for(world: &World, node: u64) -> Option<String> {
-    world.replica(node).waits_for().map(|what| what.text)
+    world
+        .replica(node)
+        .cluster_wait_reason()
+        .map(|what| what.text)
 }
 
 #[track_caller]
@@ -45,7 +48,7 @@ fn assert_one_cluster(world: &World) {
 
 #[test]
 fn a_cluster_forms_whatever_the_start_order() {
-    for order in orders(&[1, 2, 3]) {
+    for order in permutations(&[1, 2, 3]) {
         for pause in [0, 1, 7] {
             let mut world = World::new(3);
             for (i, &node) in order.iter().enumerate() {
@@ -75,15 +78,15 @@ fn a_cluster_forms_whatever_the_start_order() {
 }
 
 #[test]
-fn requests_before_the_bootstrap_are_refused_with_the_missing_nodes() {
+fn write_before_bootstrap_is_rejected_and_names_the_missing_nodes() {
     let mut world = World::new(3);
     world.start(1);
     let write = world.write(1, 1)[0];
     world.settle();
-    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotApplied::NotFormed(why)))) =
-        world.answer_of(write)
+    let Some(Response::WriteFailed(WriteFailure::NotApplied(NotApplied::NotFormed(why)))) =
+        world.response_to(write)
     else {
-        panic!("{:?}", world.answer_of(write));
+        panic!("{:?}", world.response_to(write));
     };
     assert_eq!(why.text, "waiting for nodes 2, 3 to form the cluster");
 }
@@ -171,7 +174,7 @@ fn different_lists_of_nodes_form_no_cluster_and_are_reported() {
 }
 
 #[test]
-fn the_bootstrap_waits_again_for_a_founder_that_has_gone() {
+fn bootstrap_waits_again_for_an_initial_member_that_has_crashed() {
     let mut world = World::new(3);
     world.start(1);
     world.start(2);
@@ -193,7 +196,7 @@ fn the_bootstrap_waits_again_for_a_founder_that_has_gone() {
 }
 
 #[test]
-fn nodes_with_swapped_lists_form_no_cluster() {
+fn initial_member_list_that_omits_a_node_prevents_bootstrap() {
     let mut world = World::new(3);
     let host = world.hosts.get_mut(&1).unwrap();
     host.initial_members = initial_members([1, 2]);
@@ -214,7 +217,7 @@ fn nodes_with_swapped_lists_form_no_cluster() {
 
 /// Returns a cluster of three nodes in which nodes 1 and 2 have acknowledged writes. Node 3 was
 /// online for `known_ticks` after they started.
-fn two_of_three(known_ticks: u32) -> World {
+fn cluster_with_node_3_down(known_ticks: u32) -> World {
     let mut world = World::new(3);
     world.start_all();
     // Node 3 exchanges messages for this time, then stops before it hears from a leader.
@@ -241,15 +244,18 @@ fn two_of_three(known_ticks: u32) -> World {
     let leader = world.leader().expect("two of three can elect");
     let write = world.write(leader, 1)[0];
     world.run(4);
-    assert!(matches!(world.answer_of(write), Some(Answer::Written(_))));
+    assert!(matches!(
+        world.response_to(write),
+        Some(Response::Written(_))
+    ));
     world
 }
 
 /// Known fault F-M8.
 #[test]
-fn a_wiped_node_and_one_without_a_leader_cannot_elect_one() {
+fn wiped_node_and_lagging_node_cannot_elect_a_leader() {
     for known_ticks in 0..4 {
-        let mut world = two_of_three(known_ticks);
+        let mut world = cluster_with_node_3_down(known_ticks);
         world.wipe(2);
         world.crash(1);
         world.start(2);
@@ -293,13 +299,13 @@ fn a_wiped_node_and_one_without_a_leader_cannot_elect_one() {
         ));
         assert_eq!(world.replica(1).backend().machine.0.len(), 1);
         assert_eq!(world.replica(3).backend().machine.0.len(), 1);
-        world.check();
+        world.assert_invariants();
     }
 }
 
 #[test]
 fn a_wiped_node_learns_from_a_member_how_to_rejoin() {
-    let mut world = two_of_three(2);
+    let mut world = cluster_with_node_3_down(2);
     world.wipe(2);
     world.start(2);
     world.run(5);
@@ -316,11 +322,11 @@ fn a_wiped_node_learns_from_a_member_how_to_rejoin() {
 }
 
 #[test]
-fn a_late_founder_joins_the_cluster_that_formed_with_its_promise() {
+fn initial_member_that_missed_the_end_of_bootstrap_joins_later() {
     let mut world = World::new(3);
     world.start_all();
     // From now on, node 3 receives nothing, but its promise reaches the others.
-    world.cut.extend([(1, 3), (2, 3)]);
+    world.cut_links.extend([(1, 3), (2, 3)]);
     world.run(5);
     assert!(waits_for(&world, 3).is_some());
     world.heal();
@@ -333,19 +339,19 @@ fn a_late_founder_joins_the_cluster_that_formed_with_its_promise() {
 
 #[test]
 fn each_node_reports_a_wiped_node_once() {
-    let mut world = two_of_three(2);
+    let mut world = cluster_with_node_3_down(2);
     world.start(3);
     world.run(5);
     for incarnation in [2002, 2003] {
         world.wipe(2);
         // Node 2 receives no response, so it continues to ask.
-        world.cut.extend([(1, 2), (3, 2)]);
+        world.cut_links.extend([(1, 2), (3, 2)]);
         world.notices.clear();
         world.start(2);
         world.run(10 * ELECTION_TICKS);
         for node in [1, 3] {
             let told = |(at, notice): &&(u64, Notice)| {
-                matches!(notice, Notice::Wiped { now, .. }
+                matches!(notice, Notice::MemberWiped { now, .. }
                     if *at == node && now.incarnation == Incarnation(incarnation))
             };
             assert_eq!(world.notices.iter().filter(told).count(), 1, "node {node}");
@@ -366,14 +372,14 @@ fn an_impostor_does_not_make_a_member_look_wiped() {
     let hello = Hello {
         from: stray,
         initial_members: initial_members(1..=3),
-        known: [(NodeId(2), stray.incarnation)].into(),
+        known_incarnations: [(NodeId(2), stray.incarnation)].into(),
         restored: None,
     };
     let asks = |world: &mut World| {
         let message = BootstrapMessage::Hello(hello.clone());
         world.replica_mut(1).receive_bootstrap(stray, message);
     };
-    let named = |world: &World| world.replica(1).wiped().collect::<Vec<_>>();
+    let named = |world: &World| world.replica(1).wiped_members().collect::<Vec<_>>();
     asks(&mut world);
     assert_eq!(named(&world), [stray]);
     world.run(ELECTION_TICKS);

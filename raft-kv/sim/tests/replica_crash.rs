@@ -2,23 +2,23 @@
 //! disk. No acknowledged write may be lost or applied twice, all nodes must have equal states, and
 //! every request must have one response.
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, World};
+use crate::replica_harness::{ELECTION_TICKS, Response, World};
 use raft_log_sim::{Fault, Keep};
 
 /// The fault at the chosen operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Wrong {
+enum DiskFault {
     /// One machine loses power.
-    One(Keep),
+    PowerLossOnOne(Keep),
     /// All machines lose power at that moment.
-    All(Keep),
+    PowerLossOnAll(Keep),
     /// The operation fails and the node ends, but the machine continues.
-    Failed,
+    IoError,
 }
 
 /// The script. It has elections, group commits, a leader that is isolated and then truncates its
 /// log, restarts, and new segments.
-fn script(world: &mut World, mut after_step: impl FnMut(&mut World)) {
+fn run_scenario(world: &mut World, mut after_step: impl FnMut(&mut World)) {
     world.start_all();
     for step in 0..8 {
         let leader = world.elect();
@@ -66,7 +66,7 @@ fn script(world: &mut World, mut after_step: impl FnMut(&mut World)) {
         let leader = world.elect();
         let last = world.write(leader, 1)[0];
         world.run(3 * ELECTION_TICKS);
-        goes_on |= matches!(world.answer_of(last), Some(Answer::Written(_)));
+        goes_on |= matches!(world.response_to(last), Some(Response::Written(_)));
         if goes_on && world.nodes().into_iter().all(|node| world.is_up(node)) {
             break;
         }
@@ -81,35 +81,37 @@ fn script(world: &mut World, mut after_step: impl FnMut(&mut World)) {
         lengths.iter().all(|length| *length == lengths[0]),
         "not all caught up: {lengths:?}"
     );
-    world.check();
+    world.assert_invariants();
 }
 
 /// Runs the script with one fault. Returns the number of acknowledged commands, and whether the
 /// fault occurred.
-fn with_fault(node: u64, operation: u64, wrong: Wrong) -> (usize, bool) {
+fn run_with_fault(node: u64, operation: u64, disk_fault: DiskFault) -> (usize, bool) {
     let mut world = World::new(3);
-    let (fault, keep) = match wrong {
-        Wrong::One(keep) | Wrong::All(keep) => (Fault::PowerLoss, keep),
-        Wrong::Failed => (Fault::Io, Keep::All),
+    let (fault, keep) = match disk_fault {
+        DiskFault::PowerLossOnOne(keep) | DiskFault::PowerLossOnAll(keep) => {
+            (Fault::PowerLoss, keep)
+        }
+        DiskFault::IoError => (Fault::Io, Keep::All),
     };
-    world.keep = keep;
-    world.plan = Some((node, operation, fault));
+    world.keep_on_power_loss = keep;
+    world.planned_fault = Some((node, operation, fault));
     let mut struck = false;
-    script(&mut world, |world| {
-        if world.crashes > 0 && !struck && matches!(wrong, Wrong::All(_)) {
+    run_scenario(&mut world, |world| {
+        if world.crashes > 0 && !struck && matches!(disk_fault, DiskFault::PowerLossOnAll(_)) {
             world.nodes().into_iter().for_each(|node| world.crash(node));
         }
         struck |= world.crashes > 0;
     });
-    (world.acknowledged(), struck || world.crashes > 0)
+    (world.acknowledged_count(), struck || world.crashes > 0)
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn no_acknowledged_write_is_lost_whichever_disk_operation_fails() {
     let mut world = World::new(3);
-    script(&mut world, |_| {});
-    let all = world.acknowledged();
+    run_scenario(&mut world, |_| {});
+    let all = world.acknowledged_count();
     assert!(all >= 20, "the script acknowledges {all} commands");
     let operations: Vec<(u64, u64)> = world
         .hosts
@@ -124,13 +126,13 @@ fn no_acknowledged_write_is_lost_whichever_disk_operation_fails() {
         for operation in 1..=count {
             let coin = Keep::Random(operation);
             // One kind of fault for each operation. All four kinds would take four times as long.
-            let wrong = match operation % 4 {
-                0 => Wrong::One(Keep::Nothing),
-                1 => Wrong::One(coin),
-                2 => Wrong::All(coin),
-                _ => Wrong::Failed,
+            let disk_fault = match operation % 4 {
+                0 => DiskFault::PowerLossOnOne(Keep::Nothing),
+                1 => DiskFault::PowerLossOnOne(coin),
+                2 => DiskFault::PowerLossOnAll(coin),
+                _ => DiskFault::IoError,
             };
-            let (acknowledged, hit) = with_fault(node, operation, wrong);
+            let (acknowledged, hit) = run_with_fault(node, operation, disk_fault);
             least = least.min(acknowledged);
             runs += 1;
             struck += u64::from(hit);
@@ -152,13 +154,13 @@ fn no_acknowledged_write_is_lost_whichever_disk_operation_fails() {
 /// Tests the test itself. If disks ignore syncs and all machines lose power, acknowledged writes
 /// are lost, or the log notices.
 #[test]
-fn disks_that_ignore_syncs_are_noticed() {
+fn crash_scenario_fails_if_disks_ignore_syncs() {
     let outcome = std::panic::catch_unwind(|| {
         let mut world = World::new(3);
         for host in world.hosts.values() {
             host.disk.set_lying(true);
         }
-        script(&mut world, |world| {
+        run_scenario(&mut world, |world| {
             world.nodes().into_iter().for_each(|node| world.crash(node));
         });
     });

@@ -11,14 +11,14 @@ use raft_node_machine::wire::cluster_id;
 use raft_node_replica::MemoryBackend;
 use raft_node_replica::bootstrap::{BootstrapMessage, Formed};
 
-use crate::replica_harness::{ELECTION_TICKS, Tally, World, dir, log_options};
+use crate::replica_harness::{CommandRecorder, ELECTION_TICKS, World, dir, log_options};
 
 /// Enough ticks for a change and its effects, and for finding a node that has moved.
-const LONG: u32 = 20 * ELECTION_TICKS;
+const SETTLE_TICKS: u32 = 20 * ELECTION_TICKS;
 
 /// Returns the leader. Unlike `World::elect`, this starts no nodes.
-fn leads(world: &mut World) -> u64 {
-    for _ in 0..LONG {
+fn wait_for_leader(world: &mut World) -> u64 {
+    for _ in 0..SETTLE_TICKS {
         if let Some(leader) = world.leader() {
             return leader;
         }
@@ -27,17 +27,17 @@ fn leads(world: &mut World) -> u64 {
     panic!("nobody leads");
 }
 
-fn formed(nodes: u64) -> (World, u64) {
+fn cluster_with_leader(nodes: u64) -> (World, u64) {
     let mut world = World::new(nodes);
     world.start_all();
     let leader = world.elect();
     world.write(leader, 5);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     (world, leader)
 }
 
-fn change(world: &mut World, step: ChangeStep) {
-    let leader = leads(world);
+fn change_membership(world: &mut World, step: ChangeStep) {
+    let leader = wait_for_leader(world);
     let replica = world.replica_mut(leader);
     let seen = replica.status().unwrap().membership_at;
     replica
@@ -46,9 +46,9 @@ fn change(world: &mut World, step: ChangeStep) {
     world.settle();
 }
 
-fn take_in(world: &mut World, member: MemberId) {
+fn add_promotable(world: &mut World, member: MemberId) {
     let address = format!("host{}:1", member.node).into();
-    change(
+    change_membership(
         world,
         ChangeStep::add(member, address, MemberRole::Promotable),
     );
@@ -66,8 +66,8 @@ fn member(world: &World, node: u64) -> MemberId {
 }
 
 /// Checks that these nodes have applied the same entries, and the whole log.
-fn same_state(world: &World, nodes: &[u64]) {
-    world.check();
+fn assert_same_state(world: &World, nodes: &[u64]) {
+    world.assert_invariants();
     for &node in nodes {
         let one = world.replica(node);
         let other = world.replica(nodes[0]);
@@ -82,45 +82,45 @@ fn same_state(world: &World, nodes: &[u64]) {
 
 #[test]
 fn a_new_node_is_added_and_promoted() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let joiner = world.join(4);
-    world.run(LONG);
-    assert_eq!(world.sent.get(&4), None, "it knows of nobody");
-    take_in(&mut world, joiner);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
+    assert_eq!(world.sent_counts.get(&4), None, "it knows of nobody");
+    add_promotable(&mut world, joiner);
+    world.run(SETTLE_TICKS);
     assert_eq!(role(&world, 4), Some(MemberRole::Voter));
     assert_eq!(member(&world, 4), joiner);
     let cluster = world.replica(leader).identity().cluster;
     assert_eq!(world.replica(4).identity().cluster, cluster);
     let leader = world.elect();
     world.write(leader, 5);
-    world.run(LONG);
-    same_state(&world, &[1, 2, 3, 4]);
+    world.run(SETTLE_TICKS);
+    assert_same_state(&world, &[1, 2, 3, 4]);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_new_node_can_be_killed_at_any_time() {
+fn new_node_is_promoted_despite_a_crash_at_any_time() {
     for ticks in 0..2 * ELECTION_TICKS {
-        let (mut world, _) = formed(3);
+        let (mut world, _) = cluster_with_leader(3);
         let joiner = world.join(4);
-        take_in(&mut world, joiner);
+        add_promotable(&mut world, joiner);
         world.run(ticks);
         world.crash(4);
         world.start(4);
         assert_eq!(member(&world, 4), joiner, "its directory stays");
-        world.run(LONG);
+        world.run(SETTLE_TICKS);
         assert_eq!(
             role(&world, 4),
             Some(MemberRole::Voter),
             "after {ticks} ticks"
         );
-        same_state(&world, &[1, 2, 3, 4]);
+        assert_same_state(&world, &[1, 2, 3, 4]);
     }
 }
 
 /// Returns the invitation of another cluster's leader, with these members.
-fn introduction(of: &[MemberId]) -> BootstrapMessage {
+fn foreign_invitation(of: &[MemberId]) -> BootstrapMessage {
     let voters = of.iter().map(|&member| {
         let address = format!("elsewhere{}:1", member.node);
         (member, Bytes::from(address))
@@ -129,12 +129,12 @@ fn introduction(of: &[MemberId]) -> BootstrapMessage {
     BootstrapMessage::Formed(Formed {
         cluster: cluster_id(&membership),
         initial_membership: membership.clone(),
-        current: membership,
-        current_at: LogId::new(1, 1),
+        current_membership: membership,
+        current_membership_at: LogId::new(1, 1),
     })
 }
 
-fn stranger() -> MemberId {
+fn non_member() -> MemberId {
     MemberId {
         node: NodeId(9),
         incarnation: Incarnation(9000),
@@ -143,89 +143,93 @@ fn stranger() -> MemberId {
 
 #[test]
 fn a_node_joins_only_the_first_cluster_that_adds_it() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let joiner = world.join(4);
     // An invitation for another incarnation of this node has no effect.
     let other_life = MemberId {
         incarnation: Incarnation(joiner.incarnation.0 + 1),
         ..joiner
     };
-    let message = introduction(&[stranger(), other_life]);
-    world.replica_mut(4).receive_bootstrap(stranger(), message);
-    world.run(LONG);
+    let message = foreign_invitation(&[non_member(), other_life]);
+    world
+        .replica_mut(4)
+        .receive_bootstrap(non_member(), message);
+    world.run(SETTLE_TICKS);
     assert!(world.replica(4).raft().is_none(), "it waits still");
 
-    take_in(&mut world, joiner);
-    world.run(LONG);
+    add_promotable(&mut world, joiner);
+    world.run(SETTLE_TICKS);
     let before = world.replica(4).status().unwrap();
     let cluster = world.replica(leader).identity().cluster;
-    let message = introduction(&[stranger(), joiner]);
-    world.replica_mut(4).receive_bootstrap(stranger(), message);
+    let message = foreign_invitation(&[non_member(), joiner]);
+    world
+        .replica_mut(4)
+        .receive_bootstrap(non_member(), message);
     world.settle();
     assert_eq!(world.replica(4).identity().cluster, cluster);
     let after = world.replica(4).status().unwrap();
     assert_eq!(after.membership, before.membership);
-    assert!(!world.knows(4, 9), "and no address was believed");
+    assert!(!world.knows_address(4, 9), "and no address was believed");
 }
 
 #[test]
 fn a_node_with_outdated_addresses_is_found_by_the_leader() {
-    let (mut world, _) = formed(3);
+    let (mut world, _) = cluster_with_leader(3);
     world.crash(3);
     for node in [4, 5] {
         let joiner = world.join(node);
-        take_in(&mut world, joiner);
-        world.run(LONG);
+        add_promotable(&mut world, joiner);
+        world.run(SETTLE_TICKS);
         assert_eq!(role(&world, node), Some(MemberRole::Voter));
     }
     for node in [1, 2] {
         let leaves = member(&world, node);
-        change(&mut world, ChangeStep::Remove(leaves));
-        world.run(LONG);
+        change_membership(&mut world, ChangeStep::Remove(leaves));
+        world.run(SETTLE_TICKS);
         world.crash(node);
     }
-    let leader = leads(&mut world);
+    let leader = wait_for_leader(&mut world);
     world.write(leader, 5);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     world.start(3);
-    assert!(!world.knows(3, 4) && !world.knows(3, 5));
-    world.run(LONG);
-    assert!(world.knows(3, 4) && world.knows(3, 5));
-    same_state(&world, &[3, 4, 5]);
+    assert!(!world.knows_address(3, 4) && !world.knows_address(3, 5));
+    world.run(SETTLE_TICKS);
+    assert!(world.knows_address(3, 4) && world.knows_address(3, 5));
+    assert_same_state(&world, &[3, 4, 5]);
 }
 
 /// A node that still has the old address cannot tell the moved node from a copy.
 #[test]
-fn a_node_that_was_down_learns_of_a_move_only_from_a_member_that_has_not_moved() {
+fn returning_node_learns_a_changed_address_only_from_an_unmoved_member() {
     for moves in 1..=2 {
-        let (mut world, _) = formed(3);
+        let (mut world, _) = cluster_with_leader(3);
         world.crash(3);
         let moving = member(&world, moves);
-        change(
+        change_membership(
             &mut world,
             ChangeStep::Context(moving, "elsewhere:1".into()),
         );
-        world.run(LONG);
-        world.moved.insert(moves, "elsewhere:1".into());
+        world.run(SETTLE_TICKS);
+        world.moved_addresses.insert(moves, "elsewhere:1".into());
         world.crash(3 - moves);
         world.start(3);
-        world.run(LONG);
+        world.run(SETTLE_TICKS);
         assert_eq!(world.leader(), None);
 
         world.start(3 - moves);
-        world.run(LONG);
+        world.run(SETTLE_TICKS);
         world.crash(3 - moves);
-        world.run(LONG);
+        world.run(SETTLE_TICKS);
         assert!(world.leader().is_some());
-        same_state(&world, &[moves, 3]);
+        assert_same_state(&world, &[moves, 3]);
     }
 }
 
 #[test]
-fn leadership_is_transferred() {
-    let (mut world, leader) = formed(3);
+fn leadership_moves_to_the_requested_voter() {
+    let (mut world, leader) = cluster_with_leader(3);
     for to in (1..=3).filter(|&node| node != leader) {
-        let leads = leads(&mut world);
+        let leads = wait_for_leader(&mut world);
         let named = world
             .replica_mut(leads)
             .transfer_leadership(Some(NodeId(to)));
@@ -236,12 +240,12 @@ fn leadership_is_transferred() {
 }
 
 /// Checks that a removed node knows about its removal, and sends no more messages.
-fn is_quiet(world: &mut World, node: u64) {
-    let sent = world.sent[&node];
-    let leader = leads(world);
+fn assert_removed_and_silent(world: &mut World, node: u64) {
+    let sent = world.sent_counts[&node];
+    let leader = wait_for_leader(world);
     let term = world.replica(leader).view().term;
-    world.run(LONG);
-    assert_eq!(world.sent[&node], sent);
+    world.run(SETTLE_TICKS);
+    assert_eq!(world.sent_counts[&node], sent);
     assert_eq!(role(world, node), None);
     assert_eq!(world.leader(), Some(leader));
     let now = world.replica(leader).view().term;
@@ -251,21 +255,21 @@ fn is_quiet(world: &mut World, node: u64) {
 /// Known fault F-M7.
 #[test]
 fn a_removed_node_stops_sending() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let leaves = (1..=3).find(|&node| node != leader).unwrap();
     let out = member(&world, leaves);
-    change(&mut world, ChangeStep::Remove(out));
-    world.run(LONG);
-    is_quiet(&mut world, leaves);
+    change_membership(&mut world, ChangeStep::Remove(out));
+    world.run(SETTLE_TICKS);
+    assert_removed_and_silent(&mut world, leaves);
 }
 
 /// Another process may listen at the removed node's address by then.
 #[test]
-fn nobody_connects_to_a_removed_node_for_long() {
-    let (mut world, leader) = formed(3);
+fn members_eventually_stop_dialing_a_removed_node() {
+    let (mut world, leader) = cluster_with_leader(3);
     let leaves = (1..=3).find(|&node| node != leader).unwrap();
     let out = member(&world, leaves);
-    change(&mut world, ChangeStep::Remove(out));
+    change_membership(&mut world, ChangeStep::Remove(out));
     world.crash(leaves);
     let dials = |world: &World| {
         let others = (1..=3).filter(|&node| node != leaves);
@@ -273,29 +277,29 @@ fn nobody_connects_to_a_removed_node_for_long() {
         peers.any(|peers| peers.contains_key(&NodeId(leaves)))
     };
     assert!(dials(&world), "it could not learn that it was removed");
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     assert!(!dials(&world));
     // The removed node asks when it returns, and gets a response.
     world.start(leaves);
-    world.run(LONG);
-    is_quiet(&mut world, leaves);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
+    assert_removed_and_silent(&mut world, leaves);
+    world.run(SETTLE_TICKS);
     assert!(!dials(&world));
 }
 
 #[test]
 fn a_removed_leader_stops_sending() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let out = member(&world, leader);
-    change(&mut world, ChangeStep::Remove(out));
-    world.run(LONG);
-    is_quiet(&mut world, leader);
+    change_membership(&mut world, ChangeStep::Remove(out));
+    world.run(SETTLE_TICKS);
+    assert_removed_and_silent(&mut world, leader);
 }
 
 /// The other nodes must still receive the leader's last entries and its last message. F-M7.
 #[test]
 fn a_removed_leader_transfers_leadership_while_clients_write() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let out = member(&world, leader);
     let replica = world.replica_mut(leader);
     let seen = replica.status().unwrap().membership_at;
@@ -318,24 +322,24 @@ fn a_removed_leader_transfers_leadership_while_clients_write() {
     world.settle();
     let next = world.leader();
     assert!(next.is_some_and(|next| next != leader), "{next:?} leads");
-    world.run(LONG);
-    is_quiet(&mut world, leader);
+    world.run(SETTLE_TICKS);
+    assert_removed_and_silent(&mut world, leader);
     let others: Vec<u64> = (1..=3).filter(|&node| node != leader).collect();
-    same_state(&world, &others);
+    assert_same_state(&world, &others);
 }
 
 /// Otherwise, a removed node could make the members connect to any address.
 #[test]
 fn members_connect_to_a_removed_node_only_at_its_old_address() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let leaves = (1..=3).find(|&node| node != leader).unwrap();
     let out = member(&world, leaves);
-    change(&mut world, ChangeStep::Remove(out));
+    change_membership(&mut world, ChangeStep::Remove(out));
     world.crash(leaves);
-    world.run(LONG);
-    world.moved.insert(leaves, "elsewhere:1".into());
+    world.run(SETTLE_TICKS);
+    world.moved_addresses.insert(leaves, "elsewhere:1".into());
     world.start(leaves);
-    for _ in 0..LONG {
+    for _ in 0..SETTLE_TICKS {
         world.run(1);
         for node in (1..=3).filter(|&node| node != leaves) {
             let address = world.hosts[&node].peers.get(&NodeId(leaves));
@@ -349,31 +353,31 @@ fn members_connect_to_a_removed_node_only_at_its_old_address() {
 /// The node was down when it was removed, and all others have restarted since. F-M7.
 #[test]
 fn a_removed_node_that_was_down_stops_sending() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let leaves = (1..=3).find(|&node| node != leader).unwrap();
     let out = member(&world, leaves);
     world.crash(leaves);
-    change(&mut world, ChangeStep::Remove(out));
-    world.run(LONG);
+    change_membership(&mut world, ChangeStep::Remove(out));
+    world.run(SETTLE_TICKS);
     for node in (1..=3).filter(|&node| node != leaves) {
         world.crash(node);
         world.start(node);
     }
-    leads(&mut world);
-    world.run(LONG);
+    wait_for_leader(&mut world);
+    world.run(SETTLE_TICKS);
     world.start(leaves);
-    world.run(LONG);
-    is_quiet(&mut world, leaves);
+    world.run(SETTLE_TICKS);
+    assert_removed_and_silent(&mut world, leaves);
 }
 
 /// The advice for a sole voter, to restore a backup, would discard a healthy cluster.
 #[test]
 fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
-    let (mut world, first) = formed(1);
+    let (mut world, first) = cluster_with_leader(1);
     for node in [2, 3] {
         let member = world.join(node);
-        take_in(&mut world, member);
-        world.run(LONG);
+        add_promotable(&mut world, member);
+        world.run(SETTLE_TICKS);
     }
     let status = world.replica(first).status().unwrap();
     assert_eq!(status.membership.voters().len(), 3);
@@ -390,9 +394,9 @@ fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
     });
 
     let mut backend = MemoryBackend {
-        machine: Tally::default(),
+        machine: CommandRecorder::default(),
     };
-    let loaded = load::<MemoryFiles<Tally>, _>(
+    let loaded = load::<MemoryFiles<CommandRecorder>, _>(
         disk,
         dir(),
         first,
@@ -401,7 +405,7 @@ fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
         &mut backend,
     );
 
-    let repaired = loaded.unwrap().0.disk.unwrap();
+    let repaired = loaded.unwrap().0.raft_state.unwrap();
     assert!(repaired.has_one_voter(), "the log has a later membership");
     assert_eq!(repaired.hard_state.claim, Some(status.last));
 }

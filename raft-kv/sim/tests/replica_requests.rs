@@ -5,9 +5,9 @@ use std::time::Duration;
 use raft_core::LogId;
 use raft_node_replica::{Fatal, Freshness, NotApplied, PeerEvent, WriteFailure};
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};
+use crate::replica_harness::{ELECTION_TICKS, Response, WRITES_MAX, World};
 
-fn formed(nodes: u64) -> (World, u64) {
+fn cluster_with_leader(nodes: u64) -> (World, u64) {
     let mut world = World::new(nodes);
     world.start_all();
     let leader = world.elect();
@@ -24,9 +24,9 @@ fn follower_of(world: &World, leader: u64) -> u64 {
 }
 
 #[test]
-fn clusters_of_one_three_and_five_write_and_read() {
+fn clusters_of_one_three_and_five_nodes_serve_writes_and_reads() {
     for nodes in [1, 3, 5] {
-        let (mut world, leader) = formed(nodes);
+        let (mut world, leader) = cluster_with_leader(nodes);
         let tickets = world.write(leader, 10);
         world.run(3);
         for (i, ticket) in tickets.iter().enumerate() {
@@ -34,13 +34,13 @@ fn clusters_of_one_three_and_five_write_and_read() {
             // in the leader's term.
             let term = world.replica(leader).view().term.0;
             assert_eq!(
-                world.answer_of(*ticket),
-                Some(&Answer::Written(LogId::new(3 + i as u64, term)))
+                world.response_to(*ticket),
+                Some(&Response::Written(LogId::new(3 + i as u64, term)))
             );
         }
         let read = world.read(leader, Freshness::Linearizable, 0);
         world.run(3);
-        assert_eq!(world.answer_of(read), Some(&Answer::Read(10)));
+        assert_eq!(world.response_to(read), Some(&Response::Read(10)));
         for node in world.nodes() {
             assert_eq!(
                 world.replica(node).backend().machine.0.len(),
@@ -49,78 +49,81 @@ fn clusters_of_one_three_and_five_write_and_read() {
             );
             assert_eq!(world.replica(node).open_requests(), 0);
         }
-        world.check();
+        world.assert_invariants();
     }
 }
 
 #[test]
-fn a_follower_refuses_writes_and_names_the_leader() {
-    let (mut world, leader) = formed(3);
+fn a_follower_rejects_writes_and_names_the_leader() {
+    let (mut world, leader) = cluster_with_leader(3);
     let follower = follower_of(&world, leader);
     let write = world.write(follower, 1)[0];
     let read = world.read(follower, Freshness::Linearizable, 0);
     world.settle();
-    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotApplied::NotLeader {
+    let Some(Response::WriteFailed(WriteFailure::NotApplied(NotApplied::NotLeader {
         leader: Some((node, address)),
-    }))) = world.answer_of(write)
+    }))) = world.response_to(write)
     else {
-        panic!("{:?}", world.answer_of(write));
+        panic!("{:?}", world.response_to(write));
     };
     assert_eq!(
         (node.0, address.as_str()),
         (leader, format!("host{leader}:1").as_str())
     );
-    assert_eq!(world.answer_of(read), Some(&Answer::ReadFailed));
+    assert_eq!(world.response_to(read), Some(&Response::ReadFailed));
     // A stale read is served from the node's own state.
     let stale = world.read(follower, Freshness::Stale, 0);
     world.settle();
-    assert_eq!(world.answer_of(stale), Some(&Answer::Read(0)));
+    assert_eq!(world.response_to(stale), Some(&Response::Read(0)));
 }
 
 #[test]
-fn a_busy_leader_refuses_only_the_writes_for_which_it_has_no_room() {
-    let (mut world, leader) = formed(3);
+fn busy_leader_rejects_only_the_writes_beyond_its_capacity() {
+    let (mut world, leader) = cluster_with_leader(3);
     let mut tickets = world.write(leader, WRITES_MAX + 3);
     world.run(10);
-    for refused in tickets.split_off(WRITES_MAX) {
+    for rejected in tickets.split_off(WRITES_MAX) {
         let busy = WriteFailure::NotApplied(NotApplied::Busy);
-        assert_eq!(world.answer_of(refused), Some(&Answer::WriteFailed(busy)));
+        assert_eq!(
+            world.response_to(rejected),
+            Some(&Response::WriteFailed(busy))
+        );
     }
-    let is_written = |ticket| matches!(world.answer_of(ticket), Some(Answer::Written(_)));
+    let is_written = |ticket| matches!(world.response_to(ticket), Some(Response::Written(_)));
     assert!(tickets.into_iter().all(is_written));
 }
 
 /// Otherwise, a node that applies many entries after a restart would miss its heartbeats.
 #[test]
 fn a_round_applies_only_the_entries_for_which_it_has_time() {
-    let (mut world, leader) = formed(1);
-    world.pace = Duration::from_millis(1);
+    let (mut world, leader) = cluster_with_leader(1);
+    world.apply_time_per_entry = Duration::from_millis(1);
     let tickets = world.write(leader, WRITES_MAX);
     let mut rounds = 0;
-    while world.answer_of(tickets[WRITES_MAX - 1]).is_none() {
+    while world.response_to(tickets[WRITES_MAX - 1]).is_none() {
         let before = world.replica(leader).backend().machine.0.len();
         world.settle();
         let replica = world.replica(leader);
         let applied = replica.backend().machine.0.len() - before;
         assert!((1..10).contains(&applied), "{applied} entries in one round");
         // The leader takes new requests when it has applied everything.
-        assert_eq!(replica.takes_requests(), !replica.has_work_left());
+        assert_eq!(replica.accepts_requests(), !replica.has_entries_to_apply());
         rounds += 1;
     }
-    assert!(rounds > 2 && !world.replica(leader).has_work_left());
+    assert!(rounds > 2 && !world.replica(leader).has_entries_to_apply());
 }
 
 /// Otherwise, leases would end although their owners could not renew them.
 #[test]
-fn time_in_which_the_leader_takes_no_requests_hardly_counts() {
-    let (mut world, leader) = formed(1);
+fn state_machine_clock_barely_advances_while_the_leader_takes_no_requests() {
+    let (mut world, leader) = cluster_with_leader(1);
     let passed_ms = |world: &World| world.replica(leader).backend().machine.2;
-    world.pace = Duration::from_millis(1);
+    world.apply_time_per_entry = Duration::from_millis(1);
     world.write(leader, WRITES_MAX);
     world.run(1);
     let before = passed_ms(&world);
     let mut rounds = 0;
-    while !world.replica(leader).takes_requests() {
+    while !world.replica(leader).accepts_requests() {
         world.run(1);
         assert_eq!(passed_ms(&world), before);
         rounds += 1;
@@ -136,26 +139,29 @@ fn time_in_which_the_leader_takes_no_requests_hardly_counts() {
 
 /// Known fault F-C7.
 #[test]
-fn a_read_waits_a_limited_time_for_its_index() {
-    let (mut world, leader) = formed(3);
+fn read_times_out_if_its_minimum_index_is_never_applied() {
+    let (mut world, leader) = cluster_with_leader(3);
     let follower = follower_of(&world, leader);
     let applied = world.replica(follower).view().applied.0;
-    let soon = world.read(follower, Freshness::Stale, applied + 2);
-    let never = world.read(follower, Freshness::Stale, applied + 1000);
+    let reachable = world.read(follower, Freshness::Stale, applied + 2);
+    let unreachable_read = world.read(follower, Freshness::Stale, applied + 1000);
     world.settle();
-    assert_eq!(world.answer_of(soon), None);
+    assert_eq!(world.response_to(reachable), None);
     world.write(leader, 2);
     world.run(4);
-    assert_eq!(world.answer_of(soon), Some(&Answer::Read(2)));
-    assert_eq!(world.answer_of(never), None);
+    assert_eq!(world.response_to(reachable), Some(&Response::Read(2)));
+    assert_eq!(world.response_to(unreachable_read), None);
     world.run(2 * ELECTION_TICKS);
-    assert_eq!(world.answer_of(never), Some(&Answer::ReadFailed));
+    assert_eq!(
+        world.response_to(unreachable_read),
+        Some(&Response::ReadFailed)
+    );
     assert_eq!(world.replica(follower).open_requests(), 0);
 }
 
 #[test]
 fn an_isolated_leader_reports_unknown_outcomes_and_serves_no_reads() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     world.isolate(leader);
     let writes = world.write(leader, 3);
     let read = world.read(leader, Freshness::Linearizable, 0);
@@ -163,24 +169,27 @@ fn an_isolated_leader_reports_unknown_outcomes_and_serves_no_reads() {
     assert!(
         writes
             .iter()
-            .all(|ticket| world.answer_of(*ticket).is_none()),
+            .all(|ticket| world.response_to(*ticket).is_none()),
         "nothing can be known yet"
     );
-    assert_eq!(world.answer_of(read), None);
+    assert_eq!(world.response_to(read), None);
     world.run(2 * ELECTION_TICKS);
     for ticket in writes {
         assert_eq!(
-            world.answer_of(ticket),
-            Some(&Answer::WriteFailed(WriteFailure::Unknown))
+            world.response_to(ticket),
+            Some(&Response::WriteFailed(WriteFailure::Unknown))
         );
     }
-    assert_eq!(world.answer_of(read), Some(&Answer::ReadFailed));
+    assert_eq!(world.response_to(read), Some(&Response::ReadFailed));
 
     let other = world.elect();
     assert_ne!(other, leader);
     let write = world.write(other, 1)[0];
     world.run(3);
-    assert!(matches!(world.answer_of(write), Some(Answer::Written(_))));
+    assert!(matches!(
+        world.response_to(write),
+        Some(Response::Written(_))
+    ));
     world.heal();
     world.run(3 * ELECTION_TICKS);
     // The old leader's last entries were replaced by those of the new leader.
@@ -191,12 +200,12 @@ fn an_isolated_leader_reports_unknown_outcomes_and_serves_no_reads() {
             "node {node}"
         );
     }
-    world.check();
+    world.assert_invariants();
 }
 
 #[test]
 fn every_node_stops_before_a_command_that_it_cannot_apply() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     world.write(leader, 1);
     world.settle();
     let poison = world.propose(leader, b"halt");
@@ -204,8 +213,8 @@ fn every_node_stops_before_a_command_that_it_cannot_apply() {
     world.run(4);
     for ticket in [poison, after] {
         assert_eq!(
-            world.answer_of(ticket),
-            Some(&Answer::WriteFailed(WriteFailure::Unknown))
+            world.response_to(ticket),
+            Some(&Response::WriteFailed(WriteFailure::Unknown))
         );
     }
     let stopped =
@@ -244,7 +253,7 @@ fn every_node_stops_before_a_command_that_it_cannot_apply() {
 
 #[test]
 fn a_restarted_node_applies_its_log_and_catches_up() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let follower = follower_of(&world, leader);
     for _ in 0..10 {
         world.write(leader, 5);
@@ -262,7 +271,7 @@ fn a_restarted_node_applies_its_log_and_catches_up() {
         200,
         "far more than a leader keeps in memory here"
     );
-    world.check();
+    world.assert_invariants();
 }
 
 /// When a process ends, its connections close. So the others need not wait for an election timeout.
@@ -270,14 +279,14 @@ fn a_restarted_node_applies_its_log_and_catches_up() {
 fn an_election_starts_at_once_when_the_connections_of_the_leader_close() {
     let mut at_once = 0;
     for later in 0..20 {
-        let (mut world, leader) = formed(3);
+        let (mut world, leader) = cluster_with_leader(3);
         world.run(later);
         let left = world.replica(leader).identity().member;
         world.crash(leader);
         let others = world.nodes().into_iter().filter(|node| *node != leader);
         let others: Vec<u64> = others.collect();
         for node in &others {
-            world.replica_mut(*node).peer_left(left);
+            world.replica_mut(*node).on_peer_disconnected(left);
             PeerEvent::Unreachable { peer: left.node }.pass_to(world.replica_mut(*node));
         }
         world.run(ELECTION_TICKS * 2 / 3);
@@ -289,7 +298,7 @@ fn an_election_starts_at_once_when_the_connections_of_the_leader_close() {
 /// A single broken connection does not depose a leader.
 #[test]
 fn a_leader_stays_when_one_follower_loses_its_connection() {
-    let (mut world, leader) = formed(3);
+    let (mut world, leader) = cluster_with_leader(3);
     let term = world.replica(leader).view().term;
     let member = world.replica(leader).identity().member;
     let follower = follower_of(&world, leader);
@@ -299,9 +308,9 @@ fn a_leader_stays_when_one_follower_loses_its_connection() {
         ..member
     };
     for node in world.nodes() {
-        world.replica_mut(node).peer_left(other);
+        world.replica_mut(node).on_peer_disconnected(other);
     }
-    world.replica_mut(follower).peer_left(member);
+    world.replica_mut(follower).on_peer_disconnected(member);
     world.run(5 * ELECTION_TICKS);
     assert_eq!(world.leader(), Some(leader));
     assert_eq!(world.replica(leader).view().term, term);
@@ -309,29 +318,35 @@ fn a_leader_stays_when_one_follower_loses_its_connection() {
 
 /// Known faults F-C13, F-P19.
 #[test]
-fn stopping_a_node_answers_all_requests() {
-    let (mut world, leader) = formed(3);
+fn stopping_a_node_fails_all_open_requests() {
+    let (mut world, leader) = cluster_with_leader(3);
     world.isolate(leader);
     let writes = world.write(leader, 2);
     let read = world.read(leader, Freshness::Linearizable, 0);
     world.run(1);
-    let live = world.hosts.get_mut(&leader).unwrap().live.as_mut().unwrap();
+    let live = world
+        .hosts
+        .get_mut(&leader)
+        .unwrap()
+        .running
+        .as_mut()
+        .unwrap();
     assert_eq!(live.replica.open_requests(), 3);
     live.replica.stop();
     let late = world.write(leader, 1)[0];
     world.settle();
     for ticket in writes {
         assert_eq!(
-            world.answer_of(ticket),
-            Some(&Answer::WriteFailed(WriteFailure::Unknown))
+            world.response_to(ticket),
+            Some(&Response::WriteFailed(WriteFailure::Unknown))
         );
     }
-    assert_eq!(world.answer_of(read), Some(&Answer::ReadFailed));
+    assert_eq!(world.response_to(read), Some(&Response::ReadFailed));
     assert_eq!(
-        world.answer_of(late),
-        Some(&Answer::WriteFailed(WriteFailure::NotApplied(
+        world.response_to(late),
+        Some(&Response::WriteFailed(WriteFailure::NotApplied(
             NotApplied::Stopping
         )))
     );
-    world.check();
+    world.assert_invariants();
 }

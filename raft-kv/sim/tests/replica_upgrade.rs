@@ -5,20 +5,20 @@ use raft_node_replica::{Fatal, NotApplied};
 
 use crate::replica_harness::{ELECTION_TICKS, World};
 
-const LONG: u32 = 20 * ELECTION_TICKS;
+const SETTLE_TICKS: u32 = 20 * ELECTION_TICKS;
 
 /// Returns a cluster of three nodes that support these versions.
-fn three(version_max: [u16; 3]) -> World {
+fn cluster_supporting(version_max: [u16; 3]) -> World {
     let mut world = World::new(3);
     world.version_max = (1..).zip(version_max).collect();
     world.start_all();
     world.elect();
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     world
 }
 
-fn leader(world: &mut World) -> u64 {
-    for _ in 0..LONG {
+fn wait_for_leader(world: &mut World) -> u64 {
+    for _ in 0..SETTLE_TICKS {
         if let Some(leader) = world.leader() {
             return leader;
         }
@@ -32,69 +32,71 @@ fn restart(world: &mut World, node: u64, version_max: u16) {
     world.crash(node);
     world.version_max.insert(node, version_max);
     world.start(node);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
 }
 
 fn versions(world: &World) -> Vec<u16> {
     let nodes = world.nodes().into_iter().filter(|node| world.is_up(*node));
-    nodes.map(|node| world.replica(node).version()).collect()
+    nodes
+        .map(|node| world.replica(node).cluster_version())
+        .collect()
 }
 
-fn lead_with(world: &mut World, node: u64) {
+fn move_leadership(world: &mut World, node: u64) {
     for _ in 0..10 {
-        let now = leader(world);
+        let now = wait_for_leader(world);
         if now == node {
             return;
         }
         let to = Some(raft_core::NodeId(node));
         let _ = world.replica_mut(now).transfer_leadership(to);
-        world.run(LONG);
+        world.run(SETTLE_TICKS);
     }
     panic!("node {node} does not come to lead");
 }
 
 #[test]
-fn a_new_cluster_gets_the_newest_version_that_all_founders_support() {
-    assert_eq!(versions(&three([1, 1, 1])), [1, 1, 1]);
-    assert_eq!(versions(&three([2, 2, 2])), [2, 2, 2]);
-    assert_eq!(versions(&three([3, 2, 3])), [2, 2, 2]);
+fn new_cluster_gets_the_newest_version_that_all_initial_members_support() {
+    assert_eq!(versions(&cluster_supporting([1, 1, 1])), [1, 1, 1]);
+    assert_eq!(versions(&cluster_supporting([2, 2, 2])), [2, 2, 2]);
+    assert_eq!(versions(&cluster_supporting([3, 2, 3])), [2, 2, 2]);
 }
 
 /// Known fault F-O1.
 #[test]
 fn an_old_node_holds_the_version_back_and_is_reported() {
-    let mut world = three([2, 2, 1]);
-    lead_with(&mut world, 1);
-    world.run(LONG);
+    let mut world = cluster_supporting([2, 2, 1]);
+    move_leadership(&mut world, 1);
+    world.run(SETTLE_TICKS);
     assert_eq!(versions(&world), [1, 1, 1]);
-    let why = world.replica(1).holds_version_back().unwrap();
+    let why = world.replica(1).upgrade_blocker().unwrap();
     assert_eq!(
         why,
         "node 3 runs release 1.0, which supports up to cluster version 1"
     );
     restart(&mut world, 3, 2);
     assert_eq!(versions(&world), [2, 2, 2]);
-    assert_eq!(world.replica(1).holds_version_back(), None);
-    let leader = leader(&mut world);
+    assert_eq!(world.replica(1).upgrade_blocker(), None);
+    let leader = wait_for_leader(&mut world);
     world.write(leader, 3);
-    world.run(LONG);
-    world.check();
+    world.run(SETTLE_TICKS);
+    world.assert_invariants();
 }
 
 /// A silent node may come back with another release. F-O1.
 #[test]
 fn a_silent_node_holds_the_version_back() {
-    let mut world = three([1, 2, 2]);
-    lead_with(&mut world, 2);
+    let mut world = cluster_supporting([1, 2, 2]);
+    move_leadership(&mut world, 2);
     world.crash(3);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     restart(&mut world, 1, 2);
     assert_eq!(versions(&world), [1, 1]);
-    let leader = leader(&mut world);
-    let why = world.replica(leader).holds_version_back();
+    let leader = wait_for_leader(&mut world);
+    let why = world.replica(leader).upgrade_blocker();
     assert_eq!(why.as_deref(), Some("node 3 does not answer"));
     world.start(3);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     assert_eq!(versions(&world), [2, 2, 2]);
 }
 
@@ -102,8 +104,8 @@ fn a_silent_node_holds_the_version_back() {
 /// upgraded. F-O1.
 #[test]
 fn a_downgraded_node_stops_before_the_new_version_until_it_is_upgraded() {
-    let mut world = three([2, 2, 2]);
-    let leader = leader(&mut world);
+    let mut world = cluster_supporting([2, 2, 2]);
+    let leader = wait_for_leader(&mut world);
     let other = world
         .nodes()
         .into_iter()
@@ -115,18 +117,18 @@ fn a_downgraded_node_stops_before_the_new_version_until_it_is_upgraded() {
     assert!(matches!(fatal, Some(Fatal::Apply { .. })), "{fatal:?}");
     restart(&mut world, other, 2);
     world.write(leader, 3);
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     assert_eq!(versions(&world), [2, 2, 2]);
-    world.check();
+    world.assert_invariants();
 }
 
 /// Known fault F-O1.
 #[test]
 fn a_node_that_does_not_support_the_version_is_not_added() {
-    let mut world = three([2, 2, 2]);
+    let mut world = cluster_supporting([2, 2, 2]);
     world.version_max.insert(4, 1);
     let joiner = world.join(4);
-    let leader = leader(&mut world);
+    let leader = wait_for_leader(&mut world);
     let replica = world.replica_mut(leader);
     let seen = replica.status().unwrap().membership_at;
     let add = MembershipChange::of(ChangeStep::add(
@@ -134,9 +136,9 @@ fn a_node_that_does_not_support_the_version_is_not_added() {
         "host4:1".into(),
         MemberRole::Promotable,
     ));
-    let refused = replica.change_membership(add.clone(), seen);
-    let Err(NotApplied::Refused(why)) = refused else {
-        panic!("{refused:?}");
+    let rejected = replica.change_membership(add.clone(), seen);
+    let Err(NotApplied::Rejected(why)) = rejected else {
+        panic!("{rejected:?}");
     };
     assert!(why.contains("2 is in force; start 2.0"), "{why}");
     // With a newer release, it is added.
@@ -146,28 +148,28 @@ fn a_node_that_does_not_support_the_version_is_not_added() {
     let newer = world.replica(4).identity();
     let release = world.replica(4).release().clone();
     let replica = world.replica_mut(leader);
-    replica.hear_release(newer.member, newer.boot, release);
+    replica.record_peer_release(newer.member, newer.boot, release);
     let add = MembershipChange::of(ChangeStep::add(
         newer.member,
         "host4:1".into(),
         MemberRole::Promotable,
     ));
     replica.change_membership(add, seen).unwrap();
-    world.run(LONG);
+    world.run(SETTLE_TICKS);
     assert_eq!(versions(&world), [2, 2, 2, 2]);
-    world.check();
+    world.assert_invariants();
 }
 
 /// A leader with the new release upgrades the cluster version, even if a leader with the old
 /// release came before. The old one never does.
 #[test]
-fn a_leader_with_the_new_release_raises_the_version() {
-    let mut world = three([1, 1, 1]);
+fn cluster_version_is_upgraded_at_the_end_of_a_rolling_upgrade() {
+    let mut world = cluster_supporting([1, 1, 1]);
     for node in 1..=3 {
-        lead_with(&mut world, node);
+        move_leadership(&mut world, node);
         assert_eq!(versions(&world), [1, 1, 1], "before node {node}");
         restart(&mut world, node, 2);
     }
     assert_eq!(versions(&world), [2, 2, 2]);
-    world.check();
+    world.assert_invariants();
 }

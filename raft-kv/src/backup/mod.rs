@@ -10,7 +10,8 @@ mod restore;
 pub use bytes::Bytes;
 pub use raft_core::{ClusterId, Incarnation, Index, LogId, MemberId, Membership, NodeId, Term};
 pub use raft_kv_recover::{
-    Candidate, Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, recover,
+    Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory,
+    recover,
 };
 pub use raft_kv_store::LostKeys;
 pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, NewerBackup, Summary};

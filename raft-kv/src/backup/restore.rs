@@ -7,8 +7,8 @@ use raft_core::{ClusterId, Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, NotRestored, Predecessors, RestoreParams, draw_incarnation, log_options,
-    restore_with,
+    DirectoryError, NotRestored, Predecessors, RestoreParams, generate_incarnation, log_options,
+    restore_data_dir,
 };
 use raft_node_machine::creation_time;
 use raft_node_replica::addresses;
@@ -36,7 +36,7 @@ pub struct RestoreOptions {
     pub revision_jump: Option<u64>,
     /// Whether to disable authentication in the new cluster, so that the data can be read without
     /// certificates. It must be the same for every node.
-    pub open_access: bool,
+    pub disable_auth: bool,
     /// The clusters that the new one replaces for good: the cluster of the backup, and any that
     /// were restored from it before. Their nodes halt when they meet this node over TLS, and keep
     /// their data. Leave it empty for a trial restore.
@@ -60,7 +60,7 @@ impl RestoreOptions {
             id,
             cluster: cluster.map(|(id, address)| (id, address.into())).collect(),
             revision_jump: None,
-            open_access: false,
+            disable_auth: false,
             retire: BTreeSet::new(),
         }
     }
@@ -81,7 +81,7 @@ pub struct Restored {
     /// `revision_jump`.
     pub is_from_clock: bool,
     /// Whether authentication is enabled, so that the nodes need TLS.
-    pub is_closed: bool,
+    pub is_auth_enabled: bool,
     /// The incarnation of the new data directory.
     pub incarnation: Incarnation,
 }
@@ -167,22 +167,22 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
 
     let mut backup = Backup::read(&options.backup)?;
     let members = addresses(&backup.head.snapshot.membership);
-    let predecessors = predecessors(options, backup.head.cluster, members)?;
+    let predecessors = clusters_to_retire(options, backup.head.cluster, members)?;
 
     // Take the summary first. Disabling authentication changes the state hash, which the operator
     // compares with the file's hash.
     let summary = backup.summary();
-    if options.open_access {
-        backup.state.open_access();
+    if options.disable_auth {
+        backup.state.disable_auth();
     }
     let store = backup.state.store();
-    let is_closed = store.is_some_and(|store| store.rules().is_closed());
+    let is_auth_enabled = store.is_some_and(|store| store.rules().is_auth_enabled());
 
-    let incarnation = draw_incarnation();
+    let incarnation = generate_incarnation();
     let time = creation_time::of_directory(incarnation);
-    let by_clock = |revision| creation_time::to_revision(time, revision);
+    let revision_from_clock = |revision| creation_time::to_revision(time, revision);
     if let Some(store) = store
-        && store.revision() >= by_clock(store.revision())
+        && store.revision() >= revision_from_clock(store.revision())
         && options.revision_jump.is_none()
     {
         let revision = store.revision();
@@ -197,23 +197,25 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         predecessors: predecessors.as_ref(),
         jump: options.revision_jump.unwrap_or(1),
     };
-    let restored = restore_with(&OsFiles, &options.data_dir, backup, params)?;
+    let restored = restore_data_dir(&OsFiles, &options.data_dir, backup, params)?;
 
     Ok(Restored {
         backup: summary,
         first_index: restored.state.file.last.index.0 + 1,
-        revision: restored.revision.map(|jumped| jumped.max(by_clock(jumped))),
+        revision: restored
+            .revision
+            .map(|jumped_revision| jumped_revision.max(revision_from_clock(jumped_revision))),
         is_from_clock: restored
             .revision
-            .is_some_and(|jumped| jumped <= by_clock(jumped)),
-        is_closed,
+            .is_some_and(|jumped_revision| jumped_revision <= revision_from_clock(jumped_revision)),
+        is_auth_enabled,
         incarnation: restored.incarnation,
     })
 }
 
 /// The old clusters that the new cluster retires, if any. `cluster` and `nodes` come from the
 /// backup.
-fn predecessors(
+fn clusters_to_retire(
     options: &RestoreOptions,
     cluster: ClusterId,
     nodes: NodeAddresses,

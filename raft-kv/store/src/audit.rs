@@ -1,23 +1,23 @@
 //! Writes the audit log of changes to users, permissions and keys. The node adds changes of
 //! membership and of leadership.
 //!
-//! Its records are `tracing` events with the target [`AUDIT`]. Only the leader records a change,
+//! Its records are `tracing` events with the target [`AUDIT_TARGET`]. Only the leader records a change,
 //! when it applies the command, so each change is recorded once. No record contains a value or a
 //! secret.
 
 use std::collections::BTreeSet;
 
 use raft_core::Index;
-use raft_kv_api::access::{AUDIT, Access, User};
+use raft_kv_api::access::{AUDIT_TARGET, Access, User};
 use raft_kv_api::{KeyRange, Operation, Revision, SetAlarm};
 use tracing::{Level, debug, enabled, info};
 
 use super::Store;
-use crate::access::Rules;
+use crate::access::AccessRules;
 
 /// The maximum number of keys of one command that get an audit record each. More would delay the
 /// node loop.
-const KEYS_MAX: usize = 1000;
+const AUDITED_KEYS_MAX: usize = 1000;
 
 /// A change of the access document: the action, the name of the user or role, and its new
 /// permissions.
@@ -38,7 +38,7 @@ impl Store {
         user: &[u8],
         operation: &Operation,
         revision: Revision,
-        rules: Option<&Rules>,
+        rules: Option<&AccessRules>,
     ) {
         if !self.is_proposer {
             return;
@@ -47,7 +47,7 @@ impl Store {
         if let Some(earlier) = rules {
             let user = String::from_utf8_lossy(user);
             for (action, name, rights) in access_changes(earlier.access(), self.rules.access()) {
-                info!(target: AUDIT, %user, action, name, rights, index = index.0);
+                info!(target: AUDIT_TARGET, %user, action, name, rights, index = index.0);
             }
         }
 
@@ -58,11 +58,11 @@ impl Store {
             } else {
                 "disarm alarm"
             };
-            info!(target: AUDIT, %user, action, kind = ?alarm.kind, index = index.0);
+            info!(target: AUDIT_TARGET, %user, action, kind = ?alarm.kind, index = index.0);
         }
 
         // Listing the changed keys takes time, so skip it unless these events are logged.
-        if self.revision > revision && enabled!(target: AUDIT, Level::DEBUG) {
+        if self.revision > revision && enabled!(target: AUDIT_TARGET, Level::DEBUG) {
             self.audit_keys(index, user, operation);
         }
     }
@@ -73,15 +73,15 @@ impl Store {
         let command = operation.name();
         let revision = self.revision;
         let index = index.0;
-        let Some((_, changes)) = self.history.at(revision) else {
+        let Some((_, changes)) = self.history.replicated_changes_at(revision) else {
             return;
         };
 
         // One line for all keys, because a single command could otherwise flood the audit log.
-        if changes.len() > KEYS_MAX {
+        if changes.len() > AUDITED_KEYS_MAX {
             let keys = operation.keys().map(|keys| keys.to_string());
             let count = changes.len();
-            debug!(target: AUDIT, %user, action = "change keys", keys, count, command, revision, index);
+            debug!(target: AUDIT_TARGET, %user, action = "change keys", keys, count, command, revision, index);
             return;
         }
 
@@ -92,7 +92,7 @@ impl Store {
             };
             if let Some(item) = change.item() {
                 let key = KeyRange::Key(item.key().to_vec().into());
-                debug!(target: AUDIT, %user, action, %key, command, revision, index);
+                debug!(target: AUDIT_TARGET, %user, action, %key, command, revision, index);
             }
         }
     }
@@ -101,8 +101,8 @@ impl Store {
 /// Lists the differences between two access documents, for the audit log.
 fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange<'a>> {
     let mut changes = Vec::new();
-    if before.closed != after.closed {
-        let action = if after.closed {
+    if before.auth_enabled != after.auth_enabled {
+        let action = if after.auth_enabled {
             "close access"
         } else {
             "open access"
@@ -112,7 +112,7 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
 
     for (name, user) in &after.users {
         if before.users.get(name) != Some(user) {
-            changes.push(("set user", name, rights(user)));
+            changes.push(("set user", name, describe_permissions(user)));
         }
     }
 
@@ -132,7 +132,9 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
     for (name, role) in &after.roles {
         if before.roles.get(name) != Some(role) {
             let words = role.grants.iter().map(ToString::to_string);
-            let words: Vec<_> = words.chain(data_limit(role.data_percent)).collect();
+            let words: Vec<_> = words
+                .chain(describe_storage_quota(role.data_percent))
+                .collect();
             changes.push(("set role", name, words.join(" ")));
         }
     }
@@ -144,7 +146,7 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
 }
 
 /// Formats the grants, roles, token ids and storage quota of a user, separated by spaces.
-fn rights(user: &User) -> String {
+fn describe_permissions(user: &User) -> String {
     let grants = user.grants.iter().map(ToString::to_string);
     let roles = user.roles.iter().map(|role| format!("role:{role}"));
     let tokens = user
@@ -152,23 +154,25 @@ fn rights(user: &User) -> String {
         .iter()
         .map(|token| format!("token:{}", token.hash.id()));
     let words = grants.chain(roles).chain(tokens);
-    let words: Vec<_> = words.chain(data_limit(user.data_percent)).collect();
+    let words: Vec<_> = words
+        .chain(describe_storage_quota(user.data_percent))
+        .collect();
     words.join(" ")
 }
 
-fn data_limit(percent: Option<u8>) -> Option<String> {
+fn describe_storage_quota(percent: Option<u8>) -> Option<String> {
     percent.map(|percent| format!("data:{percent}%"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_kv_api::access::{KeyGrant, Rights, Role, Token};
+    use raft_kv_api::access::{KeyGrant, Permissions, Role, Token};
 
     #[test]
-    fn each_changed_user_and_role_is_named() {
+    fn audit_lists_each_changed_user_and_role() {
         let grant = |prefix: &'static str| KeyGrant {
-            rights: Rights::ReadWrite,
+            permissions: Permissions::ReadWrite,
             keys: KeyRange::Prefix(prefix.into()),
         };
         let user = |grants: Vec<KeyGrant>| User {
@@ -182,7 +186,7 @@ mod tests {
         before.roles.insert("old".into(), Role::default());
 
         let mut after = before.clone();
-        after.closed = true;
+        after.auth_enabled = true;
         after.users.remove("admin");
         after.users.remove("gone");
         after.removed.insert("gone".into());

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::access::{Denied, check_name};
-use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
+use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Rejection, Revoke};
 
 use super::Store;
-use crate::access::Rules;
-use crate::access::need::{self, Check, Need};
+use crate::access::AccessRules;
+use crate::access::required_permissions::{self, Requirement, RequirementCheck};
 use crate::command::{self, Origin};
 
 /// Whether `name` is a valid user name, or is empty, as for clients without TLS.
@@ -20,7 +20,7 @@ pub(crate) fn is_owner_name(name: &[u8]) -> bool {
 impl Store {
     /// The current access rules.
     #[must_use]
-    pub fn rules(&self) -> &Arc<Rules> {
+    pub fn rules(&self) -> &Arc<AccessRules> {
         &self.rules
     }
 
@@ -35,23 +35,23 @@ impl Store {
         AccessReply {
             version: self.rules.version(),
             document: self.rules.encoded().clone(),
-            would_refuse: self.rules.would_refuse(),
-            counted_ms: self.rules.counted_ms(),
-            data_bytes: self.keys.bytes().users().map(bytes).collect(),
+            would_reject: self.rules.would_reject(),
+            counted_ms: self.rules.counting_duration_ms(),
+            data_bytes: self.keys.bytes().by_user().map(bytes).collect(),
         }
     }
 
     /// Whether this node leads and has applied an entry of its term. Its permissions are then up to
     /// date.
-    pub fn leads(&self) -> bool {
-        self.lessor.leading().is_some()
+    pub fn is_leader(&self) -> bool {
+        self.lessor.leader_term().is_some()
     }
 
     /// Disables authentication, for an operator who restores a backup and so has the data anyway.
-    pub fn open_access(&mut self) {
-        if self.rules.is_closed() {
+    pub fn disable_auth(&mut self) {
+        if self.rules.is_auth_enabled() {
             let mut access = self.rules.access().clone();
-            access.closed = false;
+            access.auth_enabled = false;
             self.set_access(access);
         }
     }
@@ -59,17 +59,17 @@ impl Store {
     /// Executes a user's operation as the log entry at `index`, unless permissions or an alarm
     /// forbid it. The user is empty for clients without TLS, and for commands that a leader
     /// proposes by itself.
-    pub fn execute_for(
+    pub fn execute_as_user(
         &mut self,
         index: Index,
         user: &[u8],
         operation: &Operation,
     ) -> CommandReply {
         if let Err(denied) = self.authorize_operation(user, operation) {
-            return CommandReply::Refused(denied.into());
+            return CommandReply::Rejected(denied.into());
         }
-        if let Some(kind) = self.alarm_against(operation) {
-            return CommandReply::Refused(Refusal::Alarm(kind));
+        if let Some(kind) = self.alarm_rejecting(operation) {
+            return CommandReply::Rejected(Rejection::Alarm(kind));
         }
 
         let revision = self.revision;
@@ -88,20 +88,20 @@ impl Store {
     fn authorize_operation(&self, user: &[u8], operation: &Operation) -> Result<(), Denied> {
         // Only a forged entry has such a name. No node could read a snapshot that contains it.
         if !is_owner_name(user) {
-            return Err(self.rules.denied(user, Need::KnownUser));
+            return Err(self.rules.denial(user, Requirement::KnownUser));
         }
         // Without users, only a change of the access document needs a permission.
-        if self.rules.is_idle() && !matches!(operation, Operation::SetAccess(_)) {
+        if self.rules.has_nothing_to_check() && !matches!(operation, Operation::SetAccess(_)) {
             return Ok(());
         }
 
         self.authorize(user, |check| {
-            need::of_operation(operation, check)?;
+            required_permissions::of_operation(operation, check)?;
             match operation {
                 // Ending a lease deletes its keys.
-                Operation::Revoke(Revoke { lease }) if self.leases.get(*lease).is_some() => {
-                    check(Need::KeysOfLease(*lease, self.leases.keys(*lease)))
-                }
+                Operation::Revoke(Revoke { lease }) if self.leases.get(*lease).is_some() => check(
+                    Requirement::WriteKeysOfLease(*lease, self.leases.keys(*lease)),
+                ),
                 _ => Ok(()),
             }
         })
@@ -116,10 +116,10 @@ impl Store {
     pub fn authorize<'a>(
         &self,
         user: &[u8],
-        visit: impl FnOnce(Check<'_, 'a>) -> Result<(), Denied>,
+        visit_requirements: impl FnOnce(RequirementCheck<'_, 'a>) -> Result<(), Denied>,
     ) -> Result<(), Denied> {
         let owns = |lease| self.owns_lease(user, lease);
-        self.rules.authorize(user, &owns, visit)
+        self.rules.authorize(user, &owns, visit_requirements)
     }
 
     /// Whether a user owns a lease, or may adopt it. A lease without an owner goes to the first
@@ -129,11 +129,11 @@ impl Store {
         let Some(lease) = self.leases.get(id) else {
             // A missing lease gets the same error as another user's lease. While authentication is
             // disabled, do not count it among the requests that would be rejected.
-            return !self.rules.is_closed();
+            return !self.rules.is_auth_enabled();
         };
 
         match &lease.owner[..] {
-            [] => self.rules.may_use(user, self.leases.keys(id)),
+            [] => self.rules.may_read_and_write(user, self.leases.keys(id)),
             owner => owner == user,
         }
     }
@@ -142,8 +142,8 @@ impl Store {
     fn adopt_leases(&mut self, user: &[u8], operation: &Operation) {
         let mut used = Vec::new();
         // The callback only collects the leases, so it never fails.
-        let _ = need::of_operation(operation, &mut |need| {
-            if let Need::Lease(lease) = need {
+        let _ = required_permissions::of_operation(operation, &mut |requirement| {
+            if let Requirement::OwnLease(lease) = requirement {
                 used.push(lease);
             }
             Ok(())
@@ -154,7 +154,7 @@ impl Store {
         // become the owner, and a lease without keys gets no owner yet.
         used.retain(|&id| {
             let has_keys = self.leases.keys(id).len() > 0;
-            self.rules.is_closed() || has_keys && self.owns_lease(user, id)
+            self.rules.is_auth_enabled() || has_keys && self.owns_lease(user, id)
         });
 
         for lease in used {
@@ -164,14 +164,14 @@ impl Store {
 
     /// The leases with an id above `after` that a user may see, in ascending order, each with its
     /// time to live in milliseconds.
-    pub fn leases_for<'a>(
+    pub fn leases_visible_to<'a>(
         &'a self,
         user: &'a [u8],
         after: LeaseId,
     ) -> impl Iterator<Item = (LeaseId, u64)> + use<'a> {
         // While authentication is disabled, every user sees all leases.
-        let sees_all = !self.rules.is_closed() || self.rules.is_admin(user);
-        let leases = self.leases.after(after);
+        let sees_all = !self.rules.is_auth_enabled() || self.rules.is_admin(user);
+        let leases = self.leases.iter_after(after);
         leases
             .filter(move |(_, lease)| sees_all || lease.owner == user)
             .map(|(id, lease)| (id, lease.ttl_ms))
@@ -184,21 +184,21 @@ impl Store {
 
     /// Describes a lease, and lists its keys after `after` that the user may read, up to about
     /// `bytes_max` bytes.
-    pub fn lease_for(
+    pub fn lease_info_for_user(
         &self,
         user: &[u8],
         lease: LeaseId,
         after: &Bytes,
         bytes_max: usize,
     ) -> Option<LeaseInfo> {
-        let found = self.leases.get(lease)?;
+        let lease_state = self.leases.get(lease)?;
         let keys = self
             .leases
             .keys(lease)
-            .from(after)
+            .iter_from(after)
             .map(Bytes::copy_from_slice);
         // The user may have lost the read permission for some of the lease's keys.
-        let left = keys.filter(|key| key != after && self.rules.may_read(user, key));
+        let readable = keys.filter(|key| key != after && self.rules.may_read(user, key));
 
         let mut bytes = 0;
         let fits = |key: &Bytes| {
@@ -206,11 +206,11 @@ impl Store {
             bytes += key.len() + 16;
             bytes <= bytes_max
         };
-        let keys = left.take_while(fits).collect();
+        let keys = readable.take_while(fits).collect();
 
         let mut info = LeaseInfo::default();
         info.lease = lease;
-        info.ttl_ms = found.ttl_ms;
+        info.ttl_ms = lease_state.ttl_ms;
         info.remaining_ms = self.lessor.remaining_ms(lease);
         info.more = bytes > bytes_max;
         info.keys = keys;

@@ -61,9 +61,9 @@ pub struct Summary {
 
 impl BackupState {
     /// Disables authentication in a store. Other state machines have no access document.
-    pub fn open_access(&mut self) {
+    pub fn disable_auth(&mut self) {
         if let Self::Store(store) = self {
-            store.open_access();
+            store.disable_auth();
         }
     }
 
@@ -81,7 +81,7 @@ impl BackupContent for BackupState {
 
     fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError> {
         // One reader decodes the state, and the other fetches large values later.
-        let (values, mut reader) = read_leaving_values(
+        let (values, mut reader) = reader_leaving_values_on_disk(
             BufReader::with_capacity(BUFFER_BYTES, input.reader()?),
             0,
             input.reader()?,
@@ -96,7 +96,7 @@ impl BackupContent for BackupState {
             return Ok(Self::Store(store));
         };
         match error.downcast::<StoreSnapshotError>() {
-            Ok(error) => Err(explain(input.path, error)),
+            Ok(error) => Err(to_backup_error(input.path, error)),
             // The backup belongs to another application's state machine.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 BackupContent::read(input, last).map(Self::Other)
@@ -152,19 +152,24 @@ impl BackupContent for BackupState {
 
 /// Prepares a restore that keeps `memory_bytes` of large values in memory, and leaves the others in
 /// the snapshot file. `reader` reads the file's payload from `offset` on.
-pub fn read_leaving_values<F: Files>(
+pub fn reader_leaving_values_on_disk<F: Files>(
     reader: impl io::Read,
     offset: u64,
     file: SnapshotReader<F>,
     memory_bytes: u64,
 ) -> (ValuesInFile, impl io::Read) {
-    ValuesInFile::new(Arc::new(Payload(file)), reader, offset, memory_bytes)
+    ValuesInFile::new(
+        Arc::new(SnapshotValueFile(file)),
+        reader,
+        offset,
+        memory_bytes,
+    )
 }
 
 /// Reads evicted values from the payload of a snapshot file.
-struct Payload<F: Files>(SnapshotReader<F>);
+struct SnapshotValueFile<F: Files>(SnapshotReader<F>);
 
-impl<F: Files> ValueFile for Payload<F> {
+impl<F: Files> ValueFile for SnapshotValueFile<F> {
     fn read_value(&self, offset: u64, length: usize) -> io::Result<Bytes> {
         // The store checks the value by its hash.
         let value = self.0.read_payload_at(offset, length);
@@ -173,7 +178,7 @@ impl<F: Files> ValueFile for Payload<F> {
 }
 
 /// Converts an error from restoring the store into a [`BackupError`].
-fn explain(path: &Path, error: StoreSnapshotError) -> BackupError {
+fn to_backup_error(path: &Path, error: StoreSnapshotError) -> BackupError {
     match error {
         StoreSnapshotError::Io { source, .. } => read_error(path, source),
         StoreSnapshotError::UnknownVersion { version, release } => BackupError::newer(

@@ -32,22 +32,22 @@ impl<T: Clone> CowQueue<T> {
         self.len
     }
 
-    pub(super) fn push_back(&mut self, thing: T) {
+    pub(super) fn push_back(&mut self, element: T) {
         self.len += 1;
         match self.blocks.back_mut() {
-            Some(last) if last.len() < BLOCK_LEN => Arc::make_mut(last).push_back(thing),
-            _ => self.blocks.push_back(Arc::new([thing].into())),
+            Some(last) if last.len() < BLOCK_LEN => Arc::make_mut(last).push_back(element),
+            _ => self.blocks.push_back(Arc::new([element].into())),
         }
     }
 
     pub(super) fn pop_front(&mut self) -> Option<T> {
         let first = self.blocks.front_mut()?;
-        let thing = Arc::make_mut(first).pop_front();
+        let element = Arc::make_mut(first).pop_front();
         if first.is_empty() {
             self.blocks.pop_front();
         }
         self.len -= 1;
-        thing
+        element
     }
 
     /// The block of the element at this position, and its position in that block.
@@ -56,7 +56,10 @@ impl<T: Clone> CowQueue<T> {
         // All blocks between the first and the last are full.
         match position.checked_sub(first_len) {
             None => (0, position),
-            Some(behind) => (1 + behind / BLOCK_LEN, behind % BLOCK_LEN),
+            Some(past_first_block) => (
+                1 + past_first_block / BLOCK_LEN,
+                past_first_block % BLOCK_LEN,
+            ),
         }
     }
 
@@ -71,7 +74,7 @@ impl<T: Clone> CowQueue<T> {
     }
 
     /// The elements after the first `count`, in order.
-    pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &T> {
+    pub(super) fn iter_from(&self, count: usize) -> impl Iterator<Item = &T> {
         let (block, within) = self.locate(count);
         let mut blocks = self.blocks.range(block.min(self.blocks.len())..);
         let first = blocks
@@ -90,7 +93,7 @@ mod tests {
     proptest! {
         /// Compares the queue with a `VecDeque`. Clones must not change.
         #[test]
-        fn it_behaves_like_a_vec_deque(steps in prop::collection::vec((0..600usize, 0..600usize, any::<bool>()), 1..8)) {
+        fn cow_queue_behaves_like_a_vec_deque(steps in prop::collection::vec((0..600usize, 0..600usize, any::<bool>()), 1..8)) {
             let mut queue = CowQueue::default();
             let mut plain = VecDeque::new();
             let mut next = 0;
@@ -112,7 +115,7 @@ mod tests {
             for (queue, plain) in clones {
                 prop_assert_eq!(queue.len(), plain.len());
                 for count in [0, 1, 255, 256, 257, plain.len().saturating_sub(1), plain.len(), plain.len() + 1] {
-                    prop_assert!(queue.after(count).eq(plain.iter().skip(count)));
+                    prop_assert!(queue.iter_from(count).eq(plain.iter().skip(count)));
                 }
             }
         }

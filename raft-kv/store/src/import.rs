@@ -7,25 +7,25 @@ use raft_core::Index;
 use raft_kv_api::access::{ACCESS_BYTES_MAX, Access};
 use raft_kv_api::{
     DELETED_MAX, KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
-    VALUE_BYTES_MAX, at_most, validate_key,
+    VALUE_BYTES_MAX, validate_key, validate_size,
 };
 use raft_node_machine::{SessionSettings, Sessions};
 
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
-use crate::snapshot::NUMBERS_END;
+use crate::snapshot::INDEX_AND_REVISION_END;
 use crate::{FIRST_REVISION, Settings, Store};
 
 /// A builder for a store without history. Add the leases first, and then the keys.
 #[derive(Debug)]
-pub struct Import {
+pub struct StoreImport {
     store: Store,
     /// The number of keys with each mod revision. Their items need different ids.
-    steps: BTreeMap<Revision, u32>,
+    next_step_by_revision: BTreeMap<Revision, u32>,
 }
 
-impl Import {
+impl StoreImport {
     /// The log index that the finished store has applied.
     pub const INDEX: Index = Index(1);
 
@@ -34,8 +34,8 @@ impl Import {
     /// # Errors
     /// If no store can have this revision.
     pub fn new(revision: Revision) -> Result<Self, RequestError> {
-        if !(FIRST_REVISION..NUMBERS_END).contains(&revision) {
-            invalid("no store has this revision")?;
+        if !(FIRST_REVISION..INDEX_AND_REVISION_END).contains(&revision) {
+            invalid_request("no store has this revision")?;
         }
 
         let store = Store {
@@ -43,8 +43,11 @@ impl Import {
             history: History::beginning_at(revision),
             ..Store::new(Settings::default())
         };
-        let steps = BTreeMap::new();
-        Ok(Self { store, steps })
+        let next_step_by_revision = BTreeMap::new();
+        Ok(Self {
+            store,
+            next_step_by_revision,
+        })
     }
 
     /// Sets the users and roles.
@@ -53,7 +56,7 @@ impl Import {
     /// If the document is invalid, or exceeds a limit of the store.
     pub fn set_access(&mut self, access: Access) -> Result<(), RequestError> {
         access.validate()?;
-        at_most(
+        validate_size(
             "the access document",
             access.encode().len(),
             ACCESS_BYTES_MAX,
@@ -80,12 +83,12 @@ impl Import {
             leases, settings, ..
         } = &mut self.store;
 
-        count_at_most("leases", leases.len() + 1, settings.leases_max)?;
+        check_count_limit("leases", leases.len() + 1, settings.leases_max)?;
         if id == 0 || leases.get(id).is_some() {
-            invalid("its id is 0, or that of another lease")?;
+            invalid_request("its id is 0, or that of another lease")?;
         }
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-            invalid("a lease lasts between 1 second and 366 days")?;
+            invalid_request("a lease lasts between 1 second and 366 days")?;
         }
 
         let mut lease = Lease::new(id, Self::INDEX, ttl_ms, Bytes::new());
@@ -108,32 +111,35 @@ impl Import {
         }
 
         validate_key(&kv.key)?;
-        at_most("the value", kv.value.len(), VALUE_BYTES_MAX)?;
+        validate_size("the value", kv.value.len(), VALUE_BYTES_MAX)?;
         // When a lease ends, one command deletes all its keys, so the limit on deletions applies.
         if kv.lease != 0 {
             let keys = store.leases.keys(kv.lease).len() + 1;
-            count_at_most("keys of its lease", keys, DELETED_MAX)?;
+            check_count_limit("keys of its lease", keys, DELETED_MAX)?;
         }
 
         // The id of an item is its mod revision and its step, so keys with the same revision need
         // different steps.
-        let next_step = self.steps.entry(kv.mod_revision).or_default();
-        let numbers = Metadata {
+        let next_step = self
+            .next_step_by_revision
+            .entry(kv.mod_revision)
+            .or_default();
+        let metadata = Metadata {
             step: std::mem::replace(next_step, *next_step + 1),
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
             version: kv.version,
             lease: kv.lease,
         };
-        if let Some(why) = numbers.impossible_at(store.revision) {
-            invalid(why)?;
+        if let Some(reason) = metadata.invalid_reason(store.revision) {
+            invalid_request(reason)?;
         }
 
         if !store
             .keys
-            .restore(Item::new(&kv.key, &kv.value, &[], numbers))
+            .push_if_ascending(Item::new(&kv.key, &kv.value, &[], metadata))
         {
-            invalid("the keys do not ascend")?;
+            invalid_request("the keys do not ascend")?;
         }
         store.leases.move_key(&kv.key, 0, kv.lease);
         Ok(true)
@@ -149,13 +155,13 @@ impl Import {
 }
 
 /// Returns an error if `count` exceeds `max`. `what` names the counted objects in the message.
-fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
+fn check_count_limit(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
     if count > max {
-        invalid(&format!("{count} {what}; at most {max} are allowed"))?;
+        invalid_request(&format!("{count} {what}; at most {max} are allowed"))?;
     }
     Ok(())
 }
 
-fn invalid(why: &str) -> Result<(), RequestError> {
-    Err(RequestError::Invalid(why.to_owned()))
+fn invalid_request(reason: &str) -> Result<(), RequestError> {
+    Err(RequestError::Invalid(reason.to_owned()))
 }

@@ -14,9 +14,9 @@ use bytes::{Buf, Bytes};
 use raft_kv_api::{KeyValue, LeaseId, Revision};
 use raft_node_machine::hash::ItemHash;
 
-use crate::hash;
+use crate::hash_kinds;
 use crate::large_value::{
-    Copies, Fetch, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueDigest,
+    FetchValue, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueCopies, ValueDigest,
     ValueLocation, ValueRef,
 };
 
@@ -25,7 +25,7 @@ use crate::large_value::{
 const COUNTED_OVERHEAD_BYTES: u64 = 160;
 
 /// The number of elements whose items [`Item::prefetching`] loads into the CPU caches at a time.
-const PREFETCHED: usize = 32;
+const PREFETCH_BATCH_LEN: usize = 32;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// The offset of the mod revision in an item's allocation, in bytes.
@@ -35,13 +35,13 @@ const CACHE_LINE_BYTES: usize = 64;
 /// revision minus create revision, version, and lease. They have 4 bytes each. If one of them needs
 /// more, or the step is not 0, they have 8 bytes each, and the step follows with 4. The owner's
 /// name, the key and the value come last, so a lookup of a short key reads one or two cache lines.
-const MOD_REVISION_AT: usize = 8;
-const LENGTHS_AT: usize = 16;
-const SMALL_AT: usize = 20;
+const MOD_REVISION_OFFSET: usize = 8;
+const LENGTHS_OFFSET: usize = 16;
+const SMALL_NUMBERS_OFFSET: usize = 20;
 
 /// The flag in the lengths field that marks the wide layout: the three small numbers have 8 bytes
 /// each.
-const WIDE: u32 = 1 << 31;
+const WIDE_LAYOUT_FLAG: u32 = 1 << 31;
 /// The number of bits in the lengths field that hold the key's length. Commands and snapshots have
 /// lower limits on keys.
 const KEY_LENGTH_BITS: u32 = 25;
@@ -76,7 +76,7 @@ pub struct ItemId {
 impl Metadata {
     /// The reason why no key can have this metadata in a store at revision `newest`. `None` if the
     /// metadata is valid.
-    pub(crate) fn impossible_at(self, newest: Revision) -> Option<&'static str> {
+    pub(crate) fn invalid_reason(self, newest: Revision) -> Option<&'static str> {
         if !(1..=self.mod_revision).contains(&self.create_revision) {
             return Some("it was changed before it was created");
         }
@@ -90,7 +90,7 @@ impl Metadata {
     }
 
     /// Builds the metadata from a step and the numbers that [`to_array`](Self::to_array) returns.
-    pub const fn from_all(all: [u64; 4], step: u32) -> Self {
+    pub const fn from_array(all: [u64; 4], step: u32) -> Self {
         let [create_revision, mod_revision, version, lease] = all;
         Self {
             create_revision,
@@ -103,7 +103,7 @@ impl Metadata {
 
     /// The create revision, mod revision, version and lease, in the order of all encodings and
     /// hashes.
-    pub const fn all(self) -> [u64; 4] {
+    pub const fn to_array(self) -> [u64; 4] {
         [
             self.create_revision,
             self.mod_revision,
@@ -114,22 +114,22 @@ impl Metadata {
 }
 
 /// The offset of the owner's name in an item's allocation, in bytes.
-const fn owner_at(wide: bool) -> usize {
-    SMALL_AT + if wide { 3 * 8 + 4 } else { 3 * 4 }
+const fn owner_offset(is_wide: bool) -> usize {
+    SMALL_NUMBERS_OFFSET + if is_wide { 3 * 8 + 4 } else { 3 * 4 }
 }
 
 /// A key with its value and metadata, as one put has left it. The key map, its clones and the
 /// history share the item's memory.
 #[derive(Clone)]
-pub struct Item(Parts);
+pub struct Item(ItemRepr);
 
 /// The memory of an item.
 #[derive(Clone)]
-enum Parts {
+enum ItemRepr {
     /// One allocation with the metadata, the key and a small value.
-    One(Arc<[u8]>),
+    Inline(Arc<[u8]>),
     /// One allocation with the metadata and the key, and another with the large value.
-    Two(Arc<(Arc<[u8]>, Arc<LargeValue>)>),
+    WithLargeValue(Arc<(Arc<[u8]>, Arc<LargeValue>)>),
 }
 
 impl fmt::Debug for Item {
@@ -144,14 +144,20 @@ pub(super) fn counted_bytes(key: &[u8], value_len: usize) -> u64 {
     (key.len() + value_len) as u64 + COUNTED_OVERHEAD_BYTES
 }
 
-fn hash_of(key: &[u8], value: &[u8]) -> ItemHash {
-    ItemHash::new(hash::KEY).bytes(key).bytes(value)
+fn hash_key_value(key: &[u8], value: &[u8]) -> ItemHash {
+    ItemHash::new(hash_kinds::KEY).bytes(key).bytes(value)
 }
 
 /// Encodes the fields of an item into a new allocation. `hash` covers the key and the whole value.
-fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Arc<[u8]> {
-    let hash = numbers.all().into_iter().fold(hash, ItemHash::word);
-    let hash = match numbers.step {
+fn encode_fields(
+    hash: ItemHash,
+    key: &[u8],
+    value: &[u8],
+    owner: &[u8],
+    metadata: Metadata,
+) -> Arc<[u8]> {
+    let hash = metadata.to_array().into_iter().fold(hash, ItemHash::word);
+    let hash = match metadata.step {
         0 => hash,
         step => hash.word(step.into()),
     };
@@ -161,43 +167,43 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
     };
 
     // The distance between the two revisions is usually small, so it fits into 4 bytes.
-    let age = numbers.mod_revision.wrapping_sub(numbers.create_revision);
-    let small = [age, numbers.version, numbers.lease];
-    let wide = numbers.step > 0 || small.iter().any(|number| u32::try_from(*number).is_err());
+    let age = metadata.mod_revision.wrapping_sub(metadata.create_revision);
+    let small = [age, metadata.version, metadata.lease];
+    let is_wide = metadata.step > 0 || small.iter().any(|number| u32::try_from(*number).is_err());
 
     // `check_name` rejects longer user names, which would corrupt the layout.
     let owner = owner.get(..OWNER_LENGTH_MAX as usize).unwrap_or(owner);
     let key_length = u32::try_from(key.len()).unwrap_or(u32::MAX) & KEY_LENGTH_MAX;
     let lengths = (owner.len() as u32) << KEY_LENGTH_BITS | key_length;
-    let flag = if wide { WIDE } else { 0 };
+    let flag = if is_wide { WIDE_LAYOUT_FLAG } else { 0 };
 
     // Allocate the memory only once, with its final length.
-    let length = owner_at(wide) + owner.len() + key.len() + value.len();
+    let length = owner_offset(is_wide) + owner.len() + key.len() + value.len();
     let mut bytes: Arc<[u8]> = iter::repeat_n(0, length).collect();
     let mut rest = Arc::get_mut(&mut bytes).expect("a new `Arc` is not shared");
-    let mut put = |part: &[u8]| {
-        if let Some(to) = rest.split_off_mut(..part.len()) {
-            to.copy_from_slice(part);
+    let mut append = |field: &[u8]| {
+        if let Some(to) = rest.split_off_mut(..field.len()) {
+            to.copy_from_slice(field);
         }
     };
 
-    put(&hash.to_le_bytes());
-    put(&numbers.mod_revision.to_le_bytes());
-    put(&(lengths | flag).to_le_bytes());
+    append(&hash.to_le_bytes());
+    append(&metadata.mod_revision.to_le_bytes());
+    append(&(lengths | flag).to_le_bytes());
     for number in small {
-        if wide {
-            put(&number.to_le_bytes());
+        if is_wide {
+            append(&number.to_le_bytes());
         } else {
-            put(&(number as u32).to_le_bytes());
+            append(&(number as u32).to_le_bytes());
         }
     }
-    if wide {
-        put(&numbers.step.to_le_bytes());
+    if is_wide {
+        append(&metadata.step.to_le_bytes());
     }
 
-    put(owner);
-    put(key);
-    put(value);
+    append(owner);
+    append(key);
+    append(value);
     bytes
 }
 
@@ -205,21 +211,23 @@ impl Item {
     /// Creates an item with copies of the key and the value. They may be slices of a received
     /// frame, and keeping them would keep the whole frame in memory. `owner` is the user who wrote
     /// them; empty without TLS.
-    pub fn new(key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Self {
-        let hash = hash_of(key, value);
+    pub fn new(key: &[u8], value: &[u8], owner: &[u8], metadata: Metadata) -> Self {
+        let hash = hash_key_value(key, value);
         if value.len() < LARGE_VALUE_BYTES {
-            return Self(Parts::One(layout(hash, key, value, owner, numbers)));
+            return Self(ItemRepr::Inline(encode_fields(
+                hash, key, value, owner, metadata,
+            )));
         }
 
         let memory = Some(Bytes::copy_from_slice(value));
         let disk = None;
-        let value = LargeValue::new(value.len(), hash, Copies { memory, disk });
-        Self::with_large_value(value, key, owner, numbers)
+        let value = LargeValue::new(value.len(), hash, ValueCopies { memory, disk });
+        Self::with_large_value(value, key, owner, metadata)
     }
 
     /// Creates the stub that a compaction leaves of an overwritten or deleted item: only its key.
     pub fn compacted(key: &[u8]) -> Self {
-        Self::new(key, &[], &[], Metadata::from_all([0; 4], 0))
+        Self::new(key, &[], &[], Metadata::from_array([0; 4], 0))
     }
 
     /// Whether the item is a [compacted](Self::compacted) stub. No other item has revision 0.
@@ -232,31 +240,31 @@ impl Item {
         key: &[u8],
         (digest, address): (ValueDigest, ValueAddress),
         owner: &[u8],
-        numbers: Metadata,
+        metadata: Metadata,
     ) -> Self {
         let memory = None;
         let disk = Some(address);
         let value = LargeValue::new(
             digest.length,
             ItemHash(digest.hash),
-            Copies { memory, disk },
+            ValueCopies { memory, disk },
         );
-        Self::with_large_value(value, key, owner, numbers)
+        Self::with_large_value(value, key, owner, metadata)
     }
 
     fn with_large_value(
         value: Arc<LargeValue>,
         key: &[u8],
         owner: &[u8],
-        numbers: Metadata,
+        metadata: Metadata,
     ) -> Self {
-        let others = layout(value.hash, key, &[], owner, numbers);
-        Self(Parts::Two(Arc::new((others, value))))
+        let fields = encode_fields(value.hash, key, &[], owner, metadata);
+        Self(ItemRepr::WithLargeValue(Arc::new((fields, value))))
     }
 
     /// Creates the item that a put leaves. `before` is the key's current item. If `value` is
     /// `None`, the new item keeps the value of `before`.
-    pub(super) fn next(
+    pub(super) fn after_put(
         before: Option<&Self>,
         ItemId { revision, step }: ItemId,
         key: &[u8],
@@ -264,10 +272,10 @@ impl Item {
         owner: &[u8],
         lease: LeaseId,
     ) -> Self {
-        let kept = before.filter(|_| value.is_none());
+        let value_source = before.filter(|_| value.is_none());
         let before = before.map(Self::metadata);
 
-        let numbers = Metadata {
+        let metadata = Metadata {
             create_revision: before.map_or(revision, |before| before.create_revision),
             mod_revision: revision,
             // Only the last of several writes at one revision becomes visible.
@@ -278,63 +286,73 @@ impl Item {
             step,
         };
 
-        if let Some(Self(Parts::Two(large))) = kept {
-            return Self::with_large_value(large.1.clone(), key, owner, numbers);
+        if let Some(Self(ItemRepr::WithLargeValue(large))) = value_source {
+            return Self::with_large_value(large.1.clone(), key, owner, metadata);
         }
-        let value = value.or(kept.map(Self::small_value)).unwrap_or_default();
-        Self::new(key, value, owner, numbers)
+        let value = value
+            .or(value_source.map(Self::small_value))
+            .unwrap_or_default();
+        Self::new(key, value, owner, metadata)
     }
 
     /// The encoded fields of the item, without a large value.
-    fn fields(&self) -> &[u8] {
+    fn encoded_fields(&self) -> &[u8] {
         match &self.0 {
-            Parts::One(all) => all,
-            Parts::Two(parts) => &parts.0,
+            ItemRepr::Inline(all) => all,
+            ItemRepr::WithLargeValue(parts) => &parts.0,
         }
     }
 
-    fn long(&self, at: usize) -> u64 {
-        let bytes = self.fields().get(at..).and_then(|rest| rest.first_chunk());
+    fn u64_at(&self, at: usize) -> u64 {
+        let bytes = self
+            .encoded_fields()
+            .get(at..)
+            .and_then(|rest| rest.first_chunk());
         bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
-    fn short(&self, at: usize) -> u32 {
-        let bytes = self.fields().get(at..).and_then(|rest| rest.first_chunk());
+    fn u32_at(&self, at: usize) -> u32 {
+        let bytes = self
+            .encoded_fields()
+            .get(at..)
+            .and_then(|rest| rest.first_chunk());
         bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
     }
 
     /// The offsets of the key and of the value.
-    fn parts_at(&self) -> (usize, usize) {
-        let lengths = self.short(LENGTHS_AT);
+    fn key_and_value_offsets(&self) -> (usize, usize) {
+        let lengths = self.u32_at(LENGTHS_OFFSET);
         let owner_length = lengths >> KEY_LENGTH_BITS & OWNER_LENGTH_MAX;
-        let key_at = owner_at(lengths & WIDE != 0) + owner_length as usize;
-        (key_at, key_at + (lengths & KEY_LENGTH_MAX) as usize)
+        let key_offset = owner_offset(lengths & WIDE_LAYOUT_FLAG != 0) + owner_length as usize;
+        (key_offset, key_offset + (lengths & KEY_LENGTH_MAX) as usize)
     }
 
     /// The user who wrote the item; empty without TLS.
     pub fn owner(&self) -> &[u8] {
-        let owner_at = owner_at(self.is_wide());
-        self.fields()
-            .get(owner_at..self.parts_at().0)
+        let owner_at = owner_offset(self.is_wide());
+        self.encoded_fields()
+            .get(owner_at..self.key_and_value_offsets().0)
             .unwrap_or_default()
     }
 
     fn is_wide(&self) -> bool {
-        self.short(LENGTHS_AT) & WIDE != 0
+        self.u32_at(LENGTHS_OFFSET) & WIDE_LAYOUT_FLAG != 0
     }
 
     /// The key of the item.
     pub fn key(&self) -> &[u8] {
-        let (key_at, value_at) = self.parts_at();
-        self.fields().get(key_at..value_at).unwrap_or_default()
+        let (key_offset, value_offset) = self.key_and_value_offsets();
+        self.encoded_fields()
+            .get(key_offset..value_offset)
+            .unwrap_or_default()
     }
 
     /// The id of the item: its mod revision and its step.
     pub fn id(&self) -> ItemId {
         ItemId {
-            revision: self.long(MOD_REVISION_AT),
+            revision: self.u64_at(MOD_REVISION_OFFSET),
             step: if self.is_wide() {
-                self.short(SMALL_AT + 3 * 8)
+                self.u32_at(SMALL_NUMBERS_OFFSET + 3 * 8)
             } else {
                 0
             },
@@ -343,13 +361,15 @@ impl Item {
 
     /// The value if it is stored inline. Empty if the value is large.
     fn small_value(&self) -> &[u8] {
-        self.fields().get(self.parts_at().1..).unwrap_or_default()
+        self.encoded_fields()
+            .get(self.key_and_value_offsets().1..)
+            .unwrap_or_default()
     }
 
     fn large_value(&self) -> Option<&LargeValue> {
         match &self.0 {
-            Parts::One(_) => None,
-            Parts::Two(parts) => Some(&parts.1),
+            ItemRepr::Inline(_) => None,
+            ItemRepr::WithLargeValue(parts) => Some(&parts.1),
         }
     }
 
@@ -360,14 +380,14 @@ impl Item {
     }
 
     /// The value of the item. Calls `fetch` if the value is evicted.
-    pub fn value(&self, fetch: Fetch<'_>) -> ValueRef<'_> {
+    pub fn value(&self, fetch: FetchValue<'_>) -> ValueRef<'_> {
         match self.large_value() {
             None => ValueRef::Small(self.small_value()),
-            Some(large) => ValueRef::Large(self.large_bytes(large, fetch)),
+            Some(large) => ValueRef::Large(self.large_value_bytes(large, fetch)),
         }
     }
 
-    fn large_bytes(&self, large: &LargeValue, fetch: Fetch<'_>) -> Bytes {
+    fn large_value_bytes(&self, large: &LargeValue, fetch: FetchValue<'_>) -> Bytes {
         // Clone the value in a separate statement, so that the lock is not held while the disk is
         // read.
         let memory = large.copies().memory.clone();
@@ -393,10 +413,10 @@ impl Item {
         let value = file.read_value(offset, large.length)?;
 
         // The checksums of the file cannot show that the address is wrong.
-        if hash_of(self.key(), &value).0 == large.hash.0 {
+        if hash_key_value(self.key(), &value).0 == large.hash.0 {
             Ok(value)
         } else {
-            Err(file.reject_value("a value does not match its hash"))
+            Err(file.mismatch_error("a value does not match its hash"))
         }
     }
 
@@ -424,7 +444,7 @@ impl Item {
         if is_equal {
             let memory = Some(value);
             let disk = None;
-            let before = std::mem::replace(&mut *large.copies(), Copies { memory, disk });
+            let before = std::mem::replace(&mut *large.copies(), ValueCopies { memory, disk });
             // Dropping the old address may close a file, so do it after the lock is released.
             drop(before);
             self.set_value_lost(false);
@@ -452,7 +472,7 @@ impl Item {
     /// Removes a large value from memory, if it is in a file.
     pub fn evict_value(&self) {
         let evicted = self.large_value().and_then(|large| {
-            let Copies { memory, disk } = &mut *large.copies();
+            let ValueCopies { memory, disk } = &mut *large.copies();
             memory.take_if(|_| disk.is_some())
         });
         // Free the value after the lock is released.
@@ -477,7 +497,7 @@ impl Item {
 
     /// Whether a large value is in memory, and which file has it. `None` for a small value.
     pub fn value_location(&self) -> Option<ValueLocation> {
-        let Copies { memory, disk } = &*self.large_value()?.copies();
+        let ValueCopies { memory, disk } = &*self.large_value()?.copies();
         Some(ValueLocation {
             is_in_memory: memory.is_some(),
             file: disk
@@ -488,12 +508,12 @@ impl Item {
 
     /// The revisions, the version and the lease.
     pub fn metadata(&self) -> Metadata {
-        let wide = self.is_wide();
+        let is_wide = self.is_wide();
         let small = |nth: usize| {
-            if wide {
-                self.long(SMALL_AT + 8 * nth)
+            if is_wide {
+                self.u64_at(SMALL_NUMBERS_OFFSET + 8 * nth)
             } else {
-                self.short(SMALL_AT + 4 * nth).into()
+                self.u32_at(SMALL_NUMBERS_OFFSET + 4 * nth).into()
             }
         };
 
@@ -513,24 +533,26 @@ impl Item {
 
     /// The hash of the item, which is a term of the state hash.
     pub(super) fn hash(&self) -> u64 {
-        self.long(0)
+        self.u64_at(0)
     }
 
     /// The memory address of the item's allocation.
-    pub(super) fn place(&self) -> usize {
-        self.fields().as_ptr().addr()
+    pub(super) fn memory_address(&self) -> usize {
+        self.encoded_fields().as_ptr().addr()
     }
 
     /// Loads the metadata and the key into the CPU caches; they may be in different cache lines.
     /// The result only keeps the compiler from removing the reads.
-    pub(super) fn read(&self) -> u64 {
+    pub(super) fn touch_cache_lines(&self) -> u64 {
         self.hash() ^ u64::from(self.key().last().copied().unwrap_or(0))
     }
 
     /// Prefetches the fields of several items into the CPU caches. The CPU can overlap the cache
     /// misses here, but not while it works on one item after the other.
     pub(super) fn prefetch<'a>(items: impl Iterator<Item = &'a Self>) {
-        let read = |item: &Self| item.read() ^ item.large_value().map_or(0, |large| large.hash.0);
+        let read = |item: &Self| {
+            item.touch_cache_lines() ^ item.large_value().map_or(0, |large| large.hash.0)
+        };
         black_box(items.map(read).fold(0, u64::wrapping_add));
     }
 
@@ -542,8 +564,8 @@ impl Item {
         items_of: impl Fn(&T) -> I,
     ) -> impl Iterator<Item = T> {
         let batches = iter::from_fn(move || {
-            let batch: Vec<T> = elements.by_ref().take(PREFETCHED).collect();
-            let fields = batch.iter().flat_map(&items_of).map(Self::fields);
+            let batch: Vec<T> = elements.by_ref().take(PREFETCH_BATCH_LEN).collect();
+            let fields = batch.iter().flat_map(&items_of).map(Self::encoded_fields);
             let lines =
                 fields.flat_map(|all| all.iter().step_by(CACHE_LINE_BYTES).chain(all.last()));
             black_box(lines.fold(0, |sum, byte| sum ^ byte));
@@ -553,25 +575,25 @@ impl Item {
     }
 
     /// The approximate memory of the item in bytes, as all nodes count it.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn counted_bytes(&self) -> u64 {
         counted_bytes(self.key(), self.value_len())
     }
 
     /// Returns the key-value for a reply. It shares the memory of the item.
-    pub fn to_key_value(&self, fetch: Fetch<'_>) -> KeyValue {
-        let all = match &self.0 {
-            Parts::One(all) => all,
-            Parts::Two(parts) => {
-                let value = self.large_bytes(&parts.1, fetch);
-                return self.with(Bytes::copy_from_slice(self.key()), value);
+    pub fn to_key_value(&self, fetch: FetchValue<'_>) -> KeyValue {
+        let fields = match &self.0 {
+            ItemRepr::Inline(fields) => fields,
+            ItemRepr::WithLargeValue(parts) => {
+                let value = self.large_value_bytes(&parts.1, fetch);
+                return self.key_value_with(Bytes::copy_from_slice(self.key()), value);
             }
         };
 
-        let (key_at, value_at) = self.parts_at();
-        let mut key = Bytes::from_owner(all.clone());
-        let value = key.split_off(value_at);
-        key.advance(key_at);
-        self.with(key, value)
+        let (key_offset, value_offset) = self.key_and_value_offsets();
+        let mut key = Bytes::from_owner(fields.clone());
+        let value = key.split_off(value_offset);
+        key.advance(key_offset);
+        self.key_value_with(key, value)
     }
 
     /// Returns the key-values for a reply. Their keys and small values are copied into one
@@ -579,50 +601,58 @@ impl Item {
     pub(super) fn to_key_values(
         items: &[impl Borrow<Self>],
         keys_only: bool,
-        fetch: Fetch<'_>,
+        fetch: FetchValue<'_>,
     ) -> Vec<KeyValue> {
         let items = items.iter().map(Borrow::borrow);
-        let length = items.clone().map(|item| item.copied(keys_only).0.len());
+        let length = items
+            .clone()
+            .map(|item| item.bytes_to_copy(keys_only).0.len());
         let mut copies = Vec::with_capacity(length.sum());
         for item in items.clone() {
-            copies.extend_from_slice(item.copied(keys_only).0);
+            copies.extend_from_slice(item.bytes_to_copy(keys_only).0);
         }
 
         let mut copies = Bytes::from(copies);
         let key_value = |item: &Self| {
-            let (copied, key_length) = item.copied(keys_only);
+            let (copied, key_length) = item.bytes_to_copy(keys_only);
             let key = copies.split_to(key_length);
             let value = match &item.0 {
-                Parts::Two(parts) if !keys_only => item.large_bytes(&parts.1, fetch),
+                ItemRepr::WithLargeValue(parts) if !keys_only => {
+                    item.large_value_bytes(&parts.1, fetch)
+                }
                 _ => copies.split_to(copied.len() - key_length),
             };
-            item.with(key, value)
+            item.key_value_with(key, value)
         };
         items.map(key_value).collect()
     }
 
     /// The bytes to copy into a reply, and the length of the key. The bytes are the key, followed
     /// by a small value unless `keys_only` is set.
-    fn copied(&self, keys_only: bool) -> (&[u8], usize) {
-        let (key_at, value_at) = self.parts_at();
-        let fields = self.fields();
-        let end = if keys_only { value_at } else { fields.len() };
-        let copied = fields.get(key_at..end).unwrap_or_default();
-        (copied, value_at - key_at)
+    fn bytes_to_copy(&self, keys_only: bool) -> (&[u8], usize) {
+        let (key_offset, value_offset) = self.key_and_value_offsets();
+        let fields = self.encoded_fields();
+        let end = if keys_only {
+            value_offset
+        } else {
+            fields.len()
+        };
+        let copied = fields.get(key_offset..end).unwrap_or_default();
+        (copied, value_offset - key_offset)
     }
 
     /// Whether both items share one allocation.
     #[cfg(test)]
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.place() == other.place()
+    pub(super) fn shares_allocation(&self, other: &Self) -> bool {
+        self.memory_address() == other.memory_address()
     }
 
     /// Returns the key-value without its value.
     pub(super) fn without_value(&self) -> KeyValue {
-        self.with(Bytes::copy_from_slice(self.key()), Bytes::new())
+        self.key_value_with(Bytes::copy_from_slice(self.key()), Bytes::new())
     }
 
-    fn with(&self, key: Bytes, value: Bytes) -> KeyValue {
+    fn key_value_with(&self, key: Bytes, value: Bytes) -> KeyValue {
         let Metadata {
             create_revision,
             mod_revision,
@@ -646,7 +676,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_item_returns_its_fields() {
+    fn item_fields_round_trip_in_narrow_and_wide_layouts() {
         let small = Metadata {
             create_revision: 2,
             mod_revision: 5,
@@ -691,7 +721,7 @@ mod tests {
                 assert_eq!((&kv.key[..], &kv.value[..]), (key, value));
                 assert_eq!(kv.lease, numbers.lease);
                 assert_eq!(item.without_value().key, key);
-                assert_eq!(item.bytes(), (key.len() + value.len()) as u64 + 160);
+                assert_eq!(item.counted_bytes(), (key.len() + value.len()) as u64 + 160);
             }
         }
     }

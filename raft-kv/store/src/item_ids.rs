@@ -52,12 +52,12 @@ impl ItemIds {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut rest = &bytes[..];
         let mut last = ItemId::default();
-        while next(&mut rest, &mut last).is_some() {}
+        while decode_next_id(&mut rest, &mut last).is_some() {}
 
         if rest.is_empty() {
             Ok(Self(bytes))
         } else {
-            Err(Reader::part("list of items", bytes).malformed("the ids do not ascend"))
+            Err(Reader::unversioned("list of items", bytes).malformed("the ids do not ascend"))
         }
     }
 
@@ -68,7 +68,7 @@ impl ItemIds {
 
     /// Decodes the ids, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = ItemId> {
-        Self::read_part(&self.0, ItemId::default())
+        Self::decode_slice(&self.0, ItemId::default())
     }
 
     /// The offset of each id in the encoded list, with the id before it.
@@ -77,20 +77,20 @@ impl ItemIds {
         let mut last = ItemId::default();
         std::iter::from_fn(move || {
             let before = (self.0.len() - rest.len(), last);
-            next(&mut rest, &mut last).map(|_| before)
+            decode_next_id(&mut rest, &mut last).map(|_| before)
         })
     }
 
     /// Decodes the complete ids in a slice of an encoded list. The slice begins after the id
     /// `last`.
-    pub fn read_part(mut bytes: &[u8], mut last: ItemId) -> impl Iterator<Item = ItemId> {
-        std::iter::from_fn(move || next(&mut bytes, &mut last))
+    pub fn decode_slice(mut bytes: &[u8], mut last: ItemId) -> impl Iterator<Item = ItemId> {
+        std::iter::from_fn(move || decode_next_id(&mut bytes, &mut last))
     }
 }
 
 /// Decodes the id after `last`, and advances `bytes` and `last`. Changes nothing if no valid id
 /// follows.
-fn next(bytes: &mut &[u8], last: &mut ItemId) -> Option<ItemId> {
+fn decode_next_id(bytes: &mut &[u8], last: &mut ItemId) -> Option<ItemId> {
     let (number, rest) = postcard::take_from_bytes::<u64>(bytes).ok()?;
     let (step, rest) = match number & 1 {
         0 => (0, rest),
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_has_these_bytes_and_must_ascend() {
+    fn id_list_encoding_is_stable_and_rejects_unsorted_ids() {
         let ids =
             [(2, 0), (2, 1), (3, 0), (103, 7)].map(|(revision, step)| ItemId { revision, step });
         let list = ItemIds::from_iter(ids);

@@ -5,7 +5,7 @@ use raft_node_machine::hash::HashSum;
 
 use super::cow_map::{CowMap, Iter};
 use super::item::Item;
-use crate::data_share::DataBytes;
+use crate::storage_quota::DataBytes;
 
 /// The approximate size of a key-value in a reply without its key and value, in bytes.
 pub(super) const KEY_VALUE_OVERHEAD_BYTES: usize = 48;
@@ -50,7 +50,7 @@ impl Keys {
 
     /// Whether no key was written since `self` or `other` was cloned from the other one.
     #[cfg(test)]
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn shares_all_leaves(&self, other: &Self) -> bool {
         self.len() == other.len() && self.map.unshared_leaves(&other.map) == 0
     }
 
@@ -70,7 +70,7 @@ impl Keys {
         }
         match keys.bounds() {
             Some((from, to)) => self.map.range(&from, to.as_deref()),
-            None => self.map.at(0..0),
+            None => self.map.iter_positions(0..0),
         }
     }
 
@@ -84,15 +84,15 @@ impl Keys {
     pub(super) fn put(
         &mut self,
         key: &[u8],
-        next: impl Fn(Option<&Item>) -> Item,
+        make_item: impl Fn(Option<&Item>) -> Item,
     ) -> (Option<Item>, Item) {
         // For a key that exists, one search both finds and replaces the item.
         let mut after = None;
         let before = self
             .map
-            .replace(key, |before| after.insert(next(Some(before))).clone());
+            .replace(key, |before| after.insert(make_item(Some(before))).clone());
         let after = after.unwrap_or_else(|| {
-            let item = next(None);
+            let item = make_item(None);
             self.map.insert(item.clone());
             item
         });
@@ -110,7 +110,7 @@ impl Keys {
 
     /// Adds the next item of a snapshot. Returns false if its key is not higher than all others.
     #[must_use]
-    pub(super) fn restore(&mut self, item: Item) -> bool {
+    pub(super) fn push_if_ascending(&mut self, item: Item) -> bool {
         if self.map.last().is_some_and(|last| last.key() >= item.key()) {
             return false;
         }
@@ -121,12 +121,12 @@ impl Keys {
     }
 
     /// Deletes a range, and passes the deleted items to `each` in ascending order.
-    pub(super) fn delete(&mut self, keys: &KeyRange, mut each: impl FnMut(Item)) {
+    pub(super) fn delete(&mut self, keys: &KeyRange, mut on_deleted: impl FnMut(Item)) {
         if let Some((from, to)) = keys.bounds() {
-            self.map.extract(&from, to.as_deref(), |item| {
+            self.map.remove_range(&from, to.as_deref(), |item| {
                 self.hash.remove(item.hash());
                 self.bytes.remove(&item);
-                each(item);
+                on_deleted(item);
             });
         }
     }

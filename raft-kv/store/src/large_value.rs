@@ -1,7 +1,7 @@
 //! Large values, which a node may *evict*: remove from memory, and read from a file when needed.
 //!
 //! Which values are evicted is not part of the replicated state, and changes no result. Code that
-//! reads values takes a [`Fetch`], so its caller decides whether to wait for the disk.
+//! reads values takes a [`FetchValue`], so its caller decides whether to wait for the disk.
 
 use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
@@ -25,8 +25,8 @@ pub trait ValueFile: Send + Sync {
     fn read_value(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 
     /// Returns the error for a value that was read, but does not belong to its item.
-    fn reject_value(&self, why: &str) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, why)
+    fn mismatch_error(&self, reason: &str) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, reason)
     }
 }
 
@@ -71,7 +71,7 @@ impl ValueLocation {
     }
 
     /// Whether the value would be read from this file.
-    pub fn is_in(&self, file: &dyn ValueFile) -> bool {
+    pub fn is_in_file(&self, file: &dyn ValueFile) -> bool {
         self.file == std::ptr::from_ref(file).addr()
     }
 }
@@ -83,19 +83,19 @@ pub(crate) struct LargeValue {
     /// The unfinished hash of the key and the value. The item's hash continues it with the
     /// metadata.
     pub(crate) hash: ItemHash,
-    copies: Mutex<Copies>,
+    copies: Mutex<ValueCopies>,
     /// Whether the value's file is corrupt, and no other node has supplied a copy.
     pub(crate) is_lost: AtomicBool,
 }
 
 /// The copies of a large value in memory and on disk. At least one of the two exists.
-pub(crate) struct Copies {
+pub(crate) struct ValueCopies {
     pub(crate) memory: Option<Bytes>,
     pub(crate) disk: Option<ValueAddress>,
 }
 
 impl LargeValue {
-    pub(crate) fn new(length: usize, hash: ItemHash, copies: Copies) -> Arc<Self> {
+    pub(crate) fn new(length: usize, hash: ItemHash, copies: ValueCopies) -> Arc<Self> {
         let copies = Mutex::new(copies);
         Arc::new(Self {
             length,
@@ -107,7 +107,7 @@ impl LargeValue {
 
     /// Locks the copies of the value. The lock is never poisoned, because no code panics while it
     /// holds the lock.
-    pub(crate) fn copies(&self) -> MutexGuard<'_, Copies> {
+    pub(crate) fn copies(&self) -> MutexGuard<'_, ValueCopies> {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -144,11 +144,11 @@ impl Deref for ValueRef<'_> {
 }
 
 /// A callback that supplies the evicted value of an item.
-pub type Fetch<'a> = &'a mut dyn FnMut(&Item) -> Bytes;
+pub type FetchValue<'a> = &'a mut dyn FnMut(&Item) -> Bytes;
 
 /// Runs a read without waiting for the disk. Evicted values are empty in its result. Returns their
 /// items too, in the order in which the read needed them.
-pub fn without_evicted<T>(read: impl FnOnce(Fetch<'_>) -> T) -> (T, Vec<Item>) {
+pub fn without_evicted<T>(read: impl FnOnce(FetchValue<'_>) -> T) -> (T, Vec<Item>) {
     let mut evicted = Vec::new();
     let result = read(&mut |item| {
         evicted.push(item.clone());
@@ -161,7 +161,7 @@ pub fn without_evicted<T>(read: impl FnOnce(Fetch<'_>) -> T) -> (T, Vec<Item>) {
 ///
 /// # Errors
 /// A value cannot be read. [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
-pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> io::Result<T> {
+pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(FetchValue<'_>) -> T) -> io::Result<T> {
     let mut bytes = 0_usize;
     let mut failure = None;
     let result = read(&mut |item| {

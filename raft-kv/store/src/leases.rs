@@ -12,9 +12,9 @@ use raft_core::Index;
 use raft_kv_api::LeaseId;
 use raft_node_machine::hash::{HashSum, ItemHash};
 
-use crate::access::Counts;
+use crate::access::UserCounts;
 use crate::cow_map::{CowMap, Keyed};
-use crate::hash;
+use crate::hash_kinds;
 
 /// The replicated state of a lease.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl Lease {
     }
 
     fn hash(&self) -> u64 {
-        let hash = ItemHash::new(hash::LEASE)
+        let hash = ItemHash::new(hash_kinds::LEASE)
             .word(self.id())
             .word(self.granted_at)
             .word(self.ttl_ms)
@@ -75,42 +75,45 @@ impl Keyed for BoundKey {
     }
 }
 
-fn bound(key: &[u8], lease: LeaseId) -> Vec<u8> {
+fn bound_key(key: &[u8], lease: LeaseId) -> Vec<u8> {
     [&lease.to_be_bytes(), key].concat()
 }
 
 /// The exclusive end of the range of a lease's [`BoundKey`]s. `None` for the highest id.
-fn end_of(lease: LeaseId) -> Option<Vec<u8>> {
-    Some(bound(&[], lease.checked_add(1)?))
+fn bound_keys_end(lease: LeaseId) -> Option<Vec<u8>> {
+    Some(bound_key(&[], lease.checked_add(1)?))
 }
 
 /// The keys that are bound to a lease.
 #[derive(Clone, Copy)]
 pub struct LeaseKeys<'a> {
-    all: &'a CowMap<BoundKey>,
+    bound_keys: &'a CowMap<BoundKey>,
     lease: LeaseId,
 }
 
 impl fmt::Debug for LeaseKeys<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.from(&[])).finish()
+        f.debug_list().entries(self.iter_from(&[])).finish()
     }
 }
 
 impl<'a> LeaseKeys<'a> {
     pub(super) fn len(self) -> usize {
-        self.from(&[]).len()
+        self.iter_from(&[]).len()
     }
 
     pub(super) fn contains(self, key: &[u8]) -> bool {
-        self.all.get(&bound(key, self.lease)).is_some()
+        self.bound_keys.get(&bound_key(key, self.lease)).is_some()
     }
 
     /// The keys that are not lower than `first`, in ascending order.
-    pub(super) fn from(self, first: &[u8]) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
-        let from = bound(first, self.lease);
-        let to = end_of(self.lease);
-        let keys = self.all.range(&from, to.as_deref());
+    pub(super) fn iter_from(
+        self,
+        first: &[u8],
+    ) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
+        let from = bound_key(first, self.lease);
+        let to = bound_keys_end(self.lease);
+        let keys = self.bound_keys.range(&from, to.as_deref());
         keys.map(|key| key.split_at(size_of::<LeaseId>()).1)
     }
 }
@@ -123,7 +126,7 @@ pub(super) struct Leases {
     /// would copy all keys of the lease.
     keys: CowMap<BoundKey>,
     /// The number of leases of each user. Leases without an owner count under the empty name.
-    owners: Counts,
+    counts_by_owner: UserCounts,
     hash: HashSum,
 }
 
@@ -152,7 +155,7 @@ impl Leases {
     /// The keys that are bound to a lease. There are none if it does not exist.
     pub(super) fn keys(&self, lease: LeaseId) -> LeaseKeys<'_> {
         LeaseKeys {
-            all: &self.keys,
+            bound_keys: &self.keys,
             lease,
         }
     }
@@ -163,32 +166,32 @@ impl Leases {
     }
 
     /// The leases with an id above `id`, in ascending order.
-    pub(super) fn after(&self, id: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
+    pub(super) fn iter_after(&self, id: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
         // The next possible key has an additional zero byte.
-        let leases = self.map.range(&bound(&[0], id), None);
+        let leases = self.map.range(&bound_key(&[0], id), None);
         leases.map(|lease| (lease.id(), lease))
     }
 
     /// The log index at which the last of these leases was granted.
-    pub(super) fn granted_until(&self, ids: impl IntoIterator<Item = LeaseId>) -> u64 {
+    pub(super) fn last_grant_index(&self, ids: impl IntoIterator<Item = LeaseId>) -> u64 {
         let leases = ids.into_iter().filter_map(|id| self.get(id));
         leases.map(|lease| lease.granted_at).max().unwrap_or(0)
     }
 
     /// Whether a lease exists, and was granted at this log index or before.
-    pub(super) fn was_granted_by(&self, id: LeaseId, index: u64) -> bool {
+    pub(super) fn was_granted_at_or_before(&self, id: LeaseId, index: u64) -> bool {
         self.get(id).is_some_and(|lease| lease.granted_at <= index)
     }
 
     /// Adds a lease, whose id must be unused.
     pub(super) fn add(&mut self, lease: Lease) {
-        self.owners.add(&lease.owner);
+        self.counts_by_owner.add(&lease.owner);
         self.hash.add(lease.hash());
         self.map.insert(lease);
     }
 
     /// Applies `change` to a lease if it exists, and updates the hash.
-    fn change(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
+    fn update(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
         let before = self.map.replace(&id.to_be_bytes(), |lease| {
             // A snapshot may share the lease, so a copy is changed.
             let mut lease = lease.clone();
@@ -204,42 +207,45 @@ impl Leases {
 
     /// Records the remaining time of a lease, if it exists.
     pub(super) fn set_remaining(&mut self, id: LeaseId, remaining_ms: u64) {
-        self.change(id, |lease| {
+        self.update(id, |lease| {
             lease.remaining_ms = remaining_ms.min(lease.ttl_ms);
         });
     }
 
     /// Whether a user may have another lease without exceeding a fair share of `max` leases.
     pub(super) fn has_capacity_for(&self, user: &[u8], max: usize) -> bool {
-        self.owners.has_capacity_for(user, max)
+        self.counts_by_owner.has_capacity_for(user, max)
     }
 
     /// Whether any lease has no owner.
     pub(super) fn has_unowned(&self) -> bool {
-        self.owners.of(&[]) > 0
+        self.counts_by_owner.of_user(&[]) > 0
     }
 
     /// Makes a user the owner of a lease, if the lease has no owner.
     pub(super) fn adopt(&mut self, id: LeaseId, user: &[u8]) {
         if self.get(id).is_some_and(|lease| lease.owner.is_empty()) {
-            self.change(id, |lease| lease.owner = Bytes::copy_from_slice(user));
-            self.owners.remove(&[]);
-            self.owners.add(user);
+            self.update(id, |lease| lease.owner = Bytes::copy_from_slice(user));
+            self.counts_by_owner.remove(&[]);
+            self.counts_by_owner.add(user);
         }
     }
 
     /// Removes a lease. Returns its keys, which the caller must delete. None if it does not exist.
-    pub(super) fn end(&mut self, id: LeaseId) -> Option<Vec<Bytes>> {
+    pub(super) fn remove(&mut self, id: LeaseId) -> Option<Vec<Bytes>> {
         let lease = self.map.remove(&id.to_be_bytes())?;
         self.hash.remove(lease.hash());
-        self.owners.remove(&lease.owner);
+        self.counts_by_owner.remove(&lease.owner);
 
         let mut keys = Vec::new();
         // Each entry begins with the id of its lease, so the keys of one lease are one range.
-        self.keys
-            .extract(&bound(&[], id), end_of(id).as_deref(), |bound| {
+        self.keys.remove_range(
+            &bound_key(&[], id),
+            bound_keys_end(id).as_deref(),
+            |bound| {
                 keys.push(Bytes::from_owner(bound).slice(size_of::<LeaseId>()..));
-            });
+            },
+        );
         Some(keys)
     }
 
@@ -250,10 +256,10 @@ impl Leases {
         }
 
         if self.get(from).is_some() {
-            self.keys.remove(&bound(key, from));
+            self.keys.remove(&bound_key(key, from));
         }
         if self.get(to).is_some() {
-            self.keys.insert(bound(key, to).into());
+            self.keys.insert(bound_key(key, to).into());
         }
     }
 }
@@ -265,7 +271,7 @@ mod tests {
     /// If a change copied all keys of a lease, a user could slow down all commands with reads that
     /// clone the store.
     #[test]
-    fn a_change_copies_few_of_the_keys_that_a_clone_shares() {
+    fn moving_a_key_between_leases_copies_few_leaves_shared_with_a_clone() {
         const KEYS: u32 = 10_000;
         let mut leases = Leases::default();
         for lease in [1, 2] {

@@ -20,25 +20,25 @@ use raft_kv_api::{KvError, LeaseCheckpoint, LeaseId, RequestError};
 
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
-use crate::access::Rules;
+use crate::access::AccessRules;
 
 /// The maximum number of leases in one `Expire` command.
-const EXPIRED_MAX: usize = 256;
+const LEASES_PER_EXPIRE_MAX: usize = 256;
 /// The maximum number of keys that pending expiries may delete, unless a single lease has more.
-const ENDING_KEYS_MAX: usize = 10_000;
+const EXPIRING_KEYS_MAX: usize = 10_000;
 /// The maximum number of leases in one lease checkpoint.
 const CHECKPOINT_LEASES_MAX: usize = 1000;
 /// The maximum number of leases whose expiry or checkpoint one tick handles.
 const LEASES_PER_TICK_MAX: usize = 1000;
 /// The time after which an expiry or a checkpoint that was not applied is proposed again, in
 /// milliseconds.
-const AGAIN_MS: u64 = 1_000;
+const PROPOSAL_RETRY_MS: u64 = 1_000;
 /// The clock of a node advances in steps of this many milliseconds, so it may be late by up to one
 /// step.
 pub const CLOCK_STEP_MS: u64 = 10;
 /// The leases of a removed user expire after at most this time, in milliseconds. The holder of a
 /// typical lock gives up earlier, because it cannot renew its lease any more.
-const REMOVED_MS: u64 = 60_000;
+const REMOVED_USER_TTL_MS: u64 = 60_000;
 
 /// The deadlines of all leases, while this node leads. Clones share nearly all memory.
 #[derive(Clone)]
@@ -47,28 +47,28 @@ pub(super) struct Lessor {
     /// [`Settings::long_ttl_ms`](crate::Settings::long_ttl_ms).
     long_ttl_ms: u64,
     /// The term in which this node leads.
-    leading: Option<Term>,
+    leader_term: Option<Term>,
     /// The time of this node at the last tick, in milliseconds.
-    now: u64,
+    now_ms: u64,
     /// The leases that were granted or renewed since the last tick, with their time to live in
     /// milliseconds. That time starts at the next tick, because `now` may be long ago when a lease
     /// is granted.
     renewed: BTreeMap<LeaseId, u64>,
-    ends: CowMap<End>,
+    deadlines: CowMap<Deadline>,
     /// The timer of each lease that has a deadline, in the order in which the timers fire.
-    by_time: CowMap<Look>,
+    timers: CowMap<Timer>,
     /// The leases whose expiry was proposed but not applied yet, with the number of their keys.
     /// They have no deadline any more.
-    ending: BTreeMap<LeaseId, usize>,
+    expiring: BTreeMap<LeaseId, usize>,
     /// When to propose the pending expiries again, in milliseconds.
-    ending_again_at: u64,
+    retry_expiry_at_ms: u64,
     /// The remaining times of leases that wait for the next checkpoints, in milliseconds.
-    unrecorded: BTreeMap<LeaseId, u64>,
+    awaiting_checkpoint: BTreeMap<LeaseId, u64>,
     /// The last proposed checkpoint, until it is applied. Only one is pending at a time, so the
     /// state ends up with the times that were proposed last.
-    checkpoint: LeaseCheckpoint,
+    pending_checkpoint: LeaseCheckpoint,
     /// When to propose the pending checkpoint again, in milliseconds.
-    checkpoint_again_at: u64,
+    retry_checkpoint_at_ms: u64,
     /// The version of the access document for which the leases of removed users were last
     /// shortened.
     access_version: Option<u64>,
@@ -76,17 +76,17 @@ pub(super) struct Lessor {
 
 /// When a lease expires, and when its next timer fires.
 #[derive(Clone, Copy)]
-struct End {
+struct Deadline {
     /// The lease id, in big-endian order.
     lease: [u8; size_of::<LeaseId>()],
-    at: u64,
+    expires_at_ms: u64,
     /// The time between two checkpoints of a long lease, in milliseconds. `None` for a short lease.
-    checkpoint_every: Option<u64>,
+    checkpoint_interval_ms: Option<u64>,
     /// The timer for the lease's expiry or its next checkpoint, whichever comes first.
-    look: Look,
+    timer: Timer,
 }
 
-impl Keyed for End {
+impl Keyed for Deadline {
     fn key(&self) -> &[u8] {
         &self.lease
     }
@@ -94,20 +94,20 @@ impl Keyed for End {
 
 /// A time and a lease id, both in big-endian order, so that timers sort by their time.
 #[derive(Clone, Copy)]
-struct Look([u8; size_of::<u128>()]);
+struct Timer([u8; size_of::<u128>()]);
 
-impl Keyed for Look {
+impl Keyed for Timer {
     fn key(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Look {
+impl Timer {
     fn new(at: u64, lease: LeaseId) -> Self {
         Self((u128::from(at) << u64::BITS | u128::from(lease)).to_be_bytes())
     }
 
-    fn at(self) -> u64 {
+    fn fires_at_ms(self) -> u64 {
         (u128::from_be_bytes(self.0) >> u64::BITS) as u64
     }
 
@@ -120,16 +120,16 @@ impl Lessor {
     pub(super) fn new(long_ttl_ms: u64) -> Self {
         Self {
             long_ttl_ms,
-            leading: None,
-            now: 0,
+            leader_term: None,
+            now_ms: 0,
             renewed: BTreeMap::new(),
-            ends: CowMap::default(),
-            by_time: CowMap::default(),
-            ending: BTreeMap::new(),
-            ending_again_at: 0,
-            unrecorded: BTreeMap::new(),
-            checkpoint: LeaseCheckpoint::default(),
-            checkpoint_again_at: 0,
+            deadlines: CowMap::default(),
+            timers: CowMap::default(),
+            expiring: BTreeMap::new(),
+            retry_expiry_at_ms: 0,
+            awaiting_checkpoint: BTreeMap::new(),
+            pending_checkpoint: LeaseCheckpoint::default(),
+            retry_checkpoint_at_ms: 0,
             access_version: None,
         }
     }
@@ -142,28 +142,28 @@ impl Lessor {
         elapsed_ms: u32,
         leases: &Leases,
     ) -> Vec<Vec<LeaseId>> {
-        self.now += u64::from(elapsed_ms);
+        self.now_ms += u64::from(elapsed_ms);
         // Renewals count from this tick. The clock may have been behind before it, so the lease
         // could otherwise expire too early.
         for (lease, ttl_ms) in std::mem::take(&mut self.renewed) {
-            self.set(lease, ttl_ms, self.checkpoint_every(ttl_ms));
+            self.set_deadline_in(lease, ttl_ms, self.checkpoint_interval_ms(ttl_ms));
         }
 
         // Deadlines belong to one term. Another leader may have renewed any lease in between.
-        if self.leading != leading {
-            self.leading = leading;
-            self.ends = CowMap::default();
-            self.by_time = CowMap::default();
-            self.ending.clear();
-            self.unrecorded.clear();
-            self.checkpoint.leases.clear();
+        if self.leader_term != leading {
+            self.leader_term = leading;
+            self.deadlines = CowMap::default();
+            self.timers = CowMap::default();
+            self.expiring.clear();
+            self.awaiting_checkpoint.clear();
+            self.pending_checkpoint.leases.clear();
             self.access_version = None;
             if leading.is_some() {
                 // Renewals are not logged, so each lease starts again with the time that the state
                 // records.
-                for (lease, found) in leases.iter() {
-                    let every = self.checkpoint_every(found.ttl_ms);
-                    self.set(lease, found.remaining_ms, every);
+                for (lease, lease_state) in leases.iter() {
+                    let interval_ms = self.checkpoint_interval_ms(lease_state.ttl_ms);
+                    self.set_deadline_in(lease, lease_state.remaining_ms, interval_ms);
                 }
             }
         }
@@ -171,52 +171,58 @@ impl Lessor {
         if leading.is_none() {
             return Vec::new();
         }
-        let due = self.due(leases);
-        due.chunks(EXPIRED_MAX).map(<[LeaseId]>::to_vec).collect()
+        let due = self.poll_expired(leases);
+        due.chunks(LEASES_PER_EXPIRE_MAX)
+            .map(<[LeaseId]>::to_vec)
+            .collect()
     }
 
     /// Handles the timers that have fired, and returns the leases whose expiry must be proposed
     /// now.
-    fn due(&mut self, leases: &Leases) -> Vec<LeaseId> {
+    fn poll_expired(&mut self, leases: &Leases) -> Vec<LeaseId> {
         let mut due = Vec::new();
         // A proposal can be lost, so expiries that are not applied in time are proposed again.
-        if self.ending.is_empty() || self.now >= self.ending_again_at {
-            self.ending_again_at = self.now + AGAIN_MS;
-            due.extend(self.ending.keys());
+        if self.expiring.is_empty() || self.now_ms >= self.retry_expiry_at_ms {
+            self.retry_expiry_at_ms = self.now_ms + PROPOSAL_RETRY_MS;
+            due.extend(self.expiring.keys());
         }
 
-        let mut deleted: usize = self.ending.values().sum();
-        let next: Vec<LeaseId> = self
-            .by_time
+        let mut expiring_keys: usize = self.expiring.values().sum();
+        let fired: Vec<LeaseId> = self
+            .timers
             .iter()
             .take(LEASES_PER_TICK_MAX)
-            .take_while(|look| look.at() + CLOCK_STEP_MS <= self.now)
-            .map(|look| look.lease())
+            .take_while(|timer| timer.fires_at_ms() + CLOCK_STEP_MS <= self.now_ms)
+            .map(|timer| timer.lease())
             .collect();
 
-        for lease in next {
-            let Some(end) = self.end(lease) else {
+        for lease in fired {
+            let Some(deadline) = self.deadline(lease) else {
                 continue;
             };
-            let left_ms = (end.at + CLOCK_STEP_MS).saturating_sub(self.now);
+            let left_ms = (deadline.expires_at_ms + CLOCK_STEP_MS).saturating_sub(self.now_ms);
             // The lease has time left. Note that time for the next checkpoint, and check again
             // later.
             if left_ms > 0 {
-                self.unrecorded.insert(lease, left_ms);
-                self.watch(lease, end.at, end.checkpoint_every);
+                self.awaiting_checkpoint.insert(lease, left_ms);
+                self.set_deadline(
+                    lease,
+                    deadline.expires_at_ms,
+                    deadline.checkpoint_interval_ms,
+                );
                 continue;
             }
 
             let keys = leases.keys(lease).len();
             // Postpone this expiry until the pending expiries have deleted their keys. Otherwise,
             // client commands and renewals would wait for all these deletions.
-            if deleted > 0 && deleted + keys > ENDING_KEYS_MAX {
+            if expiring_keys > 0 && expiring_keys + keys > EXPIRING_KEYS_MAX {
                 break;
             }
 
-            deleted += keys;
-            self.unwatch(lease);
-            self.ending.insert(lease, keys);
+            expiring_keys += keys;
+            self.clear_deadline(lease);
+            self.expiring.insert(lease, keys);
             due.push(lease);
         }
         due
@@ -224,34 +230,34 @@ impl Lessor {
 
     /// The checkpoint to propose now, if there is one.
     pub(super) fn next_checkpoint(&mut self, leases: &Leases) -> Option<LeaseCheckpoint> {
-        if self.checkpoint.leases.is_empty() {
-            let next: Vec<_> = std::iter::from_fn(|| self.unrecorded.pop_first())
+        if self.pending_checkpoint.leases.is_empty() {
+            let next: Vec<_> = std::iter::from_fn(|| self.awaiting_checkpoint.pop_first())
                 .take(CHECKPOINT_LEASES_MAX)
                 .collect();
-            self.checkpoint = LeaseCheckpoint {
-                granted_until: leases.granted_until(next.iter().map(|(id, _)| *id)),
+            self.pending_checkpoint = LeaseCheckpoint {
+                granted_until_index: leases.last_grant_index(next.iter().map(|(id, _)| *id)),
                 leases: next,
             };
-        } else if self.now < self.checkpoint_again_at {
+        } else if self.now_ms < self.retry_checkpoint_at_ms {
             return None;
         }
 
-        self.checkpoint_again_at = self.now + AGAIN_MS;
-        (!self.checkpoint.leases.is_empty()).then(|| self.checkpoint.clone())
+        self.retry_checkpoint_at_ms = self.now_ms + PROPOSAL_RETRY_MS;
+        (!self.pending_checkpoint.leases.is_empty()).then(|| self.pending_checkpoint.clone())
     }
 
     /// Clears the pending checkpoint, if it is the one that was just applied.
-    pub(super) fn recorded(&mut self, checkpoint: &LeaseCheckpoint) {
-        if self.checkpoint == *checkpoint {
-            self.checkpoint.leases.clear();
+    pub(super) fn on_checkpoint_applied(&mut self, checkpoint: &LeaseCheckpoint) {
+        if self.pending_checkpoint == *checkpoint {
+            self.pending_checkpoint.leases.clear();
         }
     }
 
     /// Shortens the leases of removed users to at most [`REMOVED_USER_TTL_MS`].
-    pub(super) fn end_removed(&mut self, leases: &Leases, rules: &Rules) {
+    pub(super) fn shorten_leases_of_removed_users(&mut self, leases: &Leases, rules: &AccessRules) {
         let version = Some(rules.version());
         // The scan visits all leases, so it runs only once for each version of the access document.
-        if self.leading.is_none() || self.access_version == version {
+        if self.leader_term.is_none() || self.access_version == version {
             return;
         }
         self.access_version = version;
@@ -259,25 +265,28 @@ impl Lessor {
         let removed = |(_, lease): &(LeaseId, &Lease)| rules.is_removed(&lease.owner);
         for (id, _) in leases.iter().filter(removed) {
             // The time of a lease is only ever shortened here.
-            if self.remaining_ms(id).is_some_and(|left| left > REMOVED_MS) {
-                self.renewed.insert(id, REMOVED_MS);
+            if self
+                .remaining_ms(id)
+                .is_some_and(|left| left > REMOVED_USER_TTL_MS)
+            {
+                self.renewed.insert(id, REMOVED_USER_TTL_MS);
             }
         }
     }
 
     /// Starts the time to live of a newly granted lease at the next tick, if this node leads.
-    pub(super) fn granted(&mut self, lease: LeaseId, ttl_ms: u64) {
-        if self.leading.is_some() {
+    pub(super) fn on_granted(&mut self, lease: LeaseId, ttl_ms: u64) {
+        if self.leader_term.is_some() {
             self.renewed.insert(lease, ttl_ms);
         }
     }
 
     /// Stops tracking a lease that was revoked or has expired.
-    pub(super) fn ended(&mut self, lease: LeaseId) {
+    pub(super) fn on_ended(&mut self, lease: LeaseId) {
         self.renewed.remove(&lease);
-        self.unrecorded.remove(&lease);
-        self.ending.remove(&lease);
-        self.unwatch(lease);
+        self.awaiting_checkpoint.remove(&lease);
+        self.expiring.remove(&lease);
+        self.clear_deadline(lease);
     }
 
     /// Renews a lease: its full time to live starts again at the next tick.
@@ -289,18 +298,18 @@ impl Lessor {
     pub(super) fn keep_alive(&mut self, id: LeaseId, lease: &Lease) -> Result<(), RequestError> {
         // Do not report the lease as gone yet: the proposed expiry may be lost, and the next leader
         // would then renew the lease.
-        if self.ending.contains_key(&id) {
+        if self.expiring.contains_key(&id) {
             return Err(RequestError::Busy);
         }
-        if !self.renewed.contains_key(&id) && self.end(id).is_none() {
+        if !self.renewed.contains_key(&id) && self.deadline(id).is_none() {
             return Err(RequestError::App(KvError::NoSuchLease));
         }
 
         let ttl_ms = lease.ttl_ms;
         self.renewed.insert(id, ttl_ms);
-        self.unrecorded.remove(&id);
+        self.awaiting_checkpoint.remove(&id);
 
-        let times = &self.checkpoint.leases;
+        let times = &self.pending_checkpoint.leases;
         let proposed = times
             .binary_search_by_key(&id, |(id, _)| *id)
             .ok()
@@ -308,27 +317,27 @@ impl Lessor {
         // A checkpoint that was proposed may still be applied, so its value counts instead of the
         // state's.
         let recorded_ms = proposed.map_or(lease.remaining_ms, |(_, left_ms)| *left_ms);
-        let is_full = recorded_ms == ttl_ms;
-        if is_full && proposed.is_none() {
+        let is_full_ttl_recorded = recorded_ms == ttl_ms;
+        if is_full_ttl_recorded && proposed.is_none() {
             return Ok(());
         }
 
         // The next checkpoint records the full time. Only then is the renewal safe with a new
         // leader.
-        if !is_full {
-            self.unrecorded.insert(id, ttl_ms);
+        if !is_full_ttl_recorded {
+            self.awaiting_checkpoint.insert(id, ttl_ms);
         }
         Err(RequestError::Busy)
     }
 
     /// The time of this node's clock, in milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
-        self.now
+        self.now_ms
     }
 
     /// The term in which this node leads and tracks lease deadlines. `None` on a follower.
-    pub(super) fn leading(&self) -> Option<Term> {
-        self.leading
+    pub(super) fn leader_term(&self) -> Option<Term> {
+        self.leader_term
     }
 
     /// The remaining time of a lease in milliseconds, if this node knows it.
@@ -336,51 +345,63 @@ impl Lessor {
         if let Some(&ttl_ms) = self.renewed.get(&lease) {
             return Some(ttl_ms);
         }
-        if self.ending.contains_key(&lease) {
+        if self.expiring.contains_key(&lease) {
             return Some(0);
         }
 
-        let end = self.end(lease)?;
-        Some(end.at.saturating_sub(self.now))
+        let deadline = self.deadline(lease)?;
+        Some(deadline.expires_at_ms.saturating_sub(self.now_ms))
     }
 
     /// The time between two checkpoints of a lease, or `None` for a short lease. A leader change
     /// may extend a lease by a minute, or by a tenth of its time to live. The interval is half of
     /// that, because checkpointing many leases takes a while.
-    fn checkpoint_every(&self, ttl_ms: u64) -> Option<u64> {
-        let least = self.long_ttl_ms / 10;
-        let most = self.long_ttl_ms.saturating_mul(2);
-        (ttl_ms >= self.long_ttl_ms).then(|| (ttl_ms / 20).clamp(least, most))
+    fn checkpoint_interval_ms(&self, ttl_ms: u64) -> Option<u64> {
+        let min_ms = self.long_ttl_ms / 10;
+        let max_ms = self.long_ttl_ms.saturating_mul(2);
+        (ttl_ms >= self.long_ttl_ms).then(|| (ttl_ms / 20).clamp(min_ms, max_ms))
     }
 
-    fn end(&self, lease: LeaseId) -> Option<End> {
-        self.ends.get(&lease.to_be_bytes()).copied()
+    fn deadline(&self, lease: LeaseId) -> Option<Deadline> {
+        self.deadlines.get(&lease.to_be_bytes()).copied()
     }
 
-    fn set(&mut self, lease: LeaseId, in_ms: u64, checkpoint_every: Option<u64>) {
-        self.watch(lease, self.now.saturating_add(in_ms), checkpoint_every);
+    fn set_deadline_in(&mut self, lease: LeaseId, in_ms: u64, checkpoint_interval_ms: Option<u64>) {
+        self.set_deadline(
+            lease,
+            self.now_ms.saturating_add(in_ms),
+            checkpoint_interval_ms,
+        );
     }
 
     /// Sets the deadline of a lease, and schedules its next timer.
-    fn watch(&mut self, lease: LeaseId, at: u64, checkpoint_every: Option<u64>) {
-        let checkpoint_at = checkpoint_every.map(|every| self.now.saturating_add(every));
+    fn set_deadline(
+        &mut self,
+        lease: LeaseId,
+        expires_at_ms: u64,
+        checkpoint_interval_ms: Option<u64>,
+    ) {
+        let checkpoint_at =
+            checkpoint_interval_ms.map(|interval_ms| self.now_ms.saturating_add(interval_ms));
         // One timer serves both the checkpoint and the expiry: it fires for whichever comes first.
-        let look_at = checkpoint_at.map_or(at, |checkpoint_at| checkpoint_at.min(at));
-        let look = Look::new(look_at, lease);
-
-        self.unwatch(lease);
-        self.ends.insert(End {
-            lease: lease.to_be_bytes(),
-            at,
-            checkpoint_every,
-            look,
+        let fires_at_ms = checkpoint_at.map_or(expires_at_ms, |checkpoint_at| {
+            checkpoint_at.min(expires_at_ms)
         });
-        self.by_time.insert(look);
+        let timer = Timer::new(fires_at_ms, lease);
+
+        self.clear_deadline(lease);
+        self.deadlines.insert(Deadline {
+            lease: lease.to_be_bytes(),
+            expires_at_ms,
+            checkpoint_interval_ms,
+            timer,
+        });
+        self.timers.insert(timer);
     }
 
-    fn unwatch(&mut self, lease: LeaseId) {
-        if let Some(end) = self.ends.remove(&lease.to_be_bytes()) {
-            self.by_time.remove(end.look.key());
+    fn clear_deadline(&mut self, lease: LeaseId) {
+        if let Some(deadline) = self.deadlines.remove(&lease.to_be_bytes()) {
+            self.timers.remove(deadline.timer.key());
         }
     }
 }

@@ -15,11 +15,12 @@ pub mod access;
 mod audit;
 mod authorization;
 pub mod backup;
+mod backup_verification;
 mod command;
+pub mod command_work;
 mod cow_map;
 mod cow_queue;
-mod data_share;
-mod hash;
+mod hash_kinds;
 pub mod history;
 mod import;
 mod item;
@@ -28,15 +29,14 @@ mod keys;
 pub mod large_value;
 mod leases;
 mod lessor;
-mod losses;
 mod machine;
 mod query;
-mod read_back;
+mod recovery_losses;
 mod snapshot;
 #[cfg(doc)]
 pub mod snapshot_format;
-mod value_order;
-pub mod work;
+mod storage_quota;
+mod value_sort;
 
 #[cfg(test)]
 mod tests;
@@ -53,29 +53,29 @@ use raft_kv_api::{
     Alarm, CLUSTER_VERSION_MAX, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo,
     Operation, PARTS_MAX, Query, QueryReply, RequestError, Revision, RevisionError, SetFull,
 };
-use raft_node_machine::hash::{ItemHash, Kind};
+use raft_node_machine::hash::{HashItemKind, ItemHash};
 use raft_node_protocol::wire::{self, packed};
 
-use access::Rules;
-use access::need::{self, Need};
+use access::AccessRules;
+use access::required_permissions::{self, Requirement};
 use command::Origin;
-use history::{History, KeyChange, KeyChanges, Released};
+use history::{History, KeyChange, KeyChanges, ReleasedChanges};
 use keys::Keys;
-use large_value::{Fetch, LostValue, fetch_or_panic, without_evicted};
+use large_value::{FetchValue, LostValue, fetch_or_panic, without_evicted};
 use leases::Leases;
 use lessor::Lessor;
-use snapshot::KeySource;
+use snapshot::ItemSource;
 
-pub use import::Import;
+pub use backup_verification::verified_backup;
+pub use import::StoreImport;
 pub use item::{Item, ItemId, Metadata};
 pub use item_ids::ItemIds;
 pub use lessor::CLOCK_STEP_MS;
-pub use losses::{Losses, LostKeys, key_values_in};
 pub use machine::{StoreSessions, decode_reply, with_sessions};
-pub use query::{SORTED_MAX, answer};
-pub use read_back::verified_backup;
+pub use query::{SORTED_KEYS_MAX, build_query_reply};
+pub use recovery_losses::{LostKeys, RecoveryLosses, key_values_in_command};
 pub use snapshot::{
-    KeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
+    IntactKeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
     StoreSnapshotError, StoreSnapshotPosition, ValuesInFile,
 };
 
@@ -99,25 +99,25 @@ pub struct Store {
     revision: Revision,
     cluster_version: u16,
     /// The name of the release that last upgraded the cluster version. Empty if none has.
-    raised_by: String,
+    upgraded_by_release: String,
     /// The newest cluster version that this release supports. It is not replicated.
     version_max: u16,
     keys: Keys,
     leases: Leases,
     history: History,
     /// The access document with users, roles and tokens, prepared for permission checks.
-    rules: Arc<Rules>,
+    rules: Arc<AccessRules>,
     alarms: BTreeSet<Alarm>,
     /// Marks the store as full, until a write that a leader has rejected for lack of space would
     /// fit.
-    full: Option<SetFull>,
+    full_mark: Option<SetFull>,
     /// The lease deadlines, which only the leader tracks. They are not replicated.
     lessor: Lessor,
     /// Whether this node proposed the command being applied, and therefore writes its audit
     /// records. It is not replicated.
     is_proposer: bool,
     /// Where the next snapshot restore gets its items and keeps their values. It is not replicated.
-    key_source: KeySource,
+    item_source: ItemSource,
 }
 
 impl fmt::Debug for Store {
@@ -132,7 +132,7 @@ impl fmt::Debug for Store {
 }
 
 /// Decodes the operation of the command in a log entry. `None` if it has no valid operation.
-fn operation_of(command: &Bytes) -> Option<Operation> {
+fn decode_operation(command: &Bytes) -> Option<Operation> {
     let (_, operation) = wire::split_command(command).ok()?;
     packed::unpack("operation", &operation?, PARTS_MAX).ok()
 }
@@ -141,27 +141,27 @@ impl Store {
     /// Creates an empty store, for a new cluster.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self::supporting(settings, CLUSTER_VERSION_MAX)
+        Self::with_version_max(settings, CLUSTER_VERSION_MAX)
     }
 
     /// Creates an empty store that supports cluster versions up to `version_max`. Tests use it to
     /// imitate another release.
-    pub fn supporting(settings: Settings, version_max: u16) -> Self {
+    pub fn with_version_max(settings: Settings, version_max: u16) -> Self {
         Self {
             settings,
             revision: FIRST_REVISION,
             cluster_version: settings.cluster_version,
-            raised_by: String::new(),
+            upgraded_by_release: String::new(),
             version_max,
             keys: Keys::default(),
             leases: Leases::default(),
             history: History::beginning_at(FIRST_REVISION),
             rules: Arc::default(),
             alarms: BTreeSet::new(),
-            full: None,
+            full_mark: None,
             lessor: Lessor::new(settings.long_ttl_ms),
             is_proposer: false,
-            key_source: KeySource::default(),
+            item_source: ItemSource::default(),
         }
     }
 
@@ -177,18 +177,22 @@ impl Store {
     }
 
     /// Increments the revision, and records the key changes of a command under it in the history.
-    fn commit(&mut self, events: impl Into<KeyChanges>) {
+    fn commit_revision(&mut self, events: impl Into<KeyChanges>) {
         self.revision += 1;
         self.history.push(events, &self.settings);
-        self.end_full_if_space();
+        self.clear_full_mark_if_write_fits();
     }
 
     /// Sets a key like [`Keys::put`], and moves it to the lease of its new item.
-    fn put(&mut self, key: &[u8], next: impl Fn(Option<&Item>) -> Item) -> (Option<Item>, Item) {
-        let (before, after) = self.keys.put(key, next);
+    fn put(
+        &mut self,
+        key: &[u8],
+        make_item: impl Fn(Option<&Item>) -> Item,
+    ) -> (Option<Item>, Item) {
+        let (before, after) = self.keys.put(key, make_item);
         let lease = |item: &Item| item.metadata().lease;
-        let left = before.as_ref().map_or(0, lease);
-        self.leases.move_key(key, left, lease(&after));
+        let old_lease = before.as_ref().map_or(0, lease);
+        self.leases.move_key(key, old_lease, lease(&after));
         (before, after)
     }
 
@@ -215,23 +219,29 @@ impl Store {
     ///
     /// # Errors
     /// If the revision is not in memory, or does not exist yet.
-    pub fn query_with(
+    pub fn query_with_fetch(
         &self,
         query: &Query,
         reply_bytes_max: usize,
-        fetch: Fetch<'_>,
+        fetch: FetchValue<'_>,
     ) -> Result<QueryReply, RevisionError> {
         // Most reads are of the current state, and do not need the history.
         if query.revision == 0 || query.revision == self.revision {
             return Ok(query::query(&self.keys, query, reply_bytes_max, fetch));
         }
 
-        self.history.check(query.revision)?;
+        self.history.check_readable(query.revision)?;
         if range_ends(&query.keys).is_none() {
             return Ok(QueryReply::default());
         }
         let (count, items) = self.items_at(query.revision, query);
-        Ok(answer(query, items, count as u64, reply_bytes_max, fetch))
+        Ok(build_query_reply(
+            query,
+            items,
+            count as u64,
+            reply_bytes_max,
+            fetch,
+        ))
     }
 
     /// Like [`query_with_fetch`](Self::query_with_fetch), but reads evicted values from the disk,
@@ -247,14 +257,14 @@ impl Store {
         query: &Query,
         reply_bytes_max: usize,
     ) -> Result<QueryReply, RevisionError> {
-        self.query_with(query, reply_bytes_max, &mut fetch_or_panic)
+        self.query_with_fetch(query, reply_bytes_max, &mut fetch_or_panic)
     }
 
     /// The items whose evicted values the command in a log entry reads, in the order of the reads.
     /// Load the first values and call this again, because they may decide which other values the
     /// command reads.
-    pub fn evicted_for(&self, command: &Bytes) -> Vec<Item> {
-        let operation = operation_of(command);
+    pub fn evicted_items_read_by(&self, command: &Bytes) -> Vec<Item> {
+        let operation = decode_operation(command);
         let fetch_values = |operation: Operation| {
             without_evicted(|fetch| command::fetch_values(&operation, self, fetch)).1
         };
@@ -274,17 +284,17 @@ impl Store {
     /// The error for the first of `keys` whose value is lost, and which the command in a log entry
     /// may read. Both branches of a transaction count, because earlier commands may decide which
     /// one runs.
-    pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
-        let operation = operation_of(command)?;
+    pub fn lost_value_read_by(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
+        let operation = decode_operation(command)?;
 
         let mut lost = None;
         // The read permissions that a command requires cover every value that it may read.
-        let _ = need::of_operation(&operation, &mut |need| {
-            if let (Need::Read(read), None) = (need, &lost) {
+        let _ = required_permissions::of_operation(&operation, &mut |requirement| {
+            if let (Requirement::Read(read), None) = (requirement, &lost) {
                 let range = read.to_range();
                 let from = range.bounds().map(|(from, _)| from).unwrap_or_default();
-                let mut within = keys.range(from..).take_while(|key| range.contains(key));
-                lost = within.find_map(|key| self.lost_value(key));
+                let mut keys_in_range = keys.range(from..).take_while(|key| range.contains(key));
+                lost = keys_in_range.find_map(|key| self.lost_value(key));
             }
             Ok(())
         });
@@ -304,7 +314,7 @@ impl Store {
     /// The oldest revision that can be read and watched from memory.
     #[must_use]
     pub fn oldest_revision(&self) -> Revision {
-        self.history.oldest()
+        self.history.oldest_readable()
     }
 
     /// The part of the revision history that is in memory.
@@ -315,25 +325,25 @@ impl Store {
 
     /// Makes old revisions stay in memory after they leave the replicated state, until
     /// [`release_history`](Self::release_history) is called for them.
-    pub fn keep_history(&mut self) {
-        self.history.keeps = true;
+    pub fn retain_history(&mut self) {
+        self.history.retains_old_revisions = true;
     }
 
     /// Removes the changes before a revision from memory, except for the replicated ones.
-    pub fn release_history(&mut self, before: Revision) -> Released {
+    pub fn release_history(&mut self, before: Revision) -> ReleasedChanges {
         self.history.release(before)
     }
 
     /// Describes a lease, and lists its keys after `after`, up to about `bytes_max` bytes.
     #[must_use]
-    pub fn lease(&self, lease: LeaseId, after: &Bytes, bytes_max: usize) -> Option<LeaseInfo> {
-        self.lease_for(ADMIN.as_bytes(), lease, after, bytes_max)
+    pub fn lease_info(&self, lease: LeaseId, after: &Bytes, bytes_max: usize) -> Option<LeaseInfo> {
+        self.lease_info_for_user(ADMIN.as_bytes(), lease, after, bytes_max)
     }
 
     /// The leases with an id above `after`, in ascending order, each with its time to live in
     /// milliseconds.
     pub fn leases(&self, after: LeaseId) -> impl Iterator<Item = (LeaseId, u64)> + use<'_> {
-        self.leases_for(ADMIN.as_bytes(), after)
+        self.leases_visible_to(ADMIN.as_bytes(), after)
     }
 
     /// Advances the lease clock by `elapsed_ms` milliseconds, and returns the commands to propose.
@@ -341,28 +351,29 @@ impl Store {
     /// the term in which this node leads, if it has applied an entry of that term.
     #[must_use]
     pub fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Operation> {
-        let due = self.lessor.tick(leading, elapsed_ms, &self.leases);
+        let expired = self.lessor.tick(leading, elapsed_ms, &self.leases);
         // The rules need the time only to date the requests that enabled authentication would
         // reject.
-        if !self.rules.is_idle() {
-            self.rules.pass_time(self.lessor.now_ms());
+        if !self.rules.has_nothing_to_check() {
+            self.rules.set_now_ms(self.lessor.now_ms());
         }
 
         // Handle removed users after the lessor's tick, which notices a change of leadership.
-        self.lessor.end_removed(&self.leases, &self.rules);
+        self.lessor
+            .shorten_leases_of_removed_users(&self.leases, &self.rules);
         let checkpoint = self
             .lessor
             .next_checkpoint(&self.leases)
             .map(Operation::LeaseCheckpoint);
 
         let expire = |leases: Vec<LeaseId>| {
-            let granted_until = self.leases.granted_until(leases.iter().copied());
+            let granted_until_index = self.leases.last_grant_index(leases.iter().copied());
             Operation::Expire(Expire {
                 leases,
-                granted_until,
+                granted_until_index,
             })
         };
-        due.into_iter().map(expire).chain(checkpoint).collect()
+        expired.into_iter().map(expire).chain(checkpoint).collect()
     }
 
     /// Renews a lease and returns its time to live in milliseconds. The caller must have confirmed,
@@ -375,17 +386,17 @@ impl Store {
     /// time, or the expiry of the lease is proposed. Then try again after the next command, because
     /// [`tick`](Self::tick) returns a command that resolves both cases.
     pub fn keep_alive(&mut self, lease: LeaseId, leading: Term) -> Result<u64, RequestError> {
-        let found = self
+        let lease_state = self
             .leases
             .get(lease)
             .ok_or(RequestError::App(KvError::NoSuchLease))?;
         // Lease deadlines are valid for one term. In a later term, another leader may have renewed
         // leases.
-        if self.lessor.leading() != Some(leading) {
+        if self.lessor.leader_term() != Some(leading) {
             return Err(RequestError::ReadFailed);
         }
-        self.lessor.keep_alive(lease, found)?;
-        Ok(found.ttl_ms)
+        self.lessor.keep_alive(lease, lease_state)?;
+        Ok(lease_state.ttl_ms)
     }
 
     /// The number of leases.
@@ -443,25 +454,28 @@ impl Store {
     pub fn state_hash(&self) -> u64 {
         let hash = self
             .settings
-            .words()
+            .hash_words()
             .into_iter()
-            .fold(ItemHash::new(Kind::WHOLE), ItemHash::word)
+            .fold(ItemHash::new(HashItemKind::WHOLE_STATE), ItemHash::word)
             .word(self.revision)
             .word(self.cluster_version.into())
             .word(self.keys.hash())
             .word(self.leases.hash())
-            .word(self.history.compacted())
-            .word(self.history.replicated())
+            .word(self.history.compacted_revision())
+            .word(self.history.first_replicated())
             .word(self.history.hash())
             .word(self.rules.hash());
 
         let alarms = self
             .alarms()
             .flat_map(|alarm| [alarm.member, alarm.kind as u64]);
-        let full = self.full.iter().flat_map(|full| [full.limit, full.fits_at]);
+        let full = self
+            .full_mark
+            .iter()
+            .flat_map(|full| [full.limit, full.fits_at_bytes]);
         let hash = alarms.chain(full).fold(hash, ItemHash::word);
 
-        match self.raised_by.as_str() {
+        match self.upgraded_by_release.as_str() {
             "" => hash.finish(),
             release => hash.bytes(release.as_bytes()).finish(),
         }
@@ -478,7 +492,7 @@ pub struct Settings {
     pub cluster_version: u16,
     /// The maximum size of the key-values in the reply to a command, in bytes. At least one
     /// key-value is always allowed. Default 1 MiB.
-    pub deleted_bytes_max: u64,
+    pub command_reply_bytes_max: u64,
     /// The maximum number of leases. Default 100,000.
     pub leases_max: usize,
     /// Leases with at least this time to live, in milliseconds, keep their remaining time when the
@@ -496,7 +510,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             cluster_version: 1,
-            deleted_bytes_max: 1 << 20,
+            command_reply_bytes_max: 1 << 20,
             leases_max: 100_000,
             long_ttl_ms: 300_000,
             history_revisions_max: 50_000,
@@ -507,11 +521,11 @@ impl Default for Settings {
 
 impl Settings {
     /// The settings as input of the state hash.
-    fn words(&self) -> [u64; 6] {
+    fn hash_words(&self) -> [u64; 6] {
         // No `..` here, so that the compiler reports a new setting that the hash would miss.
         let Self {
             cluster_version,
-            deleted_bytes_max,
+            command_reply_bytes_max,
             leases_max,
             long_ttl_ms,
             history_revisions_max,
@@ -519,7 +533,7 @@ impl Settings {
         } = *self;
         [
             cluster_version.into(),
-            deleted_bytes_max,
+            command_reply_bytes_max,
             leases_max as u64,
             long_ttl_ms,
             history_revisions_max,

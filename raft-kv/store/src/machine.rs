@@ -8,16 +8,16 @@ use raft_kv_api::wire;
 use raft_kv_api::{
     Command, CommandReply, Operation, PARTS_MAX, Reply, Revision, SetClusterVersion,
 };
-use raft_node_machine::backup_file::{JumpTooFar, RESTORED_NUMBERS_END};
+use raft_node_machine::backup_file::{JumpTooFar, RESTORED_INDEX_AND_REVISION_END};
 use raft_node_machine::{
-    ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
+    ApplyError, EntryReply, HostedMachine, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
 use raft_node_protocol::StateKind;
 use raft_node_protocol::release::{RELEASE, Release};
 use raft_node_protocol::wire::packed;
 use raft_node_protocol::wire::{DecodeError, Encoded};
 
-use crate::access::need::Need;
+use crate::access::required_permissions::Requirement;
 use crate::history::History;
 use crate::{Settings, Store};
 
@@ -69,7 +69,7 @@ impl StoreSessions for Sessions<Store> {
     fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<(), JumpTooFar> {
         let revision = self.revision.saturating_add(jump);
         let highest = revision.max(at.0).max(self.rules.version());
-        if at <= self.applied() || highest >= RESTORED_NUMBERS_END {
+        if at <= self.applied() || highest >= RESTORED_INDEX_AND_REVISION_END {
             return Err(JumpTooFar { jump });
         }
 
@@ -78,7 +78,7 @@ impl StoreSessions for Sessions<Store> {
         self.history = History::beginning_at(revision);
         // The alarms refer to the members of the old cluster.
         self.alarms.clear();
-        self.full = None;
+        self.full_mark = None;
         self.restart_at(at);
         Ok(())
     }
@@ -89,7 +89,7 @@ impl StateMachine for Store {
     type Output = Encoded;
 
     fn apply(&mut self, at: LogId, operation: &Bytes) -> Result<Encoded, ApplyError> {
-        self.apply_for(at, &[], operation)
+        self.apply_as_user(at, &[], operation)
     }
 
     fn release(&self) -> Release {
@@ -101,17 +101,17 @@ impl StateMachine for Store {
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
-        let raise = Operation::SetClusterVersion(SetClusterVersion {
+        let upgrade = Operation::SetClusterVersion(SetClusterVersion {
             version,
             release: RELEASE.to_owned(),
         });
-        Some(packed::pack_whole(&raise))
+        Some(packed::pack_contiguous(&upgrade))
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         Store::tick(self, leading, elapsed_ms)
             .into_iter()
-            .map(|operation| packed::pack_whole(&operation))
+            .map(|operation| packed::pack_contiguous(&operation))
             .collect()
     }
 
@@ -125,26 +125,29 @@ impl StateMachine for Store {
     }
 
     fn empty(&self) -> Self {
-        Self::supporting(self.settings, self.version_max)
+        Self::with_version_max(self.settings, self.version_max)
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        *self =
-            Self::read_supporting(from, self.version_max, std::mem::take(&mut self.key_source))?;
+        *self = Self::read_with_version_max(
+            from,
+            self.version_max,
+            std::mem::take(&mut self.item_source),
+        )?;
         Ok(())
     }
 }
 
 impl Store {
     /// Advances the revision of a restored store to at least `revision`, and discards the history.
-    pub fn skip_to(&mut self, revision: Revision) {
+    pub fn skip_to_revision(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.discard_history();
     }
 
     /// Prefetches the keys of the operations that are applied next into the CPU caches.
     pub fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
-        let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
+        let keys: Vec<&[u8]> = operations.filter_map(wire::peek_put_key).collect();
         // A single command gains nothing, because it waits for memory anyway.
         if keys.len() > 1 {
             self.keys.prefetch(&keys);
@@ -152,10 +155,10 @@ impl Store {
     }
 }
 
-impl Hosted for Store {
+impl HostedMachine for Store {
     const KIND: StateKind = StateKind::Store;
 
-    fn apply_for(
+    fn apply_as_user(
         &mut self,
         at: LogId,
         user: &[u8],
@@ -175,20 +178,20 @@ impl Hosted for Store {
             )));
         }
 
-        Ok(self.execute_for(at.index, user, &operation).encode())
+        Ok(self.execute_as_user(at.index, user, &operation).encode())
     }
 
-    fn admits(&self, user: &[u8], compares: bool) -> bool {
+    fn allows_session_command(&self, user: &[u8], is_divergence_check: bool) -> bool {
         // A divergence check needs an admin, because it makes every node hash its whole state.
-        let need = if compares {
-            Need::Admin
+        let requirement = if is_divergence_check {
+            Requirement::Admin
         } else {
-            Need::KnownUser
+            Requirement::KnownUser
         };
-        self.authorize(user, |check| check(need)).is_ok()
+        self.authorize(user, |check| check(requirement)).is_ok()
     }
 
-    fn needs_users(&self) -> bool {
-        self.rules.is_closed()
+    fn is_auth_enabled(&self) -> bool {
+        self.rules.is_auth_enabled()
     }
 }

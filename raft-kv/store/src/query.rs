@@ -9,17 +9,17 @@ use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 
 use super::item::Item;
 use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
-use super::large_value::Fetch;
-use super::value_order::sort_by_value;
+use super::large_value::FetchValue;
+use super::value_sort::sort_by_value;
 use crate::Store;
 
 /// The estimated cost of sorting by value, as a number of visited keys. Even a few values can take
 /// that long. Sorting takes longer only on the thread for long reads, because transactions have a
 /// limit.
-const SORTED_VALUES: usize = 4096;
+const SORT_BY_VALUE_VISITS: usize = 4096;
 
 /// The most keys that a query may sort or filter.
-pub const SORTED_MAX: usize = 100_000;
+pub const SORTED_KEYS_MAX: usize = 100_000;
 
 /// Executes a query on the current keys. The reply has at most `reply_bytes_max` bytes of
 /// key-values, but at least one key-value if there is one.
@@ -27,14 +27,14 @@ pub(super) fn query(
     keys: &Keys,
     query: &Query,
     reply_bytes_max: usize,
-    fetch: Fetch<'_>,
+    fetch: FetchValue<'_>,
 ) -> QueryReply {
     let range = keys.range(&query.keys);
     let count = range.len() as u64;
     if query.is_key_order_reversed() {
-        answer(query, range.rev(), count, reply_bytes_max, fetch)
+        build_query_reply(query, range.rev(), count, reply_bytes_max, fetch)
     } else {
-        answer(query, range, count, reply_bytes_max, fetch)
+        build_query_reply(query, range, count, reply_bytes_max, fetch)
     }
 }
 
@@ -42,12 +42,12 @@ impl Store {
     /// Estimates how many keys and changes a query visits. The estimate takes no more time than a
     /// few lookups.
     #[must_use]
-    pub fn visited_by(&self, query: &Query) -> usize {
-        let is_now = query.revision == 0 || query.revision == self.revision;
+    pub fn visited_by_query(&self, query: &Query) -> usize {
+        let is_current = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
-            KeyRange::Key(_) if is_now => return 1,
+            KeyRange::Key(_) if is_current => return 1,
             // A read at an older revision visits all later changes, which may be in files.
-            _ if !is_now => return usize::MAX,
+            _ if !is_current => return usize::MAX,
             keys if range_ends(keys).is_none() => return 0,
             _ => {}
         }
@@ -55,22 +55,24 @@ impl Store {
         let keys = self.keys.count(&query.keys);
         let returned = match usize::try_from(query.limit) {
             _ if query.count_only => 0,
-            Ok(limit @ 1..) if !query.looks_at_all() => limit.min(keys),
+            Ok(limit @ 1..) if !query.scans_whole_range() => limit.min(keys),
             _ => keys,
         };
-        let sorted = usize::from(sorts_values(query)) * SORTED_VALUES;
+        let sorted = usize::from(sorts_values(query)) * SORT_BY_VALUE_VISITS;
         // Even a count needs two lookups.
         returned.max(1) + sorted
     }
 
     /// Whether a query would sort or filter too many keys, which blocks the node for too long.
-    pub fn sorts_too_many(&self, query: &Query) -> bool {
+    pub fn sorts_too_many_keys(&self, query: &Query) -> bool {
         let count = || match query.revision {
             0 => self.keys.count(&query.keys),
-            revision if self.history.check(revision).is_ok() => self.items_at(revision, query).0,
+            revision if self.history.check_readable(revision).is_ok() => {
+                self.items_at(revision, query).0
+            }
             _ => 0,
         };
-        query.looks_at_all() && count() > SORTED_MAX
+        query.scans_whole_range() && count() > SORTED_KEYS_MAX
     }
 
     /// The number of keys that the range of a query had at a revision, and their items in the order
@@ -80,22 +82,25 @@ impl Store {
         revision: Revision,
         query: &Query,
     ) -> (usize, Box<dyn Iterator<Item = &Item> + '_>) {
-        let past = self.history.differences(revision, &query.keys);
+        let past = self.history.items_changed_since(revision, &query.keys);
         let is_current = |key: &&&[u8]| self.keys.item(key).is_some();
         let changed = past.keys().filter(is_current).count();
-        let other: Vec<&Item> = past.values().flatten().copied().collect();
+        let old_items: Vec<&Item> = past.values().flatten().copied().collect();
 
         // Replace the keys that have changed since the revision by those that existed then.
         let current = self.keys.range(&query.keys);
-        let count = current.len() - changed + other.len();
+        let count = current.len() - changed + old_items.len();
 
-        let same = current.filter(move |item| !past.contains_key(item.key()));
-        let other = other.into_iter();
+        let unchanged = current.filter(move |item| !past.contains_key(item.key()));
+        let old_items = old_items.into_iter();
         if query.is_key_order_reversed() {
-            let merged = Merged::new(same.rev(), other.rev(), Ordering::Greater);
+            let merged = MergedItems::new(unchanged.rev(), old_items.rev(), Ordering::Greater);
             (count, Box::new(merged))
         } else {
-            (count, Box::new(Merged::new(same, other, Ordering::Less)))
+            (
+                count,
+                Box::new(MergedItems::new(unchanged, old_items, Ordering::Less)),
+            )
         }
     }
 }
@@ -113,25 +118,25 @@ pub(super) fn query_merged<'a>(
     count: u64,
     query: &Query,
     reply_bytes_max: usize,
-    fetch: Fetch<'_>,
+    fetch: FetchValue<'_>,
 ) -> QueryReply {
     if query.is_key_order_reversed() {
-        let merged = Merged::new(one.rev(), other.rev(), Ordering::Greater);
-        answer(query, merged, count, reply_bytes_max, fetch)
+        let merged = MergedItems::new(one.rev(), other.rev(), Ordering::Greater);
+        build_query_reply(query, merged, count, reply_bytes_max, fetch)
     } else {
-        let merged = Merged::new(one, other, Ordering::Less);
-        answer(query, merged, count, reply_bytes_max, fetch)
+        let merged = MergedItems::new(one, other, Ordering::Less);
+        build_query_reply(query, merged, count, reply_bytes_max, fetch)
     }
 }
 
 /// Merges two sorted sequences of items.
-struct Merged<'a, A: Iterator<Item = &'a Item>, B: Iterator<Item = &'a Item>> {
+struct MergedItems<'a, A: Iterator<Item = &'a Item>, B: Iterator<Item = &'a Item>> {
     a: std::iter::Peekable<A>,
     b: std::iter::Peekable<B>,
     order: Ordering,
 }
 
-impl<'a, A, B> Merged<'a, A, B>
+impl<'a, A, B> MergedItems<'a, A, B>
 where
     A: Iterator<Item = &'a Item>,
     B: Iterator<Item = &'a Item>,
@@ -145,7 +150,7 @@ where
     }
 }
 
-impl<'a, A, B> Iterator for Merged<'a, A, B>
+impl<'a, A, B> Iterator for MergedItems<'a, A, B>
 where
     A: Iterator<Item = &'a Item>,
     B: Iterator<Item = &'a Item>,
@@ -164,12 +169,12 @@ where
 
 /// Builds the reply to a query from the items of its range, which are in the order of their keys.
 /// `count` is their number. Consumes no more items than the reply needs.
-pub fn answer(
+pub fn build_query_reply(
     query: &Query,
     range: impl Iterator<Item = impl Borrow<Item>>,
     count: u64,
     bytes_max: usize,
-    fetch: Fetch<'_>,
+    fetch: FetchValue<'_>,
 ) -> QueryReply {
     if query.count_only {
         return QueryReply {
@@ -184,27 +189,27 @@ pub fn answer(
         Ok(0) | Err(_) => KEY_VALUES_MAX,
         Ok(limit) => limit.min(KEY_VALUES_MAX),
     };
-    let may_have_bounds = query.looks_at_all();
-    let within = range.filter(|item| {
+    let may_have_bounds = query.scans_whole_range();
+    let within_bounds = range.filter(|item| {
         if !may_have_bounds {
             return true;
         }
-        let numbers = item.borrow().metadata();
-        query.is_within_bounds(numbers.create_revision, numbers.mod_revision)
+        let metadata = item.borrow().metadata();
+        query.is_within_bounds(metadata.create_revision, metadata.mod_revision)
     });
 
     let (kvs, more) = match query.sort_by {
-        SortBy::Key => gather(within, query.keys_only, limit, bytes_max, fetch),
+        SortBy::Key => collect_key_values(within_bounds, query.keys_only, limit, bytes_max, fetch),
         // Every other order needs all keys before the first one is known.
         _ => {
-            let all: Vec<_> = within.collect();
-            let sorted = sort(
+            let all: Vec<_> = within_bounds.collect();
+            let sorted = sort_and_limit(
                 all.iter().map(Borrow::borrow).collect(),
                 query,
                 limit,
                 fetch,
             );
-            gather(sorted.into_iter(), query.keys_only, limit, bytes_max, fetch)
+            collect_key_values(sorted.into_iter(), query.keys_only, limit, bytes_max, fetch)
         }
     };
     QueryReply { kvs, count, more }
@@ -212,7 +217,12 @@ pub fn answer(
 
 /// Sorts items, which are in the order of their keys, by the query's field. Returns the first
 /// `limit` items, and one more if there is one.
-fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>) -> Vec<&'a Item> {
+fn sort_and_limit<'a>(
+    items: Vec<&'a Item>,
+    query: &Query,
+    limit: usize,
+    fetch: FetchValue<'_>,
+) -> Vec<&'a Item> {
     // Do not fetch the value of a single key: the node loop serves such reads itself, and would
     // lack an evicted value.
     if items.len() < 2 {
@@ -231,11 +241,11 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
     }
 
     let field = |item: &Item| {
-        let numbers = item.metadata();
+        let metadata = item.metadata();
         let field = match query.sort_by {
-            SortBy::CreateRevision => numbers.create_revision,
-            SortBy::ModRevision => numbers.mod_revision,
-            SortBy::Version => numbers.version,
+            SortBy::CreateRevision => metadata.create_revision,
+            SortBy::ModRevision => metadata.mod_revision,
+            SortBy::Version => metadata.version,
             // The items are in this order already.
             SortBy::Key | SortBy::Value => 0,
         };
@@ -261,12 +271,12 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
 
 /// Converts items into key-values until the count or size limit is reached. Also returns whether
 /// more items remain.
-fn gather(
+fn collect_key_values(
     items: impl Iterator<Item = impl Borrow<Item>>,
     keys_only: bool,
     limit: usize,
     bytes_max: usize,
-    fetch: Fetch<'_>,
+    fetch: FetchValue<'_>,
 ) -> (Vec<KeyValue>, bool) {
     let mut items = items.peekable();
     let first = items.next();

@@ -52,7 +52,7 @@
 //! | state hash | 8 |
 //!
 //! The payload of a backup ends there. In a node's snapshot, a trailer follows, which begins with
-//! `RKV-TAIL` and which a reader skips. `raft-kv/files/src/trailer.rs` specifies it.
+//! `RKV-TAIL` and which a reader skips. `raft-kv/files/src/snapshot_trailer.rs` specifies it.
 //!
 //! ## Head
 //!

@@ -4,20 +4,20 @@ use proptest::prelude::*;
 use raft_kv_api::wire;
 use raft_kv_api::{
     Command, Compact, Condition, DELETED_MAX, Delete, DeleteReply, Field, Grant, KeyValue, Put,
-    PutReply, Refusal, Relation, Revoke, SetClusterVersion, SortBy, Step, StepReply, Transaction,
+    PutReply, Rejection, Relation, Revoke, SetClusterVersion, SortBy, Step, StepReply, Transaction,
     TransactionReply,
 };
 
-use super::data_share::DataBytes;
 use super::item::Item;
-use super::snapshot::current_values;
+use super::snapshot::is_current_by_change;
+use super::storage_quota::DataBytes;
 use super::*;
 
 fn put(key: u8, value_bytes: usize) -> Put {
     Put::new(vec![key], vec![key; value_bytes])
 }
 
-fn set(key: u8, value_bytes: usize) -> Operation {
+fn put_operation(key: u8, value_bytes: usize) -> Operation {
     Operation::Put(put(key, value_bytes), vec![])
 }
 
@@ -41,7 +41,7 @@ fn transaction(then: Vec<Step>) -> Operation {
 }
 
 /// Several changes at one revision, of a key and its neighbours.
-fn several(first: u8, value_bytes: usize) -> Operation {
+fn multi_key_transaction(first: u8, value_bytes: usize) -> Operation {
     let put = |key| Step::Put(put(key, value_bytes));
     let delete = |deleted| Step::Delete(delete(key(deleted)));
     transaction(vec![
@@ -56,7 +56,7 @@ fn several(first: u8, value_bytes: usize) -> Operation {
 }
 
 /// Executes operations as log entries from index 1 on.
-fn run(settings: Settings, operations: &[Operation]) -> Store {
+fn store_after(settings: Settings, operations: &[Operation]) -> Store {
     let mut store = Store::new(settings);
     for (index, operation) in (1..).zip(operations) {
         store.execute(Index(index), operation);
@@ -64,9 +64,9 @@ fn run(settings: Settings, operations: &[Operation]) -> Store {
     store
 }
 
-fn check(store: &Store) {
+fn assert_invariants(store: &Store) {
     assert_eq!(store.keys.hash(), store.keys.recomputed_hash());
-    let bytes: u64 = store.keys.iter().map(Item::bytes).sum();
+    let bytes: u64 = store.keys.iter().map(Item::counted_bytes).sum();
     assert_eq!(store.state_bytes(), bytes);
     let mut again = DataBytes::default();
     store.keys.iter().for_each(|item| again.add(item));
@@ -74,20 +74,23 @@ fn check(store: &Store) {
     assert_eq!(store.leases.hash(), store.leases.recomputed_hash());
     let history = &store.history;
     assert_eq!((history.hash(), history.bytes()), history.recomputed());
-    assert_eq!(history.newest(), store.revision);
+    assert_eq!(history.newest_revision(), store.revision);
     // The snapshot contains each current item only once.
-    let mut stands = current_values(history).into_iter();
-    for past in history.iter().flat_map(|(_, events)| events) {
-        let stands = stands.next();
+    let mut is_current = is_current_by_change(history).into_iter();
+    for past in history.iter_replicated().flat_map(|(_, events)| events) {
+        let is_current = is_current.next();
         if let Some(after) = &past.after {
             let now = store.keys.item(after.key());
-            assert_eq!(stands, Some(now.is_some_and(|now| now.is_same(after))));
+            assert_eq!(
+                is_current,
+                Some(now.is_some_and(|now| now.shares_allocation(after)))
+            );
         }
     }
     // A lease knows exactly the keys that are bound to it.
     for (id, _) in store.leases.iter() {
         let keys = store.keys.iter().filter(|item| item.metadata().lease == id);
-        assert!(keys.map(Item::key).eq(store.leases.keys(id).from(&[])));
+        assert!(keys.map(Item::key).eq(store.leases.keys(id).iter_from(&[])));
     }
     for lease in store.keys.iter().map(|item| item.metadata().lease) {
         assert!(lease == 0 || store.leases.get(lease).is_some());
@@ -99,7 +102,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn incremental_values_match_a_full_computation(
+    fn incremental_hashes_and_sizes_match_a_full_recomputation(
         steps in prop::collection::vec((0..35_u8, 0..4_u8, 0..900_usize), 1..80),
     ) {
         let settings = Settings {
@@ -126,20 +129,20 @@ proptest! {
                     let revision = store.revision.saturating_sub(2).max(1);
                     Operation::Compact(Compact { revision })
                 }
-                26..31 => several(first, value_bytes),
+                26..31 => multi_key_transaction(first, value_bytes),
                 _ => Operation::Put(put(first, value_bytes), vec![]),
             };
             let user = [&b""[..], b"eve", b"web"][value_bytes % 3];
-            let reply = store.execute_for(Index(index), user, &operation);
+            let reply = store.execute_as_user(Index(index), user, &operation);
             if let CommandReply::Granted(granted) = reply {
                 leases.push(granted.lease);
             }
-            check(&store);
+            assert_invariants(&store);
         }
         let mut bytes = Vec::new();
         store.write_to(&mut bytes).unwrap();
         let restored = Store::read_from(&mut &bytes[..]).unwrap();
-        check(&restored);
+        assert_invariants(&restored);
         prop_assert_eq!(restored.state_hash(), store.state_hash());
         let mut again = Vec::new();
         restored.write_to(&mut again).unwrap();
@@ -148,24 +151,24 @@ proptest! {
 
     /// The store changes only at the end of a transaction, so its steps see a draft.
     #[test]
-    fn the_steps_of_a_transaction_see_each_other_like_commands(
+    fn transaction_steps_give_the_same_replies_as_separate_commands(
         before in prop::collection::vec(0..8_u8, 0..6),
         steps in prop::collection::vec(step(), 1..12),
     ) {
         let before: Vec<_> = before.into_iter().map(|key| Operation::Put(put(key, 9), vec![])).collect();
-        let mut one_by_one = run(Settings::default(), &before);
+        let mut one_by_one = store_after(Settings::default(), &before);
         let mut together = one_by_one.clone();
         let reply = together.execute(Index(99), &transaction(steps.clone()));
         let CommandReply::Transaction(TransactionReply { steps: replies, .. }) = reply else {
             panic!("{reply:?}");
         };
         for (step, reply) in steps.iter().zip(&replies) {
-            prop_assert_eq!(seen(reply), seen(&alone(&mut one_by_one, step)), "{:?}", step);
+            prop_assert_eq!(reply_without_revisions(reply), reply_without_revisions(&execute_step_alone(&mut one_by_one, step)), "{:?}", step);
         }
-        check(&together);
+        assert_invariants(&together);
         let all = Step::Get(Query::new(KeyRange::Prefix(Bytes::new())));
-        prop_assert_eq!(seen(&alone(&mut together, &all)), seen(&alone(&mut one_by_one, &all)));
-        let changes = together.history.iter().last().unwrap().1;
+        prop_assert_eq!(reply_without_revisions(&execute_step_alone(&mut together, &all)), reply_without_revisions(&execute_step_alone(&mut one_by_one, &all)));
+        let changes = together.history.iter_replicated().last().unwrap().1;
         let mut keys: Vec<_> = changes.iter().map(|change| change.key()).collect();
         keys.sort_unstable();
         keys.dedup();
@@ -178,14 +181,14 @@ proptest! {
         at in any::<prop::sample::Index>(),
         other in 1..=255_u8,
     ) {
-        let hash = |bytes: &[u8]| ItemHash::new(hash::KEY).bytes(bytes).finish();
+        let hash = |bytes: &[u8]| ItemHash::new(hash_kinds::KEY).bytes(bytes).finish();
         let mut changed = bytes.clone();
         *at.get_mut(&mut changed) ^= other;
         prop_assert_ne!(hash(&bytes), hash(&changed));
         let longer = [&bytes[..], &[0]].concat();
         prop_assert_ne!(hash(&bytes), hash(&longer));
         let (left, right) = bytes.split_at(at.index(bytes.len()));
-        let split = ItemHash::new(hash::KEY).bytes(left).bytes(right).finish();
+        let split = ItemHash::new(hash_kinds::KEY).bytes(left).bytes(right).finish();
         prop_assert_ne!(hash(&bytes), split);
     }
 }
@@ -226,7 +229,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Executes a step as a command or query of its own.
-fn alone(store: &mut Store, step: &Step) -> StepReply {
+fn execute_step_alone(store: &mut Store, step: &Step) -> StepReply {
     let operation = match step {
         Step::Get(query) => return StepReply::Got(store.query(query, usize::MAX).unwrap()),
         Step::Put(put) => Operation::Put(put.clone(), vec![]),
@@ -243,7 +246,7 @@ fn alone(store: &mut Store, step: &Step) -> StepReply {
 }
 
 /// A reply without revisions: two numbers, and the key-values.
-fn seen(reply: &StepReply) -> (u64, bool, Vec<(Bytes, Bytes)>) {
+fn reply_without_revisions(reply: &StepReply) -> (u64, bool, Vec<(Bytes, Bytes)>) {
     let (count, more, kvs) = match reply {
         StepReply::Put { previous } => (0, false, previous.as_slice()),
         StepReply::Deleted { count, previous } => (*count, false, &previous[..]),
@@ -255,15 +258,15 @@ fn seen(reply: &StepReply) -> (u64, bool, Vec<(Bytes, Bytes)>) {
 }
 
 /// A store with this number of keys under `p/`.
-fn filled(keys: usize) -> Store {
+fn store_with_keys(keys: usize) -> Store {
     let put = |number| Operation::Put(Put::new(format!("p/{number:05}"), ""), vec![]);
-    run(Settings::default(), &(0..keys).map(put).collect::<Vec<_>>())
+    store_after(Settings::default(), &(0..keys).map(put).collect::<Vec<_>>())
 }
 
 /// Otherwise, a few requests of 50 bytes could stop all nodes for minutes, and again at each start.
 #[test]
-fn a_transaction_that_fails_touches_no_key() {
-    let mut store = filled(10_000);
+fn rejected_transaction_touches_no_key() {
+    let mut store = store_with_keys(10_000);
     let before = store.clone();
     let delete = Step::Delete(delete(KeyRange::Prefix("p/".into())));
     let keep_nothing = Put {
@@ -274,41 +277,47 @@ fn a_transaction_that_fails_touches_no_key() {
         lease: 99_999,
         ..Put::new("none", "")
     };
-    for (last, refusal) in [
-        (Step::Put(keep_nothing), Refusal::NoSuchKey),
-        (Step::Put(no_lease), Refusal::NoSuchLease),
+    for (last, rejection) in [
+        (Step::Put(keep_nothing), Rejection::NoSuchKey),
+        (Step::Put(no_lease), Rejection::NoSuchLease),
     ] {
-        let refused = store.execute(Index(99_999), &transaction(vec![delete.clone(), last]));
-        assert_eq!(refused, CommandReply::Refused(refusal));
-        assert!(store.keys.is_same(&before.keys), "leaves were copied");
+        let rejected = store.execute(Index(99_999), &transaction(vec![delete.clone(), last]));
+        assert_eq!(rejected, CommandReply::Rejected(rejection));
+        assert!(
+            store.keys.shares_all_leaves(&before.keys),
+            "leaves were copied"
+        );
     }
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_command_deletes_a_limited_number_of_keys() {
-    let mut store = filled(DELETED_MAX + 1);
-    let refused = CommandReply::Refused(Refusal::TooManyDeleted);
+    let mut store = store_with_keys(DELETED_MAX + 1);
+    let rejected = CommandReply::Rejected(Rejection::TooManyDeleted);
     let all = delete(KeyRange::Prefix("p/".into()));
     let one = delete(KeyRange::Key("p/00000".into()));
     let rest = delete(KeyRange::Range("p/00001".into(), None));
     let parts = [&one, &rest].map(|part| Step::Delete(part.clone()));
     for too_many in [Operation::Delete(all, vec![]), transaction(parts.to_vec())] {
-        assert_eq!(store.execute(Index(99_999), &too_many), refused);
+        assert_eq!(store.execute(Index(99_999), &too_many), rejected);
     }
     let revision = store.revision();
     for part in [one, rest] {
         store.execute(Index(99_999), &Operation::Delete(part, vec![]));
     }
     assert_eq!((store.key_count(), store.revision()), (0, revision + 2));
-    assert_eq!(store.history().count_at(revision + 2), 100_000);
+    assert_eq!(store.history().change_count_at(revision + 2), 100_000);
 }
 
 /// Otherwise, a command of 50 bytes could stop all nodes for seconds, and again at each start.
 #[test]
-fn a_transaction_sorts_a_limited_number_of_bytes() {
+fn transaction_that_sorts_too_many_value_bytes_is_rejected() {
     const HALF: usize = 1 << 19;
-    let mut store = run(Settings::default(), &[several(0, 0), set(10, HALF)]);
+    let mut store = store_after(
+        Settings::default(),
+        &[multi_key_transaction(0, 0), put_operation(10, HALF)],
+    );
     let before = store.state_hash();
     let read = |sort_by, count_only| {
         Step::Get(Query {
@@ -321,10 +330,10 @@ fn a_transaction_sorts_a_limited_number_of_bytes() {
     let sorted = || read(SortBy::Value, false);
     let mut fails = |then| {
         let reply = store.execute(Index(99_999), &transaction(then));
-        let refused = reply == CommandReply::Refused(Refusal::ValuesTooLarge);
-        assert!(refused || matches!(reply, CommandReply::Transaction(_)));
-        assert!(!refused || store.state_hash() == before);
-        refused
+        let rejected = reply == CommandReply::Rejected(Rejection::ValuesTooLarge);
+        assert!(rejected || matches!(reply, CommandReply::Transaction(_)));
+        assert!(!rejected || store.state_hash() == before);
+        rejected
     };
     assert!(!fails(vec![sorted(); 2]));
     assert!(fails(vec![sorted(); 3]));
@@ -346,23 +355,23 @@ fn a_put_that_keeps_a_large_value_does_not_copy_it() {
         Operation::Put(keep.clone(), vec![]),
         transaction(vec![Step::Put(keep)]),
     ] {
-        let mut store = run(Settings::default(), &[set(1, 1 << 20)]);
-        let place = |store: &Store| {
+        let mut store = store_after(Settings::default(), &[put_operation(1, 1 << 20)]);
+        let value_address = |store: &Store| {
             store
                 .items()
                 .map(|item| item.read_value().unwrap().as_ptr())
                 .next()
         };
-        let before = place(&store);
+        let before = value_address(&store);
         let reply = store.execute(Index(99_999), &operation);
-        assert!(!CommandReply::is_refusal(&reply.encode()), "{reply:?}");
-        assert_eq!(place(&store), before);
-        check(&store);
+        assert!(!CommandReply::is_rejection(&reply.encode()), "{reply:?}");
+        assert_eq!(value_address(&store), before);
+        assert_invariants(&store);
     }
 }
 
 #[test]
-fn a_put_with_many_conditions_is_long() {
+fn put_with_many_conditions_counts_as_a_long_command() {
     for (count, is_long) in [(0, false), (8, false), (9, true), (150, true)] {
         let put = Put {
             lease: 300,
@@ -377,8 +386,12 @@ fn a_put_with_many_conditions_is_long() {
             operation: Some(Operation::Put(put, vec![Condition::exists("a"); count])),
         };
         let command = wire::encode_command(&command);
-        assert_eq!(work::user_if_long(&command).is_some(), is_long, "{count}");
-        let work = Store::new(Settings::default()).work_of(&command);
+        assert_eq!(
+            command_work::user_of_long_command(&command).is_some(),
+            is_long,
+            "{count}"
+        );
+        let work = Store::new(Settings::default()).work_of_command(&command);
         assert!(work > count);
     }
 }
@@ -405,7 +418,10 @@ fn a_lease_has_a_limited_number_of_keys() {
     for number in 0..DELETED_MAX {
         assert!(matches!(put(number), CommandReply::Put(_)));
     }
-    assert_eq!(put(DELETED_MAX), CommandReply::Refused(Refusal::LeaseFull));
+    assert_eq!(
+        put(DELETED_MAX),
+        CommandReply::Rejected(Rejection::LeaseFull)
+    );
     assert!(
         matches!(put(0), CommandReply::Put(_)),
         "it is bound already"
@@ -417,17 +433,17 @@ fn a_lease_has_a_limited_number_of_keys() {
 
 #[test]
 fn the_state_hash_depends_on_every_part_of_the_state() {
-    let hash = |operations: &[Operation]| run(Settings::default(), operations).state_hash();
+    let hash = |operations: &[Operation]| store_after(Settings::default(), operations).state_hash();
     let mut hashes = vec![
         hash(&[]),
-        hash(&[set(7, 3)]),
-        hash(&[set(7, 3), set(8, 3)]),
-        hash(&[set(8, 3), set(7, 3)]),
-        hash(&[set(7, 3), set(9, 3)]),
-        hash(&[set(7, 3), set(8, 4)]),
+        hash(&[put_operation(7, 3)]),
+        hash(&[put_operation(7, 3), put_operation(8, 3)]),
+        hash(&[put_operation(8, 3), put_operation(7, 3)]),
+        hash(&[put_operation(7, 3), put_operation(9, 3)]),
+        hash(&[put_operation(7, 3), put_operation(8, 4)]),
         // The keys and revisions are the same, but the history differs.
-        hash(&[set(7, 3), set(7, 3)]),
-        hash(&[set(7, 4), set(7, 3)]),
+        hash(&[put_operation(7, 3), put_operation(7, 3)]),
+        hash(&[put_operation(7, 4), put_operation(7, 3)]),
         hash(&[Operation::Grant(Grant {
             ttl_ms: 5000,
             lease: 1,
@@ -436,21 +452,24 @@ fn the_state_hash_depends_on_every_part_of_the_state() {
             ttl_ms: 5001,
             lease: 1,
         })]),
-        hash(&[set(7, 3), Operation::Compact(Compact { revision: 2 })]),
+        hash(&[
+            put_operation(7, 3),
+            Operation::Compact(Compact { revision: 2 }),
+        ]),
     ];
     for user in [b"eve", b"web"] {
         let mut store = Store::new(Settings::default());
-        store.execute_for(Index(1), user, &set(7, 3));
+        store.execute_as_user(Index(1), user, &put_operation(7, 3));
         hashes.push(store.state_hash());
     }
     let settings = Settings {
         leases_max: 3,
         ..Settings::default()
     };
-    hashes.push(run(settings, &[]).state_hash());
-    let mut raised = Store::new(Settings::default());
-    raised.cluster_version = 2;
-    hashes.push(raised.state_hash());
+    hashes.push(store_after(settings, &[]).state_hash());
+    let mut upgraded = Store::new(Settings::default());
+    upgraded.cluster_version = 2;
+    hashes.push(upgraded.state_hash());
     let count = hashes.len();
     hashes.sort_unstable();
     hashes.dedup();
@@ -462,8 +481,8 @@ fn the_state_hash_depends_on_every_part_of_the_state() {
 }
 
 #[test]
-fn the_hash_is_the_same_on_every_platform() {
-    let store = run(
+fn state_hash_is_the_same_on_every_platform() {
+    let store = store_after(
         Settings::default(),
         &[
             Operation::Put(put(1, 40), vec![]),
@@ -479,69 +498,76 @@ fn the_hash_is_the_same_on_every_platform() {
 #[test]
 fn a_snapshot_of_a_newer_cluster_version_names_the_release_to_start() {
     let next = CLUSTER_VERSION_MAX + 1;
-    let mut store = Store::supporting(Settings::default(), next);
-    let raise = Operation::SetClusterVersion(SetClusterVersion {
+    let mut store = Store::with_version_max(Settings::default(), next);
+    let upgrade = Operation::SetClusterVersion(SetClusterVersion {
         version: next,
         release: "9.8.7".into(),
     });
-    store.execute(Index(1), &raise);
+    store.execute(Index(1), &upgrade);
     assert_eq!(store.cluster_version(), next);
     let mut bytes = Vec::new();
     store.write_to(&mut bytes).unwrap();
-    let back = Store::read_supporting(&mut bytes.as_slice(), next, KeySource::default()).unwrap();
-    assert_eq!(back.state_hash(), store.state_hash());
-    assert_eq!((back.cluster_version(), back.version_max()), (next, next));
-    let refused = Store::read_from(&mut bytes.as_slice()).unwrap_err();
-    let said = refused.to_string();
-    assert!(said.contains("start raft-kv 9.8.7 or later"), "{said}");
+    let restored =
+        Store::read_with_version_max(&mut bytes.as_slice(), next, ItemSource::default()).unwrap();
+    assert_eq!(restored.state_hash(), store.state_hash());
+    assert_eq!(
+        (restored.cluster_version(), restored.version_max()),
+        (next, next)
+    );
+    let rejected = Store::read_from(&mut bytes.as_slice()).unwrap_err();
+    let message = rejected.to_string();
+    assert!(
+        message.contains("start raft-kv 9.8.7 or later"),
+        "{message}"
+    );
 }
 
 /// The key is found without decoding the whole operation, so this depends on its position in a put.
 #[test]
 fn prefetching_finds_the_keys_of_puts() {
     let key_of = |operation: Operation| {
-        let operation = packed::pack_whole(&operation);
-        wire::key_put(&operation).map(<[u8]>::to_vec)
+        let operation = packed::pack_contiguous(&operation);
+        wire::peek_put_key(&operation).map(<[u8]>::to_vec)
     };
     assert_eq!(key_of(Operation::Put(put(7, 3), vec![])), Some(vec![7]));
     assert_eq!(key_of(Operation::Delete(delete(key(7)), vec![])), None);
-    assert_eq!(key_of(several(7, 3)), None);
-    assert_eq!(wire::key_put(b""), None);
-    assert_eq!(wire::key_put(&[1; 40]), None);
+    assert_eq!(key_of(multi_key_transaction(7, 3)), None);
+    assert_eq!(wire::peek_put_key(b""), None);
+    assert_eq!(wire::peek_put_key(&[1; 40]), None);
     // Prefetching must not change the state, and must accept any input.
-    let store = run(Settings::default(), &[]);
-    let shown = packed::pack_whole(&Operation::Put(put(1, 1), vec![]));
-    store.prefetch(&mut [&b""[..], &shown, &shown].into_iter());
+    let store = store_after(Settings::default(), &[]);
+    let encoded_put = packed::pack_contiguous(&Operation::Put(put(1, 1), vec![]));
+    store.prefetch(&mut [&b""[..], &encoded_put, &encoded_put].into_iter());
     assert_eq!(
         store.state_hash(),
-        run(Settings::default(), &[]).state_hash()
+        store_after(Settings::default(), &[]).state_hash()
     );
 }
 
 /// Otherwise, a short command could make every node read gigabytes from its disk.
 #[test]
-fn a_command_compares_a_limited_size_of_values() {
-    let mut store = run(Settings::default(), &[set(1, 1 << 20)]);
+fn command_that_compares_too_many_value_bytes_is_rejected() {
+    let mut store = store_after(Settings::default(), &[put_operation(1, 1 << 20)]);
     let key = Bytes::copy_from_slice(store.items().next().unwrap().key());
-    let mut is_refused = |relation, count| {
+    let mut is_rejected = |relation, count| {
         let condition = Condition::new(key.clone(), relation, Field::Value(Bytes::new()));
         let put = Operation::Put(Put::new("other", ""), vec![condition; count]);
-        store.execute(Index(99_999), &put) == CommandReply::Refused(Refusal::TooManyKeys)
+        store.execute(Index(99_999), &put) == CommandReply::Rejected(Rejection::TooManyKeys)
     };
-    assert!(!is_refused(Relation::Greater, 9) && is_refused(Relation::Greater, 10));
+    assert!(!is_rejected(Relation::Greater, 9) && is_rejected(Relation::Greater, 10));
     // The lengths differ, so the value is not read.
-    assert!(!is_refused(Relation::NotEqual, 200));
+    assert!(!is_rejected(Relation::NotEqual, 200));
 }
 
 #[test]
-fn a_command_with_an_impossible_user_changes_nothing() {
+fn command_with_an_invalid_user_name_is_rejected() {
     let mut store = Store::new(Settings::default());
     let before = store.state_hash();
 
     for user in [&b"two words"[..], b"\xff", &[b'a'; 300]] {
-        let reply = store.execute_for(raft_core::Index(1), user, &set(1, 1));
+        let reply = store.execute_as_user(raft_core::Index(1), user, &put_operation(1, 1));
 
-        assert!(matches!(reply, CommandReply::Refused(_)), "{reply:?}");
+        assert!(matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
         assert_eq!(store.state_hash(), before);
     }
 }

@@ -6,13 +6,13 @@
     reason = "a test may fail so"
 )]
 
-mod machine;
+mod harness;
 
-mod admission;
+mod command_validation;
 mod history;
 mod leases;
-mod model;
 mod operations;
+mod reference_model;
 mod sessions;
 mod snapshot;
 mod transactions;

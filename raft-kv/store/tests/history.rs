@@ -9,13 +9,13 @@ use raft_kv_api::*;
 use raft_kv_store::{Settings, Store};
 use raft_node_machine::Sessions;
 
-use crate::machine::{
+use crate::harness::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,
     write,
 };
 
 /// Keys with their values.
-type Pairs = Vec<(Bytes, Bytes)>;
+type KeyValuePairs = Vec<(Bytes, Bytes)>;
 
 #[test]
 fn a_deletion_at_the_oldest_revision_can_be_watched() {
@@ -32,7 +32,7 @@ fn a_deletion_at_the_oldest_revision_can_be_watched() {
 }
 
 #[test]
-fn no_backup_has_a_value_that_was_replaced_at_the_compacted_revision() {
+fn compaction_removes_overwritten_values_from_backups() {
     let overwrite = Put {
         want_previous: true,
         ..Put::new("s", "encrypted")
@@ -45,7 +45,7 @@ fn no_backup_has_a_value_that_was_replaced_at_the_compacted_revision() {
         let mut store = client.store().clone();
         let has_value = |store: &Sessions<Store>| {
             let mut bytes = Vec::new();
-            store.backup().write_to(&mut bytes).unwrap();
+            store.backup_snapshot().write_to(&mut bytes).unwrap();
             bytes.windows(5).any(|window| window == b"plain")
         };
 
@@ -63,7 +63,7 @@ fn compacted_and_future_revisions_have_different_errors() {
     }
     let compact = |revision| Operation::Compact(Compact { revision });
     let future = client.run(compact(6));
-    assert_eq!(future, CommandReply::Refused(Refusal::FutureRevision));
+    assert_eq!(future, CommandReply::Rejected(Rejection::FutureRevision));
     // The oldest revision never decreases.
     for (revision, compacted) in [(3, true), (3, false), (1, false)] {
         let oldest = 3;
@@ -71,9 +71,15 @@ fn compacted_and_future_revisions_have_different_errors() {
         let reply = client.run(compact(revision));
         assert_eq!(reply, CommandReply::Compacted(done));
     }
-    assert_eq!(client.at(2), Err(RevisionError::Compacted { oldest: 3 }));
-    assert_eq!(client.at(3).unwrap(), [(bytes("a"), bytes("2"))]);
-    assert_eq!(client.at(6), Err(RevisionError::Future { newest: 5 }));
+    assert_eq!(
+        client.key_values_at(2),
+        Err(RevisionError::Compacted { oldest: 3 })
+    );
+    assert_eq!(client.key_values_at(3).unwrap(), [(bytes("a"), bytes("2"))]);
+    assert_eq!(
+        client.key_values_at(6),
+        Err(RevisionError::Future { newest: 5 })
+    );
     let watched = KeyRange::Key(bytes("a"));
     let watch = |from| changes_of(client.store(), from, &watched);
     assert_eq!(watch(2), Err(RevisionError::Compacted { oldest: 3 }));
@@ -106,69 +112,69 @@ fn the_history_stays_within_its_limits_but_keeps_the_newest_revision() {
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Op {
     Put(u8, u8),
     Delete(u8),
-    Both(u8, u8, u8),
+    Transaction(u8, u8, u8),
     Grant,
-    PutOn(u8, u8),
+    PutWithLease(u8, u8),
     Revoke(u8),
     Compact(u8),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn random_op() -> impl Strategy<Value = Op> {
     let n = || 0..6_u8;
     prop_oneof![
-        4 => (n(), any::<u8>()).prop_map(|(key, value)| Deed::Put(key, value)),
-        2 => n().prop_map(Deed::Delete),
-        2 => (n(), n(), any::<u8>()).prop_map(|(a, b, value)| Deed::Both(a, b, value)),
-        1 => Just(Deed::Grant),
-        2 => (n(), n()).prop_map(|(key, lease)| Deed::PutOn(key, lease)),
-        1 => n().prop_map(Deed::Revoke),
-        1 => (0..4_u8).prop_map(Deed::Compact),
+        4 => (n(), any::<u8>()).prop_map(|(key, value)| Op::Put(key, value)),
+        2 => n().prop_map(Op::Delete),
+        2 => (n(), n(), any::<u8>()).prop_map(|(a, b, value)| Op::Transaction(a, b, value)),
+        1 => Just(Op::Grant),
+        2 => (n(), n()).prop_map(|(key, lease)| Op::PutWithLease(key, lease)),
+        1 => n().prop_map(Op::Revoke),
+        1 => (0..4_u8).prop_map(Op::Compact),
     ]
 }
 
-fn name(number: u8) -> String {
+fn key_name(number: u8) -> String {
     // Some keys are prefixes of others.
     ["a", "ab", "abc", "b", "ba", "c"][usize::from(number)].to_owned()
 }
 
 impl Client {
-    fn deed(&mut self, deed: &Deed, leases: &mut Vec<LeaseId>) {
+    fn run_op(&mut self, op: &Op, leases: &mut Vec<LeaseId>) {
         let lease = |leases: &[LeaseId], number: u8| {
             leases
                 .get(usize::from(number) % leases.len().max(1))
                 .copied()
         };
-        match *deed {
-            Deed::Put(key, value) => {
-                self.run(put(&name(key), &value.to_string()));
+        match *op {
+            Op::Put(key, value) => {
+                self.run(put(&key_name(key), &value.to_string()));
             }
-            Deed::Delete(key) => {
-                self.run(delete(prefix(name(key).as_bytes())));
+            Op::Delete(key) => {
+                self.run(delete(prefix(key_name(key).as_bytes())));
             }
-            Deed::Both(a, b, value) => {
+            Op::Transaction(a, b, value) => {
                 let steps = vec![
-                    step_delete(&name(a)),
-                    step_put(&name(b), &value.to_string()),
-                    step_put(&name(a), "again"),
-                    step_delete(&name(b)),
+                    step_delete(&key_name(a)),
+                    step_put(&key_name(b), &value.to_string()),
+                    step_put(&key_name(a), "again"),
+                    step_delete(&key_name(b)),
                 ];
                 self.run(transact(vec![], steps, vec![]));
             }
-            Deed::Grant => leases.push(self.lease()),
-            Deed::PutOn(key, number) => {
+            Op::Grant => leases.push(self.grant_lease()),
+            Op::PutWithLease(key, number) => {
                 if let Some(lease) = lease(leases, number) {
-                    self.put_on(&name(key), lease);
+                    self.put_with_lease(&key_name(key), lease);
                 }
             }
-            Deed::Revoke(number) => {
+            Op::Revoke(number) => {
                 if let Some(lease) = lease(leases, number) {
                     self.run(Operation::Revoke(Revoke { lease }));
                 }
             }
-            Deed::Compact(back) => {
+            Op::Compact(back) => {
                 let revision = self.store().revision().saturating_sub(back.into());
                 if revision > 0 {
                     self.run(Operation::Compact(Compact { revision }));
@@ -185,13 +191,13 @@ proptest! {
     /// the next. A snapshot restores all of them.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn old_revisions_do_not_change(deeds in prop::collection::vec(deed(), 1..60)) {
+    fn reads_at_old_revisions_match_the_state_at_that_time(ops in prop::collection::vec(random_op(), 1..60)) {
         let mut client = Client::new(Settings { history_revisions_max: 20, ..Settings::default() });
         let mut leases = Vec::new();
-        let mut states: BTreeMap<Revision, Pairs> = BTreeMap::from([(1, vec![])]);
-        for deed in &deeds {
-            client.deed(deed, &mut leases);
-            let now = client.at(0).unwrap();
+        let mut states: BTreeMap<Revision, KeyValuePairs> = BTreeMap::from([(1, vec![])]);
+        for op in &ops {
+            client.run_op(op, &mut leases);
+            let now = client.key_values_at(0).unwrap();
             let before = states.insert(client.store().revision(), now.clone());
             // Without a new revision, nothing may change.
             prop_assert!(before.is_none_or(|before| before == now));
@@ -200,7 +206,7 @@ proptest! {
         let oldest = store.oldest_revision();
         for (&revision, keys) in &states {
             if revision >= oldest {
-                prop_assert_eq!(&client.at(revision).unwrap(), keys);
+                prop_assert_eq!(&client.key_values_at(revision).unwrap(), keys);
             }
         }
         prop_assert!(store.revision() - oldest < 20);
@@ -231,10 +237,10 @@ proptest! {
         prop_assert_eq!(restored.state_hash(), store.state_hash());
         prop_assert_eq!(&write(&restored), &bytes);
         // The restored store also behaves the same: when a lease ends, the same keys are deleted.
-        let mut other = client.of(Machine::from(restored));
+        let mut other = client.with_machine(Machine::from(restored));
         for number in 0..6 {
-            client.deed(&Deed::Revoke(number), &mut leases);
-            other.deed(&Deed::Revoke(number), &mut leases);
+            client.run_op(&Op::Revoke(number), &mut leases);
+            other.run_op(&Op::Revoke(number), &mut leases);
             prop_assert_eq!(client.store().state_hash(), other.store().state_hash());
         }
     }

@@ -5,19 +5,19 @@ use raft_core::{Index, Term};
 use raft_kv_api::*;
 use raft_kv_store::{Settings, Store};
 
-use crate::machine::{Client, all_at, bytes, command, put, put_if};
+use crate::harness::{Client, bytes, command, put, put_if, query_all_at};
 
 #[test]
-fn the_description_of_a_lease_says_whether_all_keys_are_listed() {
+fn lease_info_reports_whether_its_key_list_is_truncated() {
     let mut client = Client::new(Settings::default());
-    let lease = client.lease();
-    client.put_on("a", lease);
-    client.put_on("b", lease);
+    let lease = client.grant_lease();
+    client.put_with_lease("a", lease);
+    client.put_with_lease("b", lease);
     // Each name counts 16 additional bytes.
     for (bytes_max, keys) in [(16, 0), (17, 1), (33, 1), (34, 2)] {
         let info = client
             .store()
-            .lease(lease, &Bytes::new(), bytes_max)
+            .lease_info(lease, &Bytes::new(), bytes_max)
             .unwrap();
         assert_eq!((info.keys.len(), info.more), (keys, keys < 2));
     }
@@ -26,7 +26,7 @@ fn the_description_of_a_lease_says_whether_all_keys_are_listed() {
 #[test]
 fn a_put_can_keep_the_value_or_the_lease() {
     let mut client = Client::new(Settings::default());
-    let lease = client.lease();
+    let lease = client.grant_lease();
     let keep = |keep_value, keep_lease, lease| {
         let put = Put {
             keep_value,
@@ -36,10 +36,10 @@ fn a_put_can_keep_the_value_or_the_lease() {
         };
         Operation::Put(put, vec![])
     };
-    let refused = CommandReply::Refused(Refusal::NoSuchKey);
-    assert_eq!(client.run(keep(true, false, 0)), refused);
-    assert_eq!(client.run(keep(false, true, 0)), refused);
-    client.put_on("a", lease);
+    let rejected = CommandReply::Rejected(Rejection::NoSuchKey);
+    assert_eq!(client.run(keep(true, false, 0)), rejected);
+    assert_eq!(client.run(keep(false, true, 0)), rejected);
+    client.put_with_lease("a", lease);
     for (operation, value, bound) in [
         (keep(false, true, 0), "new", lease),
         (keep(true, false, 0), "new", 0),
@@ -47,7 +47,7 @@ fn a_put_can_keep_the_value_or_the_lease() {
         (keep(true, true, 0), "new", lease),
     ] {
         client.run(operation);
-        let found = client.store().query(&all_at(0), usize::MAX).unwrap();
+        let found = client.store().query(&query_all_at(0), usize::MAX).unwrap();
         assert_eq!(
             (&found.kvs[0].value[..], found.kvs[0].lease),
             (value.as_bytes(), bound)
@@ -58,19 +58,19 @@ fn a_put_can_keep_the_value_or_the_lease() {
 }
 
 #[test]
-fn the_keys_of_a_lease_are_listed_in_parts() {
+fn lease_keys_are_listed_in_pages() {
     let mut client = Client::new(Settings::default());
-    let lease = client.lease();
+    let lease = client.grant_lease();
     for key in ["a", "b", "c"] {
-        client.put_on(key, lease);
+        client.put_with_lease(key, lease);
     }
     let mut after = Bytes::new();
     let mut all = Vec::new();
     loop {
         // Enough for two keys.
-        let part = client.store().lease(lease, &after, 40).unwrap();
-        all.extend(part.keys);
-        if !part.more {
+        let page = client.store().lease_info(lease, &after, 40).unwrap();
+        all.extend(page.keys);
+        if !page.more {
             break;
         }
         after = all.last().unwrap().clone();
@@ -79,14 +79,14 @@ fn the_keys_of_a_lease_are_listed_in_parts() {
 }
 
 #[test]
-fn the_keys_of_a_lease_are_deleted_at_one_revision() {
+fn revoke_and_expiry_delete_all_lease_keys_at_one_revision() {
     for expires in [false, true] {
         let mut client = Client::new(Settings::default());
-        let lease = client.lease();
-        client.put_on("a", lease);
-        client.put_on("b", lease);
+        let lease = client.grant_lease();
+        client.put_with_lease("a", lease);
+        client.put_with_lease("b", lease);
         client.run(put("c", "stays"));
-        client.put_on("d", lease);
+        client.put_with_lease("d", lease);
         // Writing a key without a lease unbinds it.
         client.run(put("b", "freed"));
         assert_eq!(client.store().revision(), 6);
@@ -98,7 +98,7 @@ fn the_keys_of_a_lease_are_deleted_at_one_revision() {
                 0,
                 Operation::Expire(Expire {
                     leases,
-                    granted_until: u64::MAX,
+                    granted_until_index: u64::MAX,
                 }),
             ))
         } else {
@@ -111,31 +111,34 @@ fn the_keys_of_a_lease_are_deleted_at_one_revision() {
                 revision: 7
             })
         );
-        let left = client.at(0).unwrap();
+        let left = client.key_values_at(0).unwrap();
         assert_eq!(
             left,
             [(bytes("b"), bytes("freed")), (bytes("c"), bytes("stays"))]
         );
-        assert_eq!(client.store().lease(lease, &Bytes::new(), 1 << 20), None);
+        assert_eq!(
+            client.store().lease_info(lease, &Bytes::new(), 1 << 20),
+            None
+        );
         let again = client.run(Operation::Revoke(Revoke { lease }));
-        assert_eq!(again, CommandReply::Refused(Refusal::NoSuchLease));
+        assert_eq!(again, CommandReply::Rejected(Rejection::NoSuchLease));
     }
 }
 
 #[test]
-fn commands_that_need_an_expired_lease_are_refused() {
+fn put_with_a_revoked_lease_is_rejected() {
     let mut client = Client::new(Settings::default());
-    let lease = client.lease();
+    let lease = client.grant_lease();
     client.run(Operation::Revoke(Revoke { lease }));
-    let refused = CommandReply::Refused(Refusal::NoSuchLease);
-    assert_eq!(client.put_on("a", lease), refused);
+    let rejected = CommandReply::Rejected(Rejection::NoSuchLease);
+    assert_eq!(client.put_with_lease("a", lease), rejected);
     assert_eq!(client.store().revision(), 1);
 }
 
 /// The fencing token is the create revision of the key, which changes when the key is created
 /// again.
 #[test]
-fn a_write_with_the_token_of_a_former_holder_is_refused() {
+fn write_with_a_stale_fencing_token_is_rejected() {
     let mut client = Client::new(Settings::default());
     let mut tokens = Vec::new();
     let fenced = |token, value| {
@@ -143,13 +146,13 @@ fn a_write_with_the_token_of_a_former_holder_is_refused() {
         put_if("resource", value, vec![holds])
     };
     for value in ["first", "second"] {
-        let lease = client.lease();
-        client.put_on("lock/1", lease);
+        let lease = client.grant_lease();
+        client.put_with_lease("lock/1", lease);
         tokens.push(client.store().revision());
         let written = client.run(fenced(tokens[tokens.len() - 1], value));
         assert!(matches!(written, CommandReply::Put(_)));
         // Another write of the key does not change the token.
-        client.put_on("lock/1", lease);
+        client.put_with_lease("lock/1", lease);
         if value == "first" {
             client.run(Operation::Revoke(Revoke { lease }));
         }
@@ -175,15 +178,15 @@ fn the_number_of_leases_is_limited() {
         leases_max: 3,
         ..Settings::default()
     });
-    let leases: Vec<_> = (0..3).map(|_| client.lease()).collect();
+    let leases: Vec<_> = (0..3).map(|_| client.grant_lease()).collect();
     let fourth = client.run(Operation::Grant(Grant::new(5000)));
-    assert_eq!(fourth, CommandReply::Refused(Refusal::TooManyLeases));
+    assert_eq!(fourth, CommandReply::Rejected(Rejection::TooManyLeases));
     client.run(Operation::Revoke(Revoke { lease: leases[0] }));
-    client.lease();
+    client.grant_lease();
 }
 
 #[test]
-fn a_lease_needs_an_id_of_its_own() {
+fn grant_rejects_a_duplicate_or_zero_lease_id() {
     let mut store = Store::new(Settings::default());
     let mut grant = |index, lease| {
         let grant = Grant {
@@ -193,14 +196,14 @@ fn a_lease_needs_an_id_of_its_own() {
         store.execute(Index(index), &Operation::Grant(grant))
     };
     assert_eq!(grant(1, 3), CommandReply::Granted(GrantReply { lease: 3 }));
-    assert_eq!(grant(2, 3), CommandReply::Refused(Refusal::LeaseExists));
-    assert_eq!(grant(3, 0), CommandReply::Refused(Refusal::NoSuchLease));
+    assert_eq!(grant(2, 3), CommandReply::Rejected(Rejection::LeaseExists));
+    assert_eq!(grant(3, 0), CommandReply::Rejected(Rejection::NoSuchLease));
     assert_eq!(store.lease_count(), 1);
 }
 
 /// The commands of the leader's clock are in the log after a client has granted the id again.
 #[test]
-fn a_lease_outlives_what_was_proposed_for_an_earlier_one_with_its_id() {
+fn stale_expiry_and_checkpoint_do_not_affect_a_regranted_lease_id() {
     let lease = 777;
     let ttl_ms = 600_000;
     let leading = Some(Term(1));

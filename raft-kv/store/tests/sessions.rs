@@ -4,15 +4,15 @@ use raft_kv_api::*;
 use raft_kv_store::Settings;
 use raft_node_machine::SessionSettings;
 
-use crate::machine::{Machine, command, put, put_if, raise};
+use crate::harness::{Machine, command, put, put_if, upgrade_cluster_version};
 
-const TOO_MANY: Reply = Reply::Session(SessionReply::TooManyOutstanding);
+const TOO_MANY_OUTSTANDING: Reply = Reply::Session(SessionReply::TooManyOutstanding);
 
 /// Known fault F-C1.
 #[test]
 fn a_retry_returns_the_first_reply_and_is_not_applied() {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     let exists = Condition::value("a", "1");
     let mut first = Vec::new();
     let operations = [
@@ -37,7 +37,7 @@ fn a_retry_returns_the_first_reply_and_is_not_applied() {
             },
             vec![],
         ),
-        raise(1),
+        upgrade_cluster_version(1),
     ];
     for (sequence, operation) in (1..).zip(&operations) {
         first.push(machine.send(&command(session, sequence, 1, operation.clone())));
@@ -48,7 +48,7 @@ fn a_retry_returns_the_first_reply_and_is_not_applied() {
     ));
     assert!(matches!(
         first[4],
-        Reply::Command(CommandReply::Refused(Refusal::NoSuchLease))
+        Reply::Command(CommandReply::Rejected(Rejection::NoSuchLease))
     ));
     let revision = machine.store.revision();
     for round in 0..2 {
@@ -67,14 +67,14 @@ fn a_retry_returns_the_first_reply_and_is_not_applied() {
 #[test]
 fn acknowledged_replies_are_discarded() {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     for sequence in 1..=5 {
         machine.send(&command(session, sequence, 1, put("a", "x")));
     }
-    let kept = machine.store.kept_reply_bytes();
+    let kept = machine.store.cached_reply_bytes();
     assert!(kept > 0);
     machine.send(&command(session, 6, 4, put("a", "x")));
-    assert!(machine.store.kept_reply_bytes() < kept);
+    assert!(machine.store.cached_reply_bytes() < kept);
     let revision = machine.store.revision();
     for (sequence, forgotten) in [(1, true), (3, true), (4, false), (5, false), (6, false)] {
         let reply = machine.send(&command(session, sequence, 1, put("a", "x")));
@@ -93,7 +93,7 @@ fn acknowledged_replies_are_discarded() {
 #[test]
 fn commands_of_a_session_may_arrive_in_any_order() {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     for (sequence, revision) in [(3, 2), (1, 3), (7, 4), (2, 5)] {
         let reply = machine.send(&command(session, sequence, 1, put("k", "v")));
         assert!(
@@ -111,7 +111,7 @@ fn commands_of_a_session_may_arrive_in_any_order() {
 #[test]
 fn commands_of_a_closed_session_are_not_applied() {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     machine.send(&command(session, 1, 1, put("a", "1")));
     assert_eq!(
         machine.send(&Command::end_session(session)),
@@ -120,7 +120,7 @@ fn commands_of_a_closed_session_are_not_applied() {
     assert_eq!(
         (
             machine.store.session_count(),
-            machine.store.kept_reply_bytes()
+            machine.store.cached_reply_bytes()
         ),
         (0, 0)
     );
@@ -144,10 +144,10 @@ fn commands_of_a_closed_session_are_not_applied() {
 }
 
 #[test]
-fn sessions_are_independent() {
+fn sessions_have_independent_sequence_numbers() {
     let mut machine = Machine::new(Settings::default());
-    let one = machine.register();
-    let two = machine.register();
+    let one = machine.register_session();
+    let two = machine.register_session();
     machine.send(&command(one, 1, 1, put("a", "1")));
     let reply = machine.send(&command(two, 1, 1, put("a", "2")));
     assert!(matches!(
@@ -166,68 +166,72 @@ fn sessions_are_independent() {
 }
 
 #[test]
-fn a_command_too_far_ahead_is_refused_permanently() {
+fn sequence_number_beyond_the_window_is_rejected_permanently() {
     let settings = SessionSettings {
         outstanding_max: 4,
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let session = machine.register();
+    let session = machine.register_session();
     let mut apply =
         |sequence, first| machine.send(&command(session, sequence, first, put("k", "v")));
     let done = |reply: Reply| matches!(reply, Reply::Command(CommandReply::Put(_)));
     for sequence in 1..=4 {
         assert!(done(apply(sequence, 1)));
     }
-    assert_eq!(apply(5, 1), TOO_MANY);
-    assert_eq!(apply(8, 1), TOO_MANY);
+    assert_eq!(apply(5, 1), TOO_MANY_OUTSTANDING);
+    assert_eq!(apply(8, 1), TOO_MANY_OUTSTANDING);
     // There is space again. But the client may have reported 5 and 8 as rejected, and the rejection
     // of 6 may still be on its way.
     assert!(done(apply(4, 4)));
     assert_eq!(
         [apply(5, 4), apply(6, 4), apply(7, 4), apply(8, 4)],
-        [const { TOO_MANY }; 4]
+        [const { TOO_MANY_OUTSTANDING }; 4]
     );
     // Later numbers are accepted again.
     assert!(done(apply(9, 9)));
     assert_eq!(apply(8, 9), Reply::Session(SessionReply::Forgotten));
     assert!(done(apply(12, 9)));
-    assert_eq!(apply(13, 9), TOO_MANY);
+    assert_eq!(apply(13, 9), TOO_MANY_OUTSTANDING);
     // An acknowledgement that is too high counts up to the command that carries it.
     assert!(done(apply(14, u64::MAX)));
     assert!(done(apply(17, 1)));
-    assert_eq!(apply(18, 1), TOO_MANY);
-    assert_eq!(apply(u64::MAX, 1), TOO_MANY);
+    assert_eq!(apply(18, 1), TOO_MANY_OUTSTANDING);
+    assert_eq!(apply(u64::MAX, 1), TOO_MANY_OUTSTANDING);
     assert_eq!(machine.store.revision(), 9);
 }
 
 #[test]
-fn a_full_window_stops_no_other_session() {
+fn full_window_of_one_session_does_not_block_other_sessions() {
     let mut machine = Machine::new(Settings::default());
-    let greedy = machine.register();
-    let bystander = machine.register();
+    let greedy = machine.register_session();
+    let bystander = machine.register_session();
     let mut apply = |session, sequence| machine.send(&command(session, sequence, 1, put("k", "v")));
     let is_done = |reply| matches!(reply, Reply::Command(CommandReply::Put(_)));
 
     assert!(is_done(apply(greedy, 4096)));
-    assert_eq!(apply(greedy, 4097), TOO_MANY);
+    assert_eq!(apply(greedy, 4097), TOO_MANY_OUTSTANDING);
 
     assert!(is_done(apply(bystander, 1)));
 }
 
 #[test]
-fn the_least_recently_used_session_ends_if_there_are_too_many() {
+fn least_recently_used_session_is_evicted_at_the_session_limit() {
     let settings = SessionSettings {
         sessions_max: 3,
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let sessions = [machine.register(), machine.register(), machine.register()];
+    let sessions = [
+        machine.register_session(),
+        machine.register_session(),
+        machine.register_session(),
+    ];
     // A retry also counts as a use of the first session.
     machine.send(&command(sessions[0], 1, 1, put("k", "v")));
     machine.send(&command(sessions[2], 1, 1, put("k", "v")));
     machine.send(&command(sessions[0], 1, 1, put("k", "v")));
-    let fourth = machine.register();
+    let fourth = machine.register_session();
     assert_eq!(machine.store.session_count(), 3);
     for (session, open) in [
         (sessions[0], true),
@@ -242,7 +246,7 @@ fn the_least_recently_used_session_ends_if_there_are_too_many() {
             "session {session}"
         );
     }
-    machine.register();
+    machine.register_session();
     let reply = machine.send(&command(sessions[0], 1, 1, put("k", "v")));
     assert_eq!(reply, Reply::Session(SessionReply::Expired));
 }
@@ -254,7 +258,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let session = machine.register();
+    let session = machine.register_session();
     machine.send(&command(session, 1, 1, put("k", &"a".repeat(3000))));
     // Each reply contains the previous value of 3000 bytes. Only one such reply can be kept.
     for sequence in [2, 3] {
@@ -272,7 +276,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
             "the first try gets the full reply"
         );
     }
-    assert!(machine.store.kept_reply_bytes() < 5000 + 1000);
+    assert!(machine.store.cached_reply_bytes() < 5000 + 1000);
     let revision = machine.store.revision();
     let reply = machine.send(&command(session, 2, 1, put("k", "b")));
     assert!(matches!(
@@ -290,12 +294,15 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
         "nothing is applied again"
     );
     // Small replies are still kept.
-    let first = machine.send(&command(session, 4, 1, raise(1)));
-    assert_eq!(machine.send(&command(session, 4, 1, raise(1))), first);
+    let first = machine.send(&command(session, 4, 1, upgrade_cluster_version(1)));
+    assert_eq!(
+        machine.send(&command(session, 4, 1, upgrade_cluster_version(1))),
+        first
+    );
 }
 
 #[test]
-fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
+fn reply_cache_limit_evicts_only_replies_of_large_sessions() {
     // The fair share is 1000 bytes.
     let settings = SessionSettings {
         sessions_max: 100,
@@ -303,8 +310,9 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let register =
-        |machine: &mut Machine| -> Vec<SessionId> { (0..40).map(|_| machine.register()).collect() };
+    let register = |machine: &mut Machine| -> Vec<SessionId> {
+        (0..40).map(|_| machine.register_session()).collect()
+    };
     let light = register(&mut machine);
     let heavy = register(&mut machine);
     let set = |machine: &mut Machine, session, sequence, first| {
@@ -322,7 +330,7 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
     machine.send(&command(light[0], 2, 2, put("k", &"v".repeat(5000))));
     for &session in &heavy {
         set(&mut machine, session, 1, 1);
-        assert!(machine.store.kept_reply_bytes() <= 100_000);
+        assert!(machine.store.cached_reply_bytes() <= 100_000);
     }
     assert_eq!(machine.store.session_count(), 80);
 
@@ -340,27 +348,27 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
 }
 
 #[test]
-fn a_session_shrinks_when_it_acknowledges_replies() {
+fn acknowledged_replies_no_longer_count_towards_the_size_of_a_session() {
     let settings = SessionSettings {
         sessions_max: 10,
         reply_bytes_max: 20_000,
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let good = machine.register();
-    let other = machine.register();
+    let acknowledging = machine.register_session();
+    let other = machine.register_session();
     let large = || put("k", &"v".repeat(9000));
-    machine.send(&command(good, 1, 1, large()));
-    machine.send(&command(good, 2, 1, large()));
+    machine.send(&command(acknowledging, 1, 1, large()));
+    machine.send(&command(acknowledging, 2, 1, large()));
     // It has acknowledged its large replies, so it is small now.
-    machine.send(&command(good, 3, 3, raise(1)));
+    machine.send(&command(acknowledging, 3, 3, upgrade_cluster_version(1)));
     for sequence in 1..=3 {
         machine.send(&command(other, sequence, 1, large()));
     }
-    let reply = machine.send(&command(good, 3, 3, raise(1)));
+    let reply = machine.send(&command(acknowledging, 3, 3, upgrade_cluster_version(1)));
     assert_eq!(reply, Reply::Command(CommandReply::ClusterVersion(1)));
     // The other session alone exceeds the limit. It is in use, so it stays open.
-    assert!(machine.store.kept_reply_bytes() > 20_000);
+    assert!(machine.store.cached_reply_bytes() > 20_000);
     let reply = machine.send(&command(other, 1, 1, large()));
     assert!(matches!(reply, Reply::Command(CommandReply::Put(_))));
 }

@@ -9,8 +9,8 @@ use raft_kv_api::*;
 use raft_kv_store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
 use raft_node_machine::{SessionSettings, Sessions};
 
-use crate::machine::clients::{Clients, Step, operation, settings, step};
-use crate::machine::{self, Machine, command, put};
+use crate::harness::random_clients::{Clients, Step, operation, settings, step};
+use crate::harness::{self, Machine, command, put};
 
 fn write(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -23,7 +23,7 @@ fn read(mut bytes: &[u8]) -> Result<Store, StoreSnapshotError> {
 }
 
 /// The error for an invalid snapshot.
-fn refusal(bytes: &[u8]) -> String {
+fn restore_error(bytes: &[u8]) -> String {
     read(bytes)
         .expect_err("the snapshot is rejected")
         .to_string()
@@ -60,21 +60,21 @@ fn assert_same(one: &Store, other: &Store) {
                 reverse,
                 ..Query::new(keys.clone())
             };
-            let ask = |store: &Store| store.query(&query, usize::MAX);
-            assert_eq!(ask(one), ask(other));
+            let run_query = |store: &Store| store.query(&query, usize::MAX);
+            assert_eq!(run_query(one), run_query(other));
         }
     }
 }
 
 /// Applies a step. It has the same effect on all machines in the same state.
-fn take(step: &Step, command: Option<&Command>, machine: &mut Machine) -> Option<Reply> {
+fn apply_step(step: &Step, command: Option<&Command>, machine: &mut Machine) -> Option<Reply> {
     match (step, command) {
         (_, Some(command)) => Some(machine.send(command)),
         (Step::Register, None) => Some(Reply::Session(SessionReply::Registered {
-            session: machine.register(),
+            session: machine.register_session(),
         })),
         _ => {
-            machine.pass();
+            machine.skip_entry();
             None
         }
     }
@@ -102,25 +102,25 @@ proptest! {
         let mut copies: Option<(Sessions<Store>, Vec<u8>, Machine)> = None;
         for (at, step) in steps.iter().enumerate() {
             if at == cut {
-                let picture = machine.store.clone();
-                let bytes = machine::write(&picture);
-                let copy = Machine::from(machine::read(&bytes, picture.applied()));
-                assert_same(&picture, &copy.store);
-                copies = Some((picture, bytes, copy));
+                let clone_at_cut = machine.store.clone();
+                let bytes = harness::write(&clone_at_cut);
+                let copy = Machine::from(harness::read(&bytes, clone_at_cut.applied()));
+                assert_same(&clone_at_cut, &copy.store);
+                copies = Some((clone_at_cut, bytes, copy));
             }
             let command = clients.command(step, &operations);
-            let reply = take(step, command.as_ref(), &mut machine);
+            let reply = apply_step(step, command.as_ref(), &mut machine);
             if let Some(Reply::Session(SessionReply::Registered { session })) = reply {
                 clients.sessions.push((session, 1));
             }
             if let Some((_, _, copy)) = &mut copies {
-                prop_assert_eq!(take(step, command.as_ref(), copy), reply);
+                prop_assert_eq!(apply_step(step, command.as_ref(), copy), reply);
                 prop_assert_eq!(copy.store.state_hash(), machine.store.state_hash());
             }
             sent.extend(command);
         }
-        let (picture, bytes, mut copy) = copies.unwrap();
-        prop_assert_eq!(machine::write(&picture), bytes);
+        let (clone_at_cut, bytes, mut copy) = copies.unwrap();
+        prop_assert_eq!(harness::write(&clone_at_cut), bytes);
         // Send all commands again.
         for command in sent {
             prop_assert_eq!(machine.send(&command), copy.send(&command));
@@ -131,9 +131,9 @@ proptest! {
 }
 
 /// Creates the same state in two ways: with many keys that are deleted again, or with a single one.
-fn by_way_of(many: bool) -> Store {
+fn store_after_deleting(many: bool) -> Store {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     let mut sequence = 0;
     let mut run = |operation| {
         sequence += 1;
@@ -180,15 +180,15 @@ fn by_way_of(many: bool) -> Store {
 
 #[test]
 fn equal_states_have_equal_snapshots() {
-    let many = by_way_of(true);
+    let many = store_after_deleting(true);
     assert_eq!(many.key_count(), 1500);
-    assert_same(&many, &by_way_of(false));
+    assert_same(&many, &store_after_deleting(false));
     // A restored map has full chunks. It must still be equal.
     assert_same(&many, &read(&write(&many)).unwrap());
 }
 
 /// A store with keys, a lease and all kinds of changes.
-fn small() -> Store {
+fn sample_store() -> Store {
     let mut store = Store::new(Settings::default());
     let leased = |key: &'static str, lease| {
         let put = Put {
@@ -218,7 +218,7 @@ fn small() -> Store {
     ];
     for (index, operation) in (1..).zip(&operations) {
         let user: &[u8] = if index % 3 == 0 { b"web" } else { b"" };
-        store.execute_for(Index(index), user, operation);
+        store.execute_as_user(Index(index), user, operation);
     }
     store
 }
@@ -240,54 +240,54 @@ const GOLDEN: &str = "
 #[test]
 fn the_snapshot_format_does_not_change() {
     let golden = GOLDEN.replace(char::is_whitespace, "");
-    let store = small();
+    let store = sample_store();
     let bytes = write(&store);
     assert_eq!(hex(&bytes), golden);
     assert_same(&store, &read(&bytes).unwrap());
 }
 
 #[test]
-fn truncated_and_extended_snapshots_are_refused() {
-    let bytes = write(&small());
+fn truncated_and_extended_snapshots_are_rejected() {
+    let bytes = write(&sample_store());
     for length in 0..bytes.len() {
         let error = read(&bytes[..length]).expect_err("a part");
         assert!(
-            matches!(error, StoreSnapshotError::Truncated { place } if place.offset <= length as u64),
+            matches!(error, StoreSnapshotError::Truncated { position } if position.offset <= length as u64),
             "{length}: {error}"
         );
     }
     let longer = [&bytes[..], &[0]].concat();
     let error = read(&longer).expect_err("more");
-    assert!(matches!(error, StoreSnapshotError::Remainder { .. }));
+    assert!(matches!(error, StoreSnapshotError::TrailingBytes { .. }));
 }
 
 #[test]
-fn every_damaged_byte_is_refused() {
-    let bytes = write(&small());
+fn snapshot_with_any_corrupt_byte_is_rejected() {
+    let bytes = write(&sample_store());
     for at in 0..bytes.len() {
-        for damage in (0..8).map(|bit| 1 << bit).chain([0xff, 0x0f, 3]) {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= damage;
-            assert!(read(&damaged).is_err(), "byte {at} ^ {damage}");
+        for flipped_bits in (0..8).map(|bit| 1 << bit).chain([0xff, 0x0f, 3]) {
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= flipped_bits;
+            assert!(read(&corrupt).is_err(), "byte {at} ^ {flipped_bits}");
         }
     }
 }
 
 /// Replaces a number at an offset.
-fn with(bytes: &[u8], at: usize, number: u64) -> Vec<u8> {
+fn with_u64_at(bytes: &[u8], at: usize, number: u64) -> Vec<u8> {
     let mut changed = bytes.to_vec();
     changed[at..at + 8].copy_from_slice(&number.to_le_bytes());
     changed
 }
 
-/// The offset of the lease of [`small`], after the header, the access document and the alarm.
-const LEASE: usize = 88 + 16 + 10;
+/// The offset of the lease of [`sample_store`], after the header, the access document and the alarm.
+const LEASE_OFFSET: usize = 88 + 16 + 10;
 /// The offset of its keys.
-const KEYS: usize = LEASE + 41;
+const KEYS_OFFSET: usize = LEASE_OFFSET + 41;
 
 #[test]
-fn impossible_states_are_refused_with_a_reason() {
-    let bytes = write(&small());
+fn snapshots_of_impossible_states_are_rejected_with_a_reason() {
+    let bytes = write(&sample_store());
     // The keys and values have the lengths 1 and 3, and 1 and 6.
     for (at, number, reason) in [
         (0, 0, "head, byte 1: there is no such version"),
@@ -303,27 +303,35 @@ fn impossible_states_are_refused_with_a_reason() {
             u64::MAX,
             "access, byte 100: 4294967295 bytes are over the limit of 16777216",
         ),
-        (LEASE - 10, 129, "alarm, byte 105: there are too many"),
-        (LEASE - 1, 2, "there is no such kind"),
-        (LEASE, 0, "the leases do not ascend"),
-        (LEASE + 32, 2, "a lease has another number of keys"),
-        (LEASE + 24, 5001, "more time is left than it had"),
         (
-            KEYS,
+            LEASE_OFFSET - 10,
+            129,
+            "alarm, byte 105: there are too many",
+        ),
+        (LEASE_OFFSET - 1, 2, "there is no such kind"),
+        (LEASE_OFFSET, 0, "the leases do not ascend"),
+        (LEASE_OFFSET + 32, 2, "a lease has another number of keys"),
+        (LEASE_OFFSET + 24, 5001, "more time is left than it had"),
+        (
+            KEYS_OFFSET,
             u64::MAX,
             "key 1, byte 159: 4294967295 bytes are over the limit of 16777216",
         ),
-        (KEYS + 32, 5, "it lives by a lease that is not there"),
-        (KEYS + 8, 0, "it was changed before it was created"),
-        (KEYS + 8, 5, "it was changed before it was created"),
-        (KEYS + 16, 1 << 20, "it was changed after the last change"),
+        (KEYS_OFFSET + 32, 5, "it lives by a lease that is not there"),
+        (KEYS_OFFSET + 8, 0, "it was changed before it was created"),
+        (KEYS_OFFSET + 8, 5, "it was changed before it was created"),
         (
-            KEYS + 24,
+            KEYS_OFFSET + 16,
+            1 << 20,
+            "it was changed after the last change",
+        ),
+        (
+            KEYS_OFFSET + 24,
             0,
             "its version is 0, or higher than its mod revision",
         ),
         (
-            KEYS + 24,
+            KEYS_OFFSET + 24,
             9,
             "its version is 0, or higher than its mod revision",
         ),
@@ -333,25 +341,31 @@ fn impossible_states_are_refused_with_a_reason() {
             "its state hash is 0000000000000000, and what was read has",
         ),
     ] {
-        let error = refusal(&with(&bytes, at, number));
+        let error = restore_error(&with_u64_at(&bytes, at, number));
         assert!(error.contains(reason), "{at}: {error}");
         assert!(error.starts_with("snapshot of the store"), "{error}");
     }
 }
 
 #[test]
-fn a_snapshot_contains_each_item_once() {
-    let bytes = write(&small());
-    let first = &bytes[KEYS..KEYS + 45];
-    let second = &bytes[KEYS + 45..KEYS + 96];
-    let swapped = [&bytes[..KEYS], second, first, &bytes[KEYS + 96..]].concat();
-    assert!(refusal(&swapped).contains("key 2, byte 251: the keys do not ascend"));
+fn snapshot_with_keys_out_of_order_is_rejected() {
+    let bytes = write(&sample_store());
+    let first = &bytes[KEYS_OFFSET..KEYS_OFFSET + 45];
+    let second = &bytes[KEYS_OFFSET + 45..KEYS_OFFSET + 96];
+    let swapped = [
+        &bytes[..KEYS_OFFSET],
+        second,
+        first,
+        &bytes[KEYS_OFFSET + 96..],
+    ]
+    .concat();
+    assert!(restore_error(&swapped).contains("key 2, byte 251: the keys do not ascend"));
 }
 
 /// Known fault F-L22.
 #[test]
-fn snapshots_of_newer_releases_are_reported_as_such() {
-    let bytes = write(&small());
+fn snapshot_of_a_newer_release_fails_with_a_version_error() {
+    let bytes = write(&sample_store());
     for version in [3, 255] {
         let mut newer = bytes.clone();
         newer[0] = version;
@@ -382,9 +396,9 @@ fn snapshots_of_newer_releases_are_reported_as_such() {
 }
 
 /// Returns one byte at a time, and an error at the end.
-struct Slow<'a>(&'a [u8], Option<io::ErrorKind>);
+struct SlowReader<'a>(&'a [u8], Option<io::ErrorKind>);
 
-impl Read for Slow<'_> {
+impl Read for SlowReader<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         match self.0.split_off_first() {
             Some(&byte) => {
@@ -397,9 +411,9 @@ impl Read for Slow<'_> {
 }
 
 /// Accepts a limited number of bytes.
-struct Full(usize);
+struct LimitedWriter(usize);
 
-impl Write for Full {
+impl Write for LimitedWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(self.0);
         self.0 -= taken;
@@ -415,12 +429,15 @@ impl Write for Full {
 }
 
 #[test]
-fn readers_and_writers_may_be_slow_or_fail() {
-    let store = small();
+fn snapshot_io_handles_short_reads_and_reports_io_errors() {
+    let store = sample_store();
     let bytes = write(&store);
-    assert_same(&Store::read_from(&mut Slow(&bytes, None)).unwrap(), &store);
+    assert_same(
+        &Store::read_from(&mut SlowReader(&bytes, None)).unwrap(),
+        &store,
+    );
     for length in [0, 100, bytes.len()] {
-        let mut failing = Slow(&bytes[..length], Some(io::ErrorKind::TimedOut));
+        let mut failing = SlowReader(&bytes[..length], Some(io::ErrorKind::TimedOut));
         let error = Store::read_from(&mut failing).expect_err("fails");
         assert!(
             matches!(&error, StoreSnapshotError::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut),
@@ -428,16 +445,18 @@ fn readers_and_writers_may_be_slow_or_fail() {
         );
     }
     for length in 0..bytes.len() {
-        let error = store.write_to(&mut Full(length)).expect_err("is full");
+        let error = store
+            .write_to(&mut LimitedWriter(length))
+            .expect_err("is full");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     }
-    store.write_to(&mut Full(bytes.len())).unwrap();
+    store.write_to(&mut LimitedWriter(bytes.len())).unwrap();
 }
 
 #[test]
-fn values_of_all_lengths_are_restored_and_too_large_ones_refused() {
+fn snapshot_restores_values_up_to_the_size_limit_and_rejects_larger_values() {
     let mut machine = Machine::new(Settings::default());
-    let session = machine.register();
+    let session = machine.register_session();
     let lengths = [
         0,
         1,
@@ -452,8 +471,8 @@ fn values_of_all_lengths_are_restored_and_too_large_ones_refused() {
         machine.apply(&command(session, sequence, sequence, set));
     }
     let bytes = write(&machine.store);
-    let back = read(&bytes).unwrap();
-    assert_eq!(write(&back), bytes);
+    let restored = read(&bytes).unwrap();
+    assert_eq!(write(&restored), bytes);
     let set = put("k", &"v".repeat(STORE_SNAPSHOT_ITEM_BYTES_MAX + 1));
     machine.apply(&command(session, 99, 99, set));
     let error = machine.store.write_to(&mut io::sink()).expect_err("large");

@@ -6,16 +6,16 @@ use raft_kv_api::*;
 use raft_kv_store::large_value::without_evicted;
 use raft_kv_store::{Settings, Store};
 
-use crate::machine::{
-    Client, Machine, all_at, bytes, command, prefix, put, put_if, step_delete, step_put, transact,
-    write,
+use crate::harness::{
+    Client, Machine, bytes, command, prefix, put, put_if, query_all_at, step_delete, step_put,
+    transact, write,
 };
 
 fn compare(key: &str, relation: Relation, field: Field) -> Condition {
     Condition::new(bytes(key), relation, field)
 }
 
-fn steps(reply: CommandReply) -> (bool, Revision, Vec<StepReply>) {
+fn unpack_transaction_reply(reply: CommandReply) -> (bool, Revision, Vec<StepReply>) {
     match reply {
         CommandReply::Transaction(TransactionReply {
             succeeded,
@@ -37,11 +37,15 @@ fn a_transaction_executes_one_branch_at_one_revision() {
             vec![step_put("c", "other")],
         )
     };
-    let (succeeded, revision, replies) = steps(client.run(swap("1")));
+    let (succeeded, revision, replies) = unpack_transaction_reply(client.run(swap("1")));
     assert_eq!((succeeded, revision, replies.len()), (true, 3, 2));
-    let (succeeded, revision, replies) = steps(client.run(swap("1")));
+    let (succeeded, revision, replies) = unpack_transaction_reply(client.run(swap("1")));
     assert_eq!((succeeded, revision, replies.len()), (false, 4, 1));
-    let found = client.store().query(&all_at(0), usize::MAX).unwrap().kvs;
+    let found = client
+        .store()
+        .query(&query_all_at(0), usize::MAX)
+        .unwrap()
+        .kvs;
     let seen: Vec<_> = found
         .iter()
         .map(|kv| (&kv.key[..], &kv.value[..], kv.mod_revision))
@@ -64,7 +68,7 @@ fn steps_see_earlier_steps_and_watchers_see_only_the_result() {
         vec![],
         vec![
             step_put("a", "1"),
-            Step::Get(all_at(0)),
+            Step::Get(query_all_at(0)),
             step_put("b", "1"),
             step_delete("b"),
             step_put("a", "2"),
@@ -72,7 +76,7 @@ fn steps_see_earlier_steps_and_watchers_see_only_the_result() {
         ],
         vec![],
     ));
-    let (_, revision, replies) = steps(reply);
+    let (_, revision, replies) = unpack_transaction_reply(reply);
     assert_eq!(revision, 3);
     let StepReply::Got(got) = &replies[1] else {
         panic!("{replies:?}");
@@ -106,13 +110,13 @@ fn steps_see_earlier_steps_and_watchers_see_only_the_result() {
 #[test]
 fn a_transaction_without_changes_creates_no_revision() {
     let mut client = Client::new(Settings::default());
-    let get = Step::Get(all_at(0));
+    let get = Step::Get(query_all_at(0));
     let nothing = transact(
         vec![],
         vec![step_put("a", "1"), get, step_delete("a"), step_delete("b")],
         vec![],
     );
-    let (succeeded, revision, steps) = steps(client.run(nothing));
+    let (succeeded, revision, steps) = unpack_transaction_reply(client.run(nothing));
     assert_eq!((succeeded, revision), (true, 1));
     // The reply contains a revision that was not created. The client library replaces it.
     assert!(matches!(&steps[1], StepReply::Got(found) if found.kvs[0].mod_revision == 2));
@@ -123,20 +127,20 @@ fn a_transaction_without_changes_creates_no_revision() {
 #[test]
 fn a_transaction_with_a_too_large_reply_changes_nothing() {
     let mut client = Client::new(Settings {
-        deleted_bytes_max: 500,
+        command_reply_bytes_max: 500,
         ..Settings::default()
     });
-    let lease = client.lease();
+    let lease = client.grant_lease();
     let large = "x".repeat(200);
     for key in ["a", "b", "c"] {
         client.run(put(key, &large));
     }
-    client.put_on("d", lease);
+    client.put_with_lease("d", lease);
     let get = |limit, keys_only| {
         Step::Get(Query {
             limit,
             keys_only,
-            ..all_at(0)
+            ..query_all_at(0)
         })
     };
     let move_d = Step::Put(Put {
@@ -163,9 +167,9 @@ fn a_transaction_with_a_too_large_reply_changes_nothing() {
     ];
     for last in too_large {
         // Compare with a store in which the command is rejected before it changes anything.
-        let mut twin = client.of(Machine::from(client.store().clone()));
+        let mut twin = client.with_machine(Machine::from(client.store().clone()));
         let all = KeyRange::Prefix(Bytes::new());
-        let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
+        let rejected = CommandReply::Rejected(Rejection::ReplyTooLarge);
         let delete = Operation::Delete(
             Delete {
                 keys: all,
@@ -173,25 +177,25 @@ fn a_transaction_with_a_too_large_reply_changes_nothing() {
             },
             vec![],
         );
-        assert_eq!(twin.run(delete), refused);
+        assert_eq!(twin.run(delete), rejected);
         let then = changes.iter().cloned().chain(last.clone()).collect();
         assert_eq!(
             client.run(transact(vec![], then, vec![])),
-            refused,
+            rejected,
             "{last:?}"
         );
         let state = |client: &Client| {
             (
                 write(client.store()),
                 client.store().state_hash(),
-                client.store().lease(lease, &Bytes::new(), 100),
+                client.store().lease_info(lease, &Bytes::new(), 100),
             )
         };
         assert_eq!(state(&client), state(&twin), "{last:?}");
     }
     // Keys without values need less space.
     let fits = vec![get(0, true), get(1, false)];
-    let (.., replies) = steps(client.run(transact(vec![], fits, vec![])));
+    let (.., replies) = unpack_transaction_reply(client.run(transact(vec![], fits, vec![])));
     let [StepReply::Got(keys), StepReply::Got(first)] = &replies[..] else {
         panic!("{replies:?}");
     };
@@ -203,7 +207,8 @@ fn a_transaction_with_a_too_large_reply_changes_nothing() {
 fn the_largest_value_fits_into_the_reply_of_a_transaction() {
     let mut client = Client::new(Settings::default());
     client.run(put("a", &"x".repeat(VALUE_BYTES_MAX)));
-    let (.., replies) = steps(client.run(transact(vec![], vec![step_put("a", "")], vec![])));
+    let (.., replies) =
+        unpack_transaction_reply(client.run(transact(vec![], vec![step_put("a", "")], vec![])));
     assert!(matches!(
         &replies[..],
         [StepReply::Put { previous: Some(_) }]
@@ -221,7 +226,7 @@ fn a_transaction_with_an_unknown_lease_changes_nothing() {
         ..Put::default()
     });
     let reply = client.run(transact(vec![], vec![step_put("a", "1"), on_lease], vec![]));
-    assert_eq!(reply, CommandReply::Refused(Refusal::NoSuchLease));
+    assert_eq!(reply, CommandReply::Rejected(Rejection::NoSuchLease));
     assert_eq!(client.store().key_count(), 0);
     assert_eq!(client.store().revision(), 1);
 }
@@ -246,9 +251,10 @@ fn conditions_at_every_depth_are_evaluated_before_the_first_write() {
     let then = vec![
         step_put("a", "2"),
         nested(is("1"), vec![inner, step_delete("a")], vec![]),
-        Step::Get(all_at(0)),
+        Step::Get(query_all_at(0)),
     ];
-    let (succeeded, revision, replies) = steps(client.run(transact(vec![], then, vec![])));
+    let (succeeded, revision, replies) =
+        unpack_transaction_reply(client.run(transact(vec![], then, vec![])));
     assert_eq!((succeeded, revision), (true, 3));
     let [
         _,
@@ -270,12 +276,12 @@ fn conditions_at_every_depth_are_evaluated_before_the_first_write() {
         ]
     ));
     assert_eq!(got.kvs.len(), 1);
-    assert_eq!(client.at(0).unwrap(), [(bytes("b"), bytes("1"))]);
+    assert_eq!(client.key_values_at(0).unwrap(), [(bytes("b"), bytes("1"))]);
     assert_eq!(client.changes(3).len(), 1);
 }
 
 #[test]
-fn a_refusal_in_a_nested_transaction_reverts_all_of_it() {
+fn rejection_in_a_nested_transaction_reverts_the_whole_transaction() {
     let mut client = Client::new(Settings::default());
     client.run(put("a", "1"));
     let twin = client.store().clone();
@@ -288,7 +294,7 @@ fn a_refusal_in_a_nested_transaction_reverts_all_of_it() {
         nested(vec![], vec![step_put("b", "1"), missing], vec![]),
     ];
     let reply = client.run(transact(vec![], then, vec![]));
-    assert_eq!(reply, CommandReply::Refused(Refusal::NoSuchKey));
+    assert_eq!(reply, CommandReply::Rejected(Rejection::NoSuchKey));
     assert_eq!(Store::state_hash(client.store()), Store::state_hash(&twin));
 }
 
@@ -305,8 +311,8 @@ fn a_transaction_cannot_copy_or_search_more_than_its_budget() {
         run(vec![keep.clone()]),
         CommandReply::Transaction(_)
     ));
-    let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
-    assert_eq!(run(vec![keep; 2]), refused);
+    let rejected = CommandReply::Rejected(Rejection::ReplyTooLarge);
+    assert_eq!(run(vec![keep; 2]), rejected);
 
     // 126 queries that sort 80 keys each exceed the limit of 10,000.
     for number in 0..80 {
@@ -319,7 +325,7 @@ fn a_transaction_cannot_copy_or_search_more_than_its_budget() {
     });
     let mut run = |count| client.run(transact(vec![], vec![newest.clone(); count], vec![]));
     assert!(matches!(run(125), CommandReply::Transaction(_)));
-    assert_eq!(run(126), CommandReply::Refused(Refusal::TooManyKeys));
+    assert_eq!(run(126), CommandReply::Rejected(Rejection::TooManyKeys));
 }
 
 #[test]
@@ -328,8 +334,8 @@ fn conditions_on_missing_keys_compare_with_zero() {
     let mut client = Client::new(Settings::default());
     client.run(put("a", "5"));
     client.run(put("a", "6"));
-    let lease = client.lease();
-    client.put_on("b", lease);
+    let lease = client.grant_lease();
+    client.put_with_lease("b", lease);
     let value = |text| Field::Value(bytes(text));
     for (key, relation, field, holds) in [
         ("a", Equal, value("6"), true),
@@ -350,21 +356,22 @@ fn conditions_on_missing_keys_compare_with_zero() {
         ("a", Equal, Field::Lease(0), true),
     ] {
         let conditions = vec![compare(key, relation, field.clone())];
-        let (succeeded, ..) = steps(client.run(transact(conditions, vec![], vec![])));
+        let (succeeded, ..) =
+            unpack_transaction_reply(client.run(transact(conditions, vec![], vec![])));
         assert_eq!(succeeded, holds, "{key} {relation:?} {field:?}");
     }
 }
 
 #[test]
-fn conditions_for_ranges_have_a_limit() {
+fn range_conditions_that_visit_too_many_keys_are_rejected() {
     let mut client = Client::new(Settings::default());
     for number in 0..100 {
         client.run(put(&format!("k{number}"), "v"));
     }
     let all = |field| Condition::new(KeyRange::Prefix(bytes("k")), Relation::Greater, field);
     let mut run = |conditions| client.run(transact(conditions, vec![], vec![]));
-    assert!(steps(run(vec![all(Field::Version(0)); 100])).0);
-    let too_many = CommandReply::Refused(Refusal::TooManyKeys);
+    assert!(unpack_transaction_reply(run(vec![all(Field::Version(0)); 100])).0);
+    let too_many = CommandReply::Rejected(Rejection::TooManyKeys);
     assert_eq!(run(vec![all(Field::Version(0)); 101]), too_many);
     // Long values take longer to compare.
     let long = Field::Value(vec![0; 100 << 10].into());
@@ -384,7 +391,7 @@ fn is_unchanged_since(store: &Store, revision: Revision) -> bool {
 }
 
 #[test]
-fn a_condition_notices_every_kind_of_change_in_a_range() {
+fn unchanged_since_condition_detects_creates_updates_and_deletes() {
     let mut client = Client::new(Settings::default());
     let deletion = transact(vec![], vec![step_delete("a/1")], vec![]);
 
@@ -402,38 +409,38 @@ fn a_condition_notices_every_kind_of_change_in_a_range() {
 
 /// Otherwise, nodes that keep different amounts of history would disagree.
 #[test]
-fn a_range_counts_as_changed_before_the_replicated_history() {
+fn unchanged_since_condition_fails_before_the_replicated_history() {
     let settings = Settings {
         history_revisions_max: 3,
         ..Settings::default()
     };
     let mut forgets = Store::new(settings);
     let mut keeps = forgets.clone();
-    keeps.keep_history();
+    keeps.retain_history();
 
     for store in [&mut forgets, &mut keeps] {
         for index in 1..=6 {
-            store.execute_for(Index(index), &[], &put("b", "outside"));
+            store.execute_as_user(Index(index), &[], &put("b", "outside"));
         }
         assert_eq!(store.revision(), 7);
         assert!(is_unchanged_since(store, 4));
         assert!(!is_unchanged_since(store, 3));
 
         let compact = Operation::Compact(Compact { revision: 7 });
-        store.execute_for(Index(7), &[], &compact);
+        store.execute_as_user(Index(7), &[], &compact);
         assert!(is_unchanged_since(store, 6));
         assert!(!is_unchanged_since(store, 5));
     }
 }
 
 #[test]
-fn searches_of_the_history_are_limited() {
+fn transaction_with_too_many_history_conditions_is_rejected() {
     let mut client = Client::new(Settings::default());
     let searches = |count| vec![Condition::unchanged_since("a", 1); count];
 
-    assert!(steps(client.run(transact(searches(2), vec![], vec![]))).0);
+    assert!(unpack_transaction_reply(client.run(transact(searches(2), vec![], vec![]))).0);
     let reply = client.run(transact(searches(3), vec![], vec![]));
-    assert_eq!(reply, CommandReply::Refused(Refusal::TooManyKeys));
+    assert_eq!(reply, CommandReply::Rejected(Rejection::TooManyKeys));
     assert!(put_if("a", "1", searches(1)).validate().is_err());
 }
 
@@ -448,7 +455,7 @@ fn a_search_of_the_history_ends_after_16_mib_of_keys() {
     for revision in 0..65 {
         let key = |number| format!("{:b>KEY_BYTES_MAX$}", format!("{revision}/{number}"));
         let puts = (0..64).map(|number| step_put(&key(number), ""));
-        assert!(steps(client.run(transact(vec![], puts.collect(), vec![]))).0);
+        assert!(unpack_transaction_reply(client.run(transact(vec![], puts.collect(), vec![]))).0);
     }
 
     assert!(is_unchanged_since(client.store(), start + 1));
@@ -457,9 +464,9 @@ fn a_search_of_the_history_ends_after_16_mib_of_keys() {
 
 /// A store from a corrupt snapshot has no history, so it could take the other branch.
 #[test]
-fn a_salvaged_store_stops_at_a_condition_on_its_lost_history() {
+fn recovery_does_not_replay_a_condition_on_lost_history() {
     let mut store = Store::new(Settings::default());
-    store.execute_for(Index(1), &[], &put("a/1", "1"));
+    store.execute_as_user(Index(1), &[], &put("a/1", "1"));
     let mut bytes = Vec::new();
     store.write_to(&mut bytes).unwrap();
     let (salvaged, mut losses) = Store::salvage(Index(1), &bytes, &[]).unwrap();
@@ -470,6 +477,6 @@ fn a_salvaged_store_stops_at_a_condition_on_its_lost_history() {
         let operation = transact(vec![condition], vec![step_put("b", "1")], vec![]);
         wire::encode_command(&command(1, 1, 1, operation))
     };
-    assert!(!losses.admit(&salvaged, &guarded(1)));
-    assert!(losses.admit(&salvaged, &guarded(2)));
+    assert!(!losses.admit_for_replay(&salvaged, &guarded(1)));
+    assert!(losses.admit_for_replay(&salvaged, &guarded(2)));
 }

@@ -2,17 +2,17 @@
 
 use std::pin::pin;
 
-use raft_kv::api::{Field, KeyValue, Query, Refusal, Relation, RevisionError, SortBy, StepReply};
+use raft_kv::api::{Field, KeyValue, Query, Rejection, Relation, RevisionError, SortBy, StepReply};
 use raft_kv::client::raw::lock_queue as queue;
-use raft_kv::client::{LeaseError, LockError, Transacted, Transaction, WatchError, WriteRefusal};
+use raft_kv::client::{LeaseError, LockError, Transacted, Transaction, WatchError, WriteRejection};
 use raft_kv_store::Store;
 
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-pub(super) async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
-    soon(async {
+pub(super) async fn wait_until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
+    with_timeout(async {
         while !cluster.store(&holds) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -21,17 +21,17 @@ pub(super) async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>
 }
 
 /// Returns the keys in the queue of a lock. The first one holds the lock.
-pub(super) fn queued(store: &Store, lock: &str) -> Vec<KeyValue> {
+pub(super) fn queue_keys(store: &Store, lock: &str) -> Vec<KeyValue> {
     let all = Query {
         sort_by: SortBy::CreateRevision,
-        ..Query::new(queue::keys(lock.as_bytes()))
+        ..Query::new(queue::queue_range(lock.as_bytes()))
     };
     store.query(&all, usize::MAX).unwrap().kvs
 }
 
 /// Returns the number of clients that hold or wait for a lock.
-pub(super) fn contenders(cluster: &FakeCluster, lock: &str) -> usize {
-    cluster.store(|store| queued(store, lock).len())
+pub(super) fn contender_count(cluster: &FakeCluster, lock: &str) -> usize {
+    cluster.store(|store| queue_keys(store, lock).len())
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn a_transaction_takes_one_branch_at_one_revision() {
         .unwrap_err();
     assert_eq!(
         compared,
-        WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease))
+        WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease))
     );
 }
 
@@ -112,7 +112,7 @@ async fn a_transaction_without_effect_creates_no_revision() {
 }
 
 #[tokio::test]
-async fn a_transaction_over_its_limits_is_refused_without_a_request() {
+async fn a_transaction_over_its_limits_is_rejected_without_a_request() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     for count in [129, 5000] {
@@ -120,16 +120,16 @@ async fn a_transaction_over_its_limits_is_refused_without_a_request() {
         for _ in 0..count {
             many = many.otherwise_put("a", "1");
         }
-        let said = many.await.unwrap_err().to_string();
+        let output_text = many.await.unwrap_err().to_string();
         let expected = format!("{count} steps in a branch; at most 128 are allowed");
-        assert_eq!(said, expected);
+        assert_eq!(output_text, expected);
     }
     let mut many = client.put("a", "1");
     for _ in 0..2000 {
         many = many.if_absent();
     }
-    let said = many.await.unwrap_err().to_string();
-    assert_eq!(said, "2000 conditions; at most 256 are allowed");
+    let output_text = many.await.unwrap_err().to_string();
+    assert_eq!(output_text, "2000 conditions; at most 256 are allowed");
     assert_eq!(cluster.connections(), 0);
 }
 
@@ -149,13 +149,13 @@ async fn older_revisions_can_be_read_until_they_are_compacted() {
     assert_eq!(at(2).await.unwrap_err(), ReadError::Revision(compacted));
     let future = RevisionError::Future { newest: 4 };
     assert_eq!(at(5).await.unwrap_err(), ReadError::Revision(future));
-    let refused = WriteError::Refused(WriteRefusal::Store(Refusal::FutureRevision));
-    assert_eq!(client.compact(9).await.unwrap_err(), refused);
+    let rejected = WriteError::Rejected(WriteRejection::Store(Rejection::FutureRevision));
+    assert_eq!(client.compact(9).await.unwrap_err(), rejected);
 }
 
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn a_lease_and_its_keys_last_while_the_client_has_it() {
+async fn a_lease_and_its_keys_last_until_the_client_drops_the_lease() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let lease = client.grant(SECOND).await.unwrap();
@@ -173,7 +173,7 @@ async fn a_lease_and_its_keys_last_while_the_client_has_it() {
     assert_eq!(client.leases().await.unwrap(), [(lease.id(), SECOND)]);
     assert_eq!(client.keep_alive(lease.id()).await, Ok(SECOND));
     drop(lease);
-    until(&cluster, |store| {
+    wait_until(&cluster, |store| {
         (store.lease_count(), store.key_count()) == (0, 0)
     })
     .await;
@@ -183,34 +183,34 @@ async fn a_lease_and_its_keys_last_while_the_client_has_it() {
     assert_eq!(revoked.count, 0);
     assert_eq!(client.keep_alive(left).await, Err(LeaseError::Ended));
     assert_eq!(client.lease_info(left).await.unwrap(), None);
-    let refused = client.grant(Duration::from_millis(10)).await.unwrap_err();
-    assert!(matches!(refused, WriteError::Refused(_)), "{refused}");
+    let rejected = client.grant(Duration::from_millis(10)).await.unwrap_err();
+    assert!(matches!(rejected, WriteError::Rejected(_)), "{rejected}");
 }
 
 #[tokio::test]
 async fn a_lease_expires_if_no_client_renews_it() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let id = client.grant(SECOND).await.unwrap().into_id();
     client.put("a", "1").lease_id(id).await.unwrap();
-    until(&cluster, |store| store.key_count() == 0).await;
+    wait_until(&cluster, |store| store.key_count() == 0).await;
 }
 
 /// Known fault F-C11.
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
+async fn a_client_considers_its_lease_lost_before_an_unreachable_cluster_expires_it() {
     let cluster = FakeCluster::start(2).await;
-    let client = client(&cluster).timeout(HASTY);
+    let client = client(&cluster).timeout(BRIEF_TIMEOUT);
     let lock = client.lock("l").ttl(SECOND).await.unwrap();
     lock.renewed().await;
     cluster.silence(1, true);
     cluster.silence(2, true);
     assert!(!lock.is_lost());
-    until(&cluster, |store| store.lease_count() == 0).await;
+    wait_until(&cluster, |store| store.lease_count() == 0).await;
     assert!(lock.is_lost(), "others may have it already");
-    soon(lock.lost()).await;
+    with_timeout(lock.lost()).await;
     assert_eq!(lock.remaining(), Duration::ZERO);
     cluster.silence(1, false);
     tokio::time::sleep(SECOND / 2).await;
@@ -228,16 +228,16 @@ async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
 
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn a_lease_survives_lost_answers_and_a_new_leader() {
+async fn a_lease_survives_lost_responses_and_a_new_leader() {
     let cluster = FakeCluster::start(3).await;
     let client = client(&cluster);
     let lease = client.grant(2 * SECOND).await.unwrap();
     lease.renewed().await;
-    cluster.lead(None);
+    cluster.set_leader(None);
     tokio::time::sleep(SECOND).await;
-    cluster.lead(Some(2));
+    cluster.set_leader(Some(2));
     for _ in 0..3 {
-        soon(lease.renewed()).await;
+        with_timeout(lease.renewed()).await;
     }
     assert!(!lease.is_lost());
     assert_eq!(cluster.store(|store| store.lease_count()), 1);
@@ -249,12 +249,12 @@ async fn a_client_notices_that_its_lease_was_revoked() {
     let client = client(&cluster);
     let lease = client.grant(5 * SECOND).await.unwrap();
     client.revoke(lease.id()).await.unwrap();
-    soon(lease.lost()).await;
+    with_timeout(lease.lost()).await;
     assert!(lease.is_lost());
     assert!(matches!(
         lease.revoke().await,
-        Err(WriteError::Refused(WriteRefusal::Store(
-            Refusal::NoSuchLease
+        Err(WriteError::Rejected(WriteRejection::Store(
+            Rejection::NoSuchLease
         )))
     ));
 }
@@ -272,7 +272,7 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
             let lock = client.lock("l").await.unwrap();
             send.send((number, lock)).unwrap();
         });
-        until(&cluster, |store| queued(store, "l").len() == number + 1).await;
+        wait_until(&cluster, |store| queue_keys(store, "l").len() == number + 1).await;
     }
     let taken = client.lock("l").try_once().await.unwrap_err();
     assert!(
@@ -284,7 +284,7 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
     let mut condition = first.condition();
     assert!(first.release().await.unwrap());
     for number in 1..=4 {
-        let (who, lock) = soon(got.recv()).await.unwrap();
+        let (who, lock) = with_timeout(got.recv()).await.unwrap();
         assert_eq!(who, number);
         assert!(lock.token() > before && !lock.is_lost());
         before = lock.token();
@@ -297,31 +297,31 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
             assert!(lock.release().await.unwrap());
         }
     }
-    until(&cluster, |store| store.lease_count() == 0).await;
+    wait_until(&cluster, |store| store.lease_count() == 0).await;
     let late = client.put("a", "3").only_if(condition).await;
     assert!(matches!(late, Err(WriteError::ConditionFailed { .. })));
 }
 
 #[tokio::test]
 async fn a_waiting_client_sends_no_requests() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = client.lock("l").ttl(60 * SECOND);
     let waits = tokio::spawn(waits.acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let before = cluster.requests(1);
     tokio::time::sleep(SECOND).await;
     assert!(cluster.requests(1) <= before + 1);
     held.release().await.unwrap();
-    let _ = soon(waits).await.unwrap().unwrap();
+    let _ = with_timeout(waits).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn a_client_that_stops_waiting_leaves_the_queue() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
@@ -330,32 +330,36 @@ async fn a_client_that_stops_waiting_leaves_the_queue() {
     let waited = client.lock("l").wait(wait).await;
     assert!(matches!(waited, Err(LockError::TimedOut)), "{waited:?}");
     assert!(begun.elapsed() >= wait && begun.elapsed() < WAIT_TIMEOUT);
-    assert_eq!(contenders(&cluster, "l"), 1, "it is gone when that is said");
+    assert_eq!(
+        contender_count(&cluster, "l"),
+        1,
+        "it is gone when that is said"
+    );
 
     {
         let mut dropped = pin!(client.lock("l").acquire());
-        let enqueued = until(&cluster, |store| queued(store, "l").len() == 2);
+        let enqueued = wait_until(&cluster, |store| queue_keys(store, "l").len() == 2);
         tokio::select! {
             _ = &mut dropped => panic!("it is held"),
             () = enqueued => {}
         }
     }
-    until(&cluster, |store| queued(store, "l").len() == 1).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 1).await;
     held.release().await.unwrap();
-    until(&cluster, |store| store.lease_count() == 0).await;
+    wait_until(&cluster, |store| store.lease_count() == 0).await;
 }
 
 /// When the acquisition returns, no cleanup remains to be done in the background.
 #[tokio::test]
-async fn a_released_lock_has_no_key_left_in_the_queue() {
-    ignore_stalls();
+async fn a_cancelled_acquisition_leaves_no_key_in_the_queue() {
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
-    let given_up = until(&cluster, |store| queued(store, "l").len() == 2);
-    let error = soon(client.lock("l").ttl(60 * SECOND).acquire_unless(given_up));
+    let given_up = wait_until(&cluster, |store| queue_keys(store, "l").len() == 2);
+    let error = with_timeout(client.lock("l").ttl(60 * SECOND).acquire_unless(given_up));
     assert_eq!(error.await.unwrap_err(), LockError::GivenUp);
-    assert_eq!(contenders(&cluster, "l"), 1);
+    assert_eq!(contender_count(&cluster, "l"), 1);
     assert!(!held.is_lost());
 }
 
@@ -366,10 +370,13 @@ async fn a_client_leaves_the_queue_when_its_lease_is_revoked() {
     let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let waits = tokio::spawn(client.lock("l").acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
-    let waiting = cluster.store(|store| queued(store, "l")[1].lease);
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
+    let waiting = cluster.store(|store| queue_keys(store, "l")[1].lease);
     client.revoke(waiting).await.unwrap();
-    assert!(matches!(soon(waits).await.unwrap(), Err(LockError::Lost)));
+    assert!(matches!(
+        with_timeout(waits).await.unwrap(),
+        Err(LockError::Lost)
+    ));
     assert!(!held.is_lost());
 }
 
@@ -377,16 +384,16 @@ async fn a_client_leaves_the_queue_when_its_lease_is_revoked() {
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_waiting_client_enters_the_queue_again_after_an_outage() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster).timeout(HASTY);
+    let client = client(&cluster).timeout(BRIEF_TIMEOUT);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(SECOND).acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
     cluster.silence(1, true);
-    until(&cluster, |store| queued(store, "l").len() == 1).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 1).await;
     cluster.silence(1, false);
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
     assert!(held.release().await.unwrap());
-    let got = soon(waits).await.unwrap().unwrap();
+    let got = with_timeout(waits).await.unwrap().unwrap();
     assert!(!got.is_lost());
 }
 
@@ -396,29 +403,29 @@ async fn a_waiting_client_enters_the_queue_again_after_an_outage() {
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_client_does_not_wait_for_its_own_old_key_after_an_outage() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster).timeout(HASTY);
+    let client = client(&cluster).timeout(BRIEF_TIMEOUT);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(2 * SECOND).acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
-    let newest = |store: &Sessions<Store>| queued(store, "l").last().unwrap().create_revision;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
+    let newest = |store: &Sessions<Store>| queue_keys(store, "l").last().unwrap().create_revision;
     let former = cluster.store(newest);
-    cluster.lead(None);
+    cluster.set_leader(None);
     // By then, the client has lost the lease and given up renewing it.
     tokio::time::sleep(5 * SECOND).await;
     assert_eq!(cluster.store(newest), former);
-    cluster.lead(Some(1));
-    until(&cluster, |store| newest(store) > former).await;
-    assert_eq!(contenders(&cluster, "l"), 2);
+    cluster.set_leader(Some(1));
+    wait_until(&cluster, |store| newest(store) > former).await;
+    assert_eq!(contender_count(&cluster, "l"), 2);
     assert!(held.release().await.unwrap());
-    let _ = soon(waits).await.unwrap().unwrap();
+    let _ = with_timeout(waits).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn a_lock_cannot_be_acquired_without_a_leader() {
-    ignore_stalls();
+    pause_clock_during_stalls();
     let cluster = FakeCluster::start(2).await;
-    cluster.lead(None);
-    let client = client(&cluster).timeout(HASTY);
+    cluster.set_leader(None);
+    let client = client(&cluster).timeout(BRIEF_TIMEOUT);
     let error = client.lock("l").await.unwrap_err();
     assert!(matches!(error, LockError::Unavailable(_)), "{error}");
 }
@@ -430,25 +437,25 @@ async fn an_observer_sees_each_leader_and_its_value() {
     let mut observer = client.observe("e");
     assert_eq!(observer.next().await.unwrap(), None);
     let first = client.campaign("e", "first").await.unwrap();
-    let leader = soon(observer.next()).await.unwrap().unwrap();
+    let leader = with_timeout(observer.next()).await.unwrap().unwrap();
     assert_eq!(
         (leader.create_revision, leader.value),
         (first.token(), Bytes::from("first"))
     );
     let second = tokio::spawn(client.campaign("e", "second").acquire());
-    until(&cluster, |store| queued(store, "e").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "e").len() == 2).await;
     first.proclaim("changed").await.unwrap();
-    let leader = soon(observer.next()).await.unwrap().unwrap();
+    let leader = with_timeout(observer.next()).await.unwrap().unwrap();
     assert_eq!(leader.value, "changed");
     assert!(first.release().await.unwrap());
-    let second = soon(second).await.unwrap().unwrap();
-    let leader = soon(observer.next()).await.unwrap().unwrap();
+    let second = with_timeout(second).await.unwrap().unwrap();
+    let leader = with_timeout(observer.next()).await.unwrap().unwrap();
     assert_eq!(
         (leader.create_revision, leader.value),
         (second.token(), Bytes::from("second"))
     );
     client.revoke(second.lease().id()).await.unwrap();
-    assert_eq!(soon(observer.next()).await.unwrap(), None);
+    assert_eq!(with_timeout(observer.next()).await.unwrap(), None);
     assert_eq!(
         second.proclaim("late").await,
         Err(LockError::Lost),
@@ -470,15 +477,15 @@ async fn a_late_observer_sees_every_leader() {
         candidates.push(tokio::spawn(
             client.campaign("e", number.to_string()).acquire(),
         ));
-        until(&cluster, |store| queued(store, "e").len() == number + 1).await;
+        wait_until(&cluster, |store| queue_keys(store, "e").len() == number + 1).await;
     }
     for candidate in candidates {
         assert!(leader.release().await.unwrap());
-        leader = soon(candidate).await.unwrap().unwrap();
+        leader = with_timeout(candidate).await.unwrap().unwrap();
     }
     assert!(leader.release().await.unwrap());
     for expected in [Some("1"), Some("2"), Some("3"), None] {
-        let told = soon(observer.next()).await.unwrap();
+        let told = with_timeout(observer.next()).await.unwrap();
         assert_eq!(told.map(|kv| kv.value), expected.map(Bytes::from));
     }
 }
@@ -503,13 +510,13 @@ async fn an_observer_learns_that_leaders_may_be_missing() {
     let newest = leader.put("a", "1").await.unwrap().revision;
     leader.compact(newest).await.unwrap();
     let missing = loop {
-        match soon(observer.next()).await {
+        match with_timeout(observer.next()).await {
             Ok(leader) => assert_ne!(leader.unwrap().value, format!("{:0>500}", 99)),
             Err(error) => break error,
         }
     };
     assert!(matches!(missing, WatchError::Compacted { .. }), "{missing}");
-    let now = soon(observer.next()).await.unwrap().unwrap();
+    let now = with_timeout(observer.next()).await.unwrap().unwrap();
     assert_eq!(now.value, format!("{:0>500}", 99));
 }
 
@@ -521,22 +528,25 @@ async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
     let acquire = || client.lock("l").ttl(3600 * SECOND).acquire();
     let held = acquire().await.unwrap();
     let first = tokio::spawn(acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
     let second = tokio::spawn(acquire());
-    until(&cluster, |store| queued(store, "l").len() == 3).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 3).await;
     let replace = |key: Bytes, lease| {
         let steps = client.transaction().then_delete(KeyRange::Key(key.clone()));
         steps.then_put_with_lease_id(key, "again", lease).send()
     };
     // The second client waits for the first one, whose key moves to the end of the queue.
-    let waiting = cluster.store(|store| queued(store, "l")[1].clone());
+    let waiting = cluster.store(|store| queue_keys(store, "l")[1].clone());
     replace(waiting.key, waiting.lease).await.unwrap();
-    assert!(matches!(soon(first).await.unwrap(), Err(LockError::Lost)));
+    assert!(matches!(
+        with_timeout(first).await.unwrap(),
+        Err(LockError::Lost)
+    ));
     assert!(!held.is_lost() && !second.is_finished());
 
     replace(held.key(), held.lease().id()).await.unwrap();
-    soon(held.lost()).await;
-    let second = soon(second).await.unwrap().unwrap();
+    with_timeout(held.lost()).await;
+    let second = with_timeout(second).await.unwrap().unwrap();
     assert!(second.token() > held.token() && !second.is_lost());
 }
 
@@ -555,14 +565,14 @@ async fn a_holder_whose_key_is_deleted_or_loses_its_lease_has_lost_the_lock() {
         .unwrap();
     let deleted = client.delete(KeyRange::Key(held.key())).await.unwrap();
     assert_eq!(deleted.count, 1);
-    soon(held.lost()).await;
+    with_timeout(held.lost()).await;
     assert!(held.is_lost() && held.remaining().is_zero());
     assert!(!held.release().await.unwrap());
 
     let held = acquire().await.unwrap();
     client.put(held.key(), "without a lease").await.unwrap();
-    soon(held.lost()).await;
-    until(&cluster, |store| store.lease_count() == 0).await;
+    with_timeout(held.lost()).await;
+    wait_until(&cluster, |store| store.lease_count() == 0).await;
 }
 
 #[tokio::test]
@@ -571,10 +581,13 @@ async fn a_waiting_client_notices_at_once_that_its_key_was_deleted() {
     let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(3600 * SECOND).acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
-    let key = cluster.store(|store| queued(store, "l")[1].key.clone());
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
+    let key = cluster.store(|store| queue_keys(store, "l")[1].key.clone());
     client.delete(KeyRange::Key(key)).await.unwrap();
-    assert!(matches!(soon(waits).await.unwrap(), Err(LockError::Lost)));
+    assert!(matches!(
+        with_timeout(waits).await.unwrap(),
+        Err(LockError::Lost)
+    ));
     assert!(!held.is_lost());
 }
 
@@ -608,10 +621,10 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
     // The holder loses the lock, although others wait for it.
     let held = client.lock("l").await.unwrap();
     let waits = tokio::spawn(client.lock("l").acquire());
-    until(&cluster, |store| queued(store, "l").len() == 2).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
     let key = held.key();
     client.put(key.clone(), "mine now").await.unwrap();
-    let error = soon(waits).await.unwrap().unwrap_err();
+    let error = with_timeout(waits).await.unwrap().unwrap_err();
     assert_eq!(error, LockError::Blocked { key });
 }
 
@@ -627,7 +640,7 @@ async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
     // No lease is renewed in this time.
     let acquire = || client.lock("l").ttl(24 * 3600 * SECOND).acquire();
     let first = acquire().await.unwrap();
-    let mut arrivals = client.watch(queue::keys(b"l")).await.unwrap();
+    let mut arrivals = client.watch(queue::queue_range(b"l")).await.unwrap();
     let (send, mut acquired) = tokio::sync::mpsc::unbounded_channel();
     let before = cluster.requests(1);
     let mut contenders = Vec::new();
@@ -638,17 +651,17 @@ async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
             let lock = acquire.await.unwrap();
             send.send((number, lock)).unwrap();
         }));
-        soon(arrivals.next()).await.unwrap();
+        with_timeout(arrivals.next()).await.unwrap();
     }
     drop(arrivals);
     for given_up in contenders.iter().step_by(4) {
         given_up.abort();
     }
     let left = CONTENDERS - CONTENDERS / 4;
-    until(&cluster, |store| queued(store, "l").len() == left + 1).await;
+    wait_until(&cluster, |store| queue_keys(store, "l").len() == left + 1).await;
     first.release().await.unwrap();
     for number in (0..CONTENDERS).filter(|number| number % 4 > 0) {
-        let (who, lock) = soon(acquired.recv()).await.unwrap();
+        let (who, lock) = with_timeout(acquired.recv()).await.unwrap();
         assert_eq!(who, number);
         assert!(acquired.try_recv().is_err(), "two hold it");
         assert!(lock.release().await.unwrap());

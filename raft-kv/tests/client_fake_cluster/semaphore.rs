@@ -6,11 +6,11 @@ use raft_kv::client::raw::lock_queue as queue;
 use raft_kv::client::{Lock, LockError};
 use tokio::task::JoinHandle;
 
-use super::coordination::{contenders, queued, until};
+use super::coordination::{contender_count, queue_keys, wait_until};
 use super::*;
 
 /// A time to live that needs no renewal during a test.
-const LONG: Duration = Duration::from_secs(3600);
+const LONG_TTL: Duration = Duration::from_secs(3600);
 
 /// Lets one more client join the queue of the semaphore `s`.
 async fn queue_up(
@@ -18,9 +18,9 @@ async fn queue_up(
     client: &Client,
     limit: usize,
 ) -> JoinHandle<Result<Lock, LockError>> {
-    let before = contenders(cluster, "s");
-    let waiter = tokio::spawn(client.lock("s").limit(limit).ttl(LONG).acquire());
-    until(cluster, |store| queued(store, "s").len() > before).await;
+    let before = contender_count(cluster, "s");
+    let waiter = tokio::spawn(client.lock("s").limit(limit).ttl(LONG_TTL).acquire());
+    wait_until(cluster, |store| queue_keys(store, "s").len() > before).await;
     waiter
 }
 
@@ -36,7 +36,7 @@ async fn slots_pass_on_in_order_whichever_holder_leaves() {
         }
         let mut holders = Vec::new();
         for holder in waiters.drain(..limit) {
-            holders.push(soon(holder).await.unwrap().unwrap());
+            holders.push(with_timeout(holder).await.unwrap().unwrap());
         }
 
         // The oldest holder stays, so a client that watched only that key would never wake.
@@ -44,33 +44,42 @@ async fn slots_pass_on_in_order_whichever_holder_leaves() {
             assert!(!next.is_finished() && !waiters.iter().any(JoinHandle::is_finished));
             let leaving = 1 + waiters.len() % (limit - 1);
             assert!(holders.remove(leaving).release().await.unwrap());
-            holders.push(soon(next).await.unwrap().unwrap());
+            holders.push(with_timeout(next).await.unwrap().unwrap());
         }
         assert!(!holders.iter().any(Lock::is_lost));
     }
 }
 
 #[tokio::test]
-async fn a_handoff_needs_no_read_beside_64_waiters() {
+async fn a_semaphore_handoff_needs_no_read_with_64_waiters() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let mut clients = VecDeque::new();
     for _ in 0..2 + 64 {
         clients.push_back(queue_up(&cluster, &client, 2).await);
     }
-    let _first = soon(clients.pop_front().unwrap()).await.unwrap().unwrap();
-    let second = soon(clients.pop_front().unwrap()).await.unwrap().unwrap();
+    let _first = with_timeout(clients.pop_front().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
+    let second = with_timeout(clients.pop_front().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
 
-    cluster.refuse_queries();
+    cluster.reject_queries();
     second.release().await.unwrap();
-    let _ = soon(clients.pop_front().unwrap()).await.unwrap().unwrap();
+    let _ = with_timeout(clients.pop_front().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 #[tokio::test]
 async fn a_client_with_another_limit_gets_an_error_and_no_key() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
-    let lease = client.grant(LONG).await.unwrap();
+    let lease = client.grant(LONG_TTL).await.unwrap();
 
     for (limit, other) in [(2, 1), (1, 2), (2, 3), (3, 2), (2, 20)] {
         let holder = client.lock("s").limit(limit).await.unwrap();
@@ -84,17 +93,17 @@ async fn a_client_with_another_limit_gets_an_error_and_no_key() {
             acquire().detached_id(lease.id()).await.unwrap_err(),
             expected
         );
-        assert_eq!(contenders(&cluster, "s"), 1);
+        assert_eq!(contender_count(&cluster, "s"), 1);
         holder.release().await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn nobody_overtakes_a_waiting_client_of_etcd() {
+async fn a_semaphore_client_does_not_overtake_a_waiting_etcd_lock_client() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let _holder = client.lock("s").limit(3).await.unwrap();
-    let lease = client.grant(LONG).await.unwrap();
+    let lease = client.grant(LONG_TTL).await.unwrap();
     let unmarked = queue::key(b"s", 1, lease.id());
     client.put(unmarked, "").lease(&lease).await.unwrap();
 
@@ -103,10 +112,10 @@ async fn nobody_overtakes_a_waiting_client_of_etcd() {
 }
 
 #[tokio::test]
-async fn a_try_takes_a_free_slot_or_leaves_no_key() {
+async fn try_once_takes_a_free_slot_or_leaves_no_key() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
-    let lease = client.grant(LONG).await.unwrap();
+    let lease = client.grant(LONG_TTL).await.unwrap();
     let attempt = || client.lock("s").limit(2).try_once();
     let first = attempt().await.unwrap();
     let _second = attempt().lease(&lease).await.unwrap();
@@ -114,25 +123,25 @@ async fn a_try_takes_a_free_slot_or_leaves_no_key() {
     for tried in [attempt().await, attempt().lease(&lease).await] {
         assert!(matches!(tried, Err(LockError::Taken { holder }) if holder.key == first.key()));
     }
-    assert_eq!(contenders(&cluster, "s"), 2);
+    assert_eq!(contender_count(&cluster, "s"), 2);
 }
 
 #[tokio::test]
 async fn a_holder_notices_only_the_loss_of_its_own_slot() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
-    let first = client.lock("s").limit(2).ttl(LONG).await.unwrap();
-    let second = client.lock("s").limit(2).ttl(LONG).await.unwrap();
+    let first = client.lock("s").limit(2).ttl(LONG_TTL).await.unwrap();
+    let second = client.lock("s").limit(2).ttl(LONG_TTL).await.unwrap();
 
     client.delete(second.key()).await.unwrap();
-    soon(second.lost()).await;
+    with_timeout(second.lost()).await;
     assert!(client.put("a", "1").if_lock(&second).await.is_err());
     client.put("a", "1").if_lock(&first).await.unwrap();
     assert!(!first.is_lost());
 }
 
 #[tokio::test]
-async fn the_limit_is_from_1_to_the_maximum() {
+async fn a_limit_of_zero_or_above_the_maximum_is_rejected() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     for limit in [0, queue::LIMIT_MAX + 1] {

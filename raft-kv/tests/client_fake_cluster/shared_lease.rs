@@ -4,7 +4,7 @@ use raft_kv::client::raw::lock_queue as queue;
 use raft_kv::client::{Lease, Lock, LockError};
 use tokio::task::JoinHandle;
 
-use super::coordination::{contenders, queued, until};
+use super::coordination::{contender_count, queue_keys, wait_until};
 use super::*;
 
 /// A cluster, a client, and a lease that needs no renewal during a test.
@@ -21,9 +21,9 @@ async fn queue_up(
     client: &Client,
     lease: &Lease,
 ) -> JoinHandle<Result<Lock, LockError>> {
-    let before = contenders(cluster, "l");
+    let before = contender_count(cluster, "l");
     let waiter = tokio::spawn(client.lock("l").lease(lease).acquire());
-    until(cluster, |store| queued(store, "l").len() > before).await;
+    wait_until(cluster, |store| queue_keys(store, "l").len() > before).await;
     waiter
 }
 
@@ -43,7 +43,7 @@ async fn acquisitions_with_one_lease_exclude_each_other_in_their_order() {
         assert!(!waiter.is_finished());
         let token = holder.token();
         assert!(holder.release().await.unwrap());
-        holder = soon(waiter).await.unwrap().unwrap();
+        holder = with_timeout(waiter).await.unwrap().unwrap();
         assert!(holder.token() > token);
     }
     assert!(!lease.is_lost());
@@ -56,33 +56,33 @@ async fn closing_a_client_waits_for_the_releases_of_dropped_locks() {
     let name = String::from("l");
 
     drop(client.lock(&name).await.unwrap());
-    soon(client.close()).await;
-    assert_eq!(contenders(&cluster, &name), 0);
+    with_timeout(client.close()).await;
+    assert_eq!(contender_count(&cluster, &name), 0);
 
     drop(client.lock(&name).lease(&lease).await.unwrap());
-    soon(client.timeout(Duration::MAX).close()).await;
-    assert_eq!(contenders(&cluster, &name), 0);
+    with_timeout(client.timeout(Duration::MAX).close()).await;
+    assert_eq!(contender_count(&cluster, &name), 0);
 }
 
 #[tokio::test]
-async fn closing_a_client_ends_although_a_release_cannot() {
+async fn closing_a_client_returns_even_if_a_release_cannot_complete() {
     let (cluster, client, lease) = start().await;
     let lock = client.lock("l").lease(&lease).await.unwrap();
 
     drop(cluster);
     drop(lock);
-    soon(client.timeout(HASTY).close()).await;
+    with_timeout(client.timeout(BRIEF_TIMEOUT).close()).await;
 }
 
 #[tokio::test]
-async fn a_handoff_needs_no_read() {
+async fn a_lock_handoff_needs_no_read() {
     let (cluster, client, lease) = start().await;
-    cluster.refuse_queries();
+    cluster.reject_queries();
     let holder = client.lock("l").lease(&lease).await.unwrap();
     let waiter = queue_up(&cluster, &client, &lease).await;
 
     drop(holder);
-    let _ = soon(waiter).await.unwrap().unwrap();
+    let _ = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -92,37 +92,45 @@ async fn a_waiter_that_is_deleted_with_the_holder_does_not_acquire() {
     let other = client.lock("other").lease(&lease).await.unwrap();
     let waiter = queue_up(&cluster, &client, &lease).await;
 
-    client.delete(queue::keys(b"l")).await.unwrap();
-    assert_eq!(soon(waiter).await.unwrap().unwrap_err(), LockError::Lost);
-    soon(holder.lost()).await;
+    client.delete(queue::queue_range(b"l")).await.unwrap();
+    assert_eq!(
+        with_timeout(waiter).await.unwrap().unwrap_err(),
+        LockError::Lost
+    );
+    with_timeout(holder.lost()).await;
     assert!(holder.is_lost() && !other.is_lost() && !lease.is_lost());
 }
 
 #[tokio::test]
-async fn a_release_checks_its_token() {
+async fn a_release_does_not_delete_a_recreated_key() {
     let (cluster, client, lease) = start().await;
     let holder = client.lock("l").lease(&lease).await.unwrap();
     client.delete(KeyRange::Key(holder.key())).await.unwrap();
     client.put(holder.key(), "").lease(&lease).await.unwrap();
 
     assert!(!holder.release().await.unwrap());
-    assert_eq!(contenders(&cluster, "l"), 1);
+    assert_eq!(contender_count(&cluster, "l"), 1);
 }
 
 #[tokio::test]
-async fn a_release_outlasts_an_outage() {
+async fn a_release_is_retried_after_an_outage() {
     let (cluster, client, lease) = start().await;
-    let mut hasty = options();
-    hasty.timeout = HASTY;
-    let hasty = Client::connect(cluster.endpoints(), hasty).unwrap();
+    let mut with_short_timeout = options();
+    with_short_timeout.timeout = BRIEF_TIMEOUT;
+    let with_short_timeout = Client::connect(cluster.endpoints(), with_short_timeout).unwrap();
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let holder = hasty.until(deadline).lock("l").lease(&lease).await.unwrap();
+    let holder = with_short_timeout
+        .until(deadline)
+        .lock("l")
+        .lease(&lease)
+        .await
+        .unwrap();
     let waiter = queue_up(&cluster, &client, &lease).await;
 
-    cluster.lead(None);
+    cluster.set_leader(None);
     assert!(holder.release().await.unwrap_err().maybe_applied());
-    cluster.lead(Some(1));
-    let _ = soon(waiter).await.unwrap().unwrap();
+    cluster.set_leader(Some(1));
+    let _ = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -131,9 +139,9 @@ async fn a_release_that_has_failed_is_repeated() {
     let holder = client.lock("l").lease(&lease).await.unwrap();
     let waiter = queue_up(&cluster, &client, &lease).await;
 
-    cluster.fault([Fault::LostAndUnknown, Fault::EndSession]);
+    cluster.inject_faults([Fault::LostAndUnknown, Fault::EndSession]);
     assert!(holder.release().await.unwrap_err().maybe_applied());
-    let _ = soon(waiter).await.unwrap().unwrap();
+    let _ = with_timeout(waiter).await.unwrap().unwrap();
 }
 
 /// The shared lease stays alive, so a key that is never deleted would block the lock.
@@ -142,13 +150,13 @@ async fn a_key_that_arrives_after_its_caller_has_gone_is_deleted() {
     let (cluster, client, lease) = start().await;
     let revision = cluster.store(|store| store.revision());
 
-    cluster.lead(None);
-    let acquired = client.timeout(HASTY).lock("l").lease(&lease).await;
+    cluster.set_leader(None);
+    let acquired = client.timeout(BRIEF_TIMEOUT).lock("l").lease(&lease).await;
     assert!(matches!(acquired, Err(LockError::Unavailable(_))));
-    cluster.lead(Some(1));
+    cluster.set_leader(Some(1));
 
-    until(&cluster, |store| store.revision() == revision + 2).await;
-    assert_eq!(contenders(&cluster, "l"), 0);
+    wait_until(&cluster, |store| store.revision() == revision + 2).await;
+    assert_eq!(contender_count(&cluster, "l"), 0);
 }
 
 #[tokio::test]
@@ -158,8 +166,8 @@ async fn a_lost_lock_is_released_even_if_its_lease_is_renewed_by_hand() {
     let holder = client.lock("l").lease(&lease).await.unwrap();
     let id = lease.into_id();
 
-    soon(async {
-        while contenders(&cluster, "l") > 0 {
+    with_timeout(async {
+        while contender_count(&cluster, "l") > 0 {
             // On a very slow machine, the lease may expire.
             let _ = client.keep_alive(id).await;
             sleep(Duration::from_millis(50)).await;
@@ -176,9 +184,12 @@ async fn all_locks_are_lost_before_their_lease_is_revoked() {
     let waiter = queue_up(&cluster, &client, &lease).await;
 
     // The revocation cannot be applied.
-    cluster.lead(None);
+    cluster.set_leader(None);
     drop(lease);
-    soon(holder.lost()).await;
-    assert_eq!(soon(waiter).await.unwrap().unwrap_err(), LockError::Lost);
-    assert_eq!(contenders(&cluster, "l"), 2);
+    with_timeout(holder.lost()).await;
+    assert_eq!(
+        with_timeout(waiter).await.unwrap().unwrap_err(),
+        LockError::Lost
+    );
+    assert_eq!(contender_count(&cluster, "l"), 2);
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use xtask_process::hermetic_command;
 
-use super::client::b64;
+use super::json_client::b64;
 use crate::tls::Nodes;
 
 /// Sends a request with curl, which speaks HTTP/2 if it can.
@@ -31,7 +31,7 @@ async fn requests_over_tls_need_a_certificate() {
     let certificates = nodes.ca.user("web");
     nodes
         .client(Some(certificates.clone()))
-        .confirm()
+        .confirm_quorum()
         .await
         .unwrap();
     let (_, port) = nodes.cluster[&1].rsplit_once(':').unwrap();
@@ -42,8 +42,8 @@ async fn requests_over_tls_need_a_certificate() {
         let put = format!("{url}/kv/put");
         let list = format!("{url}/cluster/member/list");
         let body = json!({ "key": b64("a") });
-        let refused = post(&put, &[&ca], &body);
-        assert_eq!(refused["code"], 3, "{refused}");
+        let rejected = post(&put, &[&ca], &body);
+        assert_eq!(rejected["code"], 3, "{rejected}");
         let written = post(&put, &[&ca, &cert, &key], &body);
         assert_eq!(written["header"]["revision"], "2", "{written}");
         // Clients switch to the listed addresses, so these must use HTTPS.

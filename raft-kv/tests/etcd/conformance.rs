@@ -20,14 +20,14 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use super::client::{Etcd, Stream, b64, number};
-use crate::nodes::{Nodes, WAIT_TIMEOUT};
+use super::json_client::{Etcd, Stream, b64, number};
+use crate::node_harness::{Nodes, WAIT_TIMEOUT};
 
 const CASES: &str = include_str!("conformance.txt");
 /// The result of `next` for a stream without a message.
-const NOTHING: &str = "\"nothing\"";
+const NO_MESSAGE: &str = "\"nothing\"";
 /// Fields with a revision. The last ones are in requests only.
-const REVISIONS: [&str; 10] = [
+const REVISION_FIELDS: [&str; 10] = [
     "revision",
     "create_revision",
     "mod_revision",
@@ -39,15 +39,15 @@ const REVISIONS: [&str; 10] = [
     "min_create_revision",
     "max_create_revision",
 ];
-const BYTES: [&str; 5] = ["key", "keys", "value", "range_end", "name"];
-const LEASES: [&str; 2] = ["ID", "lease"];
+const BYTE_FIELDS: [&str; 5] = ["key", "keys", "value", "range_end", "name"];
+const LEASE_FIELDS: [&str; 2] = ["ID", "lease"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn answers_are_those_of_etcd() {
+async fn responses_match_those_recorded_from_etcd() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
-    client.confirm().await.unwrap();
+    client.confirm_quorum().await.unwrap();
     let address = client.endpoints()[0].clone();
     let failed = spawn_blocking(move || run(&Etcd { address }))
         .await
@@ -104,12 +104,12 @@ impl<'a> Case<'a> {
 
     /// Deletes the leases and keys that the case has left.
     fn end(&self) {
-        let leases = self.etcd.ok("lease/leases", json!({}));
+        let leases = self.etcd.post_ok("lease/leases", json!({}));
         for lease in leases["leases"].as_array().unwrap_or(&Vec::new()) {
-            self.etcd.ok("lease/revoke", lease.clone());
+            self.etcd.post_ok("lease/revoke", lease.clone());
         }
         let all = json!({ "key": b64("conformance/"), "range_end": b64("conformance0") });
-        self.etcd.ok("kv/deleterange", all);
+        self.etcd.post_ok("kv/deleterange", all);
     }
 
     /// Sends a request, and returns the short form of the response.
@@ -121,7 +121,7 @@ impl<'a> Case<'a> {
                 let messages: Vec<Value> = serde_json::from_str(messages).unwrap();
                 let messages: Vec<_> = messages
                     .iter()
-                    .map(|message| self.long("", message))
+                    .map(|message| self.expand("", message))
                     .collect();
                 let mut stream = self.etcd.stream(path, &messages);
                 stream.end_request();
@@ -130,55 +130,55 @@ impl<'a> Case<'a> {
             }
             "next" => {
                 let stream = &mut self.streams[body.parse::<usize>().unwrap()];
-                let message = stream.within(match expected {
-                    Some(NOTHING) => std::time::Duration::from_secs(1),
+                let message = stream.next_within(match expected {
+                    Some(NO_MESSAGE) => std::time::Duration::from_secs(1),
                     _ => WAIT_TIMEOUT,
                 });
-                message.map_or(NOTHING.into(), |message| {
-                    self.short(None, &message).to_string()
+                message.map_or(NO_MESSAGE.into(), |message| {
+                    self.abbreviate(None, &message).to_string()
                 })
             }
             "events" => {
                 let (stream, count) = body.split_once(' ').unwrap();
                 let stream = &mut self.streams[stream.parse::<usize>().unwrap()];
                 let events = stream.events(count.parse().unwrap());
-                self.short(None, &json!(events)).to_string()
+                self.abbreviate(None, &json!(events)).to_string()
             }
             _ => {
-                let (status, answer) = self.etcd.post(path, &self.long_text(body));
+                let (status, response) = self.etcd.post(path, &self.expand_body(body));
                 match status {
-                    200 => self.short(None, &answer).to_string(),
-                    _ => self.error(status, &answer),
+                    200 => self.abbreviate(None, &response).to_string(),
+                    _ => self.error(status, &response),
                 }
             }
         }
     }
 
-    fn error(&self, status: u16, answer: &Value) -> String {
-        assert_eq!(answer["error"], answer["message"]);
-        let text = answer["error"].as_str().unwrap();
+    fn error(&self, status: u16, response: &Value) -> String {
+        assert_eq!(response["error"], response["message"]);
+        let text = response["error"].as_str().unwrap();
         let is_etcds = text.starts_with("etcdserver: ") || text.starts_with("election: ");
         let text = if is_etcds { text } else { "*" };
-        format!("{status} {} {text}", answer["code"])
+        format!("{status} {} {text}", response["code"])
     }
 
     /// Expands the short form of a request. A body that is not a JSON object is sent unchanged.
-    fn long_text(&self, body: &str) -> String {
+    fn expand_body(&self, body: &str) -> String {
         match serde_json::from_str(body) {
-            Ok(body @ Value::Object(_)) => self.long("", &body).to_string(),
+            Ok(body @ Value::Object(_)) => self.expand("", &body).to_string(),
             _ => body.to_owned(),
         }
     }
 
-    fn long(&self, field: &str, value: &Value) -> Value {
+    fn expand(&self, field: &str, value: &Value) -> Value {
         match value {
             Value::Object(fields) => fields
                 .iter()
-                .map(|(name, value)| (name.clone(), self.long(name, value)))
+                .map(|(name, value)| (name.clone(), self.expand(name, value)))
                 .collect::<Map<_, _>>()
                 .into(),
-            Value::Array(all) => all.iter().map(|value| self.long(field, value)).collect(),
-            Value::String(text) if BYTES.contains(&field) => match text.split_once('*') {
+            Value::Array(all) => all.iter().map(|value| self.expand(field, value)).collect(),
+            Value::String(text) if BYTE_FIELDS.contains(&field) => match text.split_once('*') {
                 Some((repeated, count))
                     if !repeated.is_empty() && count.parse::<usize>().is_ok() =>
                 {
@@ -207,19 +207,19 @@ impl<'a> Case<'a> {
         }
     }
 
-    fn short(&mut self, field: Option<&str>, value: &Value) -> Value {
+    fn abbreviate(&mut self, field: Option<&str>, value: &Value) -> Value {
         let field = field.unwrap_or_default();
         match value {
-            Value::Object(fields) => self.short_object(field, fields),
+            Value::Object(fields) => self.abbreviate_object(field, fields),
             Value::Array(all) => all
                 .iter()
-                .map(|value| self.short(Some(field), value))
+                .map(|value| self.abbreviate(Some(field), value))
                 .collect(),
-            Value::String(_) if REVISIONS.contains(&field) => match number(value) {
+            Value::String(_) if REVISION_FIELDS.contains(&field) => match number(value) {
                 0 => "0".into(),
                 revision => format!("+{}", revision.cast_signed() - self.base.cast_signed()).into(),
             },
-            Value::String(lease) if LEASES.contains(&field) => {
+            Value::String(lease) if LEASE_FIELDS.contains(&field) => {
                 let position = self.leases.iter().position(|known| known == lease);
                 let nth = position.unwrap_or_else(|| {
                     self.leases.push(lease.clone());
@@ -227,23 +227,25 @@ impl<'a> Case<'a> {
                 });
                 format!("#{}", nth + 1).into()
             }
-            Value::String(text) if BYTES.contains(&field) => self.short_text(text).into(),
+            Value::String(text) if BYTE_FIELDS.contains(&field) => {
+                self.abbreviate_text(text).into()
+            }
             other => other.clone(),
         }
     }
 
-    fn short_object(&mut self, field: &str, fields: &Map<String, Value>) -> Value {
+    fn abbreviate_object(&mut self, field: &str, fields: &Map<String, Value>) -> Value {
         if field == "header" {
             let revision = fields
                 .get("revision")
-                .map(|value| self.short(Some("revision"), value));
+                .map(|value| self.abbreviate(Some("revision"), value));
             return revision.unwrap_or_else(|| "".into());
         }
         let mut short = Map::new();
         for (name, value) in fields {
             // Omit the remaining time of a lease, because it changes.
             if name != "TTL" || !fields.contains_key("grantedTTL") {
-                short.insert(name.clone(), self.short(Some(name), value));
+                short.insert(name.clone(), self.abbreviate(Some(name), value));
             }
         }
         if !short.contains_key("mod_revision") {
@@ -267,7 +269,7 @@ impl<'a> Case<'a> {
         parts.join(" ").into()
     }
 
-    fn short_text(&self, base64: &str) -> String {
+    fn abbreviate_text(&self, base64: &str) -> String {
         let bytes = BASE64_STANDARD.decode(base64).expect("standard base64");
         let text: String = match String::from_utf8(bytes) {
             Ok(text) => text.replace(&self.prefix, "~"),

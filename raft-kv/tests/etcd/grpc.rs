@@ -18,7 +18,8 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
-use super::client::b64;
+use super::compatibility_edge_cases::single_node;
+use super::json_client::b64;
 use super::proto::etcdserverpb::range_request::SortTarget;
 use super::proto::etcdserverpb::watch_request::RequestUnion;
 use super::proto::etcdserverpb::{
@@ -26,8 +27,7 @@ use super::proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, StatusRequest,
     StatusResponse, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use super::traps::alone;
-use crate::binary::WAIT_TIMEOUT;
+use crate::binary_harness::WAIT_TIMEOUT;
 
 #[derive(Clone)]
 pub(super) struct Grpc(SendRequest<Channel<Bytes>>);
@@ -36,7 +36,7 @@ pub(super) struct Grpc(SendRequest<Channel<Bytes>>);
 pub(super) struct Call {
     /// None if the client has ended its request.
     pub(super) requests: Option<Sender<Bytes>>,
-    answer: Incoming,
+    response_body: Incoming,
     received: BytesMut,
     /// The headers of the response, and then its trailers.
     pub(super) headers: HeaderMap,
@@ -85,22 +85,22 @@ impl Grpc {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let answer = self
+        let response = self
             .0
             .send_request(request.body(body).unwrap())
             .await
             .unwrap();
-        let headers = answer.headers().clone();
+        let headers = response.headers().clone();
         Call {
             requests,
-            answer: answer.into_body(),
+            response_body: response.into_body(),
             received: BytesMut::new(),
             headers,
         }
     }
 
     /// Sends a request with one message, and waits for the beginning of the response.
-    pub(super) async fn begin(&mut self, method: &str, request: &impl Message) -> Call {
+    pub(super) async fn begin_unary(&mut self, method: &str, request: &impl Message) -> Call {
         let (mut requests, body) = Channel::new(1);
         requests.send_data(frame(request)).await.unwrap();
         drop(requests);
@@ -109,7 +109,7 @@ impl Grpc {
 
     /// Sends a request with one message. Returns the response, or the code and the text of the
     /// error.
-    pub(super) async fn one<A: Message + Default>(
+    pub(super) async fn unary<A: Message + Default>(
         &mut self,
         method: &str,
         headers: &[(&str, &str)],
@@ -119,14 +119,14 @@ impl Grpc {
         requests.send_data(frame(request)).await.unwrap();
         drop(requests);
         let mut call = self.send(method, headers, None, body).await;
-        let answer = call.next().await;
+        let response = call.next().await;
         assert!(call.next::<A>().await.is_none());
         let text = |name| {
             String::from_utf8_lossy(call.headers.get(name).map_or(b"", |v| v.as_bytes()))
                 .into_owned()
         };
         match text("grpc-status").as_str() {
-            "0" => Ok(answer.expect("an answer")),
+            "0" => Ok(response.expect("an answer")),
             code => Err((code.to_owned(), text("grpc-message"))),
         }
     }
@@ -143,7 +143,7 @@ impl Call {
                     return Some(A::decode(self.received.split_to(length)).unwrap());
                 }
             }
-            let frame = timeout(WAIT_TIMEOUT, self.answer.frame())
+            let frame = timeout(WAIT_TIMEOUT, self.response_body.frame())
                 .await
                 .expect("a frame in time");
             match frame?.unwrap().into_data() {
@@ -164,7 +164,7 @@ pub(super) fn frame(message: &impl Message) -> Bytes {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_streams_and_errors_work_over_grpc() {
-    let (_nodes, etcd) = alone().await;
+    let (_nodes, etcd) = single_node().await;
     let mut grpc = Grpc::connect(&etcd.address).await;
     let kv = "etcdserverpb.KV";
     let key = Bytes::from_static(b"a");
@@ -190,37 +190,43 @@ async fn requests_streams_and_errors_work_over_grpc() {
         ..PutRequest::default()
     };
     let leader = [("hasleader", "true"), ("grpc-timeout", "5S")];
-    let written: PutResponse = grpc.one(&format!("{kv}/Put"), &leader, &put).await.unwrap();
+    let written: PutResponse = grpc
+        .unary(&format!("{kv}/Put"), &leader, &put)
+        .await
+        .unwrap();
     assert_eq!(written.header.unwrap().revision, 2);
     let range = RangeRequest {
         key,
         ..RangeRequest::default()
     };
-    let found: RangeResponse = grpc.one(&format!("{kv}/Range"), &[], &range).await.unwrap();
+    let found: RangeResponse = grpc
+        .unary(&format!("{kv}/Range"), &[], &range)
+        .await
+        .unwrap();
     assert_eq!(found.kvs[0].value, put.value);
     // The client can end its requests, and the watch goes on.
     watch.requests = None;
     let changed: WatchResponse = watch.next().await.unwrap();
     assert_eq!(changed.events[0].kv.as_ref().unwrap().value, put.value);
 
-    let mut refused = async |method: &str, headers: &[(&str, &str)]| {
-        let refused = grpc
-            .one::<RangeResponse>(method, headers, &RangeRequest::default())
+    let mut rejected = async |method: &str, headers: &[(&str, &str)]| {
+        let rejected = grpc
+            .unary::<RangeResponse>(method, headers, &RangeRequest::default())
             .await;
-        let (code, text) = refused.unwrap_err();
+        let (code, text) = rejected.unwrap_err();
         format!("{code} {text}")
     };
     assert_eq!(
-        refused("etcdserverpb.KV/Range", &[]).await,
+        rejected("etcdserverpb.KV/Range", &[]).await,
         "3 etcdserver: key is not provided"
     );
     let token = [("token", "x")];
     assert_eq!(
-        refused("etcdserverpb.KV/Range", &token).await,
+        rejected("etcdserverpb.KV/Range", &token).await,
         "16 etcdserver: invalid auth token"
     );
     assert_eq!(
-        refused("no.Such/Method", &[]).await,
+        rejected("no.Such/Method", &[]).await,
         "12 etcdserver: not supported"
     );
 }
@@ -231,7 +237,7 @@ async fn requests_streams_and_errors_work_over_grpc() {
 #[ignore = "slow; use cargo xtask test"]
 async fn lists_of_any_size_show_one_revision() {
     const KEYS: usize = 50;
-    let nodes = crate::nodes::Nodes::start(2).await;
+    let nodes = crate::node_harness::Nodes::start(2).await;
     let client = nodes.client();
     let follower = usize::from(nodes.leader(&client).await == 1);
     // The longest keys, after which a part has to continue.
@@ -247,14 +253,14 @@ async fn lists_of_any_size_show_one_revision() {
         ..RangeRequest::default()
     };
     let mut begin = async |method: &str, request: &RangeRequest| {
-        grpc.begin(&format!("etcdserverpb.KV/{method}"), request)
+        grpc.begin_unary(&format!("etcdserverpb.KV/{method}"), request)
             .await
     };
     let mut stream = begin("RangeStream", &all).await;
     let mut calls = Vec::new();
     for _ in 0..4 {
         let mut grpc = Grpc::connect(&client.endpoints()[follower]).await;
-        calls.push(grpc.begin("etcdserverpb.KV/Range", &all).await);
+        calls.push(grpc.begin_unary("etcdserverpb.KV/Range", &all).await);
     }
     // The responses have begun, and most of their parts are not read yet.
     client.put(key(KEYS - 1), "changed").await.unwrap();
@@ -296,11 +302,11 @@ async fn lists_of_any_size_show_one_revision() {
         "12"
     );
 
-    let etcd = super::client::Etcd {
+    let etcd = super::json_client::Etcd {
         address: client.endpoints()[follower].clone(),
     };
     let page = json!({ "key": b64("k"), "range_end": b64("l"), "limit": 6 });
-    let found = block_in_place(|| etcd.ok("kv/range", page));
+    let found = block_in_place(|| etcd.post_ok("kv/range", page));
     assert_eq!(found["kvs"].as_array().map(Vec::len), Some(6));
     assert_eq!(found["kvs"][5]["key"], BASE64_STANDARD.encode(key(5)));
     assert_eq!(
@@ -311,7 +317,7 @@ async fn lists_of_any_size_show_one_revision() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_range_is_streamed_as_in_etcd() {
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     for number in (10..35).rev() {
         client.put(format!("k{number}"), "").await.unwrap();
@@ -336,7 +342,9 @@ async fn a_small_range_is_streamed_as_in_etcd() {
         (limited, "k10", &[10]),
         (without_order, "k34", &[10, 15]),
     ] {
-        let mut stream = grpc.begin("etcdserverpb.KV/RangeStream", &request).await;
+        let mut stream = grpc
+            .begin_unary("etcdserverpb.KV/RangeStream", &request)
+            .await;
         let mut parts = Vec::new();
         while let Some(RangeStreamResponse { range_response }) = stream.next().await {
             parts.push(range_response.unwrap());
@@ -362,7 +370,7 @@ async fn a_small_range_is_streamed_as_in_etcd() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
     const KEYS: usize = 12;
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     for number in 0..KEYS {
         let put = client.put(format!("k{number}"), vec![0; 3 << 19]);
@@ -399,8 +407,8 @@ async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
 /// Clients ignore a status in the middle of a message, but they retry after HTTP/2's
 /// `REFUSED_STREAM`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_that_a_compaction_interrupts_is_refused() {
-    let (nodes, etcd) = alone().await;
+async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     for number in 0..16 {
         let put = client.put(format!("k{number}"), vec![0; 1 << 20]);
@@ -412,10 +420,10 @@ async fn a_list_that_a_compaction_interrupts_is_refused() {
         ..RangeRequest::default()
     };
     let mut grpc = Grpc::connect(&etcd.address).await;
-    let mut call = grpc.begin("etcdserverpb.KV/Range", &all).await;
+    let mut call = grpc.begin_unary("etcdserverpb.KV/Range", &all).await;
     let revision = client.put("k0", "new").await.unwrap().revision;
     client.compact(revision).await.unwrap();
-    let error = (&mut call.answer).collect().await.unwrap_err();
+    let error = (&mut call.response_body).collect().await.unwrap_err();
     assert!(format!("{error:?}").contains("REFUSED_STREAM"), "{error:?}");
 }
 
@@ -424,7 +432,7 @@ async fn a_list_that_a_compaction_interrupts_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn unread_lists_block_no_write() {
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     for number in 0..6 {
         let put = client.put(format!("k{number}"), vec![0; 3 << 19]);
@@ -440,9 +448,9 @@ async fn unread_lists_block_no_write() {
     for _ in 0..500 {
         let mut reader = reader.clone();
         let all = all.clone();
-        lists.spawn(async move { reader.begin("etcdserverpb.KV/Range", &all).await });
+        lists.spawn(async move { reader.begin_unary("etcdserverpb.KV/Range", &all).await });
     }
-    let unread = crate::nodes::soon(lists.join_all()).await;
+    let unread = crate::node_harness::with_timeout(lists.join_all()).await;
     let has_failed = |list: &Call| list.headers.contains_key("grpc-status");
     assert!(!unread.iter().any(has_failed));
     block_in_place(|| etcd.put("a", "1"));
@@ -451,10 +459,10 @@ async fn unread_lists_block_no_write() {
 /// The messages of many watches share chunks, and their revisions share messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
+async fn identical_watches_share_one_store_watch_and_each_gets_all_events() {
     const WATCHES: usize = 50;
     const PUTS: usize = 40;
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     let mut grpc = Grpc::connect(&etcd.address).await;
 
@@ -492,8 +500,8 @@ async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
 
 /// If the streams of closed watches stayed open, they would take all slots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_without_watches_ends_with_its_requests() {
-    let (_nodes, etcd) = alone().await;
+async fn a_stream_without_watches_ends_when_the_client_half_closes_it() {
+    let (_nodes, etcd) = single_node().await;
     let mut grpc = Grpc::connect(&etcd.address).await;
     let message = |request| WatchRequest {
         request_union: Some(request),
@@ -518,10 +526,10 @@ async fn a_stream_without_watches_ends_with_its_requests() {
 /// share a thread, as in `raft-kv serve`.
 #[tokio::test]
 async fn thousands_of_leases_can_be_renewed_at_once() {
-    let (_nodes, etcd) = alone().await;
+    let (_nodes, etcd) = single_node().await;
     let mut grpc = Grpc::connect(&etcd.address).await;
     let lease = grpc
-        .one::<LeaseGrantResponse>(
+        .unary::<LeaseGrantResponse>(
             "etcdserverpb.Lease/LeaseGrant",
             &[],
             &LeaseGrantRequest { id: 0, ttl: 60 },
@@ -548,10 +556,10 @@ async fn thousands_of_leases_can_be_renewed_at_once() {
 
 /// A stream whose client asks for a leader must not wait for one without a limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_needs_a_leader_ends_without_one() {
-    let mut nodes = crate::nodes::Nodes::start(2).await;
+async fn a_stream_that_requires_a_leader_ends_when_the_leader_is_lost() {
+    let mut nodes = crate::node_harness::Nodes::start(2).await;
     let client = nodes.client();
-    client.confirm().await.unwrap();
+    client.confirm_quorum().await.unwrap();
     let mut grpc = Grpc::connect(&client.endpoints()[0]).await;
     let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest::default()));
     let request = WatchRequest { request_union };
@@ -568,10 +576,10 @@ async fn a_stream_that_needs_a_leader_ends_without_one() {
 
 /// Applications ask a node for its status just when the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
-    let mut nodes = crate::nodes::Nodes::start(2).await;
+async fn writes_waiting_for_a_leader_do_not_block_status_or_serializable_reads() {
+    let mut nodes = crate::node_harness::Nodes::start(2).await;
     let client = nodes.client();
-    client.confirm().await.unwrap();
+    client.confirm_quorum().await.unwrap();
     let mut grpc = Grpc::connect(&client.endpoints()[0]).await;
     nodes.stop(2).await;
     let put = |time: &'static str| {
@@ -582,7 +590,7 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
                 ..PutRequest::default()
             };
             let headers = [("grpc-timeout", time)];
-            let written = grpc.one::<PutResponse>("etcdserverpb.KV/Put", &headers, &put);
+            let written = grpc.unary::<PutResponse>("etcdserverpb.KV/Put", &headers, &put);
             written.await.unwrap_err()
         }
     };
@@ -597,7 +605,7 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     let headers = [("grpc-timeout", "30S")];
     let method = "etcdserverpb.Maintenance/Status";
     let request = StatusRequest::default();
-    let status: StatusResponse = grpc.one(method, &headers, &request).await.unwrap();
+    let status: StatusResponse = grpc.unary(method, &headers, &request).await.unwrap();
     assert!(status.raft_term > 0);
     let range = RangeRequest {
         key: Bytes::from_static(b"a"),
@@ -605,14 +613,14 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
         ..RangeRequest::default()
     };
     let method = "etcdserverpb.KV/Range";
-    let found: RangeResponse = grpc.one(method, &headers, &range).await.unwrap();
+    let found: RangeResponse = grpc.unary(method, &headers, &range).await.unwrap();
     assert_eq!(found.count, 0);
 }
 
 /// Without events, only the connection tells a node that its client has gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_ends_with_its_connection() {
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     let open = async |count: u64| {
         let reached = async {

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 use xtask_cluster::local::Forwarder;
 
-use super::client::{Etcd, b64};
-use crate::nodes::{Nodes, soon, steady, until};
+use super::json_client::{Etcd, b64};
+use crate::node_harness::{Nodes, wait_until, with_stable_leader, with_timeout};
 
 const LOCK: &str = "lock/lock";
 const CAMPAIGN: &str = "election/campaign";
@@ -34,16 +34,16 @@ impl Cluster {
         let network = Forwarder::new();
         let mut nodes = Nodes::new(count);
         for id in 1..=count {
-            let mut config = steady(nodes.config(id));
+            let mut config = with_stable_leader(nodes.config(id));
             for (&to, address) in nodes.cluster.iter().filter(|(to, _)| **to != id) {
                 let link = network.open(id as u8, to as u8, address.parse().unwrap());
                 let route = link.unwrap().to_string();
                 config.node.dial_override.insert(to, route);
             }
-            nodes.run(config).await;
+            nodes.start_node_with(config).await;
         }
         for node in nodes.running.values() {
-            soon(node.ready()).await.unwrap();
+            with_timeout(node.ready()).await.unwrap();
         }
 
         let client = nodes.client();
@@ -91,7 +91,7 @@ impl Cluster {
     async fn enqueue(&self, node: u64, path: &str) -> OpenCall {
         let before = self.key().await;
         let call = self.call(node, path).await;
-        until(async || self.key().await != before).await;
+        wait_until(async || self.key().await != before).await;
         self.flush(node);
         call
     }
@@ -124,7 +124,9 @@ struct OpenCall(TcpStream);
 impl OpenCall {
     async fn response(mut self) -> String {
         let mut response = String::new();
-        soon(self.0.read_to_string(&mut response)).await.unwrap();
+        with_timeout(self.0.read_to_string(&mut response))
+            .await
+            .unwrap();
         response
     }
 
@@ -232,7 +234,7 @@ async fn abandoned_campaigns_spare_the_key_and_the_value_of_a_leader() {
     let won = retry.assert_acquires().await;
     let proclamation = json!({ "leader": won["leader"], "value": b64("new") });
     let etcd = cluster.etcd(cluster.leader);
-    block_in_place(|| etcd.ok("election/proclaim", proclamation));
+    block_in_place(|| etcd.post_ok("election/proclaim", proclamation));
 
     delayed.abandon().await;
     cluster.deliver_delayed_writes();
@@ -240,7 +242,7 @@ async fn abandoned_campaigns_spare_the_key_and_the_value_of_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_keeps_its_position_and_acquires_without_another_write() {
+async fn a_retry_keeps_its_queue_position_and_acquires_without_another_write() {
     let cluster = Cluster::start(1).await;
     let holder = cluster.other_holder().await;
     let older = cluster.enqueue(1, LOCK).await;
@@ -272,7 +274,7 @@ async fn a_graceful_stop_removes_the_keys_of_waiters() {
         let _holder = cluster.other_holder().await;
         let waiter = cluster.enqueue(1, path).await;
 
-        cluster.nodes.again(1).await;
+        cluster.nodes.start_node(1).await;
         waiter.assert_fails("server stopped").await;
         assert_eq!(cluster.key().await, None, "{path}");
     }
@@ -285,6 +287,6 @@ async fn a_graceful_stop_ends_although_cleanup_is_impossible() {
     let waiter = cluster.enqueue(cluster.follower(), LOCK).await;
 
     cluster.isolate_follower();
-    soon(cluster.nodes.stop(cluster.follower())).await;
+    with_timeout(cluster.nodes.stop(cluster.follower())).await;
     waiter.assert_fails("server stopped").await;
 }

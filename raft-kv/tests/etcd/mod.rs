@@ -1,28 +1,28 @@
 //! The etcd API of real nodes.
 
+mod administration;
+#[cfg(feature = "tls")]
+mod authentication;
 #[cfg(feature = "tls")]
 mod certificates;
-pub(crate) mod client;
+mod compatibility_edge_cases;
 mod conformance;
-mod crowds;
-mod document;
+mod documented_commands;
 mod follower_reads;
 mod grpc;
+pub(crate) mod json_client;
 mod limits;
 mod lock_cleanup;
-#[cfg(feature = "tls")]
-mod login;
-mod operators;
+mod many_clients;
 mod read_transactions;
-mod readability;
-mod traps;
+mod reads_after_restart_or_removal;
 mod watches;
 
 use raft_kv_etcd::proto;
 
 /// The front end translates requests for the client library, and does not reach into the node.
 #[test]
-fn the_front_end_uses_only_the_client_library() {
+fn the_etcd_crate_does_not_depend_on_node_internals() {
     let allowed = [
         "raft-kv-api",
         "raft-kv-client",

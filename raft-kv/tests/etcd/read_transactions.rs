@@ -4,9 +4,9 @@ use raft_kv::api::StepReply;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
-use super::client::{Etcd, b64};
-use super::traps::alone;
-use crate::nodes::Nodes;
+use super::compatibility_edge_cases::single_node;
+use super::json_client::{Etcd, b64};
+use crate::node_harness::Nodes;
 
 fn get(key: &str, revision: u64, serializable: bool) -> Value {
     let read = json!({ "key": b64(key), "revision": revision, "serializable": serializable });
@@ -20,7 +20,7 @@ fn value(response: &Value) -> &Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_that_only_reads_writes_no_entry() {
-    let (nodes, etcd) = alone().await;
+    let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     nodes.wait_for_versions(&client).await;
     client.put("a", "old").await.unwrap();
@@ -36,26 +36,26 @@ async fn a_transaction_that_only_reads_writes_no_entry() {
         let is_old = json!({ "key": b64("a"), "target": "VALUE", "value": b64("old") });
         for serializable in [false, true] {
             let nested = json!({ "request_txn": { "success": [get("a", 0, serializable)] } });
-            let answer = etcd.ok(
+            let response = etcd.post_ok(
                 "kv/txn",
                 json!({ "compare": [is_old], "failure": [nested] }),
             );
-            assert_eq!(answer.get("succeeded"), None);
-            assert_eq!(answer["header"]["revision"], "5");
-            let nested = &answer["responses"][0]["response_txn"];
+            assert_eq!(response.get("succeeded"), None);
+            assert_eq!(response["header"]["revision"], "5");
+            let nested = &response["responses"][0]["response_txn"];
             assert_eq!(value(&nested["responses"][0]), &b64("new"));
 
             let reads = [get("a", 2, serializable), get("a", 0, serializable)];
-            let answer = etcd.ok("kv/txn", json!({ "success": reads }));
-            assert_eq!(value(&answer["responses"][0]), &b64("old"));
-            assert_eq!(value(&answer["responses"][1]), &b64("new"));
+            let response = etcd.post_ok("kv/txn", json!({ "success": reads }));
+            assert_eq!(value(&response["responses"][0]), &b64("old"));
+            assert_eq!(value(&response["responses"][1]), &b64("new"));
 
             let reads = ["large1", "large2"].map(|key| get(key, 0, serializable));
-            let answer = etcd.ok("kv/txn", json!({ "success": reads }));
-            let length = value(&answer["responses"][1]).as_str().map(str::len);
+            let response = etcd.post_ok("kv/txn", json!({ "success": reads }));
+            let length = value(&response["responses"][1]).as_str().map(str::len);
             assert_eq!(length, Some(800_000));
         }
-        etcd.ok("kv/txn", json!({ "compare": [is_old] }));
+        etcd.post_ok("kv/txn", json!({ "compare": [is_old] }));
     });
 
     let own = client
@@ -72,7 +72,7 @@ async fn a_transaction_that_only_reads_writes_no_entry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_serializable_transaction_works_without_a_majority() {
-    let (mut nodes, client) = Nodes::working(2).await;
+    let (mut nodes, client) = Nodes::start_with_key(2).await;
     let leader = nodes.leader(&client).await;
     let address = nodes.cluster[&leader].clone();
     nodes.stop(3 - leader).await;
@@ -80,15 +80,17 @@ async fn only_a_serializable_transaction_works_without_a_majority() {
     block_in_place(|| {
         let etcd = Etcd { address };
         for revision in [0, 2] {
-            let answer = etcd.ok("kv/txn", json!({ "success": [get("k", revision, true)] }));
+            let answer = etcd.post_ok("kv/txn", json!({ "success": [get("k", revision, true)] }));
             assert_eq!(value(&answer["responses"][0]), &b64("v"));
         }
 
         let mixed = json!({ "success": [get("k", 0, true)], "failure": [get("k", 0, false)] });
         let only_compares = json!({ "compare": [{ "key": b64("k") }] });
         for linearizable in [mixed, only_compares] {
-            let hasty = etcd.http().with_header("Grpc-Timeout", "200m");
-            let response = hasty.post("/v3/kv/txn", &linearizable.to_string()).unwrap();
+            let with_short_timeout = etcd.http().with_header("Grpc-Timeout", "200m");
+            let response = with_short_timeout
+                .post("/v3/kv/txn", &linearizable.to_string())
+                .unwrap();
             assert_eq!(response.status, 503, "{}", response.text());
         }
     });

@@ -10,25 +10,25 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-use super::client::{Etcd, Stream, b64, number};
-use crate::nodes::{Nodes, soon};
+use super::json_client::{Etcd, Stream, b64, number};
+use crate::node_harness::{Nodes, with_timeout};
 
 /// A cluster of one node, which reports progress often.
-async fn reporting() -> (Nodes, Etcd) {
+async fn node_with_frequent_progress() -> (Nodes, Etcd) {
     let mut nodes = Nodes::new(1);
     let often = |mut config: ServerConfig| {
         config.watch_progress_notify_interval = Duration::from_millis(20);
         config
     };
     nodes.start_all(often).await;
-    nodes.client().confirm().await.unwrap();
+    nodes.client().confirm_quorum().await.unwrap();
 
     let address = nodes.cluster[&1].clone();
     (nodes, Etcd { address })
 }
 
 /// The revision of a message that must report progress.
-fn progress(message: &Value) -> u64 {
+fn progress_revision(message: &Value) -> u64 {
     let result = &message["result"];
     for field in ["events", "created", "canceled"] {
         assert_eq!(result.get(field), None, "{message}");
@@ -39,7 +39,7 @@ fn progress(message: &Value) -> u64 {
 /// Applications use progress notifications as a sign of life.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_is_repeated_while_the_store_is_idle() {
-    let (nodes, etcd) = reporting().await;
+    let (nodes, etcd) = node_with_frequent_progress().await;
     block_in_place(|| {
         for start in [0, 1, 2] {
             let request =
@@ -47,14 +47,14 @@ async fn progress_is_repeated_while_the_store_is_idle() {
             let mut watch = etcd.watch(request);
             watch.next();
             for _ in 0..3 {
-                assert_eq!(progress(&watch.next()), 1);
+                assert_eq!(progress_revision(&watch.next()), 1);
             }
         }
     });
 
     let mut watch = nodes.client().watch("a").await.unwrap();
     for _ in 0..3 {
-        let update = soon(watch.next_or_progress()).await.unwrap();
+        let update = with_timeout(watch.next_or_progress()).await.unwrap();
         assert_eq!((update.revision, update.events), (1, Vec::new()));
     }
 }
@@ -62,7 +62,7 @@ async fn progress_is_repeated_while_the_store_is_idle() {
 /// A client resumes after the revision of the progress (etcd's issue 20221).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_from_the_future_reports_nothing_before_its_start() {
-    let (_nodes, etcd) = reporting().await;
+    let (_nodes, etcd) = node_with_frequent_progress().await;
     block_in_place(|| {
         let request = json!({ "key": b64("a"), "start_revision": 10, "progress_notify": true });
         let mut watch = etcd.watch(request);
@@ -72,13 +72,13 @@ async fn a_watch_from_the_future_reports_nothing_before_its_start() {
         // rejection.
         watch.send(&json!({ "progress_request": {} }));
         watch.send(&json!({ "create_request": { "start_revision": -1 } }));
-        let refusal = watch.next();
-        assert_eq!(refusal["result"]["canceled"], true, "{refusal}");
+        let rejection = watch.next();
+        assert_eq!(rejection["result"]["canceled"], true, "{rejection}");
 
         while etcd.put("a", "1") < 10 {}
         let mut message = watch.next();
         while message["result"].get("events").is_none() {
-            assert_eq!(progress(&message), 9);
+            assert_eq!(progress_revision(&message), 9);
             message = watch.next();
         }
         assert_eq!(message["result"]["events"][0]["kv"]["mod_revision"], "10");
@@ -87,11 +87,11 @@ async fn a_watch_from_the_future_reports_nothing_before_its_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_has_ended_frees_its_id() {
-    let (_nodes, etcd) = reporting().await;
+    let (_nodes, etcd) = node_with_frequent_progress().await;
     block_in_place(|| {
         etcd.put("a", "1");
         let revision = etcd.put("a", "2");
-        etcd.ok("kv/compaction", json!({ "revision": revision }));
+        etcd.post_ok("kv/compaction", json!({ "revision": revision }));
         let mut watch = etcd.watch(json!({ "key": b64("a"), "start_revision": 1, "watch_id": 7 }));
         watch.next();
         assert_eq!(watch.next()["result"]["canceled"], true);
@@ -126,7 +126,7 @@ fn events_up_to(stream: &mut Stream, watch_ids: &[u64], last: u64) -> BTreeMap<u
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn watches_that_come_to_share_a_feed_get_each_event_once() {
-    let (nodes, etcd) = reporting().await;
+    let (nodes, etcd) = node_with_frequent_progress().await;
     let mut stream = block_in_place(|| {
         // The watches start in the past, at the present and in the future, between writes.
         let mut stream = etcd.stream("watch", &[json!({})]);
@@ -152,7 +152,7 @@ async fn watches_that_come_to_share_a_feed_get_each_event_once() {
     });
 
     let client = nodes.client();
-    soon(async {
+    with_timeout(async {
         while raw::status(&client, &etcd.address).await.unwrap().watches() != 1 {
             sleep(Duration::from_millis(5)).await;
         }
@@ -174,13 +174,13 @@ async fn watches_that_come_to_share_a_feed_get_each_event_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compacted_watch_ends_alone() {
-    let (_nodes, etcd) = reporting().await;
+async fn a_compacted_watch_does_not_end_other_watches_on_its_stream() {
+    let (_nodes, etcd) = node_with_frequent_progress().await;
     block_in_place(|| {
         let mut stream = etcd.watch(json!({ "key": b64("a"), "watch_id": 1 }));
         stream.next();
         while etcd.put("other", "1") < 5 {}
-        etcd.ok("kv/compaction", json!({ "revision": 5 }));
+        etcd.post_ok("kv/compaction", json!({ "revision": 5 }));
 
         let create = json!({ "key": b64("a"), "watch_id": 2, "start_revision": 3 });
         stream.send(&json!({ "create_request": create }));
@@ -196,7 +196,7 @@ async fn a_compacted_watch_ends_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_of_one_key_keep_their_own_options() {
-    let (_nodes, etcd) = reporting().await;
+    let (_nodes, etcd) = node_with_frequent_progress().await;
     block_in_place(|| {
         etcd.put("a", "1");
         let creates = [
@@ -221,14 +221,14 @@ async fn watches_of_one_key_keep_their_own_options() {
         };
         etcd.put("a", "2");
         assert_eq!(next_events(2), [(1, false), (2, true)]);
-        etcd.ok("kv/deleterange", json!({ "key": b64("a") }));
+        etcd.post_ok("kv/deleterange", json!({ "key": b64("a") }));
         assert_eq!(next_events(3), [(1, false), (2, true), (3, false)]);
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_work_without_a_majority() {
-    let (mut nodes, client) = Nodes::working(2).await;
+    let (mut nodes, client) = Nodes::start_with_key(2).await;
     let leader = nodes.leader(&client).await;
     let address = nodes.cluster[&leader].clone();
     nodes.stop(3 - leader).await;
@@ -242,7 +242,7 @@ async fn watches_work_without_a_majority() {
         watch.send(&json!({ "create_request": { "key": b64("k") } }));
         assert_eq!(watch.next()["result"]["header"]["revision"], "2");
         watch.send(&json!({ "progress_request": {} }));
-        assert_eq!(progress(&watch.next()), 2);
+        assert_eq!(progress_revision(&watch.next()), 2);
         watch.send(&json!({ "cancel_request": { "watch_id": 1 } }));
         assert_eq!(watch.next()["result"]["canceled"], true);
     });
@@ -251,7 +251,7 @@ async fn watches_work_without_a_majority() {
 /// The node applies the writes and the compaction in one round, before it serves its watches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_survive_a_compaction_right_after_other_writes() {
-    let (_nodes, client) = Nodes::working(1).await;
+    let (_nodes, client) = Nodes::start_with_key(1).await;
     let mut quiet = client.watch("quiet").await.unwrap();
     // So many watches of one key are served over several rounds.
     let mut crowd = Vec::new();
@@ -272,33 +272,39 @@ async fn watches_survive_a_compaction_right_after_other_writes() {
 
         let revision = first.unwrap().revision;
         for watch in &mut crowd {
-            assert_eq!(soon(watch.next()).await.unwrap().revision, revision);
+            assert_eq!(with_timeout(watch.next()).await.unwrap().revision, revision);
         }
     }
 
     let written = client.put("quiet", "v").await.unwrap();
-    assert_eq!(soon(quiet.next()).await.unwrap().revision, written.revision);
+    assert_eq!(
+        with_timeout(quiet.next()).await.unwrap().revision,
+        written.revision
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_beyond_a_limit_is_refused_instead_of_created() {
-    let (nodes, client) = Nodes::working(1).await;
+async fn a_watch_beyond_a_limit_is_rejected_instead_of_created() {
+    let (nodes, client) = Nodes::start_with_key(1).await;
     let range = || KeyRange::Range("a".into(), Some("z".into()));
     let mut ranges = Vec::new();
     for _ in 0..2000 {
         ranges.push(client.watch(range()).from(2).await.unwrap());
     }
 
-    let refused = client.watch(range()).await.unwrap_err();
-    assert_eq!(refused, WatchError::Refused(KvError::TooManyWatches.into()));
+    let rejected = client.watch(range()).await.unwrap_err();
+    assert_eq!(
+        rejected,
+        WatchError::Rejected(KvError::TooManyWatches.into())
+    );
 
     let address = nodes.cluster[&1].clone();
     block_in_place(|| {
         let etcd = Etcd { address };
         let mut watch = etcd.watch(json!({ "key": b64("a"), "range_end": b64("z") }));
-        let refusal = &watch.next()["result"];
-        assert_eq!(refusal["canceled"], true, "{refusal}");
-        assert_eq!(refusal["watch_id"], "-1", "{refusal}");
+        let rejection = &watch.next()["result"];
+        assert_eq!(rejection["canceled"], true, "{rejection}");
+        assert_eq!(rejection["watch_id"], "-1", "{rejection}");
 
         // The stream still works.
         watch.send(&json!({ "create_request": { "key": b64("a") } }));

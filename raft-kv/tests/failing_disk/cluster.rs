@@ -9,8 +9,8 @@ use raft_kv_api::NodeStatus;
 use xtask_process::toolchain_command;
 
 use crate::http::get;
-use crate::nodes::{found, until};
-use crate::processes::Processes;
+use crate::node_harness::{wait_for_some, wait_until};
+use crate::process_harness::Processes;
 
 pub(super) const HANGS: i32 = 0;
 pub(super) const IO_ERROR: i32 = 5;
@@ -20,7 +20,7 @@ pub(super) const NO_SPACE: i32 = 28;
 pub(super) const VALUE: [u8; 5000] = [7; 5000];
 
 /// The compiled `faults.c`. Rust needs `cc` for linking, so it is installed.
-static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
+static FAULT_LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/failing_disk/faults.c");
     let library = Path::new(env!("CARGO_TARGET_TMPDIR")).join("faults.so");
     // Another run of these tests may be using the library.
@@ -52,8 +52,8 @@ impl Cluster {
                 .arg(format!("--snapshot-every={snapshot_every}"))
                 .arg(format!("--snapshot-bytes={snapshot_kib}KiB"))
                 // A path in LD_PRELOAD cannot contain a space.
-                .env("LD_LIBRARY_PATH", LIBRARY.parent().unwrap())
-                .env("LD_PRELOAD", LIBRARY.file_name().unwrap())
+                .env("LD_LIBRARY_PATH", FAULT_LIBRARY.parent().unwrap())
+                .env("LD_PRELOAD", FAULT_LIBRARY.file_name().unwrap())
                 .env("FAULT", fault_file(&home, id));
         });
 
@@ -62,19 +62,19 @@ impl Cluster {
     }
 
     /// Starts a cluster, and puts [`VALUE`] at the key `k`.
-    pub(super) async fn working(count: u8, snapshot_every: u64) -> Self {
+    pub(super) async fn start_with_value(count: u8, snapshot_every: u64) -> Self {
         let mut cluster = Self::new(count, snapshot_every);
         (1..=count).for_each(|id| cluster.start(id));
         cluster.client.put("k", VALUE.to_vec()).await.unwrap();
         cluster
     }
 
-    /// Like [`Cluster::working`], but all nodes have evicted the value.
-    pub(super) async fn evicted(count: u8) -> Self {
-        let cluster = Self::working(count, 20).await;
+    /// Like [`Cluster::start_with_value`], but all nodes have evicted the value.
+    pub(super) async fn start_with_evicted_value(count: u8) -> Self {
+        let cluster = Self::start_with_value(count, 20).await;
         cluster.write(20, 1).await;
         for id in 1..=count {
-            cluster.nodes.says(id, "snapshot taken");
+            cluster.nodes.wait_for_log_line(id, "snapshot taken");
         }
         cluster
     }
@@ -110,7 +110,9 @@ impl Cluster {
     }
 
     pub(super) async fn leader(&self) -> u8 {
-        found(async || self.client.leader().await).await.node as u8
+        wait_for_some(async || self.client.leader().await)
+            .await
+            .node as u8
     }
 
     /// Kills a follower, and returns its id.
@@ -121,7 +123,7 @@ impl Cluster {
     }
 
     pub(super) async fn status(&self, id: u8) -> NodeStatus {
-        found(async || {
+        wait_for_some(async || {
             raw::status(&self.client, &self.nodes.address(id))
                 .await
                 .ok()
@@ -130,9 +132,9 @@ impl Cluster {
     }
 
     /// Waits until the status, the health checks and a metric of a node show a fault.
-    pub(super) async fn shows(&self, id: u8, words: &str, metric: &str) {
+    pub(super) async fn wait_for_fault_report(&self, id: u8, words: &str, metric: &str) {
         let has_words = |fault: String| fault.contains(words);
-        until(async || {
+        wait_until(async || {
             raw::overview(&self.client)
                 .await
                 .disk_faults()
@@ -142,12 +144,12 @@ impl Cluster {
         assert!(self.status(id).await.problems_text().contains(words));
 
         let address = &self.nodes.address(id);
-        until(async || {
+        wait_until(async || {
             let health = get(address, "/health");
             health.status == 503 && health.body.contains("see `raft-cli status`")
         })
         .await;
-        until(async || {
+        wait_until(async || {
             let metrics = get(address, "/metrics").body;
             let value = metrics.lines().find_map(|line| line.strip_prefix(metric));
             value.is_some_and(|value| value.trim() != "0")
@@ -157,21 +159,21 @@ impl Cluster {
 
     /// Waits until etcd's commands for operators work at a node that cannot catch up.
     #[cfg(feature = "etcd")]
-    pub(super) async fn shows_etcd_that_it_is_behind(&self, id: u8) {
+    pub(super) async fn wait_for_etcd_status_behind(&self, id: u8) {
         let address = self.nodes.address(id);
-        let etcd = crate::etcd::client::Etcd { address };
+        let etcd = crate::etcd::json_client::Etcd { address };
         let post = |path| tokio::task::block_in_place(|| etcd.post(path, "{}"));
 
-        until(async || {
+        wait_until(async || {
             let errors = post("maintenance/status").1["errors"].to_string();
             errors.contains("not caught up")
         })
         .await;
-        until(async || post("cluster/member/list").0 == 200).await;
+        wait_until(async || post("cluster/member/list").0 == 200).await;
     }
 
-    pub(super) async fn becomes_healthy(&self, id: u8) {
-        until(async || get(&self.nodes.address(id), "/health").status == 200).await;
+    pub(super) async fn wait_until_healthy(&self, id: u8) {
+        wait_until(async || get(&self.nodes.address(id), "/health").status == 200).await;
     }
 }
 

@@ -29,7 +29,10 @@ pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
         Box::new(BareLoop::open(&dir.join("bare"), &contents)?),
         Box::new(BlockingLog::open(&dir.join("blocking"), &contents)?),
         Box::new(BackgroundLog::open_single(&dir.join("single"), &contents)?),
-        Box::new(BackgroundLog::open_grouped(&dir.join("grouped"), &contents)?),
+        Box::new(BackgroundLog::open_grouped(
+            &dir.join("grouped"),
+            &contents,
+        )?),
         Box::new(RaftEngine::open(&dir.join("raft-engine"), &contents)?),
     ];
     for contender in &mut contenders {
@@ -72,8 +75,12 @@ fn summarize(mut work: RoundResult) -> Sample {
         rate: work.entries as f64 / work.seconds,
         p50_us: quantile(&work.latencies, 500) / 1e3,
         p99_us: quantile(&work.latencies, 990) / 1e3,
-        syncs_per_commit: work.syncs_and_bytes.map(|(syncs, _)| syncs as f64 / commits),
-        bytes_per_byte: work.syncs_and_bytes.map(|(_, bytes)| bytes as f64 / payload),
+        syncs_per_commit: work
+            .syncs_and_bytes
+            .map(|(syncs, _)| syncs as f64 / commits),
+        bytes_per_byte: work
+            .syncs_and_bytes
+            .map(|(_, bytes)| bytes as f64 / payload),
     }
 }
 

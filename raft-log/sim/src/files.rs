@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use super::state::{NameChange, Pending, State, name_of};
+use super::state::{NameChange, PendingChange, State, name_of};
 use super::{Operation, SimDisk};
 use raft_log::{FileHandle, Files};
 
@@ -77,8 +77,8 @@ impl SimDisk {
             }
         }
 
-        state.take_time(operation);
-        state.meet_fault(operation, path);
+        state.add_latency(operation);
+        state.arm_fault_planned_for_file(operation, path);
         if operation != Operation::Read {
             state.last_operation = Some((operation, path.into()));
         }
@@ -111,7 +111,7 @@ impl Files for SimDisk {
 
     fn lock(&self, dir: &Path) -> io::Result<Option<SimLock>> {
         let mut state = self.begin(Operation::Read, dir, None)?;
-        state.read()?;
+        state.count_read()?;
         if !state.dirs.contains_key(dir) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -127,7 +127,7 @@ impl Files for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut state = self.begin(Operation::Read, dir, None)?;
-        state.read()?;
+        state.count_read()?;
         let names = state.dirs.get(dir).ok_or(io::ErrorKind::NotFound)?;
         let files = names.live.keys().cloned();
         Ok(files.chain(state.subdirectories(dir)).collect())
@@ -135,7 +135,7 @@ impl Files for SimDisk {
 
     fn create(&self, file: &Path) -> io::Result<SimFile> {
         let mut state = self.begin(Operation::Create, file, None)?;
-        let inode = state.change(|state| {
+        let inode = state.change_names(|state| {
             let inode = state.new_inode();
             let change = state.name_change(file, |name| NameChange::Link { name, inode })?;
             Ok((inode, change))
@@ -145,7 +145,7 @@ impl Files for SimDisk {
 
     fn open(&self, file: &Path) -> io::Result<SimFile> {
         let mut state = self.begin(Operation::Read, file, None)?;
-        state.read()?;
+        state.count_read()?;
         let inode = state.inode_of(file).ok_or(io::ErrorKind::NotFound)?;
         Ok(self.handle(&state, inode, file))
     }
@@ -160,7 +160,7 @@ impl Files for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.begin(Operation::Rename, to, None)?;
-        state.change(|state| {
+        state.change_names(|state| {
             let inode = state.inode_of(from);
             if inode.is_none() && !state.dirs.contains_key(from) {
                 return Err(io::ErrorKind::NotFound.into());
@@ -180,7 +180,7 @@ impl Files for SimDisk {
 
     fn remove(&self, file: &Path) -> io::Result<()> {
         let mut state = self.begin(Operation::Remove, file, None)?;
-        state.change(|state| {
+        state.change_names(|state| {
             state.inode_of(file).ok_or(io::ErrorKind::NotFound)?;
             let unlink = |name| NameChange::Unlink { name };
             Ok(((), state.name_change(file, unlink)?))
@@ -191,7 +191,7 @@ impl Files for SimDisk {
         let mut state = self.begin(Operation::SyncDir, dir, None)?;
         let id = state.dirs.get(dir).ok_or(io::ErrorKind::NotFound)?.id;
         state.sync(|pending| {
-            matches!(pending, Pending::Name { dir_id, .. } if *dir_id == id)
+            matches!(pending, PendingChange::Name { dir_id, .. } if *dir_id == id)
                 || pending.is_directory_in(Some(dir))
         })
     }
@@ -209,25 +209,30 @@ impl SimFile {
 impl FileHandle for SimFile {
     fn len(&self) -> io::Result<u64> {
         let mut state = self.begin(Operation::Read)?;
-        state.read()?;
-        Ok(state.live(self.inode).len() as u64)
+        state.count_read()?;
+        Ok(state.visible_content(self.inode).len() as u64)
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = self.begin(Operation::Read)?;
-        let (inode, offset) = state.read()?.map_or((self.inode, offset), |elsewhere| {
-            (
-                state.inode_of(&elsewhere.file).unwrap_or(0),
-                elsewhere.offset,
-            )
-        });
+        let (inode, offset) = state
+            .count_read()?
+            .map_or((self.inode, offset), |elsewhere| {
+                (
+                    state.inode_of(&elsewhere.file).unwrap_or(0),
+                    elsewhere.offset,
+                )
+            });
 
-        let bytes = state.live(inode).get(offset as usize..).unwrap_or_default();
+        let bytes = state
+            .visible_content(inode)
+            .get(offset as usize..)
+            .unwrap_or_default();
         let len = bytes.len().min(buf.len());
 
         let pages =
             (inode, offset / 4096 * 4096)..(inode, (offset + len as u64).next_multiple_of(4096));
-        if len > 0 && state.bad_bytes.range(pages).next().is_some() {
+        if len > 0 && state.unreadable_bytes.range(pages).next().is_some() {
             // `ERROR_CRC` or `EIO`.
             let code = if cfg!(windows) { 23 } else { 5 };
             return Err(io::Error::from_raw_os_error(code));
@@ -246,8 +251,9 @@ impl FileHandle for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let inode = self.inode;
-        self.begin(Operation::SyncData)?
-            .sync(|pending| matches!(pending, Pending::Write { inode: of, .. } if *of == inode))
+        self.begin(Operation::SyncData)?.sync(
+            |pending| matches!(pending, PendingChange::Write { inode: of, .. } if *of == inode),
+        )
     }
 
     fn sync_all(&self) -> io::Result<()> {

@@ -42,10 +42,10 @@
 //! from 1. All others (read, list, open, length, lock) have their own numbers.
 #![warn(missing_debug_implementations)]
 
+mod file_content;
 mod files;
-mod hold;
-mod image;
-mod power;
+mod held_operations;
+mod power_loss;
 mod records;
 mod state;
 
@@ -58,10 +58,10 @@ use std::time::Duration;
 use raft_log::{FileHandle, Files};
 
 pub use files::{SimFile, SimLock};
-pub use hold::Hold;
-pub use power::{Change, Fate, Keep, Tear};
+pub use held_operations::Hold;
+pub use power_loss::{Change, Fate, Keep, Tear};
 pub use records::{FoundRecord, records};
-use state::{Misdirection, Planned, ReadFault, State};
+use state::{Misdirection, PlannedFault, ReadFault, State};
 
 /// The unit of an atomic write. Only [`Tear::Bytes`] tears a sector.
 pub const SECTOR_BYTES: usize = 512;
@@ -147,10 +147,10 @@ impl SimDisk {
     /// holds stay with the original.
     #[must_use]
     pub fn fork(&self) -> SimDisk {
-        SimDisk::of(self.state().clone())
+        SimDisk::from_state(self.state().clone())
     }
 
-    fn of(mut state: State) -> SimDisk {
+    fn from_state(mut state: State) -> SimDisk {
         state.holds.clear();
         state.recording = None;
         SimDisk {
@@ -172,7 +172,7 @@ impl SimDisk {
     #[must_use]
     pub fn recorded(&self) -> Vec<SimDisk> {
         let states = self.state().recording.take().unwrap_or_default();
-        states.into_iter().map(SimDisk::of).collect()
+        states.into_iter().map(SimDisk::from_state).collect()
     }
 
     /// The number of operations so far that change something, also failed ones.
@@ -202,22 +202,22 @@ impl SimDisk {
 
     /// Lets the operation with this number fail. Each operation can have one fault.
     pub fn fail(&self, operation: u64, fault: Fault) {
-        let planned = Planned::Fault(fault);
+        let planned = PlannedFault::Fault(fault);
         self.state().faults.insert(operation, planned);
     }
 
     /// Cancels all planned faults. The disk stays full or lying if it is.
-    pub fn forgive(&self) {
+    pub fn cancel_faults(&self) {
         let mut state = self.state();
         state.faults.clear();
-        state.faults_on.clear();
+        state.faults_on_files.clear();
         state.read_faults.clear();
     }
 
     /// Lets the next operation of this kind on this file or directory fail. Not for reads.
     pub fn fail_next(&self, operation: Operation, file: &Path, fault: Fault) {
         let next = (operation, file.to_path_buf(), fault);
-        self.state().faults_on.push(next);
+        self.state().faults_on_files.push(next);
     }
 
     /// Lets the read with this number fail with an I/O error.
@@ -231,14 +231,14 @@ impl SimDisk {
     /// power failure.
     pub fn misdirect_write(&self, operation: u64, file: &Path, offset: u64) {
         let file = file.to_path_buf();
-        let planned = Planned::Elsewhere(Misdirection { file, offset });
+        let planned = PlannedFault::Misdirected(Misdirection { file, offset });
         self.state().faults.insert(operation, planned);
     }
 
     /// Lets the read with this number return the bytes at `offset` of `file`.
     pub fn misdirect_read(&self, read: u64, file: &Path, offset: u64) {
         let file = file.to_path_buf();
-        let planned = ReadFault::Elsewhere(Misdirection { file, offset });
+        let planned = ReadFault::Misdirected(Misdirection { file, offset });
         self.state().read_faults.insert(read, planned);
     }
 
@@ -312,7 +312,7 @@ impl SimDisk {
     /// addition, `seeds` random ones, which depend on `salt`.
     #[must_use]
     pub fn power_losses(&self, seeds: u64, salt: u64) -> Vec<Keep> {
-        power::power_losses(&self.changes(), seeds, salt)
+        power_loss::power_losses(&self.changes(), seeds, salt)
     }
 
     /// Ends the process, but not the machine. Nothing is lost. All handles and locks become
@@ -340,7 +340,7 @@ impl SimDisk {
     pub fn content(&self, file: &Path) -> Option<Vec<u8>> {
         let state = self.state();
         let inode = state.inode_of(file)?;
-        Some(state.live(inode).to_vec())
+        Some(state.visible_content(inode).to_vec())
     }
 
     /// A hash of all names and contents, as a reader sees them. Equal disks have equal hashes.
@@ -360,7 +360,9 @@ impl SimDisk {
     pub fn break_sector(&self, file: &Path, offset: u64) {
         let state = &mut *self.state();
         let inode = state.inode_of(file);
-        state.bad_bytes.extend(inode.map(|inode| (inode, offset)));
+        state
+            .unreadable_bytes
+            .extend(inode.map(|inode| (inode, offset)));
     }
 
     /// Removes a file, durably and without an operation.

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::hold::HoldState;
-use super::image::{Inode, overwrite};
-use super::power::{Change, Fate, settle_write};
+use super::file_content::{Inode, overwrite};
+use super::held_operations::HoldState;
+use super::power_loss::{Change, Fate, settle_write};
 use super::{Fault, Operation, io_error, no_space, power_loss};
 
 /// A change that is not durable yet.
 #[derive(Clone, Debug)]
-pub(super) enum Pending {
+pub(super) enum PendingChange {
     Write {
         inode: u64,
         offset: u64,
@@ -39,7 +39,7 @@ pub(super) enum Pending {
     },
 }
 
-impl Pending {
+impl PendingChange {
     /// Whether this change affects the content or the length of this file.
     pub(super) fn is_of_file(&self, file: u64) -> bool {
         matches!(self, Self::Write { inode, .. } | Self::Length { inode, .. } if *inode == file)
@@ -81,16 +81,16 @@ pub(super) struct Dir {
 
 /// A planned fault of an operation that changes something.
 #[derive(Clone, Debug)]
-pub(super) enum Planned {
+pub(super) enum PlannedFault {
     Fault(Fault),
-    Elsewhere(Misdirection),
+    Misdirected(Misdirection),
 }
 
 /// A planned fault of a read.
 #[derive(Clone, Debug)]
 pub(super) enum ReadFault {
     Io,
-    Elsewhere(Misdirection),
+    Misdirected(Misdirection),
 }
 
 /// The wrong location of a misdirected read or write.
@@ -105,29 +105,29 @@ pub(super) struct State {
     pub(super) dirs: BTreeMap<PathBuf, Dir>,
     /// Directories that a pending rename has replaced.
     replaced_dirs: Vec<Dir>,
-    dir_last: u64,
+    last_dir_id: u64,
     inodes: BTreeMap<u64, Inode>,
-    inode_last: u64,
-    pub(super) pending: Vec<Pending>,
+    last_inode: u64,
+    pub(super) pending: Vec<PendingChange>,
     pub(super) operations: u64,
     pub(super) last_operation: Option<(Operation, Arc<Path>)>,
     pub(super) reads: u64,
-    pub(super) faults: BTreeMap<u64, Planned>,
+    pub(super) faults: BTreeMap<u64, PlannedFault>,
     /// Faults for the next operation of a kind on a file.
-    pub(super) faults_on: Vec<(Operation, PathBuf, Fault)>,
+    pub(super) faults_on_files: Vec<(Operation, PathBuf, Fault)>,
     pub(super) read_faults: BTreeMap<u64, ReadFault>,
     /// The inode and the offset of each byte that cannot be read.
-    pub(super) bad_bytes: BTreeSet<(u64, u64)>,
+    pub(super) unreadable_bytes: BTreeSet<(u64, u64)>,
     pub(super) capacity: Option<u64>,
     /// From this operation on, syncs do nothing.
     pub(super) lying_from: Option<u64>,
     pub(super) latencies: BTreeMap<Operation, Duration>,
     pub(super) elapsed: Duration,
     pub(super) holds: Vec<HoldState>,
-    pub(super) hold_last: u64,
+    pub(super) last_hold_id: u64,
     pub(super) locks: BTreeSet<PathBuf>,
     pub(super) boot: u64,
-    down: bool,
+    is_powered_off: bool,
     /// The states that a power failure during each operation would find. See
     /// [`super::SimDisk::record`].
     pub(super) recording: Option<Vec<State>>,
@@ -164,7 +164,7 @@ impl Dir {
 
 impl State {
     pub(super) fn check_power(&self) -> io::Result<()> {
-        if self.down {
+        if self.is_powered_off {
             Err(io::Error::other("the machine is off"))
         } else {
             Ok(())
@@ -183,43 +183,43 @@ impl State {
 
     /// Moves the fault that was planned for this kind of operation on this file, if any, to the
     /// current operation.
-    pub(super) fn meet_fault(&mut self, operation: Operation, path: &Path) {
-        let meant =
+    pub(super) fn arm_fault_planned_for_file(&mut self, operation: Operation, path: &Path) {
+        let is_match =
             |(kind, file, _): &(Operation, PathBuf, Fault)| *kind == operation && file == path;
-        if let Some(nth) = self.faults_on.iter().position(meant) {
-            let (.., fault) = self.faults_on.remove(nth);
+        if let Some(nth) = self.faults_on_files.iter().position(is_match) {
+            let (.., fault) = self.faults_on_files.remove(nth);
             let number = self.operations + 1;
-            self.faults.insert(number, Planned::Fault(fault));
+            self.faults.insert(number, PlannedFault::Fault(fault));
         }
     }
 
-    pub(super) fn take_time(&mut self, operation: Operation) {
+    pub(super) fn add_latency(&mut self, operation: Operation) {
         let latency = self.latencies.get(&operation);
         self.elapsed += latency.copied().unwrap_or_default();
     }
 
     /// Counts a read. Returns its wrong location, if one is planned.
-    pub(super) fn read(&mut self) -> io::Result<Option<Misdirection>> {
+    pub(super) fn count_read(&mut self) -> io::Result<Option<Misdirection>> {
         self.reads += 1;
         match self.read_faults.remove(&self.reads) {
             Some(ReadFault::Io) => Err(io::Error::other("simulated read error")),
-            Some(ReadFault::Elsewhere(place)) => Ok(Some(place)),
+            Some(ReadFault::Misdirected(target)) => Ok(Some(target)),
             None => Ok(None),
         }
     }
 
     /// Counts an operation, and returns its planned fault. A power failure begins here.
-    fn begin(&mut self) -> Option<Planned> {
+    fn count_operation(&mut self) -> Option<PlannedFault> {
         self.operations += 1;
         let planned = self.faults.remove(&self.operations);
 
         match planned {
-            Some(Planned::Fault(Fault::PowerLoss)) => self.down = true,
-            Some(Planned::Fault(Fault::Slow(latency))) => {
+            Some(PlannedFault::Fault(Fault::PowerLoss)) => self.is_powered_off = true,
+            Some(PlannedFault::Fault(Fault::Slow(latency))) => {
                 self.elapsed += latency;
                 return None;
             }
-            Some(Planned::Fault(Fault::Panic)) => panic!("simulated panic"),
+            Some(PlannedFault::Fault(Fault::Panic)) => panic!("simulated panic"),
             _ => {}
         }
         planned
@@ -227,26 +227,26 @@ impl State {
 
     /// Saves a copy of the state, if a recording is active. Called at the moment of a possible
     /// power failure: when the change of an operation is pending, and before a sync does anything.
-    fn record(&mut self) {
+    fn record_crash_point(&mut self) {
         if let Some(mut states) = self.recording.take() {
             states.push(self.clone());
             self.recording = Some(states);
         }
     }
 
-    /// [`State::begin`] for operations that cannot be misdirected.
+    /// [`State::count_operation`] for operations that cannot be misdirected.
     fn begin_fault(&mut self) -> Option<Fault> {
-        match self.begin() {
-            Some(Planned::Fault(fault)) => Some(fault),
-            Some(Planned::Elsewhere(_)) | None => None,
+        match self.count_operation() {
+            Some(PlannedFault::Fault(fault)) => Some(fault),
+            Some(PlannedFault::Misdirected(_)) | None => None,
         }
     }
 
     /// Creates, renames or removes a name in a directory. After a power failure the change is
     /// pending, and after an error it is not done.
-    pub(super) fn change<T>(
+    pub(super) fn change_names<T>(
         &mut self,
-        change: impl FnOnce(&mut Self) -> io::Result<(T, Pending)>,
+        change: impl FnOnce(&mut Self) -> io::Result<(T, PendingChange)>,
     ) -> io::Result<T> {
         let fault = self.begin_fault();
         match fault {
@@ -259,7 +259,7 @@ impl State {
         if fault != Some(Fault::Lie) {
             self.pending.push(pending);
         }
-        self.record();
+        self.record_crash_point();
 
         if fault == Some(Fault::PowerLoss) {
             Err(power_loss())
@@ -270,31 +270,30 @@ impl State {
 
     /// Creates a directory, which is durable at once.
     pub(super) fn create_dir(&mut self, dir: &Path) -> io::Result<()> {
-        self.change(|state| {
+        self.change_names(|state| {
             // Its name may be free only because of a rename, which is synced with it.
             state.settle_directories_in(dir.parent());
 
-            state.dir_last += 1;
+            state.last_dir_id += 1;
             state.dirs.entry(dir.to_path_buf()).or_insert(Dir {
-                id: state.dir_last,
+                id: state.last_dir_id,
                 durable_path: Some(dir.to_path_buf()),
                 ..Dir::default()
             });
-            Ok(((), Pending::Directory { dir: dir.into() }))
+            Ok(((), PendingChange::Directory { dir: dir.into() }))
         })?;
 
-        let is_it =
-            |pending: &Pending| matches!(pending, Pending::Directory { dir: at } if **at == *dir);
-        self.pending.retain(|pending| !is_it(pending));
+        let is_this_directory = |pending: &PendingChange| matches!(pending, PendingChange::Directory { dir: at } if **at == *dir);
+        self.pending.retain(|pending| !is_this_directory(pending));
         Ok(())
     }
 
     /// Makes the names of the directories in `parent` durable.
     fn settle_directories_in(&mut self, parent: Option<&Path>) {
-        let is_in_parent = |pending: &mut Pending| pending.is_directory_in(parent);
-        let chosen: Vec<Pending> = self.pending.extract_if(.., is_in_parent).collect();
+        let is_in_parent = |pending: &mut PendingChange| pending.is_directory_in(parent);
+        let chosen: Vec<PendingChange> = self.pending.extract_if(.., is_in_parent).collect();
         for pending in chosen {
-            self.settle(&pending, Fate::Kept);
+            self.settle_change(&pending, Fate::Kept);
         }
     }
 
@@ -308,7 +307,7 @@ impl State {
     }
 
     /// Renames a directory that contains only files. It may replace an empty one.
-    pub(super) fn rename_dir(&mut self, from: &Path, to: &Path) -> io::Result<Pending> {
+    pub(super) fn rename_dir(&mut self, from: &Path, to: &Path) -> io::Result<PendingChange> {
         if self.subdirectories(from).next().is_some() {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -326,7 +325,7 @@ impl State {
             self.replaced_dirs.push(replaced);
         }
         let to = to.into();
-        Ok(Pending::DirectoryName { dir_id, to })
+        Ok(PendingChange::DirectoryName { dir_id, to })
     }
 
     fn all_dirs(&mut self) -> impl Iterator<Item = &mut Dir> {
@@ -334,9 +333,9 @@ impl State {
     }
 
     pub(super) fn new_inode(&mut self) -> u64 {
-        self.inode_last += 1;
-        self.inodes.insert(self.inode_last, Inode::default());
-        self.inode_last
+        self.last_inode += 1;
+        self.inodes.insert(self.last_inode, Inode::default());
+        self.last_inode
     }
 
     pub(super) fn inode_of(&self, path: &Path) -> Option<u64> {
@@ -344,8 +343,8 @@ impl State {
         self.dirs.get(dir)?.live.get(&name).copied()
     }
 
-    pub(super) fn live(&self, inode: u64) -> &[u8] {
-        self.inodes.get(&inode).map_or(&[], |inode| &inode.live)
+    pub(super) fn visible_content(&self, inode: u64) -> &[u8] {
+        self.inodes.get(&inode).map_or(&[], |inode| &inode.visible)
     }
 
     pub(super) fn files(&self) -> Vec<PathBuf> {
@@ -359,13 +358,13 @@ impl State {
         &mut self,
         path: &Path,
         change: impl FnOnce(String) -> NameChange,
-    ) -> io::Result<Pending> {
+    ) -> io::Result<PendingChange> {
         let (dir, name) = split(path)?;
         let change = change(name);
 
         let names = self.dirs.get_mut(dir).ok_or(io::ErrorKind::NotFound)?;
         Dir::apply(&mut names.live, &change);
-        Ok(Pending::Name {
+        Ok(PendingChange::Name {
             dir: dir.into(),
             dir_id: names.id,
             change,
@@ -373,34 +372,34 @@ impl State {
     }
 
     pub(super) fn write(&mut self, inode: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let planned = self.begin();
+        let planned = self.count_operation();
         let half = bytes.get(..bytes.len() / 2).unwrap_or_default();
-        let room = self.room_for(inode, offset + bytes.len() as u64);
+        let fits = self.has_capacity_for(inode, offset + bytes.len() as u64);
 
         let (written, result) = match &planned {
-            Some(Planned::Fault(Fault::PowerLoss)) => (bytes, Err(power_loss())),
+            Some(PlannedFault::Fault(Fault::PowerLoss)) => (bytes, Err(power_loss())),
             // A write that fails may have changed a part.
-            Some(Planned::Fault(Fault::Io)) => (half, Err(io_error())),
-            Some(Planned::Fault(Fault::NoSpace)) => (half, Err(no_space())),
-            _ if !room => (half, Err(no_space())),
+            Some(PlannedFault::Fault(Fault::Io)) => (half, Err(io_error())),
+            Some(PlannedFault::Fault(Fault::NoSpace)) => (half, Err(no_space())),
+            _ if !fits => (half, Err(no_space())),
             _ => (bytes, Ok(())),
         };
 
         let Some(node) = self.inodes.get_mut(&inode) else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let before = node.live.len();
-        overwrite(&mut node.live, written, offset);
-        let len = node.live.len();
+        let before = node.visible.len();
+        overwrite(&mut node.visible, written, offset);
+        let len = node.visible.len();
         let bytes = written;
 
         match &planned {
             // The disk reports success, but forgets the write.
-            Some(Planned::Fault(Fault::Lie)) => {}
-            Some(Planned::Elsewhere(place)) => self.write_elsewhere(place, bytes),
+            Some(PlannedFault::Fault(Fault::Lie)) => {}
+            Some(PlannedFault::Misdirected(target)) => self.write_misdirected(target, bytes),
             _ => {
                 let bytes = bytes.into();
-                self.pending.push(Pending::Write {
+                self.pending.push(PendingChange::Write {
                     inode,
                     offset,
                     bytes,
@@ -411,34 +410,34 @@ impl State {
         // The length is metadata, which can become durable before the data.
         if len > before {
             let len = len as u64;
-            self.pending.push(Pending::Length { inode, len });
+            self.pending.push(PendingChange::Length { inode, len });
         }
 
-        self.record();
+        self.record_crash_point();
         result
     }
 
     /// Writes to a wrong location, durably.
-    fn write_elsewhere(&mut self, place: &Misdirection, bytes: &[u8]) {
-        let inode = self.inode_of(&place.file);
+    fn write_misdirected(&mut self, target: &Misdirection, bytes: &[u8]) {
+        let inode = self.inode_of(&target.file);
         let Some(node) = inode.and_then(|inode| self.inodes.get_mut(&inode)) else {
             return;
         };
 
-        let room = (node.live.len() as u64).saturating_sub(place.offset);
-        let bytes = bytes.get(..room as usize).unwrap_or(bytes);
-        overwrite(&mut node.durable, bytes, place.offset);
-        overwrite(&mut node.live, bytes, place.offset);
+        let bytes_left = (node.visible.len() as u64).saturating_sub(target.offset);
+        let bytes = bytes.get(..bytes_left as usize).unwrap_or(bytes);
+        overwrite(&mut node.durable, bytes, target.offset);
+        overwrite(&mut node.visible, bytes, target.offset);
     }
 
     /// Whether the capacity allows a write. A write that does not extend the file always fits.
-    fn room_for(&self, inode: u64, end: u64) -> bool {
+    fn has_capacity_for(&self, inode: u64, end: u64) -> bool {
         let Some(capacity) = self.capacity else {
             return true;
         };
 
-        let growth = end.saturating_sub(self.live(inode).len() as u64);
-        let len = |inode: &u64| self.live(*inode).len() as u64;
+        let growth = end.saturating_sub(self.visible_content(inode).len() as u64);
+        let len = |inode: &u64| self.visible_content(*inode).len() as u64;
         let used: u64 = self
             .dirs
             .values()
@@ -449,9 +448,9 @@ impl State {
     }
 
     /// Makes the chosen pending changes durable.
-    pub(super) fn sync(&mut self, chosen: impl Fn(&Pending) -> bool) -> io::Result<()> {
+    pub(super) fn sync(&mut self, chosen: impl Fn(&PendingChange) -> bool) -> io::Result<()> {
         let fault = self.begin_fault();
-        self.record();
+        self.record_crash_point();
 
         let lying = self.lying_from.is_some_and(|from| self.operations >= from);
         match fault {
@@ -467,10 +466,10 @@ impl State {
         self.pending = rest;
         for pending in chosen {
             match (&pending, fault) {
-                (_, None) => self.settle(&pending, Fate::Kept),
+                (_, None) => self.settle_change(&pending, Fate::Kept),
                 // The file system keeps names and writes them later. But it drops file content that
                 // could not be written, and reports the error only once.
-                (Pending::Write { .. } | Pending::Length { .. }, Some(_)) => {}
+                (PendingChange::Write { .. } | PendingChange::Length { .. }, Some(_)) => {}
                 (_, Some(_)) => self.pending.push(pending),
             }
         }
@@ -483,9 +482,9 @@ impl State {
     }
 
     /// Applies a pending change to the durable state, according to its fate.
-    fn settle(&mut self, pending: &Pending, fate: Fate) {
+    fn settle_change(&mut self, pending: &PendingChange, fate: Fate) {
         match pending {
-            Pending::Write {
+            PendingChange::Write {
                 inode,
                 offset,
                 bytes,
@@ -495,21 +494,21 @@ impl State {
                 }
             }
             _ if fate != Fate::Kept => {
-                if let Pending::Directory { dir } = pending {
+                if let PendingChange::Directory { dir } = pending {
                     self.dirs.remove(&**dir);
                 }
             }
-            Pending::Length { inode, len } => {
+            PendingChange::Length { inode, len } => {
                 if let Some(node) = self.inodes.get_mut(inode) {
                     node.durable_len = node.durable_len.max(*len);
                 }
             }
-            Pending::Name { dir_id, change, .. } => {
+            PendingChange::Name { dir_id, change, .. } => {
                 if let Some(names) = self.all_dirs().find(|dir| dir.id == *dir_id) {
                     Dir::apply(&mut names.durable, change);
                 }
             }
-            Pending::DirectoryName { dir_id, to } => {
+            PendingChange::DirectoryName { dir_id, to } => {
                 for dir in self.all_dirs() {
                     if dir.id == *dir_id {
                         dir.durable_path = Some(to.to_path_buf());
@@ -519,13 +518,13 @@ impl State {
                 }
                 self.replaced_dirs.retain(|dir| dir.durable_path.is_some());
             }
-            Pending::Directory { .. } => {}
+            PendingChange::Directory { .. } => {}
         }
     }
 
     pub(super) fn changes(&self) -> Vec<Change> {
-        let describe = |pending: &Pending| match pending {
-            Pending::Write {
+        let describe = |pending: &PendingChange| match pending {
+            PendingChange::Write {
                 inode,
                 offset,
                 bytes,
@@ -534,17 +533,17 @@ impl State {
                 offset: *offset,
                 bytes: bytes.len(),
             },
-            Pending::Length { inode, len } => Change::Length {
+            PendingChange::Length { inode, len } => Change::Length {
                 file: *inode,
                 len: *len,
             },
-            Pending::Name { dir, .. } => Change::Name {
+            PendingChange::Name { dir, .. } => Change::Name {
                 dir: dir.to_path_buf(),
             },
-            Pending::Directory { dir } => Change::Directory {
+            PendingChange::Directory { dir } => Change::Directory {
                 dir: dir.to_path_buf(),
             },
-            Pending::DirectoryName { to, .. } => Change::Name {
+            PendingChange::DirectoryName { to, .. } => Change::Name {
                 dir: to.parent().unwrap_or(to).to_path_buf(),
             },
         };
@@ -555,7 +554,7 @@ impl State {
         let changes = self.changes();
         let pending = std::mem::take(&mut self.pending);
         for (nth, (pending, change)) in pending.iter().zip(&changes).enumerate() {
-            self.settle(pending, fate(nth, change));
+            self.settle_change(pending, fate(nth, change));
         }
 
         for node in self.inodes.values_mut() {
@@ -583,38 +582,38 @@ impl State {
     pub(super) fn kill(&mut self) {
         self.locks.clear();
         self.faults.clear();
-        self.faults_on.clear();
+        self.faults_on_files.clear();
         self.read_faults.clear();
         self.boot += 1;
-        self.down = false;
+        self.is_powered_off = false;
     }
 
     pub(super) fn evict(&mut self) {
         for node in self.inodes.values_mut() {
-            node.drop_clean();
+            node.reload_from_durable();
         }
 
         for pending in &self.pending {
             match pending {
-                Pending::Write {
+                PendingChange::Write {
                     inode,
                     offset,
                     bytes,
                 } => {
                     if let Some(node) = self.inodes.get_mut(inode) {
-                        overwrite(&mut node.live, bytes, *offset);
+                        overwrite(&mut node.visible, bytes, *offset);
                     }
                 }
-                Pending::Length { inode, len } => {
+                PendingChange::Length { inode, len } => {
                     if let Some(node) = self.inodes.get_mut(inode)
-                        && (node.live.len() as u64) < *len
+                        && (node.visible.len() as u64) < *len
                     {
-                        Arc::make_mut(&mut node.live).resize(*len as usize, 0);
+                        Arc::make_mut(&mut node.visible).resize(*len as usize, 0);
                     }
                 }
-                Pending::Name { .. }
-                | Pending::Directory { .. }
-                | Pending::DirectoryName { .. } => {}
+                PendingChange::Name { .. }
+                | PendingChange::Directory { .. }
+                | PendingChange::DirectoryName { .. } => {}
             }
         }
     }
@@ -625,7 +624,7 @@ impl State {
         };
 
         if let Some(node) = self.inodes.get_mut(&inode) {
-            change(Arc::make_mut(&mut node.live));
+            change(Arc::make_mut(&mut node.visible));
             node.make_durable();
         }
 
@@ -646,7 +645,7 @@ impl State {
             hash.add(dir.as_os_str().as_encoded_bytes());
             for (name, inode) in &names.live {
                 hash.add(name.as_bytes());
-                hash.add(self.live(*inode));
+                hash.add(self.visible_content(*inode));
             }
         }
         hash.0

@@ -17,7 +17,7 @@ fn path() -> &'static Path {
 }
 
 /// A durable file with this number of ones.
-fn ones(bytes: usize) -> (SimDisk, SimFile) {
+fn durable_file_of_ones(bytes: usize) -> (SimDisk, SimFile) {
     let disk = SimDisk::new();
     disk.create_dir(dir()).unwrap();
     let file = disk.create(path()).unwrap();
@@ -29,30 +29,30 @@ fn ones(bytes: usize) -> (SimDisk, SimFile) {
 }
 
 /// The content of the file after a power failure now.
-fn after(disk: &SimDisk, keep: Keep) -> Vec<u8> {
+fn content_after_power_loss(disk: &SimDisk, keep: Keep) -> Vec<u8> {
     let disk = disk.fork();
     disk.restart(keep);
     disk.content(path()).unwrap()
 }
 
-fn seen(disk: &SimDisk) -> Vec<u8> {
+fn visible_content(disk: &SimDisk) -> Vec<u8> {
     disk.content(path()).unwrap()
 }
 
 #[test]
-fn what_is_synced_stays_and_what_is_not_may_go() {
-    let (disk, file) = ones(4);
+fn power_loss_keeps_synced_data_and_may_drop_unsynced_data() {
+    let (disk, file) = durable_file_of_ones(4);
     file.write_all_at(&[2], 0).unwrap();
     file.sync_data().unwrap();
     file.write_all_at(&[3], 1).unwrap();
-    assert_eq!(seen(&disk), [2, 3, 1, 1], "a reader sees both");
-    assert_eq!(after(&disk, Keep::Nothing), [2, 1, 1, 1]);
-    assert_eq!(after(&disk, Keep::All), [2, 3, 1, 1]);
+    assert_eq!(visible_content(&disk), [2, 3, 1, 1], "a reader sees both");
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [2, 1, 1, 1]);
+    assert_eq!(content_after_power_loss(&disk, Keep::All), [2, 3, 1, 1]);
 }
 
 #[test]
 fn any_subset_of_the_pending_writes_can_survive() {
-    let (disk, file) = ones(3);
+    let (disk, file) = durable_file_of_ones(3);
     for at in 0..3 {
         file.write_all_at(&[2], at).unwrap();
     }
@@ -64,14 +64,14 @@ fn any_subset_of_the_pending_writes_can_survive() {
         disk.restart_with(|nth, _| if kept(nth) { Fate::Kept } else { Fate::Lost });
         let first = if kept(3) { 3 } else { 1 + u8::from(kept(0)) };
         let expected = [first, 1 + u8::from(kept(1)), 1 + u8::from(kept(2))];
-        assert_eq!(seen(&disk), expected, "{subset:04b}");
+        assert_eq!(visible_content(&disk), expected, "{subset:04b}");
     }
-    assert_eq!(after(&disk, Keep::First(2)), [2, 2, 1]);
-    assert_eq!(after(&disk, Keep::Without(1)), [3, 1, 2]);
-    assert_eq!(after(&disk, Keep::Zeroed(1)), [3, 0, 2]);
-    let (disk, file) = ones(1);
+    assert_eq!(content_after_power_loss(&disk, Keep::First(2)), [2, 2, 1]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Without(1)), [3, 1, 2]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Zeroed(1)), [3, 0, 2]);
+    let (disk, file) = durable_file_of_ones(1);
     file.write_all_at(&[1], 0).unwrap();
-    let same = after(&disk, Keep::Zeroed(0));
+    let same = content_after_power_loss(&disk, Keep::Zeroed(0));
     assert_eq!(
         same,
         [1],
@@ -81,7 +81,7 @@ fn any_subset_of_the_pending_writes_can_survive() {
 
 #[test]
 fn a_write_is_torn_at_sectors_and_at_bytes() {
-    let (disk, file) = ones(2048);
+    let (disk, file) = durable_file_of_ones(2048);
     // Half of sector 0, sectors 1 and 2, and one byte of sector 3.
     file.write_all_at(&[2; 1281], 256).unwrap();
     let torn = |tear, zeroed| {
@@ -90,7 +90,7 @@ fn a_write_is_torn_at_sectors_and_at_bytes() {
         } else {
             Keep::Torn(0, tear)
         };
-        let bytes = after(&disk, keep);
+        let bytes = content_after_power_loss(&disk, keep);
         assert!(
             bytes[..256]
                 .iter()
@@ -138,8 +138,8 @@ fn a_write_is_torn_at_sectors_and_at_bytes() {
 
 /// The list contains the documented variants, and the seeds change it.
 #[test]
-fn the_power_losses_of_a_sweep() {
-    let (disk, file) = ones(2048);
+fn power_losses_lists_the_documented_variants() {
+    let (disk, file) = durable_file_of_ones(2048);
     file.write_all_at(&[2; 2048], 0).unwrap();
     file.write_all_at(&[3; 10], 0).unwrap();
     let losses = disk.power_losses(4, 9);
@@ -166,8 +166,8 @@ fn the_power_losses_of_a_sweep() {
 }
 
 #[test]
-fn a_length_is_durable_apart_from_the_bytes() {
-    let (disk, file) = ones(1);
+fn file_length_and_content_become_durable_separately() {
+    let (disk, file) = durable_file_of_ones(1);
     file.write_all_at(&[2; 2], 0).unwrap();
     let write = disk.changes()[0].clone();
     assert!(matches!(
@@ -179,21 +179,29 @@ fn a_length_is_durable_apart_from_the_bytes() {
         }
     ));
     assert!(matches!(disk.changes()[1], Change::Length { len: 2, .. }));
-    assert_eq!(after(&disk, Keep::Without(0)), [1, 0], "the length alone");
-    assert_eq!(after(&disk, Keep::Without(1)), [2], "the bytes alone");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::Without(0)),
+        [1, 0],
+        "the length alone"
+    );
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::Without(1)),
+        [2],
+        "the bytes alone"
+    );
     file.sync_data().unwrap();
     assert_eq!(
-        after(&disk, Keep::Nothing),
+        content_after_power_loss(&disk, Keep::Nothing),
         [2],
         "sync_data keeps no length"
     );
     file.sync_all().unwrap();
-    assert_eq!(after(&disk, Keep::Nothing), [2, 2]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [2, 2]);
 }
 
 #[test]
-fn names_are_durable_one_by_one_with_their_directory() {
-    let (disk, _) = ones(1);
+fn unsynced_file_names_survive_independently_until_the_directory_is_synced() {
+    let (disk, _) = durable_file_of_ones(1);
     let [old, new, made] = ["/d/f", "/d/g", "/d/h"].map(Path::new);
     let file = disk.create(made).unwrap();
     file.write_all_at(&[7], 0).unwrap();
@@ -228,7 +236,7 @@ fn names_are_durable_one_by_one_with_their_directory() {
 /// A directory is durable when it was created. After a power failure during its creation, it may
 /// exist or not.
 #[test]
-fn a_directory_may_be_lost_while_it_is_made() {
+fn power_loss_during_create_dir_may_lose_the_directory() {
     for keep in [Keep::Nothing, Keep::All] {
         let disk = SimDisk::new();
         disk.fail(1, Fault::PowerLoss);
@@ -242,8 +250,8 @@ fn a_directory_may_be_lost_while_it_is_made() {
 }
 
 #[test]
-fn a_power_loss_within_an_operation() {
-    let (disk, file) = ones(1);
+fn power_loss_fails_the_current_operation_and_all_later_ones() {
+    let (disk, file) = durable_file_of_ones(1);
     let next = disk.operations() + 1;
     let lost = disk.fork();
     lost.fail(next, Fault::PowerLoss);
@@ -255,9 +263,9 @@ fn a_power_loss_within_an_operation() {
     );
     assert!(open.read_at(&mut [0], 0).is_err(), "the machine is off");
     assert!(lost.open(path()).is_err() && lost.lock(dir()).is_err());
-    assert_eq!(after(&lost, Keep::Nothing), [1]);
+    assert_eq!(content_after_power_loss(&lost, Keep::Nothing), [1]);
     assert_eq!(
-        after(&lost, Keep::All),
+        content_after_power_loss(&lost, Keep::All),
         [2],
         "the write may have got through"
     );
@@ -269,7 +277,7 @@ fn a_power_loss_within_an_operation() {
     disk.fail(disk.operations() + 1, Fault::PowerLoss);
     file.sync_data().unwrap_err();
     assert_eq!(
-        after(&disk, Keep::Nothing),
+        content_after_power_loss(&disk, Keep::Nothing),
         [1],
         "the sync has done nothing"
     );
@@ -315,12 +323,12 @@ fn a_recorded_disk_equals_one_after_a_power_loss() {
 }
 
 #[test]
-fn errors_at_every_kind_of_operation() {
+fn every_kind_of_operation_can_fail_once() {
     for (fault, kind) in [
         (Fault::Io, ErrorKind::Other),
         (Fault::NoSpace, ErrorKind::StorageFull),
     ] {
-        let (disk, file) = ones(4);
+        let (disk, file) = durable_file_of_ones(4);
         let fail = || disk.fail(disk.operations() + 1, fault);
         fail();
         assert_eq!(disk.create(Path::new("/d/g")).unwrap_err().kind(), kind);
@@ -341,11 +349,11 @@ fn errors_at_every_kind_of_operation() {
         assert_eq!(disk.pending(), 1, "the name is still pending");
         fail();
         assert_eq!(file.write_all_at(&[2; 4], 0).unwrap_err().kind(), kind);
-        assert_eq!(seen(&disk), [2, 2, 1, 1], "half of it");
+        assert_eq!(visible_content(&disk), [2, 2, 1, 1], "half of it");
         fail();
         assert_eq!(file.sync_all().unwrap_err().kind(), kind);
     }
-    let (disk, file) = ones(4);
+    let (disk, file) = durable_file_of_ones(4);
     let fail = || disk.fail_read(disk.reads() + 1);
     fail();
     file.read_at(&mut [0], 0).unwrap_err();
@@ -364,46 +372,57 @@ fn errors_at_every_kind_of_operation() {
 /// them.
 #[test]
 fn a_failed_sync_drops_its_pages() {
-    let (disk, file) = ones(1);
+    let (disk, file) = durable_file_of_ones(1);
     file.write_all_at(&[2; 3], 0).unwrap();
     disk.fail(disk.operations() + 1, Fault::Io);
     file.sync_all().unwrap_err();
     file.sync_all().unwrap();
-    assert_eq!(seen(&disk), [2, 2, 2], "still in sight");
-    assert_eq!(after(&disk, Keep::All), [1], "and not on the disk");
+    assert_eq!(visible_content(&disk), [2, 2, 2], "still in sight");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::All),
+        [1],
+        "and not on the disk"
+    );
     file.write_all_at(&[3], 0).unwrap();
     disk.evict();
-    assert_eq!(seen(&disk), [3], "out of sight but for what is dirty");
+    assert_eq!(
+        visible_content(&disk),
+        [3],
+        "out of sight but for what is dirty"
+    );
     file.write_all_at(&[4; 2], 0).unwrap();
     disk.evict();
-    assert_eq!(seen(&disk), [4, 4]);
+    assert_eq!(visible_content(&disk), [4, 4]);
 }
 
 #[test]
-fn a_handle_for_reading_changes_nothing() {
-    let (disk, _) = ones(1);
+fn read_only_handle_cannot_modify_the_file() {
+    let (disk, _) = durable_file_of_ones(1);
     let before = disk.operations();
     let file = disk.open_read(path()).unwrap();
     assert_eq!(file.len().unwrap(), 1);
-    let refused = [
+    let rejected = [
         file.write_all_at(&[2], 0),
         file.sync_data(),
         file.sync_all(),
     ];
-    let kinds = refused.map(|result| result.unwrap_err().kind());
+    let kinds = rejected.map(|result| result.unwrap_err().kind());
     assert_eq!(kinds, [ErrorKind::PermissionDenied; 3]);
-    assert_eq!((seen(&disk), disk.operations()), (vec![1], before));
+    assert_eq!(
+        (visible_content(&disk), disk.operations()),
+        (vec![1], before)
+    );
 }
 
 #[test]
-fn a_full_disk() {
-    let (disk, file) = ones(4);
+fn full_disk_fails_only_writes_that_grow_a_file() {
+    let (disk, file) = durable_file_of_ones(4);
     disk.set_capacity(Some(6));
     file.write_all_at(&[2; 6], 0).unwrap();
     let full = file.write_all_at(&[3; 4], 6).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
     assert_eq!(
-        seen(&disk),
+        visible_content(&disk),
         [2, 2, 2, 2, 2, 2, 3, 3],
         "half of it, as a real disk does"
     );
@@ -416,29 +435,45 @@ fn a_full_disk() {
 }
 
 #[test]
-fn lies() {
-    let (disk, file) = ones(1);
+fn lying_operations_report_success_but_are_not_durable() {
+    let (disk, file) = durable_file_of_ones(1);
     let lie = || disk.fail(disk.operations() + 1, Fault::Lie);
     file.write_all_at(&[2], 0).unwrap();
     lie();
     file.sync_data().unwrap();
-    assert_eq!(after(&disk, Keep::Nothing), [1], "a sync that did nothing");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::Nothing),
+        [1],
+        "a sync that did nothing"
+    );
     file.sync_data().unwrap();
-    assert_eq!(after(&disk, Keep::Nothing), [2], "the next one is honest");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::Nothing),
+        [2],
+        "the next one is honest"
+    );
     lie();
     file.write_all_at(&[3], 0).unwrap();
     file.sync_data().unwrap();
-    assert_eq!(seen(&disk), [3]);
-    assert_eq!(after(&disk, Keep::All), [2], "a write that went nowhere");
+    assert_eq!(visible_content(&disk), [3]);
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::All),
+        [2],
+        "a write that went nowhere"
+    );
     disk.evict();
-    assert_eq!(seen(&disk), [2]);
+    assert_eq!(visible_content(&disk), [2]);
     lie();
     disk.remove(path()).unwrap();
     disk.sync_dir(dir()).unwrap();
     assert!(disk.content(path()).is_none());
-    assert_eq!(after(&disk, Keep::All), [2], "a name that was not removed");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::All),
+        [2],
+        "a name that was not removed"
+    );
 
-    let (disk, file) = ones(1);
+    let (disk, file) = durable_file_of_ones(1);
     let write = |byte| {
         file.write_all_at(&[byte], 0).unwrap();
         file.sync_all().unwrap();
@@ -449,42 +484,46 @@ fn lies() {
     disk.create(Path::new("/d/g")).unwrap();
     disk.sync_dir(dir()).unwrap();
     assert_eq!(
-        after(&disk, Keep::Nothing),
+        content_after_power_loss(&disk, Keep::Nothing),
         [2],
         "lies from the second sync on"
     );
     disk.set_lying(false);
     disk.sync_dir(dir()).unwrap();
     file.sync_data().unwrap();
-    assert_eq!(after(&disk, Keep::Nothing), [3]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [3]);
     disk.set_lying(true);
     write(4);
-    assert_eq!(after(&disk, Keep::Nothing), [3]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [3]);
 }
 
 #[test]
-fn misdirected_writes_and_reads() {
-    let (disk, file) = ones(4);
+fn misdirected_writes_and_reads_use_the_wrong_location() {
+    let (disk, file) = durable_file_of_ones(4);
     let other = disk.create(Path::new("/d/g")).unwrap();
     other.write_all_at(&[7; 4], 0).unwrap();
     disk.misdirect_write(disk.operations() + 1, path(), 2);
     file.write_all_at(&[2], 0).unwrap();
     file.sync_all().unwrap();
     assert_eq!(
-        after(&disk, Keep::All),
+        content_after_power_loss(&disk, Keep::All),
         [1, 1, 2, 1],
         "another place in its file"
     );
     disk.misdirect_write(disk.operations() + 1, Path::new("/d/g"), 3);
     file.write_all_at(&[3; 4], 0).unwrap();
-    assert_eq!(seen(&disk), [3; 4], "the page cache knows better");
+    assert_eq!(
+        visible_content(&disk),
+        [3; 4],
+        "the page cache knows better"
+    );
     assert_eq!(
         disk.content(Path::new("/d/g")).unwrap(),
         [7, 7, 7, 3],
         "within its length"
     );
     disk.evict();
-    assert_eq!(seen(&disk), [1, 1, 2, 1]);
+    assert_eq!(visible_content(&disk), [1, 1, 2, 1]);
     let mut byte = [0];
     disk.misdirect_read(disk.reads() + 1, Path::new("/d/g"), 0);
     assert_eq!((file.read_at(&mut byte, 2).unwrap(), byte), (1, [7]));
@@ -492,11 +531,11 @@ fn misdirected_writes_and_reads() {
 }
 
 #[test]
-fn rot_and_loss_are_durable() {
-    let (disk, file) = ones(2);
+fn injected_corruption_and_file_loss_are_durable() {
+    let (disk, file) = durable_file_of_ones(2);
     file.write_all_at(&[2], 0).unwrap();
     disk.rot(path(), |bytes| bytes[1] ^= 0x80);
-    assert_eq!(after(&disk, Keep::Nothing), [2, 0x81]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [2, 0x81]);
     disk.lose(path());
     disk.restart(Keep::All);
     assert_eq!(disk.open(path()).unwrap_err().kind(), ErrorKind::NotFound);
@@ -504,7 +543,7 @@ fn rot_and_loss_are_durable() {
 
 #[test]
 fn a_held_operation_waits_until_released() {
-    let (disk, file) = ones(1);
+    let (disk, file) = durable_file_of_ones(1);
     let hold = disk.hold(Operation::SyncData, Some(path()));
     std::thread::scope(|scope| {
         let syncing = scope.spawn(|| {
@@ -513,7 +552,7 @@ fn a_held_operation_waits_until_released() {
         });
         hold.wait();
         assert!(!syncing.is_finished());
-        assert_eq!(seen(&disk), [2]);
+        assert_eq!(visible_content(&disk), [2]);
         assert_eq!(disk.pending(), 1, "it has not begun");
         // Other operations continue: reads, other kinds of syncs, and syncs of other files.
         assert_eq!(file.len().unwrap(), 1);
@@ -523,7 +562,7 @@ fn a_held_operation_waits_until_released() {
         hold.release();
         syncing.join().unwrap().unwrap();
     });
-    assert_eq!(after(&disk, Keep::Nothing), [2]);
+    assert_eq!(content_after_power_loss(&disk, Keep::Nothing), [2]);
 
     let hold = disk.hold(Operation::Write, None);
     std::thread::scope(|scope| {
@@ -532,12 +571,12 @@ fn a_held_operation_waits_until_released() {
         disk.restart(Keep::Nothing);
         assert!(writing.join().unwrap().is_err(), "its machine is gone");
     });
-    assert_eq!(seen(&disk), [2]);
+    assert_eq!(visible_content(&disk), [2]);
 }
 
 #[test]
 fn a_slow_disk_takes_virtual_time() {
-    let (disk, file) = ones(1);
+    let (disk, file) = durable_file_of_ones(1);
     assert_eq!(disk.elapsed(), Duration::ZERO);
     disk.set_latency(Operation::SyncData, Duration::from_millis(3));
     disk.fail(disk.operations() + 2, Fault::Slow(Duration::from_secs(100)));
@@ -546,23 +585,31 @@ fn a_slow_disk_takes_virtual_time() {
     file.write_all_at(&[2], 0).unwrap();
     file.sync_data().unwrap();
     assert_eq!(disk.elapsed(), Duration::from_millis(100_006));
-    assert_eq!(after(&disk, Keep::Nothing), [2], "late is not lost");
+    assert_eq!(
+        content_after_power_loss(&disk, Keep::Nothing),
+        [2],
+        "late is not lost"
+    );
 }
 
 #[test]
 fn forks_and_restarts_are_independent() {
-    let (disk, file) = ones(1);
+    let (disk, file) = durable_file_of_ones(1);
     let lock = disk.lock(dir()).unwrap().unwrap();
     assert!(disk.lock(dir()).unwrap().is_none());
     let fork = disk.fork();
     assert_eq!(fork.fingerprint(), disk.fingerprint());
     file.write_all_at(&[2], 0).unwrap();
-    assert_eq!(seen(&fork), [1]);
+    assert_eq!(visible_content(&fork), [1]);
     assert_ne!(fork.fingerprint(), disk.fingerprint());
     drop(lock);
     let old = disk.lock(dir()).unwrap().unwrap();
     disk.kill();
-    assert_eq!(seen(&disk), [2], "a process that ends loses nothing");
+    assert_eq!(
+        visible_content(&disk),
+        [2],
+        "a process that ends loses nothing"
+    );
     assert!(file.len().is_err(), "but its handles");
     let new = disk.lock(dir()).unwrap().unwrap();
     drop(old);
@@ -622,8 +669,8 @@ fn a_directory_replaces_only_an_empty_one_which_a_power_failure_can_bring_back()
     disk.sync_dir(from).unwrap();
     disk.sync_dir(to).unwrap();
 
-    let refused = disk.rename(from, to).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::DirectoryNotEmpty);
+    let rejected = disk.rename(from, to).unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::DirectoryNotEmpty);
 
     disk.remove(&to.join("old")).unwrap();
     disk.rename(from, to).unwrap();

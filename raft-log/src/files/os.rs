@@ -52,7 +52,7 @@ pub struct OsLock(Vec<File>);
 
 impl OsLock {
     /// Locks the directory, and the lock file if there is one. `None` if another holder has either.
-    fn take(
+    fn try_acquire(
         dir: &Path,
         file: Option<File>,
         try_lock: fn(&File) -> Result<(), TryLockError>,
@@ -93,11 +93,11 @@ impl Drop for OsLock {
 impl OsFiles {
     /// Syncs `parent`, to make the name of a directory in it durable. Succeeds if this process
     /// cannot sync `parent`.
-    fn sync_name(&self, parent: &Path) -> io::Result<()> {
+    fn sync_parent_if_possible(&self, parent: &Path) -> io::Result<()> {
         // These errors mean that the parent belongs to another user, or to a file system that
         // cannot be written, such as the image of a container. Its owner has created the directory,
         // or mounted it.
-        let is_not_ours = |error: &io::Error| {
+        let is_sync_impossible = |error: &io::Error| {
             use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
             matches!(
                 error.kind(),
@@ -106,7 +106,7 @@ impl OsFiles {
         };
 
         match self.sync_dir(parent) {
-            Err(error) if is_not_ours(&error) => Ok(()),
+            Err(error) if is_sync_impossible(&error) => Ok(()),
             result => result,
         }
     }
@@ -130,7 +130,7 @@ impl Files for OsFiles {
                 return Ok(());
             }
             // Another process may have created the directory without syncing the parent.
-            return self.sync_name(parent);
+            return self.sync_parent_if_possible(parent);
         }
 
         // `create_dir_all` would create the parents too, but not sync them.
@@ -142,7 +142,7 @@ impl Files for OsFiles {
             _ => {}
         }
 
-        self.sync_name(parent)
+        self.sync_parent_if_possible(parent)
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Option<OsLock>> {
@@ -151,7 +151,7 @@ impl Files for OsFiles {
         options.read(true).write(true).create(true).truncate(false);
 
         let file = options.open(dir.join(LOCK_FILE))?;
-        OsLock::take(dir, Some(file), FileExt::try_lock)
+        OsLock::try_acquire(dir, Some(file), FileExt::try_lock)
     }
 
     fn lock_read(&self, dir: &Path) -> io::Result<Option<OsLock>> {
@@ -160,7 +160,7 @@ impl Files for OsFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => None,
             Err(error) => return Err(error),
         };
-        OsLock::take(dir, file, FileExt::try_lock_shared)
+        OsLock::try_acquire(dir, file, FileExt::try_lock_shared)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
+    fn dropped_lock_is_released_despite_duplicated_descriptors() {
         let dir = tempfile::tempdir().unwrap();
         let lock = OsFiles.lock(dir.path()).unwrap().unwrap();
         let copies = lock.0.iter().map(|file| file.try_clone().unwrap());
@@ -248,25 +248,25 @@ mod tests {
 
     /// A process on another machine is visible only through its lock on the file. F-L14.
     #[test]
-    fn a_holder_on_another_machine_excludes_writers_and_readers() {
+    fn lock_file_held_by_another_machine_excludes_writers_and_readers() {
         let dir = tempfile::tempdir().unwrap();
-        let elsewhere = File::create(dir.path().join(LOCK_FILE)).unwrap();
+        let remote_holder = File::create(dir.path().join(LOCK_FILE)).unwrap();
 
-        elsewhere.try_lock().unwrap();
+        remote_holder.try_lock().unwrap();
         assert!(OsFiles.lock(dir.path()).unwrap().is_none());
         assert!(OsFiles.lock_read(dir.path()).unwrap().is_none());
-        drop(elsewhere);
+        drop(remote_holder);
 
-        let elsewhere = File::create(dir.path().join(LOCK_FILE)).unwrap();
+        let remote_holder = File::create(dir.path().join(LOCK_FILE)).unwrap();
         for lock in [OsFiles::lock, OsFiles::lock_read] {
             let _here = lock(&OsFiles, dir.path()).unwrap().unwrap();
-            assert!(elsewhere.try_lock().is_err());
+            assert!(remote_holder.try_lock().is_err());
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn deleting_the_file_does_not_unlock_the_directory() {
+    fn deleting_the_lock_file_does_not_unlock_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let _lock = OsFiles.lock(dir.path()).unwrap().unwrap();
         fs::remove_file(dir.path().join(LOCK_FILE)).unwrap();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_creates_no_file() {
+    fn read_lock_creates_no_lock_file() {
         let dir = tempfile::tempdir().unwrap();
         let _lock = OsFiles.lock_read(dir.path()).unwrap().unwrap();
         assert_eq!(OsFiles.list(dir.path()).unwrap(), Vec::<String>::new());
@@ -283,7 +283,7 @@ mod tests {
     /// Like squashfs and other images, `/proc` rejects every sync.
     #[cfg(target_os = "linux")]
     #[test]
-    fn the_parent_of_a_directory_need_not_support_syncs() {
+    fn create_dir_succeeds_when_the_parent_cannot_be_synced() {
         OsFiles.sync_dir(Path::new("/proc/self")).unwrap_err();
         OsFiles.create_dir(Path::new("/proc/self/fd")).unwrap();
     }

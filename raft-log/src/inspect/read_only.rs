@@ -16,7 +16,7 @@ const PAGE_BYTES: u64 = 4096;
 pub struct ReadOnly<F: Files> {
     files: F,
     skips_bad_sectors: bool,
-    flipped: Arc<[FlippedBit]>,
+    flipped_bits: Arc<[FlippedBit]>,
 }
 
 /// An open file of [`ReadOnly`].
@@ -24,7 +24,7 @@ pub struct ReadOnly<F: Files> {
 pub struct ReadOnlyFile<H> {
     file: H,
     skips_bad_sectors: bool,
-    flipped: Vec<FlippedBit>,
+    flipped_bits: Vec<FlippedBit>,
 }
 
 impl<F: Files> ReadOnly<F> {
@@ -37,7 +37,7 @@ impl<F: Files> ReadOnly<F> {
         ReadOnly {
             files,
             skips_bad_sectors: false,
-            flipped: flipped.into(),
+            flipped_bits: flipped.into(),
         }
     }
 
@@ -51,7 +51,7 @@ impl<F: Files> ReadOnly<F> {
     }
 }
 
-fn refuse<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(io::ErrorKind::ReadOnlyFilesystem.into())
 }
 
@@ -60,7 +60,7 @@ impl<F: Files> Files for ReadOnly<F> {
     type Lock = F::Lock;
 
     fn create_dir(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Option<F::Lock>> {
@@ -72,7 +72,7 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 
     fn create(&self, _: &Path) -> io::Result<Self::Handle> {
-        refuse()
+        read_only_error()
     }
 
     fn open(&self, file: &Path) -> io::Result<Self::Handle> {
@@ -81,24 +81,24 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 
     fn open_read(&self, file: &Path) -> io::Result<Self::Handle> {
-        let flipped = self.flipped.iter().filter(|bit| bit.file == file);
+        let flipped = self.flipped_bits.iter().filter(|bit| bit.file == file);
         Ok(ReadOnlyFile {
-            flipped: flipped.cloned().collect(),
+            flipped_bits: flipped.cloned().collect(),
             file: self.files.open_read(file)?,
             skips_bad_sectors: self.skips_bad_sectors,
         })
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn remove(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 }
 
@@ -131,7 +131,7 @@ impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let filled = self.read_uncorrected(buf, offset)?;
-        for bit in &self.flipped {
+        for bit in &self.flipped_bits {
             let at = bit.offset.checked_sub(offset);
             if let Some(byte) = at.and_then(|at| buf.get_mut(..filled)?.get_mut(at as usize)) {
                 *byte ^= bit.mask;
@@ -141,14 +141,14 @@ impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
     }
 
     fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        refuse()
+        read_only_error()
     }
 }

@@ -4,15 +4,18 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::{Inspection, ReadOnly};
-use crate::error::{Damage, OpenError};
+use crate::error::{Corruption, OpenError};
 use crate::files::Files;
-use crate::open::{Names, Recovery, Survey, describe, examine, is_clean, next_boot, survey};
-use crate::open_files::OpenFiles;
+use crate::open::{
+    DirectoryContent, LogFileNames, Recovery, classify_directory, describe_recovery, is_clean,
+    next_boot_number, recover_and_check,
+};
 use crate::position::Position;
 use crate::reader::Reader;
-use crate::recovery::Recovered;
+use crate::recovery::RecoveredLog;
 use crate::segment::SegmentDir;
-use crate::shared::Shared;
+use crate::segment_cache::SegmentCache;
+use crate::shared_state::SharedState;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock};
 
@@ -50,7 +53,11 @@ impl<F: Files> Inspection<F> {
     /// The error that opening would return: [`OpenError::Corrupt`], [`OpenError::UnknownVersion`]
     /// or [`OpenError::Io`].
     pub fn verify(&self) -> Result<Verified<F>, OpenError> {
-        let Survey::Log(Names { numbers, snapshots }) = survey(&self.files, &self.dir)? else {
+        let DirectoryContent::Log(LogFileNames {
+            segment_numbers,
+            snapshots,
+        }) = classify_directory(&self.files, &self.dir)?
+        else {
             // The log was there when the inspection began. Another process has removed its files in
             // spite of the lock.
             let superblock = self.dir.join(SUPERBLOCK);
@@ -58,45 +65,45 @@ impl<F: Files> Inspection<F> {
                 &superblock,
                 0,
                 None,
-                Damage::SuperblockMissing,
+                Corruption::SuperblockMissing,
             ));
         };
 
         let superblock = Superblock::open(&self.files, &self.dir)?;
-        let facts = &superblock.facts;
-        let segment_dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &facts.identity);
-        let recovered = examine(&segment_dir, &superblock, &numbers, None)?;
-        let plan = snapshot::examine(&self.files, &self.dir, &snapshots, recovered.as_ref())?;
+        let content = &superblock.content;
+        let segment_dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &content.identity);
+        let recovered = recover_and_check(&segment_dir, &superblock, &segment_numbers, None)?;
+        let plan = snapshot::plan_recovery(&self.files, &self.dir, &snapshots, recovered.as_ref())?;
 
-        let boot = next_boot(facts, recovered.as_ref());
-        let clean = is_clean(facts, recovered.as_ref());
-        let recovered = recovered.unwrap_or_else(Recovered::empty);
-        let mut recovery = describe(&recovered, boot, clean);
+        let boot = next_boot_number(content, recovered.as_ref());
+        let clean = is_clean(content, recovered.as_ref());
+        let recovered = recovered.unwrap_or_else(RecoveredLog::empty);
+        let mut recovery = describe_recovery(&recovered, boot, clean);
 
         // An adopted snapshot needs no check, because only a completely valid one is adopted.
         if let Some(id) = recovery.snapshot {
             snapshot::verify(&self.files, &self.dir, &id)?;
         }
-        recovery.snapshot = plan.adopt.or(recovery.snapshot);
+        recovery.snapshot = plan.to_adopt.or(recovery.snapshot);
         let snapshot = recovery
             .snapshot
             .map(|id| snapshot::open(&self.files, &self.dir, &id))
             .transpose()?;
 
-        let bytes = recovered.bytes();
+        let bytes = recovered.segment_bytes();
         let end = recovered.end;
         let durable = recovered.durable;
-        let shared = Shared::new(
-            OpenFiles::new(segment_dir),
+        let shared = SharedState::new(
+            SegmentCache::new(segment_dir),
             self.dir.clone(),
             recovered.into_view(),
         );
 
         Ok(Verified {
             recovery,
-            identity: facts.identity.clone(),
-            superblock_copies: if superblock.one_copy { 1 } else { 2 },
-            segments: facts.segment_first..=facts.segment_last,
+            identity: content.identity.clone(),
+            superblock_copies: if superblock.has_one_valid_copy { 1 } else { 2 },
+            segments: content.segment_first..=content.segment_last,
             bytes,
             end,
             durable,

@@ -8,10 +8,10 @@ use std::io;
 use std::path::PathBuf;
 
 use super::Remains;
-use super::scan::next_record;
+use super::scan_records::next_record;
 use crate::files::Files;
-use crate::format::{HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, record_seed};
-use crate::segment::{Segment, Window};
+use crate::format::{RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, record_seed};
+use crate::segment::{Segment, SegmentWindow};
 
 /// The polynomial of CRC-32C, with its bits reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -62,28 +62,31 @@ impl<F: Files> Remains<F> {
     /// [`ReadOnly::corrected`](crate::inspect::ReadOnly::corrected).
     #[must_use]
     pub fn flipped_bits(&self) -> Vec<FlippedBit> {
-        let mut found = Vec::new();
+        let mut flipped_bits = Vec::new();
         for segment in self.segments() {
             // Ignore a read error, and keep the flipped bits found before it.
-            let _ = search_segment(&segment, &mut found);
+            let _ = search_segment(&segment, &mut flipped_bits);
         }
-        found
+        flipped_bits
     }
 }
 
 /// Searches for a flipped bit in each corrupt record whose start is known from the record before
 /// it.
-fn search_segment<F: Files>(segment: &Segment<F>, found: &mut Vec<FlippedBit>) -> io::Result<()> {
+fn search_segment<F: Files>(
+    segment: &Segment<F>,
+    flipped_bits: &mut Vec<FlippedBit>,
+) -> io::Result<()> {
     let mut window = segment.window();
-    let mut offset = HEADER_BYTES;
+    let mut offset = SEGMENT_HEADER_BYTES;
 
     loop {
         let (header, flipped) = match window.header(offset)? {
             Some(header) => {
-                let flipped = in_payload(&mut window, offset, &header)?;
+                let flipped = find_in_payload(&mut window, offset, &header)?;
                 (header, flipped)
             }
-            None => match in_header(segment, &mut window, offset)? {
+            None => match find_in_header(segment, &mut window, offset)? {
                 Some((header, flipped)) => (header, Some(flipped)),
                 None => match next_record(&mut window, offset)? {
                     Some((next, header)) => {
@@ -96,25 +99,27 @@ fn search_segment<F: Files>(segment: &Segment<F>, found: &mut Vec<FlippedBit>) -
         };
 
         if let Some((byte, mask)) = flipped {
-            found.push(FlippedBit {
+            flipped_bits.push(FlippedBit {
                 file: segment.path.clone(),
                 offset: u64::from(offset) + byte as u64,
                 mask,
             });
         }
-        offset += header.span() as u32;
+        offset += header.disk_bytes() as u32;
     }
 }
 
 /// Finds the flipped bit of a record with an intact header. Its byte is counted from the start of
 /// the record.
-fn in_payload<F: Files>(
-    window: &mut Window<'_, F>,
+fn find_in_payload<F: Files>(
+    window: &mut SegmentWindow<'_, F>,
     offset: u32,
     header: &RecordHeader,
 ) -> io::Result<Option<(usize, u8)>> {
     let mut payload = Vec::new();
-    if window.read_body(offset, header, &mut payload)? || payload.len() < header.length as usize {
+    if window.read_body(offset, header, &mut payload)?
+        || payload.len() < header.payload_bytes as usize
+    {
         return Ok(None);
     }
 
@@ -132,9 +137,9 @@ fn in_payload<F: Files>(
 
 /// Finds a flipped bit in a record header, and returns it with the corrected header. The payload
 /// must confirm the header.
-fn in_header<F: Files>(
+fn find_in_header<F: Files>(
     segment: &Segment<F>,
-    window: &mut Window<'_, F>,
+    window: &mut SegmentWindow<'_, F>,
     offset: u32,
 ) -> io::Result<Option<(RecordHeader, (usize, u8))>> {
     let seed = record_seed(segment.salt, offset);
@@ -152,7 +157,7 @@ fn in_header<F: Files>(
         };
         *bytes.get_mut(byte)? ^= mask;
         let header = RecordHeader::decode(&bytes, seed, segment.header.number)?;
-        let fits = u64::from(offset) + header.span() <= u64::from(segment.header.size);
+        let fits = u64::from(offset) + header.disk_bytes() <= u64::from(segment.header.size);
         fits.then_some((header, (byte, mask)))
     };
 
@@ -168,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bit_is_located_and_two_are_not() {
+    fn crc_locates_one_flipped_bit_but_not_two() {
         let content = b"any bytes will do";
         let whole = [content, &crc32c::crc32c(content).to_le_bytes()[..]].concat();
         let locate = |bits: &[usize]| {

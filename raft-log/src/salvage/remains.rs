@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::repair::name_before_repair;
-use super::scan::next_record;
-use super::{Origin, SnapshotCopy, read_superblock};
+use super::scan_records::next_record;
+use super::{ChecksumInputs, SnapshotCopy, read_superblock};
 use crate::batch::OwnedRecord;
 use crate::error::{Failure, OpenError};
 use crate::files::{FileHandle, Files, OsFiles};
-use crate::format::{Checkpoint, HEADER_BYTES, RecordHeader, RecordType, SegmentHeader};
+use crate::format::{Checkpoint, RecordHeader, RecordType, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::Names;
+use crate::open::LogFileNames;
 use crate::position::RecordId;
 use crate::segment::{Segment, SegmentDir};
 use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark, split_block};
@@ -39,13 +39,13 @@ pub struct Run {
 }
 
 /// A run of entries, or a part of one, with its byte range in a segment.
-struct Chunk {
+struct RunChunk {
     run: Run,
     segment: u64,
-    bytes: Range<u32>,
+    byte_range: Range<u32>,
 }
 
-impl Chunk {
+impl RunChunk {
     /// The term and the index of the first entry.
     fn first(&self) -> (u64, u64) {
         (self.run.term, self.run.first)
@@ -71,7 +71,7 @@ pub struct Remains<F: Files = OsFiles> {
     headers: BTreeMap<u64, SegmentHeader>,
     /// All chunks, arranged in layers. The chunks in each layer are in ascending order, and share
     /// no entry. So there are as many layers as an entry has copies.
-    layers: Vec<Vec<Chunk>>,
+    layers: Vec<Vec<RunChunk>>,
     /// The snapshots that marks and checkpoints refer to.
     marks: Vec<SnapshotId>,
     /// The last metadata for each segment and term, with the last entry after its batch.
@@ -95,14 +95,14 @@ impl<F: Files> Remains<F> {
         let names = files
             .list(dir)
             .map_err(|source| Failure::new("list the directory", dir, source))?;
-        let numbers = Names::of(&names).numbers;
+        let numbers = LogFileNames::from_listing(&names).segment_numbers;
 
         let origin = match read_superblock(&files, dir, &names)? {
-            Some(superblock) => Some(Origin::of(&superblock.facts)),
-            None => Origin::in_segments(&files, dir, &numbers).unwrap_or(None),
+            Some(superblock) => Some(ChecksumInputs::from_superblock(&superblock.content)),
+            None => ChecksumInputs::from_segments(&files, dir, &numbers).unwrap_or(None),
         };
         // Without the identity, no record verifies. Snapshots do not depend on it.
-        let Origin { identity, boot } = origin.unwrap_or_default();
+        let ChecksumInputs { identity, boot } = origin.unwrap_or_default();
 
         let mut remains = Remains {
             segment_dir: SegmentDir::for_salvage(files, dir, &identity, boot),
@@ -121,7 +121,7 @@ impl<F: Files> Remains<F> {
         Ok(remains)
     }
 
-    fn scan_segment(&mut self, number: u64, chunks: &mut Vec<Chunk>) -> io::Result<()> {
+    fn scan_segment(&mut self, number: u64, chunks: &mut Vec<RunChunk>) -> io::Result<()> {
         let Some(header) = self.segment_dir.find_header(number)? else {
             return Ok(());
         };
@@ -129,10 +129,10 @@ impl<F: Files> Remains<F> {
         self.headers.insert(number, header);
 
         let mut window = segment.window();
-        let mut offset = HEADER_BYTES;
-        let mut tail = Tail::default();
+        let mut offset = SEGMENT_HEADER_BYTES;
+        let mut tracker = MetadataTracker::default();
         while let Some((at, header)) = next_record(&mut window, offset)? {
-            offset = at + header.span() as u32;
+            offset = at + header.disk_bytes() as u32;
             let RecordHeader { index, term, .. } = header;
 
             let mut body = Vec::new();
@@ -143,7 +143,7 @@ impl<F: Files> Remains<F> {
                 continue;
             }
 
-            if let Some((last, metadata)) = tail.add(&header, &body) {
+            if let Some((last, metadata)) = tracker.push_record(&header, &body) {
                 self.metadata.insert((number, last.term), (last, metadata));
             }
 
@@ -155,16 +155,16 @@ impl<F: Files> Remains<F> {
                         last: index,
                         term_before: header.term_before,
                     };
-                    let entry = Chunk {
+                    let entry = RunChunk {
                         run,
                         segment: number,
-                        bytes: at..offset,
+                        byte_range: at..offset,
                     };
-                    add(chunks, entry);
+                    append_to_chunks(chunks, entry);
                 }
-                RecordType::Snapshot => self.note_mark(decode_mark(index, term, &body)),
+                RecordType::Snapshot => self.record_mark(decode_mark(index, term, &body)),
                 RecordType::Checkpoint => {
-                    self.note_mark(
+                    self.record_mark(
                         Checkpoint::decode(&body).and_then(|checkpoint| checkpoint.snapshot),
                     );
                 }
@@ -174,7 +174,7 @@ impl<F: Files> Remains<F> {
         Ok(())
     }
 
-    fn note_mark(&mut self, id: Option<SnapshotId>) {
+    fn record_mark(&mut self, id: Option<SnapshotId>) {
         if let Some(id) = id
             && !self.marks.contains(&id)
         {
@@ -193,11 +193,11 @@ impl<F: Files> Remains<F> {
             .collect();
         runs.sort_by_key(|run| (run.term, run.first));
         runs.dedup_by(|next, run| {
-            let touches = next.term == run.term && next.first <= run.last + 1;
-            if touches {
+            let is_adjacent = next.term == run.term && next.first <= run.last + 1;
+            if is_adjacent {
                 run.last = run.last.max(next.last);
             }
-            touches
+            is_adjacent
         });
         runs
     }
@@ -205,14 +205,16 @@ impl<F: Files> Remains<F> {
     /// Whether one of the [runs](Self::runs) contains this entry.
     #[must_use]
     pub fn contains(&self, id: RecordId) -> bool {
-        self.chunks_with(id).next().is_some()
+        self.chunks_containing(id).next().is_some()
     }
 
-    fn chunks_with(&self, id: RecordId) -> impl Iterator<Item = &Chunk> {
-        let place = (id.term, id.index);
+    fn chunks_containing(&self, id: RecordId) -> impl Iterator<Item = &RunChunk> {
+        let term_and_index = (id.term, id.index);
         self.layers.iter().filter_map(move |layer| {
-            let at = layer.partition_point(|chunk| chunk.last() < place);
-            layer.get(at).filter(|chunk| chunk.first() <= place)
+            let at = layer.partition_point(|chunk| chunk.last() < term_and_index);
+            layer
+                .get(at)
+                .filter(|chunk| chunk.first() <= term_and_index)
         })
     }
 
@@ -221,7 +223,7 @@ impl<F: Files> Remains<F> {
     #[must_use]
     pub fn read(&self, first: RecordId, bytes_max: usize) -> Vec<OwnedRecord> {
         let mut records = Vec::new();
-        for chunk in self.chunks_with(first) {
+        for chunk in self.chunks_containing(first) {
             if let Some(header) = self.headers.get(&chunk.segment)
                 && let Ok(segment) = self.segment_dir.open_unchecked(chunk.segment, header)
             {
@@ -243,14 +245,14 @@ impl<F: Files> Remains<F> {
     pub fn snapshots(&self) -> Vec<SnapshotId> {
         let mut ids = Vec::new();
         for (last, path) in self.snapshot_files() {
-            let known = ids.len();
+            let count_before = ids.len();
             ids.extend(self.marks.iter().filter(|id| id.last() == last));
 
             // Use the footer only without a mark: a mark has a checksum of its own, and a footer
             // has none.
-            if ids.len() == known
+            if ids.len() == count_before
                 && let Ok(file) = self.segment_dir.files.open_read(&path)
-                && let Some(id) = id_in_footer(&file, last)
+                && let Some(id) = snapshot_id_in_footer(&file, last)
             {
                 ids.push(id);
             }
@@ -310,7 +312,8 @@ impl<F: Files> Remains<F> {
         names.sort();
 
         names.into_iter().filter_map(move |name| {
-            let (index, term) = snapshot::parse_name(name_before_repair(&name).unwrap_or(&name))?;
+            let (index, term) =
+                snapshot::parse_snapshot_name(name_before_repair(&name).unwrap_or(&name))?;
             Some((RecordId { index, term }, dir.join(name)))
         })
     }
@@ -318,22 +321,22 @@ impl<F: Files> Remains<F> {
 
 /// Tracks the last entry and the pending metadata, according to the records since the last gap.
 #[derive(Default)]
-struct Tail {
+struct MetadataTracker {
     /// The checksum of the last record.
-    chain: u32,
+    last_crc: u32,
     last: Option<RecordId>,
     /// The metadata of the current batch.
     metadata: Option<Vec<u8>>,
 }
 
-impl Tail {
+impl MetadataTracker {
     /// Processes the next record. At the end of a batch with metadata, returns the last entry and
     /// that metadata.
-    fn add(&mut self, header: &RecordHeader, body: &[u8]) -> Option<(RecordId, Vec<u8>)> {
-        if header.chain != self.chain {
+    fn push_record(&mut self, header: &RecordHeader, body: &[u8]) -> Option<(RecordId, Vec<u8>)> {
+        if header.previous_crc != self.last_crc {
             *self = Self::default();
         }
-        self.chain = header.crc;
+        self.last_crc = header.crc;
 
         let RecordHeader { index, term, .. } = *header;
         match header.record_type {
@@ -349,7 +352,7 @@ impl Tail {
             RecordType::Boot | RecordType::Compact => {}
         }
 
-        if !header.end {
+        if !header.ends_batch {
             return None;
         }
         let metadata = self.metadata.take()?;
@@ -358,27 +361,27 @@ impl Tail {
 }
 
 /// Adds an entry to the last chunk if it continues that chunk, and otherwise starts a new chunk.
-fn add(chunks: &mut Vec<Chunk>, entry: Chunk) {
+fn append_to_chunks(chunks: &mut Vec<RunChunk>, entry: RunChunk) {
     match chunks.last_mut() {
         Some(chunk)
             if chunk.segment == entry.segment
                 && chunk.run.term == entry.run.term
                 && chunk.run.last + 1 == entry.run.first
-                && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
+                && entry.byte_range.start - chunk.byte_range.start < CHUNK_BYTES =>
         {
             chunk.run.last = entry.run.last;
-            chunk.bytes.end = entry.bytes.end;
+            chunk.byte_range.end = entry.byte_range.end;
         }
         _ => chunks.push(entry),
     }
 }
 
-fn into_layers(mut chunks: Vec<Chunk>) -> Vec<Vec<Chunk>> {
-    chunks.sort_by_key(Chunk::first);
+fn into_layers(mut chunks: Vec<RunChunk>) -> Vec<Vec<RunChunk>> {
+    chunks.sort_by_key(RunChunk::first);
 
-    let mut layers: Vec<Vec<Chunk>> = Vec::new();
+    let mut layers: Vec<Vec<RunChunk>> = Vec::new();
     for chunk in chunks {
-        let ends_before = |before: &Chunk| before.last() < chunk.first();
+        let ends_before = |before: &RunChunk| before.last() < chunk.first();
         match layers
             .iter_mut()
             .find(|layer| layer.last().is_some_and(ends_before))
@@ -392,17 +395,17 @@ fn into_layers(mut chunks: Vec<Chunk>) -> Vec<Vec<Chunk>> {
 
 fn read_chunk<F: Files>(
     segment: &Segment<F>,
-    chunk: &Chunk,
+    chunk: &RunChunk,
     mut next: u64,
     mut bytes_left: usize,
     records: &mut Vec<OwnedRecord>,
 ) -> io::Result<()> {
-    let mut window = segment.window_with(chunk.bytes.len());
-    let mut offset = chunk.bytes.start;
-    while offset < chunk.bytes.end
+    let mut window = segment.window_with_read_size(chunk.byte_range.len());
+    let mut offset = chunk.byte_range.start;
+    while offset < chunk.byte_range.end
         && let Some((at, header)) = next_record(&mut window, offset)?
     {
-        offset = at + header.span() as u32;
+        offset = at + header.disk_bytes() as u32;
 
         let mut payload = Vec::new();
         // A chunk also contains other records, and entries before the wanted one. If a payload is
@@ -442,24 +445,24 @@ impl SnapshotCopies {
     /// block that fits the checksum before it in one of them. The caller still has to verify it.
     #[must_use]
     pub fn read_part(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
-        let mut copies = self.read_all(offset, length);
+        let mut copies = self.read_from_each_copy(offset, length);
         if copies.len() < 2 {
             return copies.pop();
         }
 
-        let checksums = self.read_all(offset.saturating_sub(4), 4);
-        let fits = |copy: &Vec<u8>| {
+        let checksums = self.read_from_each_copy(offset.saturating_sub(4), 4);
+        let is_valid_block = |copy: &Vec<u8>| {
             let mut checksums = checksums.iter().filter_map(|bytes| split_block(bytes));
             split_block(copy).is_some_and(|(payload, crc)| {
                 checksums.any(|(_, before)| crc32c::crc32c_append(before, payload) == crc)
             })
         };
-        let best = copies.iter().position(fits).unwrap_or(0);
+        let best = copies.iter().position(is_valid_block).unwrap_or(0);
         Some(copies.swap_remove(best))
     }
 
     /// Reads `length` bytes at `offset` from each copy that has them.
-    fn read_all(&self, offset: u64, length: usize) -> Vec<Vec<u8>> {
+    fn read_from_each_copy(&self, offset: u64, length: usize) -> Vec<Vec<u8>> {
         self.0
             .iter()
             .filter_map(|file| {
@@ -470,7 +473,10 @@ impl SnapshotCopies {
     }
 }
 
-fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> Option<SnapshotId> {
+fn snapshot_id_in_footer(
+    file: &impl FileHandle,
+    RecordId { index, term }: RecordId,
+) -> Option<SnapshotId> {
     let bytes = file.len().ok()?;
     let mut footer = [0; FOOTER_BYTES];
     read_full(file, &mut footer, bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?;
@@ -482,5 +488,5 @@ fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> O
         bytes,
         checksum,
     };
-    id.is_possible().then_some(id)
+    id.is_valid().then_some(id)
 }

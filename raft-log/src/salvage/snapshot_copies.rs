@@ -70,7 +70,7 @@ impl<F: Files> SnapshotCopy<F> {
         };
         copy.header = Header::decode(&copy.read(0, HEADER_BYTES)).ok();
 
-        let Header { index, term, .. } = copy.likely_header();
+        let Header { index, term, .. } = copy.header_or_default();
         (RecordId { index, term } == last).then_some(copy)
     }
 
@@ -84,7 +84,7 @@ impl<F: Files> SnapshotCopy<F> {
 
     /// The file's header if it is intact. Otherwise, the header that this snapshot would have
     /// without metadata.
-    fn likely_header(&self) -> Header {
+    fn header_or_default(&self) -> Header {
         self.header.unwrap_or(Header {
             index: self.last.index,
             term: self.last.term,
@@ -94,7 +94,7 @@ impl<F: Files> SnapshotCopy<F> {
 
     /// The CRC of the header, which the first block's CRC continues.
     fn header_checksum(&self) -> u32 {
-        crc32c::crc32c(&self.likely_header().encode())
+        crc32c::crc32c(&self.header_or_default().encode())
     }
 
     fn layout(&self) -> Option<Layout> {
@@ -103,11 +103,11 @@ impl<F: Files> SnapshotCopy<F> {
 
     /// Whether the footer shows that the file was written with another length than `wanted`. Nodes
     /// with different settings write different files for the same record.
-    fn is_other_than(&self, wanted: Layout) -> bool {
+    fn has_other_layout_than(&self, wanted: Layout) -> bool {
         let Some(own) = self.layout().filter(|own| *own != wanted) else {
             return false;
         };
-        let footer = Footer::decode(&self.read(own.footer(), FOOTER_BYTES));
+        let footer = Footer::decode(&self.read(own.footer_offset(), FOOTER_BYTES));
         footer.is_some_and(|footer| footer.payload_bytes == own.payload_bytes())
     }
 
@@ -116,7 +116,7 @@ impl<F: Files> SnapshotCopy<F> {
     #[must_use]
     pub fn first_block(&self) -> Option<Vec<u8>> {
         let start = HEADER_BYTES as u64;
-        let block = self.read(start, self.layout()?.unit_bytes(start));
+        let block = self.read(start, self.layout()?.part_bytes_at(start));
         let (payload, stored) = split_block(&block)?;
         (crc32c::crc32c_append(self.header_checksum(), payload) == stored).then(|| payload.to_vec())
     }
@@ -135,27 +135,30 @@ impl<F: Files> SnapshotCopy<F> {
 
         layouts.into_iter().filter_map(|layout| {
             let mut fitting = copies.to_vec();
-            fitting.retain(|copy| !copy.is_other_than(layout));
+            fitting.retain(|copy| !copy.has_other_layout_than(layout));
             fitting.sort_by_key(|copy| copy.layout() != Some(layout));
-            combine_as(layout, &fitting)
+            combine_with_layout(layout, &fitting)
         })
     }
 }
 
-fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<CombinedSnapshot> {
+fn combine_with_layout<F: Files>(
+    layout: Layout,
+    copies: &[&SnapshotCopy<F>],
+) -> Option<CombinedSnapshot> {
     let with_header = copies.iter().find(|copy| copy.header.is_some());
     let best = with_header.or(copies.first())?;
     let mut combined = CombinedSnapshot::default();
     // After a doubtful block, any copy may have the right checksum.
     let mut checksums = vec![best.header_checksum()];
 
-    let offsets = (HEADER_BYTES as u64..layout.footer()).step_by(BLOCK_BYTES);
+    let offsets = (HEADER_BYTES as u64..layout.footer_offset()).step_by(BLOCK_BYTES);
     for (number, offset) in offsets.enumerate() {
-        let read = |copy: &&SnapshotCopy<F>| copy.read(offset, layout.unit_bytes(offset));
+        let read = |copy: &&SnapshotCopy<F>| copy.read(offset, layout.part_bytes_at(offset));
         let intact = copies
             .iter()
             .map(read)
-            .find(|block| follows(&checksums, block));
+            .find(|block| block_follows_any(&checksums, block));
         let blocks = match intact {
             Some(block) => vec![block],
             None => {
@@ -173,16 +176,16 @@ fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<C
     }
 
     // The file may be cut within the metadata.
-    let metadata_bytes = best.likely_header().metadata_bytes;
+    let metadata_bytes = best.header_or_default().metadata_bytes;
     combined.metadata_bytes = metadata_bytes.min(combined.payload.len());
 
-    let ends_here = |copy: &&SnapshotCopy<F>| ends_with(copy, layout, &checksums);
+    let ends_here = |copy: &&SnapshotCopy<F>| is_end_confirmed(copy, layout, &checksums);
     combined.is_complete = combined.doubtful.is_empty() && copies.iter().any(ends_here);
     Some(combined)
 }
 
 /// Whether a block verifies after one of these checksums.
-fn follows(checksums: &[u32], block: &[u8]) -> bool {
+fn block_follows_any(checksums: &[u32], block: &[u8]) -> bool {
     split_block(block).is_some_and(|(payload, stored)| {
         checksums
             .iter()
@@ -192,8 +195,8 @@ fn follows(checksums: &[u32], block: &[u8]) -> bool {
 
 /// Whether the footer or a mark confirms that the file ended after the last block. A file that was
 /// cut after a block has intact blocks too.
-fn ends_with<F: Files>(copy: &SnapshotCopy<F>, layout: Layout, checksums: &[u32]) -> bool {
-    let footer = copy.read(layout.footer(), FOOTER_BYTES);
+fn is_end_confirmed<F: Files>(copy: &SnapshotCopy<F>, layout: Layout, checksums: &[u32]) -> bool {
+    let footer = copy.read(layout.footer_offset(), FOOTER_BYTES);
     checksums.iter().any(|&last| {
         let (expected, checksum) = Footer::encode(layout.payload_bytes(), last);
         footer == expected || copy.marks.iter().any(|mark| mark.checksum == checksum)

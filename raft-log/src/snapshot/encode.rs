@@ -9,7 +9,7 @@ use super::{SnapshotId, is_valid_id};
 /// The state of a snapshot file that is being encoded. Each function passes its output to `push`,
 /// at most one block at a time.
 #[derive(Debug)]
-pub(super) struct Encoding {
+pub(super) struct EncoderState {
     header: Header,
     /// The CRC of the header and the payload so far.
     crc: u32,
@@ -19,7 +19,7 @@ pub(super) struct Encoding {
     block_bytes: usize,
 }
 
-impl Encoding {
+impl EncoderState {
     /// Writes the header and the metadata.
     pub(super) fn begin<E>(
         index: u64,
@@ -35,7 +35,7 @@ impl Encoding {
         let bytes = header.encode();
         push(&bytes)?;
 
-        let mut encoding = Encoding {
+        let mut encoding = EncoderState {
             header,
             crc: crc32c::crc32c(&bytes),
             payload_bytes: 0,
@@ -108,7 +108,7 @@ impl Encoding {
 /// writes blocks of at most 4 KiB, so use a buffered writer. It does not sync.
 #[derive(Debug)]
 pub struct SnapshotEncoder<W: io::Write> {
-    encoding: Encoding,
+    encoding: EncoderState,
     out: W,
 }
 
@@ -122,7 +122,7 @@ impl<W: io::Write> SnapshotEncoder<W> {
         if !is_valid_id(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term }.into());
         }
-        let encoding = Encoding::begin(index, term, &[], |bytes| out.write_all(bytes))?;
+        let encoding = EncoderState::begin(index, term, &[], |bytes| out.write_all(bytes))?;
         Ok(SnapshotEncoder { encoding, out })
     }
 

@@ -122,7 +122,7 @@ pub enum SnapshotReadError {
         /// The offset of the corrupt part.
         offset: u64,
         /// The kind of corruption.
-        what: SnapshotDamage,
+        what: SnapshotCorruption,
     },
     /// A newer version of this crate has written the file.
     #[error("{}: snapshot format version {found}, but this program supports versions up to {known}; use a newer version of this program", file.display())]
@@ -140,7 +140,7 @@ pub enum SnapshotReadError {
 }
 
 impl SnapshotReadError {
-    pub(crate) fn corrupt(file: &Path, offset: u64, what: SnapshotDamage) -> Self {
+    pub(crate) fn corrupt(file: &Path, offset: u64, what: SnapshotCorruption) -> Self {
         SnapshotReadError::Corrupt {
             file: file.to_path_buf(),
             offset,
@@ -167,7 +167,7 @@ impl From<SnapshotReadError> for io::Error {
 pub enum SnapshotReceiveError {
     /// The received bytes are not the announced snapshot.
     #[error("the received file is not the announced snapshot and was removed: {0}")]
-    Damaged(SnapshotReadError),
+    Corrupt(SnapshotReadError),
     /// The file could not be written.
     #[error(transparent)]
     Write(#[from] SnapshotWriteError),
@@ -177,7 +177,7 @@ impl From<SnapshotReceiveError> for io::Error {
     fn from(error: SnapshotReceiveError) -> Self {
         match error {
             SnapshotReceiveError::Write(error) => error.into(),
-            SnapshotReceiveError::Damaged(_) => io::Error::new(io::ErrorKind::InvalidData, error),
+            SnapshotReceiveError::Corrupt(_) => io::Error::new(io::ErrorKind::InvalidData, error),
         }
     }
 }
@@ -185,7 +185,7 @@ impl From<SnapshotReceiveError> for io::Error {
 /// The kind of corruption found in a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
-pub enum SnapshotDamage {
+pub enum SnapshotCorruption {
     /// The file has the wrong length.
     #[error("it has {found} bytes and should have {expected}")]
     Length {

@@ -7,7 +7,7 @@
 //! Here, *payload* is all that the blocks contain: the caller's metadata, and then its payload.
 
 use super::{SnapshotId, is_valid_id};
-use crate::format::{BadBlock, Fields, checked_block, set_checksum};
+use crate::format::{BlockError, FieldReader, set_block_checksum, verify_block};
 use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
 /// The format version of snapshots.
@@ -44,12 +44,12 @@ impl Header {
         block.extend_from_slice(&self.term.to_le_bytes());
         block.extend_from_slice(&(self.metadata_bytes as u32).to_le_bytes());
         block.resize(HEADER_BYTES, 0);
-        set_checksum(&mut block);
+        set_block_checksum(&mut block);
         block
     }
 
-    pub(crate) fn decode(block: &[u8]) -> Result<Header, BadBlock> {
-        let fields = checked_block(block, MAGIC, SNAPSHOT_VERSION)?;
+    pub(crate) fn decode(block: &[u8]) -> Result<Header, BlockError> {
+        let fields = verify_block(block, MAGIC, SNAPSHOT_VERSION)?;
         let decode = || {
             // Unused bytes must be zero, because equal snapshots must have equal bytes.
             if fields.0.get(36..)?.iter().any(|&byte| byte != 0) {
@@ -65,7 +65,7 @@ impl Header {
                 && header.metadata_bytes <= SNAPSHOT_METADATA_BYTES_MAX;
             is_valid.then_some(header)
         };
-        decode().ok_or(BadBlock::Damaged)
+        decode().ok_or(BlockError::Corrupt)
     }
 }
 
@@ -91,7 +91,7 @@ impl Footer {
 
     /// Decodes the footer without verifying it, because its CRC covers the payload.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Footer> {
-        let fields = Fields(bytes);
+        let fields = FieldReader(bytes);
         if bytes.len() != FOOTER_BYTES || fields.bytes(0, 8)? != FOOTER_MAGIC {
             return None;
         }
@@ -118,18 +118,18 @@ impl Layout {
     }
 
     pub(crate) fn payload_bytes(self) -> u64 {
-        let blocks = self.footer() - HEADER_BYTES as u64;
+        let blocks = self.footer_offset() - HEADER_BYTES as u64;
         blocks - blocks.div_ceil(BLOCK_BYTES as u64) * CRC_BYTES as u64
     }
 
     /// The offset of the footer.
-    pub(crate) fn footer(self) -> u64 {
+    pub(crate) fn footer_offset(self) -> u64 {
         self.file_bytes - FOOTER_BYTES as u64
     }
 
     /// The length of the part at `offset`: header, block or footer. 0 at the end of the file.
-    pub(crate) fn unit_bytes(self, offset: u64) -> usize {
-        let footer = self.footer();
+    pub(crate) fn part_bytes_at(self, offset: u64) -> usize {
+        let footer = self.footer_offset();
         if offset == 0 {
             HEADER_BYTES
         } else if offset < footer {
@@ -157,14 +157,14 @@ pub(crate) fn encode_mark(id: &SnapshotId) -> [u8; MARK_BYTES] {
 
 /// Decodes the snapshot id from a mark. `None` if the id is not valid for any snapshot.
 pub(crate) fn decode_mark(index: u64, term: u64, mark: &[u8]) -> Option<SnapshotId> {
-    let fields = Fields(mark);
+    let fields = FieldReader(mark);
     let id = SnapshotId {
         index,
         term,
         bytes: fields.u64(0)?,
         checksum: fields.u32(8)?,
     };
-    (mark.len() == MARK_BYTES && id.is_possible()).then_some(id)
+    (mark.len() == MARK_BYTES && id.is_valid()).then_some(id)
 }
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
     /// Pins the encoding of format version 1, as `snapshot_format.rs` specifies it.
     /// `tests/snapshot.rs` has whole files.
     #[test]
-    fn golden_header_footer_and_mark() {
+    fn snapshot_header_footer_and_mark_match_golden_bytes() {
         let bytes = HEADER.encode();
         assert_eq!(bytes.len(), HEADER_BYTES);
         assert_eq!(hex(&bytes[..32]), GOLDEN_HEADER);
@@ -215,21 +215,21 @@ mod tests {
     const GOLDEN_MARK: &str = "1d020000000000001a7e09f3";
 
     #[test]
-    fn impossible_values_are_not_decoded() {
+    fn corrupt_snapshot_header_footer_and_mark_fail_to_decode() {
         let whole = HEADER.encode();
         for bit in 0..whole.len() * 8 {
             let mut bad = whole.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&bad), Err(BadBlock::Damaged), "bit {bit}");
+            assert_eq!(Header::decode(&bad), Err(BlockError::Corrupt), "bit {bit}");
         }
         for (at, value) in [(8, 2), (16, 0), (24, 0), (35, 1), (36, 1), (511, 1)] {
             let mut sealed = whole.clone();
             sealed[at] = value;
-            set_checksum(&mut sealed);
+            set_block_checksum(&mut sealed);
             let bad = if at == 8 {
-                BadBlock::Version(2)
+                BlockError::UnknownVersion(2)
             } else {
-                BadBlock::Damaged
+                BlockError::Corrupt
             };
             assert_eq!(Header::decode(&sealed), Err(bad), "byte {at}");
         }
@@ -252,7 +252,7 @@ mod tests {
 
     /// The parts of a file have no gaps, and their payloads add up, whatever the length.
     #[test]
-    fn units_fill_the_file() {
+    fn layout_parts_cover_a_snapshot_file_of_any_length() {
         for file_bytes in 0..4 * BLOCK_BYTES as u64 {
             let Some(layout) = Layout::of_file(file_bytes) else {
                 let blocks = file_bytes.checked_sub(532).map(|blocks| blocks % 4096);
@@ -261,9 +261,9 @@ mod tests {
             };
             let mut offset = 0;
             let mut payload = 0;
-            while layout.unit_bytes(offset) > 0 {
-                let unit = layout.unit_bytes(offset) as u64;
-                if offset > 0 && offset < layout.footer() {
+            while layout.part_bytes_at(offset) > 0 {
+                let unit = layout.part_bytes_at(offset) as u64;
+                if offset > 0 && offset < layout.footer_offset() {
                     payload += unit - 4;
                 }
                 offset += unit;

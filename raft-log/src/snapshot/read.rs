@@ -3,9 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::error::{SnapshotDamage, SnapshotReadError};
+use super::error::{SnapshotCorruption, SnapshotReadError};
 use super::format::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, HEADER_BYTES};
-use super::verify::{Outline, Verifier, identify, open_checked, read_outline_within};
+use super::verify::{
+    SnapshotSummary, SnapshotVerifier, open_checked, read_snapshot_id, read_summary_within,
+};
 use super::{SnapshotId, Snapshots};
 use crate::error::Failure;
 use crate::files::{FileHandle, Files, OsFiles};
@@ -27,14 +29,14 @@ pub struct SnapshotReader<F: Files = OsFiles> {
     file: F::Handle,
     path: PathBuf,
     id: SnapshotId,
-    verifier: Verifier,
+    verifier: SnapshotVerifier,
     /// The size of the whole metadata.
     metadata_bytes: usize,
     /// The part of the metadata that is verified.
     metadata: Vec<u8>,
     /// Buffered bytes of the file. Those from `unverified_start` on are not verified yet.
     buf: Vec<u8>,
-    next: usize,
+    unverified_start: usize,
     /// The range in `buf` of verified payload that is not returned yet.
     payload: std::ops::Range<usize>,
 }
@@ -57,7 +59,12 @@ impl<F: Files> SnapshotReader<F> {
         Ok(Self::new(file, path, outline, verifier))
     }
 
-    fn new(file: F::Handle, path: PathBuf, outline: Outline, verifier: Verifier) -> Self {
+    fn new(
+        file: F::Handle,
+        path: PathBuf,
+        outline: SnapshotSummary,
+        verifier: SnapshotVerifier,
+    ) -> Self {
         SnapshotReader {
             file,
             path,
@@ -66,7 +73,7 @@ impl<F: Files> SnapshotReader<F> {
             metadata_bytes: outline.metadata_bytes,
             metadata: Vec::new(),
             buf: Vec::new(),
-            next: 0,
+            unverified_start: 0,
             payload: 0..0,
         }
     }
@@ -77,7 +84,7 @@ impl<F: Files> SnapshotReader<F> {
     /// # Errors
     /// See [`SnapshotReadError`].
     pub fn open_file(files: &F, path: &Path) -> Result<Self, SnapshotReadError> {
-        let id = identify(files, path)?;
+        let id = read_snapshot_id(files, path)?;
         Self::open(files, path.to_path_buf(), &id)
     }
 
@@ -91,8 +98,8 @@ impl<F: Files> SnapshotReader<F> {
         path: &Path,
         bytes: u64,
     ) -> Result<Self, SnapshotReadError> {
-        let outline = read_outline_within(&file, path, bytes)?;
-        let verifier = Verifier::new(path, bytes, outline.id)?;
+        let outline = read_summary_within(&file, path, bytes)?;
+        let verifier = SnapshotVerifier::new(path, bytes, outline.id)?;
         Ok(Self::new(file, path.to_path_buf(), outline, verifier))
     }
 
@@ -108,7 +115,7 @@ impl<F: Files> SnapshotReader<F> {
     /// See [`SnapshotReadError`].
     pub fn metadata(&mut self) -> Result<&[u8], SnapshotReadError> {
         // Advancing skips no payload, because the payload follows the metadata.
-        while self.metadata.len() < self.metadata_bytes && self.advance()? {}
+        while self.metadata.len() < self.metadata_bytes && self.verify_next_part()? {}
         Ok(&self.metadata)
     }
 
@@ -139,8 +146,8 @@ impl<F: Files> SnapshotReader<F> {
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
         let start = HEADER_BYTES as u64 + block * BLOCK_BYTES as u64;
 
-        let failed = |source| Failure::of_read("read the snapshot", &self.path, source);
-        let filled = read_full(&self.file, &mut blocks, start).map_err(failed)?;
+        let read_error = |source| Failure::of_read("read the snapshot", &self.path, source);
+        let filled = read_full(&self.file, &mut blocks, start).map_err(read_error)?;
         blocks.truncate(filled);
 
         // Each block ends with a checksum, which is not part of the payload.
@@ -150,7 +157,7 @@ impl<F: Files> SnapshotReader<F> {
         let payload = payloads.collect::<Vec<_>>().concat();
         let part = payload.get(skipped..skipped + length);
         Ok(part
-            .ok_or_else(|| failed(io::ErrorKind::UnexpectedEof.into()))?
+            .ok_or_else(|| read_error(io::ErrorKind::UnexpectedEof.into()))?
             .to_vec())
     }
 
@@ -159,38 +166,41 @@ impl<F: Files> SnapshotReader<F> {
     /// # Errors
     /// See [`SnapshotReadError`].
     pub fn verify(mut self) -> Result<(), SnapshotReadError> {
-        while self.advance()? {}
+        while self.verify_next_part()? {}
         Ok(())
     }
 
     /// Verifies the next block, or header or footer. Returns `false` at the end of the file.
-    fn advance(&mut self) -> Result<bool, SnapshotReadError> {
-        let len = self.verifier.unit_bytes();
+    fn verify_next_part(&mut self) -> Result<bool, SnapshotReadError> {
+        let len = self.verifier.next_part_bytes();
         if len == 0 {
             return Ok(false);
         }
 
-        if self.buf.len() - self.next < len {
-            self.fill(len)?;
+        if self.buf.len() - self.unverified_start < len {
+            self.fill_buffer(len)?;
         }
 
-        let unit = self.buf.get(self.next..self.next + len).unwrap_or_default();
-        let verified = self.verifier.take(unit)?;
+        let part = self
+            .buf
+            .get(self.unverified_start..self.unverified_start + len)
+            .unwrap_or_default();
+        let verified = self.verifier.verify_next(part)?;
 
         // The first blocks start with the metadata.
         let metadata = verified.min(self.metadata_bytes - self.metadata.len());
-        self.metadata.extend(unit.iter().take(metadata));
-        self.payload = self.next + metadata..self.next + verified;
-        self.next += len;
+        self.metadata.extend(part.iter().take(metadata));
+        self.payload = self.unverified_start + metadata..self.unverified_start + verified;
+        self.unverified_start += len;
         Ok(true)
     }
 
     /// Reads at least `needed` bytes from the end of the verified part on.
-    fn fill(&mut self, needed: usize) -> Result<(), SnapshotReadError> {
+    fn fill_buffer(&mut self, needed: usize) -> Result<(), SnapshotReadError> {
         let offset = self.verifier.offset();
-        self.next = 0;
+        self.unverified_start = 0;
         self.buf
-            .resize(self.verifier.rest().min(READ_BYTES) as usize, 0);
+            .resize(self.verifier.remaining_bytes().min(READ_BYTES) as usize, 0);
         let filled = match read_full(&self.file, &mut self.buf, offset) {
             Ok(filled) => filled,
             Err(source) => {
@@ -203,11 +213,11 @@ impl<F: Files> SnapshotReader<F> {
 
         if filled < needed {
             let found = offset + filled as u64;
-            let what = SnapshotDamage::Length {
+            let corruption = SnapshotCorruption::Length {
                 expected: self.id.bytes,
                 found,
             };
-            return Err(SnapshotReadError::corrupt(&self.path, found, what));
+            return Err(SnapshotReadError::corrupt(&self.path, found, corruption));
         }
         Ok(())
     }
@@ -222,7 +232,7 @@ impl<F: Files> io::Read for SnapshotReader<F> {
         // Loop, because the header, the metadata and the footer have no payload, and returning 0
         // would mean the end of the file.
         while self.payload.is_empty() {
-            if !self.advance()? {
+            if !self.verify_next_part()? {
                 return Ok(0);
             }
         }
@@ -262,7 +272,7 @@ impl<F: Files> Snapshots<F> {
     pub fn load(&self, id: &SnapshotId) -> Result<Vec<u8>, SnapshotReadError> {
         let mut reader = self.open(id)?;
         let mut payload = Vec::new();
-        while reader.advance()? {
+        while reader.verify_next_part()? {
             let verified = reader.buf.get(reader.payload.clone());
             payload.extend_from_slice(verified.unwrap_or_default());
         }

@@ -4,50 +4,55 @@ use std::path::Path;
 
 use super::error::SnapshotReadError;
 use super::read::SnapshotReader;
-use super::verify::{identify, open_checked};
-use super::{SnapshotId, is_temporary, parse_name, snapshot_name};
+use super::verify::{open_checked, read_snapshot_id};
+use super::{SnapshotId, is_temporary_name, parse_snapshot_name, snapshot_name};
 use crate::error::{Failure, OpenError};
 use crate::files::Files;
-use crate::recovery::Recovered;
+use crate::recovery::RecoveredLog;
 
 /// The snapshot files to adopt and to remove when a log is opened.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct RecoveryPlan {
     /// A finished snapshot to mark now. A crash has prevented its mark, the log contains its last
     /// record, and the whole file is valid.
-    pub(crate) adopt: Option<SnapshotId>,
+    pub(crate) to_adopt: Option<SnapshotId>,
     /// Unfinished files to remove.
-    pub(crate) temporaries: Vec<String>,
+    pub(crate) temporary_files: Vec<String>,
     /// Finished files to remove: older than the newest mark, or never marked. They must stay until
     /// the recovered end of the log is durable. Before that, a crash could bring back an older
     /// mark.
-    pub(crate) stale: Vec<String>,
+    pub(crate) stale_files: Vec<String>,
 }
 
 /// Decides which snapshot files to adopt and to remove, without changing any. The marked one must
 /// exist, with valid length, header and footer. `log` is `None` if there is no log yet.
-pub(crate) fn examine<F: Files>(
+pub(crate) fn plan_recovery<F: Files>(
     files: &F,
     dir: &Path,
     names: &[String],
-    log: Option<&Recovered<F>>,
-) -> Result<Plan, OpenError> {
-    let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
+    log: Option<&RecoveredLog<F>>,
+) -> Result<RecoveryPlan, OpenError> {
+    let mut finished: Vec<_> = names
+        .iter()
+        .filter_map(|name| parse_snapshot_name(name))
+        .collect();
     // Sort the newest snapshot first, because it makes all others obsolete.
-    found.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
+    finished.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
 
     let index = log.map(|log| &log.index);
     let marked = index.and_then(|index| index.snapshot);
     if let Some((log, id)) = log.zip(marked) {
         // If a lost batch has marked a newer snapshot, the log itself has removed the older file.
         // The error must then not ask the operator to put it back.
-        let is_replaced = !found.contains(&(id.index, id.term))
-            && found.first().is_some_and(|&(newest, _)| newest > id.index);
+        let is_replaced = !finished.contains(&(id.index, id.term))
+            && finished
+                .first()
+                .is_some_and(|&(newest, _)| newest > id.index);
         // A batch that is wholly erased leaves no trace. Then only a valid snapshot is evidence.
         if is_replaced
             && (log.trimmed.is_some()
                 || newest_valid(files, dir, names)?.is_some_and(|newest| newest.index > id.index))
-            && let Some(error) = log.last_batch_as_damage()
+            && let Some(error) = log.last_batch_corruption()
         {
             return Err(error);
         }
@@ -57,31 +62,35 @@ pub(crate) fn examine<F: Files>(
         open_checked(files, &dir.join(snapshot_name(id.index, id.term)), &id)?;
     }
 
-    let mut plan = Plan {
-        temporaries: names
+    let mut plan = RecoveryPlan {
+        temporary_files: names
             .iter()
-            .filter(|name| is_temporary(name))
+            .filter(|name| is_temporary_name(name))
             .cloned()
             .collect(),
-        ..Plan::default()
+        ..RecoveryPlan::default()
     };
-    for (at, term) in found {
-        if marked.is_some_and(|id| (id.index, id.term) == (at, term)) {
+    for (snapshot_index, term) in finished {
+        if marked.is_some_and(|id| (id.index, id.term) == (snapshot_index, term)) {
             continue;
         }
 
-        let newer = marked.is_none_or(|id| at > id.index) && plan.adopt.is_none();
+        let is_newer = marked.is_none_or(|id| snapshot_index > id.index) && plan.to_adopt.is_none();
         // If the log lacks the snapshot's last record, the snapshot would have to replace the log.
         // Only the caller may decide that.
-        let holds = index.is_some_and(|index| index.term(at) == Some(term));
-        if newer && holds {
-            plan.adopt = adoptable(files, &dir.join(snapshot_name(at, term)), (at, term))?;
-            if plan.adopt.is_some() {
+        let log_contains_last = index.is_some_and(|index| index.term(snapshot_index) == Some(term));
+        if is_newer && log_contains_last {
+            plan.to_adopt = verify_unmarked(
+                files,
+                &dir.join(snapshot_name(snapshot_index, term)),
+                (snapshot_index, term),
+            )?;
+            if plan.to_adopt.is_some() {
                 continue;
             }
         }
 
-        plan.stale.push(snapshot_name(at, term));
+        plan.stale_files.push(snapshot_name(snapshot_index, term));
     }
     Ok(plan)
 }
@@ -92,9 +101,12 @@ pub(crate) fn newest_valid<F: Files>(
     dir: &Path,
     names: &[String],
 ) -> Result<Option<SnapshotId>, OpenError> {
-    let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
-    found.sort_unstable();
-    for (index, term) in found.into_iter().rev() {
+    let mut finished: Vec<_> = names
+        .iter()
+        .filter_map(|name| parse_snapshot_name(name))
+        .collect();
+    finished.sort_unstable();
+    for (index, term) in finished.into_iter().rev() {
         match verify_file(files, &dir.join(snapshot_name(index, term))) {
             Ok(id) if (id.index, id.term) == (index, term) => return Ok(Some(id)),
             Ok(_) | Err(SnapshotReadError::Corrupt { .. }) => {}
@@ -125,13 +137,13 @@ pub(crate) fn open<F: Files>(
 
 /// Reads and verifies a snapshot file. Returns its id.
 fn verify_file<F: Files>(files: &F, path: &Path) -> Result<SnapshotId, SnapshotReadError> {
-    let id = identify(files, path)?;
+    let id = read_snapshot_id(files, path)?;
     SnapshotReader::open(files, path.to_path_buf(), &id)?.verify()?;
     Ok(id)
 }
 
 /// Returns the id of an unmarked snapshot if the whole file is valid.
-fn adoptable<F: Files>(
+fn verify_unmarked<F: Files>(
     files: &F,
     path: &Path,
     named: (u64, u64),

@@ -11,55 +11,55 @@ use super::{FinishedSnapshot, SnapshotId, snapshot_name, temporary_name};
 
 /// The finished snapshot files of an open log.
 #[derive(Debug, Default)]
-pub(crate) struct Registry {
-    state: Mutex<State>,
+pub(crate) struct SnapshotRegistry {
+    state: Mutex<RegistryState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RegistryState {
     /// The newest snapshot with a durable mark.
-    newest: Option<SnapshotId>,
+    newest_marked: Option<SnapshotId>,
     /// All finished files, by index and term.
     published: BTreeMap<(u64, u64), PublishedFile>,
     /// The number of temporary file names that were handed out. It makes each name unique.
-    temporaries: u64,
+    temporary_count: u64,
 }
 
 #[derive(Debug)]
 struct PublishedFile {
     id: SnapshotId,
     /// Whether the snapshot's mark is durable or being written. No other file may then replace it.
-    pinned: bool,
+    is_pinned: bool,
     /// Whether the file's name is durable. Between the rename and the sync of the directory, it is
     /// not.
     is_durable: bool,
 }
 
-fn key(id: &SnapshotId) -> (u64, u64) {
+fn index_and_term(id: &SnapshotId) -> (u64, u64) {
     (id.index, id.term)
 }
 
-impl Registry {
-    pub(crate) fn new(marked: Option<SnapshotId>) -> Registry {
+impl SnapshotRegistry {
+    pub(crate) fn new(marked: Option<SnapshotId>) -> SnapshotRegistry {
         let published = marked.map(|id| PublishedFile {
             id,
-            pinned: true,
+            is_pinned: true,
             is_durable: true,
         });
-        let state = State {
-            newest: marked,
+        let state = RegistryState {
+            newest_marked: marked,
             published: published
                 .into_iter()
-                .map(|file| (key(&file.id), file))
+                .map(|file| (index_and_term(&file.id), file))
                 .collect(),
-            temporaries: 0,
+            temporary_count: 0,
         };
-        Registry {
+        SnapshotRegistry {
             state: Mutex::new(state),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RegistryState> {
         // Nothing panics under the lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -67,8 +67,8 @@ impl Registry {
     /// Returns an unused name for the temporary file of a snapshot.
     pub(super) fn temporary_name(&self, index: u64, term: u64) -> String {
         let mut state = self.state();
-        state.temporaries += 1;
-        temporary_name(index, term, state.temporaries)
+        state.temporary_count += 1;
+        temporary_name(index, term, state.temporary_count)
     }
 
     /// Renames a file to its final name, unless a newer snapshot is marked.
@@ -80,33 +80,33 @@ impl Registry {
         let mut state = self.state();
         let index = id.index;
         // The log would reject the mark, so the file would only take space.
-        if let Some(newest) = state.newest
+        if let Some(newest) = state.newest_marked
             && (index < newest.index || (index == newest.index && id != newest))
         {
             return Err(SnapshotWriteError::Superseded { index, newest });
         }
 
-        let pinned = match state.published.get(&key(&id)) {
-            Some(published) if published.pinned && published.id != id => {
+        let is_pinned = match state.published.get(&index_and_term(&id)) {
+            Some(published) if published.is_pinned && published.id != id => {
                 let newest = published.id;
                 return Err(SnapshotWriteError::Superseded { index, newest });
             }
             // If the old file is marked, the new one has the same content. The mark stays valid.
-            Some(published) => published.pinned,
+            Some(published) => published.is_pinned,
             None => false,
         };
 
         // If a crash undoes the rename, it brings back a file with the same content.
-        let replaced = state.published.get(&key(&id));
+        let replaced = state.published.get(&index_and_term(&id));
         let is_durable = replaced.is_some_and(|old| old.id == id && old.is_durable);
 
         // Rename under the lock, so that the registry always agrees with the directory.
         rename()?;
         state.published.insert(
-            key(&id),
+            index_and_term(&id),
             PublishedFile {
                 id,
-                pinned,
+                is_pinned,
                 is_durable,
             },
         );
@@ -114,8 +114,8 @@ impl Registry {
     }
 
     /// Records that the name of a published file is durable.
-    pub(super) fn finish(self: &Arc<Self>, id: SnapshotId) -> FinishedSnapshot {
-        if let Some(published) = self.state().published.get_mut(&key(&id))
+    pub(super) fn record_durable_name(self: &Arc<Self>, id: SnapshotId) -> FinishedSnapshot {
+        if let Some(published) = self.state().published.get_mut(&index_and_term(&id))
             && published.id == id
         {
             published.is_durable = true;
@@ -136,32 +136,34 @@ impl Registry {
     pub(crate) fn adopt(self: &Arc<Self>, id: SnapshotId) -> FinishedSnapshot {
         let published = PublishedFile {
             id,
-            pinned: false,
+            is_pinned: false,
             is_durable: true,
         };
-        self.state().published.insert(key(&id), published);
+        self.state()
+            .published
+            .insert(index_and_term(&id), published);
         FinishedSnapshot::new(id, self)
     }
 
     /// Pins a snapshot file while its mark is being written, so that no other file replaces it.
     /// Returns `false` if it was already replaced or removed.
     pub(crate) fn pin(&self, id: &SnapshotId) -> bool {
-        match self.state().published.get_mut(&key(id)) {
+        match self.state().published.get_mut(&index_and_term(id)) {
             Some(published) if published.id == *id => {
-                published.pinned = true;
+                published.is_pinned = true;
                 true
             }
             _ => false,
         }
     }
 
-    /// Undoes [`Registry::pin`], because the mark was not written.
+    /// Undoes [`SnapshotRegistry::pin`], because the mark was not written.
     pub(crate) fn unpin(&self, id: &SnapshotId) {
         let mut state = self.state();
-        let newest = state.newest;
-        if let Some(published) = state.published.get_mut(&key(id)) {
+        let newest = state.newest_marked;
+        if let Some(published) = state.published.get_mut(&index_and_term(id)) {
             // An earlier batch may have marked the same snapshot.
-            published.pinned = newest == Some(published.id);
+            published.is_pinned = newest == Some(published.id);
         }
     }
 
@@ -172,27 +174,34 @@ impl Registry {
         remove: impl FnOnce() -> Result<(), SnapshotWriteError>,
     ) -> Result<(), SnapshotWriteError> {
         let mut state = self.state();
-        let unmarked = |published: &PublishedFile| published.id == id && !published.pinned;
-        if !state.published.get(&key(&id)).is_some_and(unmarked) {
+        let unmarked = |published: &PublishedFile| published.id == id && !published.is_pinned;
+        if !state
+            .published
+            .get(&index_and_term(&id))
+            .is_some_and(unmarked)
+        {
             return Ok(());
         }
 
-        state.published.remove(&key(&id));
+        state.published.remove(&index_and_term(&id));
         // Remove the file under the lock, so that the registry always agrees with the directory.
         remove()
     }
 
     /// Records that the mark of `id` is durable. Returns the names of the files that it replaces.
-    pub(crate) fn marked(&self, id: SnapshotId) -> Vec<String> {
+    pub(crate) fn record_durable_mark(&self, id: SnapshotId) -> Vec<String> {
         let mut state = self.state();
-        state.newest = Some(id);
+        state.newest_marked = Some(id);
 
         // Newer files stay, because their marks may follow.
-        let (gone, left): (BTreeMap<_, _>, _) = std::mem::take(&mut state.published)
+        let (replaced, kept): (BTreeMap<_, _>, _) = std::mem::take(&mut state.published)
             .into_iter()
-            .partition(|&((index, term), _)| index <= id.index && (index, term) != key(&id));
-        state.published = left;
-        gone.into_keys()
+            .partition(|&((index, term), _)| {
+                index <= id.index && (index, term) != index_and_term(&id)
+            });
+        state.published = kept;
+        replaced
+            .into_keys()
             .map(|(index, term)| snapshot_name(index, term))
             .collect()
     }

@@ -2,10 +2,12 @@
 
 use std::io;
 
-use super::encode::Encoding;
-use super::error::{SnapshotDamage, SnapshotReadError, SnapshotReceiveError, SnapshotWriteError};
-use super::temporary::TemporaryFile;
-use super::verify::Verifier;
+use super::encode::EncoderState;
+use super::error::{
+    SnapshotCorruption, SnapshotReadError, SnapshotReceiveError, SnapshotWriteError,
+};
+use super::temporary_file::TemporaryFile;
+use super::verify::SnapshotVerifier;
 use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots, is_valid_id};
 use crate::files::{Files, OsFiles};
 use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
@@ -19,7 +21,7 @@ use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 pub struct SnapshotWriter<F: Files = OsFiles> {
     /// The temporary file. `None` after an error, which has removed it.
     file: Option<TemporaryFile<F>>,
-    encoding: Encoding,
+    encoding: EncoderState,
 }
 
 impl<F: Files> std::fmt::Debug for SnapshotWriter<F> {
@@ -53,7 +55,7 @@ impl<F: Files> Snapshots<F> {
         }
 
         let mut file = TemporaryFile::create(self, index, term)?;
-        let encoding = Encoding::begin(index, term, metadata, |bytes| file.push(bytes))?;
+        let encoding = EncoderState::begin(index, term, metadata, |bytes| file.push(bytes))?;
         Ok(SnapshotWriter {
             file: Some(file),
             encoding,
@@ -90,12 +92,12 @@ impl<F: Files> Snapshots<F> {
         }
 
         // No bytes have arrived yet, so this only checks whether a snapshot can have this length.
-        let verifier = Verifier::new(&self.path_of(&id), bytes, id)
+        let verifier = SnapshotVerifier::new(&self.path_of(&id), bytes, id)
             .map_err(|_| SnapshotWriteError::InvalidLength { bytes })?;
         Ok(SnapshotReceiver {
             file: Some(TemporaryFile::create(self, index, term)?),
             verifier,
-            unit: Vec::new(),
+            pending_part: Vec::new(),
             id,
         })
     }
@@ -164,7 +166,7 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
     fn flush(&mut self) -> io::Result<()> {
         // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
-        file.write_out()?;
+        file.flush_buffer()?;
         self.file = Some(file);
         Ok(())
     }
@@ -178,9 +180,9 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
 pub struct SnapshotReceiver<F: Files = OsFiles> {
     /// The temporary file. `None` after an error, which has removed it.
     file: Option<TemporaryFile<F>>,
-    verifier: Verifier,
+    verifier: SnapshotVerifier,
     /// The bytes of the next header, block or footer that have arrived so far.
-    unit: Vec<u8>,
+    pending_part: Vec<u8>,
     id: SnapshotId,
 }
 
@@ -203,7 +205,7 @@ impl<F: Files> SnapshotReceiver<F> {
     /// The number of bytes received. This is the file offset of the next chunk.
     #[must_use]
     pub fn received(&self) -> u64 {
-        self.verifier.offset() + self.unit.len() as u64
+        self.verifier.offset() + self.pending_part.len() as u64
     }
 
     /// Returns how many of `bytes` continue the file with whole, valid blocks. Write only those if
@@ -213,10 +215,10 @@ impl<F: Files> SnapshotReceiver<F> {
     pub fn valid_bytes(&self, bytes: &[u8]) -> usize {
         let mut verifier = self.verifier.clone();
         let mut rest = bytes;
-        while let Some((unit, after)) = rest.split_at_checked(verifier.unit_bytes())
-            && self.unit.is_empty()
+        while let Some((unit, after)) = rest.split_at_checked(verifier.next_part_bytes())
+            && self.pending_part.is_empty()
             && !unit.is_empty()
-            && verifier.take(unit).is_ok()
+            && verifier.verify_next(unit).is_ok()
         {
             rest = after;
         }
@@ -233,26 +235,27 @@ impl<F: Files> SnapshotReceiver<F> {
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
 
         while !bytes.is_empty() {
-            let unit_bytes = self.verifier.unit_bytes();
-            if unit_bytes == 0 {
+            let part_bytes = self.verifier.next_part_bytes();
+            if part_bytes == 0 {
                 let expected = self.id.bytes;
                 let found = self.id.bytes + bytes.len() as u64;
-                let what = SnapshotDamage::Length { expected, found };
-                return Err(damaged(&file, expected, what));
+                let corruption = SnapshotCorruption::Length { expected, found };
+                return Err(corruption_error(&file, expected, corruption));
             }
 
-            let (part, rest) = bytes.split_at(bytes.len().min(unit_bytes - self.unit.len()));
-            self.unit.extend_from_slice(part);
+            let (part, rest) =
+                bytes.split_at(bytes.len().min(part_bytes - self.pending_part.len()));
+            self.pending_part.extend_from_slice(part);
             bytes = rest;
 
-            if self.unit.len() == unit_bytes {
+            if self.pending_part.len() == part_bytes {
                 // Verify each part before it is written, so that the transfer can continue after
                 // any part.
                 self.verifier
-                    .take(&self.unit)
-                    .map_err(SnapshotReceiveError::Damaged)?;
-                file.push(&self.unit)?;
-                self.unit.clear();
+                    .verify_next(&self.pending_part)
+                    .map_err(SnapshotReceiveError::Corrupt)?;
+                file.push(&self.pending_part)?;
+                self.pending_part.clear();
             }
         }
 
@@ -267,8 +270,8 @@ impl<F: Files> SnapshotReceiver<F> {
     pub fn open(&mut self) -> Result<SnapshotReader<F>, SnapshotReceiveError> {
         // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
-        file.write_out()?;
-        let reader = file.open(&self.id).map_err(SnapshotReceiveError::Damaged)?;
+        file.flush_buffer()?;
+        let reader = file.open(&self.id).map_err(SnapshotReceiveError::Corrupt)?;
         self.file = Some(file);
         Ok(reader)
     }
@@ -282,8 +285,8 @@ impl<F: Files> SnapshotReceiver<F> {
         let expected = self.id.bytes;
         let found = self.received();
         if found < expected {
-            let what = SnapshotDamage::Length { expected, found };
-            return Err(damaged(&file, found, what));
+            let corruption = SnapshotCorruption::Length { expected, found };
+            return Err(corruption_error(&file, found, corruption));
         }
 
         // All bytes were verified when they arrived.
@@ -291,10 +294,10 @@ impl<F: Files> SnapshotReceiver<F> {
     }
 }
 
-fn damaged<F: Files>(
+fn corruption_error<F: Files>(
     file: &TemporaryFile<F>,
     offset: u64,
-    what: SnapshotDamage,
+    corruption: SnapshotCorruption,
 ) -> SnapshotReceiveError {
-    SnapshotReceiveError::Damaged(SnapshotReadError::corrupt(file.path(), offset, what))
+    SnapshotReceiveError::Corrupt(SnapshotReadError::corrupt(file.path(), offset, corruption))
 }

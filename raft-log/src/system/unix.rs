@@ -6,10 +6,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 /// The error codes for a sector that cannot be read: `EIO`.
-pub(crate) const BAD_SECTOR: &[i32] = &[5];
+pub(crate) const BAD_SECTOR_ERRORS: &[i32] = &[5];
 
 /// The error codes for a process that cannot open another file: `ENFILE` and `EMFILE`.
-pub(crate) const TOO_MANY_FILES: &[i32] = &[23, 24];
+pub(crate) const TOO_MANY_FILES_ERRORS: &[i32] = &[23, 24];
 
 /// Options that create a file which only its owner can read.
 pub(crate) fn private_file() -> OpenOptions {

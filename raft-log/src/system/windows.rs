@@ -7,10 +7,10 @@ use std::path::Path;
 
 /// The error codes for a sector that cannot be read: `ERROR_CRC`, `ERROR_SECTOR_NOT_FOUND`,
 /// `ERROR_READ_FAULT`, `ERROR_DATA_CHECKSUM_ERROR` and `ERROR_IO_DEVICE`.
-pub(crate) const BAD_SECTOR: &[i32] = &[23, 27, 30, 323, 1117];
+pub(crate) const BAD_SECTOR_ERRORS: &[i32] = &[23, 27, 30, 323, 1117];
 
 /// The error code for a process that cannot open another file: `ERROR_TOO_MANY_OPEN_FILES`.
-pub(crate) const TOO_MANY_FILES: &[i32] = &[4];
+pub(crate) const TOO_MANY_FILES_ERRORS: &[i32] = &[4];
 
 /// The error codes of a file system that cannot sync directories: `ERROR_INVALID_FUNCTION` and
 /// `ERROR_NOT_SUPPORTED`.

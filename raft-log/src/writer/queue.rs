@@ -7,96 +7,96 @@ use std::time::Duration;
 use super::OwnedBatch;
 
 /// Why a batch was not accepted.
-pub(crate) enum Refused {
+pub(crate) enum Rejected {
     Full(OwnedBatch),
     Closed(OwnedBatch),
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     batches: VecDeque<OwnedBatch>,
     bytes: usize,
     /// The index of a requested compaction. A compaction overtakes all batches, because they may
     /// need the space that it frees.
-    compact: Option<u64>,
+    compact_up_to: Option<u64>,
     /// Whether a call of `Log::retire_segments` is requested.
-    retire: bool,
+    is_retire_requested: bool,
     /// Whether the last taken batch waits for space on the disk.
-    disk_full: bool,
-    closed: bool,
+    is_disk_full: bool,
+    is_closed: bool,
     /// Whether the writer's thread sleeps. A signal costs a system call, so it is sent only then.
-    writer_sleeps: bool,
+    is_writer_sleeping: bool,
     /// The number of callers that wait in `push`.
     waiting_callers: usize,
 }
 
-pub(crate) struct Queue {
+pub(crate) struct BatchQueue {
     /// The queued batches and requests. The lock is never held during I/O.
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     /// Signalled when a batch or a compaction arrives, or the queue is closed.
-    filled: Condvar,
+    work_added: Condvar,
     /// Signalled when batches are taken, the queue is closed, or the disk is full.
-    drained: Condvar,
+    capacity_freed: Condvar,
     batches_max: usize,
     bytes_max: usize,
 }
 
-impl std::fmt::Debug for Queue {
+impl std::fmt::Debug for BatchQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Queue").finish_non_exhaustive()
     }
 }
 
 /// The next task of the writer's thread.
-pub(crate) enum Event {
+pub(crate) enum WriterTask {
     Batches,
     Compact(u64),
-    Retire,
+    RetireSegments,
     TimedOut,
     /// The queue is closed and empty.
     Closed,
 }
 
-impl Queue {
+impl BatchQueue {
     pub(crate) fn new(batches_max: usize, bytes_max: usize) -> Self {
-        Queue {
+        BatchQueue {
             state: Mutex::default(),
-            filled: Condvar::new(),
-            drained: Condvar::new(),
+            work_added: Condvar::new(),
+            capacity_freed: Condvar::new(),
             batches_max,
             bytes_max,
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, QueueState> {
         // Nothing panics under the lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a batch. If `wait` is set, waits while the queue is full, unless the disk is full too.
-    pub(crate) fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), Refused> {
+    pub(crate) fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), Rejected> {
         let mut state = self.state();
         let bytes = batch.bytes();
 
         // An empty queue accepts any batch. Otherwise one larger than the limit would never fit.
-        let full = |state: &State| {
+        let is_full = |state: &QueueState| {
             state.batches.len() >= self.batches_max
                 || (!state.batches.is_empty() && state.bytes + bytes > self.bytes_max)
         };
 
-        while !state.closed && full(&state) {
-            if !wait || state.disk_full {
-                return Err(Refused::Full(batch));
+        while !state.is_closed && is_full(&state) {
+            if !wait || state.is_disk_full {
+                return Err(Rejected::Full(batch));
             }
             state.waiting_callers += 1;
             state = self
-                .drained
+                .capacity_freed
                 .wait(state)
                 .unwrap_or_else(PoisonError::into_inner);
             state.waiting_callers -= 1;
         }
-        if state.closed {
-            return Err(Refused::Closed(batch));
+        if state.is_closed {
+            return Err(Rejected::Closed(batch));
         }
 
         state.bytes += bytes;
@@ -107,28 +107,32 @@ impl Queue {
 
     /// Wakes the writer's thread if it sleeps. Unlocks first, because the thread would otherwise
     /// wait for the lock at once.
-    fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
-        let sleeps = std::mem::take(&mut state.writer_sleeps);
+    fn wake_writer(&self, mut state: MutexGuard<'_, QueueState>) {
+        let sleeps = std::mem::take(&mut state.is_writer_sleeping);
         drop(state);
         if sleeps {
-            self.filled.notify_one();
+            self.work_added.notify_one();
         }
     }
 
     /// Requests a compaction. Returns `false` if the queue is closed.
-    pub(crate) fn compact(&self, up_to: u64) -> bool {
+    pub(crate) fn request_compaction(&self, up_to: u64) -> bool {
         let mut state = self.state();
         // A compaction to the highest requested index includes all other requests.
-        state.compact = Some(state.compact.map_or(up_to, |earlier| earlier.max(up_to)));
-        let closed = state.closed;
+        state.compact_up_to = Some(
+            state
+                .compact_up_to
+                .map_or(up_to, |earlier| earlier.max(up_to)),
+        );
+        let closed = state.is_closed;
         self.wake_writer(state);
         !closed
     }
 
     /// Requests a call of `Log::retire_segments`.
-    pub(crate) fn retire(&self) {
+    pub(crate) fn request_retire_segments(&self) {
         let mut state = self.state();
-        state.retire = true;
+        state.is_retire_requested = true;
         self.wake_writer(state);
     }
 
@@ -139,23 +143,25 @@ impl Queue {
         out: &mut Vec<OwnedBatch>,
         bytes_max: usize,
         timeout: Option<Duration>,
-    ) -> Event {
-        let state = self.wait(timeout, |state| state.retire || !state.batches.is_empty());
+    ) -> WriterTask {
+        let state = self.wait(timeout, |state| {
+            state.is_retire_requested || !state.batches.is_empty()
+        });
         let Ok(mut state) = state else {
-            return Event::TimedOut;
+            return WriterTask::TimedOut;
         };
 
         // A compaction goes before the batches, because they may need the space that it frees.
-        if let Some(up_to) = state.compact.take() {
-            return Event::Compact(up_to);
+        if let Some(up_to) = state.compact_up_to.take() {
+            return WriterTask::Compact(up_to);
         }
-        if std::mem::take(&mut state.retire) {
-            return Event::Retire;
+        if std::mem::take(&mut state.is_retire_requested) {
+            return WriterTask::RetireSegments;
         }
         if state.batches.is_empty() {
             // The thread woke up without work, so the queue is closed. Batches that were queued
             // before have all been returned.
-            return Event::Closed;
+            return WriterTask::Closed;
         }
 
         let mut bytes = 0;
@@ -174,17 +180,20 @@ impl Queue {
         // Unlock first, so that the woken callers do not wait for the lock.
         drop(state);
         if has_waiting_callers {
-            self.drained.notify_all();
+            self.capacity_freed.notify_all();
         }
-        Event::Batches
+        WriterTask::Batches
     }
 
     /// Waits until a compaction is requested, the queue is closed, or `timeout` passes. Ignores
     /// queued batches.
-    pub(crate) fn take_compaction(&self, timeout: Duration) -> Event {
+    pub(crate) fn take_compaction(&self, timeout: Duration) -> WriterTask {
         match self.wait(Some(timeout), |_| false) {
-            Ok(mut state) => state.compact.take().map_or(Event::Closed, Event::Compact),
-            Err(()) => Event::TimedOut,
+            Ok(mut state) => state
+                .compact_up_to
+                .take()
+                .map_or(WriterTask::Closed, WriterTask::Compact),
+            Err(()) => WriterTask::TimedOut,
         }
     }
 
@@ -192,24 +201,25 @@ impl Queue {
     fn wait(
         &self,
         timeout: Option<Duration>,
-        ready: impl Fn(&State) -> bool,
-    ) -> Result<MutexGuard<'_, State>, ()> {
-        let idle = |state: &mut State| {
+        ready: impl Fn(&QueueState) -> bool,
+    ) -> Result<MutexGuard<'_, QueueState>, ()> {
+        let idle = |state: &mut QueueState| {
             // Set the flag under the lock, so a caller that adds work knows whether it must wake
             // the thread.
-            state.writer_sleeps = state.compact.is_none() && !state.closed && !ready(state);
-            state.writer_sleeps
+            state.is_writer_sleeping =
+                state.compact_up_to.is_none() && !state.is_closed && !ready(state);
+            state.is_writer_sleeping
         };
 
         let state = self.state();
         match timeout {
             None => Ok(self
-                .filled
+                .work_added
                 .wait_while(state, idle)
                 .unwrap_or_else(PoisonError::into_inner)),
             Some(timeout) => {
                 let (state, waited) = self
-                    .filled
+                    .work_added
                     .wait_timeout_while(state, timeout, idle)
                     .unwrap_or_else(PoisonError::into_inner);
                 // A timeout is reported only if there is still nothing to do.
@@ -224,15 +234,15 @@ impl Queue {
 
     /// Records whether the last taken batch waits for space on the disk.
     pub(crate) fn set_disk_full(&self, disk_full: bool) {
-        self.state().disk_full = disk_full;
+        self.state().is_disk_full = disk_full;
         // Callers that wait in `push` must not wait for a full disk.
-        self.drained.notify_all();
+        self.capacity_freed.notify_all();
     }
 
     /// Closes the queue. The batches in it can still be taken.
     pub(crate) fn close(&self) {
-        self.state().closed = true;
-        self.filled.notify_all();
-        self.drained.notify_all();
+        self.state().is_closed = true;
+        self.work_added.notify_all();
+        self.capacity_freed.notify_all();
     }
 }

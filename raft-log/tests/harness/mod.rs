@@ -1,6 +1,6 @@
 //! Runs random or scripted steps on a log and on a simple model, and compares them.
 
-pub(crate) mod sweep;
+pub(crate) mod crash_sweep;
 
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -117,7 +117,7 @@ impl Model {
     }
 
     /// Entries up to this one cannot be truncated.
-    fn floor(&self) -> u64 {
+    fn truncation_floor(&self) -> u64 {
         let snapshot = self.snapshot.as_ref();
         self.base.max(snapshot.map_or(0, |snapshot| snapshot.index))
     }
@@ -144,19 +144,19 @@ impl Model {
 
     /// Applies ops to the model. Returns them for a batch. `salt` makes the payloads of different
     /// steps differ.
-    fn commit(&mut self, ops: &[Op], salt: u64) -> Vec<Planned> {
+    fn commit(&mut self, ops: &[Op], salt: u64) -> Vec<BatchPart> {
         let mut plan = Vec::new();
         for op in ops {
             match *op {
                 Op::Metadata(byte) => {
                     let metadata = vec![byte; 1 + byte as usize % 40];
                     self.metadata = Some(metadata.clone());
-                    plan.push(Planned::Metadata(metadata));
+                    plan.push(BatchPart::Metadata(metadata));
                 }
                 Op::Truncate(count) => {
-                    let last = self.last() - count.min(self.last() - self.floor());
+                    let last = self.last() - count.min(self.last() - self.truncation_floor());
                     self.entries.truncate(last as usize);
-                    plan.push(Planned::Truncate(last + 1));
+                    plan.push(BatchPart::Truncate(last + 1));
                 }
                 Op::Append { bytes, new_term } => {
                     let term = self.last_term() + u64::from(new_term);
@@ -168,7 +168,7 @@ impl Model {
                         payload: vec![byte; bytes],
                     };
                     self.entries.push(entry.clone());
-                    plan.push(Planned::Append(index, entry));
+                    plan.push(BatchPart::Append(index, entry));
                 }
             }
         }
@@ -176,7 +176,7 @@ impl Model {
     }
 
     /// The expected `term_starts` of a recovery.
-    fn runs(&self) -> Vec<(u64, u64)> {
+    fn term_starts(&self) -> Vec<(u64, u64)> {
         let mut runs: Vec<(u64, u64)> = Vec::new();
         for (entry, index) in self.entries.iter().zip(1..).skip(self.base as usize) {
             if runs.last().is_none_or(|run| run.1 != entry.term) {
@@ -186,7 +186,7 @@ impl Model {
         runs
     }
 
-    fn marked(&self) -> Vec<(u64, u8)> {
+    fn records_with_kind(&self) -> Vec<(u64, u8)> {
         let entries = self.entries.iter().zip(1..).skip(self.base as usize);
         entries
             .filter(|(entry, _)| entry.kind != 0)
@@ -195,7 +195,7 @@ impl Model {
     }
 }
 
-enum Planned {
+enum BatchPart {
     Metadata(Vec<u8>),
     Truncate(u64),
     Append(u64, Entry),
@@ -203,15 +203,15 @@ enum Planned {
     Install(FinishedSnapshot),
 }
 
-fn batch(plan: &[Planned]) -> Batch<'_> {
+fn batch(plan: &[BatchPart]) -> Batch<'_> {
     let mut batch = Batch::new();
     for part in plan {
         match part {
-            Planned::Metadata(metadata) => batch.metadata(metadata),
-            Planned::Truncate(index) => batch.truncate_from(*index),
-            Planned::Snapshot(finished) => batch.snapshot(finished),
-            Planned::Install(finished) => batch.install_snapshot(finished),
-            Planned::Append(index, entry) => batch.append(Record {
+            BatchPart::Metadata(metadata) => batch.metadata(metadata),
+            BatchPart::Truncate(index) => batch.truncate_from(*index),
+            BatchPart::Snapshot(finished) => batch.snapshot(finished),
+            BatchPart::Install(finished) => batch.install_snapshot(finished),
+            BatchPart::Append(index, entry) => batch.append(Record {
                 index: *index,
                 term: entry.term,
                 kind: entry.kind,
@@ -235,12 +235,12 @@ pub(crate) fn options() -> Options {
 }
 
 /// Segments of two pages. Recycling clears only the first, so the second keeps old bytes.
-pub(crate) fn two_pages() -> Options {
+pub(crate) fn two_page_segments() -> Options {
     segments_of(8192)
 }
 
 /// Segments of one page, then two, then three.
-pub(crate) fn growing() -> Options {
+pub(crate) fn growing_segments() -> Options {
     let mut options = segments_of(12_288);
     options.first_segment_bytes = Some(4096);
     options
@@ -253,14 +253,14 @@ pub(crate) fn segments_of(segment_bytes: u64) -> Options {
 }
 
 /// The current segment, according to the superblock.
-pub(crate) struct Active {
+pub(crate) struct ActiveSegment {
     pub(crate) file: PathBuf,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Active {
+impl ActiveSegment {
     /// `None` if the log is new or the segment is missing.
-    pub(crate) fn of(disk: &SimDisk) -> Option<Active> {
+    pub(crate) fn of(disk: &SimDisk) -> Option<ActiveSegment> {
         let superblock = disk.content(&dir().join("superblock"))?;
         // See `log_format.rs`: the copy with the higher sequence is valid. (Both are complete,
         // because a copy is one sector.)
@@ -271,7 +271,7 @@ impl Active {
         let newer = usize::from(number(4096 + 16) > number(16)) * 4096;
         let file = dir().join(format!("{:020}.seg", number(newer + 40)?));
         let bytes = disk.content(&file)?;
-        Some(Active { file, bytes })
+        Some(ActiveSegment { file, bytes })
     }
 
     /// Whether the header marks it as recycled.
@@ -285,7 +285,7 @@ impl Active {
 pub(crate) struct History {
     pub(crate) acknowledged: Model,
     /// The expected state if the unfinished step took effect.
-    pub(crate) or: Option<Model>,
+    pub(crate) unacknowledged: Option<Model>,
     /// The state before the last acknowledged batch, for tests that corrupt this batch.
     pub(crate) before_last: Model,
     pub(crate) boot: u64,
@@ -344,7 +344,7 @@ fn run_steps<F: Files>(
         let done = match step {
             Step::Commit(ops) => {
                 let plan = next.commit(ops, salt * 7);
-                history.or = Some(next);
+                history.unacknowledged = Some(next);
                 log.commit(&batch(&plan))
             }
             Step::Compact(eighths) => {
@@ -354,20 +354,20 @@ fn run_steps<F: Files>(
                     .map_or(next.last(), |snapshot| snapshot.index);
                 let base = next.base + (limit - next.base) * eighths / 8;
                 next.compact(base);
-                history.or = Some(next);
+                history.unacknowledged = Some(next);
                 log.compact(base)
             }
             Step::Snapshot(back) => {
-                let index = next.last() - back.min(&(next.last() - next.floor()));
+                let index = next.last() - back.min(&(next.last() - next.truncation_floor()));
                 let Some(term) = log.term(index).filter(|&term| term > 0) else {
                     continue;
                 };
                 next.snapshot = Some(Snapshot::at(index, term));
-                let plan = [Planned::Snapshot(make_snapshot(&log, next, history)?)];
+                let plan = [BatchPart::Snapshot(make_snapshot(&log, next, history)?)];
                 log.commit(&batch(&plan))
             }
             Step::Install(ahead, ops) => {
-                let ahead = if next.last() == next.floor() {
+                let ahead = if next.last() == next.truncation_floor() {
                     ahead + 1
                 } else {
                     *ahead
@@ -377,7 +377,7 @@ fn run_steps<F: Files>(
                 next.reset(index, term);
                 next.snapshot = Some(Snapshot::at(index, term));
                 let mut plan = next.commit(ops, salt * 7);
-                plan.insert(0, Planned::Install(make_snapshot(&log, next, history)?));
+                plan.insert(0, BatchPart::Install(make_snapshot(&log, next, history)?));
                 log.commit(&batch(&plan))
             }
             Step::UpdateWatermark => log.update_watermark(),
@@ -393,7 +393,7 @@ fn run_steps<F: Files>(
             }
         };
         done.map_err(|error: WriteError| error.to_string())?;
-        if let Some(next) = history.or.take() {
+        if let Some(next) = history.unacknowledged.take() {
             history.before_last = std::mem::replace(&mut history.acknowledged, next);
         }
     }
@@ -411,7 +411,7 @@ fn make_snapshot<F: Files>(
     history: &mut History,
 ) -> Result<FinishedSnapshot, String> {
     let snapshot = next.snapshot.clone().ok_or("no snapshot")?;
-    history.or = Some(next);
+    history.unacknowledged = Some(next);
     let mut writer = log
         .snapshots()
         .create(snapshot.index, snapshot.term, &[])
@@ -485,8 +485,8 @@ pub(crate) fn read_model<F: Files>(
         }
     }
     if let Some(recovery) = recovery
-        && (recovery.term_starts != model.runs()
-            || recovery.kinds != model.marked()
+        && (recovery.term_starts != model.term_starts()
+            || recovery.kinds != model.records_with_kind()
             || recovery.snapshot != log.snapshot())
     {
         return Err(format!("{recovery:?} does not fit {model:?}"));
@@ -530,12 +530,14 @@ pub(crate) fn check_recovery<F: Files>(
     };
     let (mut log, recovery) = open(history.boot)?;
     let mut model = read_model(&log, Some(&recovery))?;
-    if model != history.acknowledged && Some(&model) != history.or.as_ref() {
+    if model != history.acknowledged && Some(&model) != history.unacknowledged.as_ref() {
         let History {
-            acknowledged, or, ..
+            acknowledged,
+            unacknowledged,
+            ..
         } = history;
         return Err(format!(
-            "found {model:?}\nacknowledged {acknowledged:?}\nor {or:?}"
+            "found {model:?}\nacknowledged {acknowledged:?}\nor {unacknowledged:?}"
         ));
     }
     let names = files.list(dir).map_err(|error| error.to_string())?;
@@ -614,13 +616,13 @@ fn random_ops(rng: &mut fastrand::Rng) -> Vec<Op> {
 
 /// Whether `RAFT_EVERY_BIT=1` asks for all corruptions, including equivalent ones. This
 /// takes ten times as long.
-fn all_damages() -> bool {
+fn tests_every_corruption() -> bool {
     std::env::var_os("RAFT_EVERY_BIT").is_some()
 }
 
 /// The bits to flip in the byte at `at`: one, or all eight.
-pub(crate) fn bits(at: usize) -> Range<usize> {
-    if all_damages() {
+pub(crate) fn bits_to_flip(at: usize) -> Range<usize> {
+    if tests_every_corruption() {
         0..8
     } else {
         at % 8..at % 8 + 1
@@ -628,19 +630,21 @@ pub(crate) fn bits(at: usize) -> Range<usize> {
 }
 
 /// The bytes of a file to corrupt: all of them, but only one in 17 in the middle of unused zeros.
-pub(crate) fn bytes_to_damage(content: &[u8]) -> Vec<usize> {
+pub(crate) fn bytes_to_corrupt(content: &[u8]) -> Vec<usize> {
     let is_unused = |at: usize| {
         let around = at.saturating_sub(64)..(at + 64).min(content.len());
         content[around].iter().all(|&byte| byte == 0)
     };
     (0..content.len())
-        .filter(|&at| at % 17 == 0 || all_damages() || !is_unused(at))
+        .filter(|&at| at % 17 == 0 || tests_every_corruption() || !is_unused(at))
         .collect()
 }
 
 /// The lengths to truncate a file to: all near a sector boundary or the end, and one in 17 others.
 pub(crate) fn lengths_to_truncate(length: usize) -> Vec<usize> {
     (0..length)
-        .filter(|&len| len % 17 == 0 || all_damages() || (len + 8) % 512 <= 16 || len + 64 > length)
+        .filter(|&len| {
+            len % 17 == 0 || tests_every_corruption() || (len + 8) % 512 <= 16 || len + 64 > length
+        })
         .collect()
 }

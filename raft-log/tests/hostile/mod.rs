@@ -1,5 +1,5 @@
 //! Checks that hold for any content of a log directory. The fuzz targets in `raft-log/fuzz` and
-//! the tests in `corpus.rs` call them. A violation is a panic.
+//! the tests in `fuzz_corpus.rs` call them. A violation is a panic.
 //!
 //! Checksums reject almost everything that a fuzzer generates. So the first byte of an input says
 //! which checksums and which fields are corrected first ([`SEAL_BLOCKS`] and the constants after
@@ -18,7 +18,7 @@ use raft_log_sim::SimDisk;
 /// Give superblock copies, segment headers and snapshot headers a valid magic, version and CRC.
 pub(crate) const SEAL_BLOCKS: u8 = 1;
 /// Give segments the number in their name, their length, and the identity in the superblock.
-pub(crate) const SEAL_FACTS: u8 = 2;
+pub(crate) const SEAL_SEGMENT_FIELDS: u8 = 2;
 /// Give records valid CRCs.
 pub(crate) const SEAL_RECORDS: u8 = 4;
 /// Let each record continue the one before.
@@ -70,7 +70,7 @@ pub(crate) fn snapshot(bytes: &[u8]) {
 /// must agree. A log that opens must be readable, accept a record, and open again unchanged.
 pub(crate) fn directory(bytes: &[u8]) {
     let disk = image(bytes);
-    let sequence = sequence(&disk);
+    let sequence = highest_superblock_sequence(&disk);
     let verified = Inspection::open_with(disk.clone(), dir())
         .map(|inspection| inspection.verify().map(|verified| verified.recovery));
     let verified = match verified {
@@ -113,7 +113,7 @@ pub(crate) fn segment(bytes: &[u8]) {
 }
 
 /// The highest sequence number in the superblock, whether its copy is valid or not.
-fn sequence(disk: &SimDisk) -> u64 {
+fn highest_superblock_sequence(disk: &SimDisk) -> u64 {
     let superblock = disk.content(&dir().join("superblock")).unwrap_or_default();
     let copies = superblock.chunks(COPY_DISTANCE);
     let number = |copy: &[u8]| Some(u64::from_le_bytes(*copy.get(16..)?.first_chunk()?));
@@ -152,8 +152,8 @@ pub(crate) fn image(bytes: &[u8]) -> SimDisk {
                 seal(&mut content, b"RLOG-SUP");
             }
             let file = superblock.get_or_insert_with(|| vec![0; 2 * COPY_DISTANCE]);
-            let place = file.iter_mut().skip(copy * COPY_DISTANCE);
-            place.zip(content).for_each(|(to, from)| *to = from);
+            let position = file.iter_mut().skip(copy * COPY_DISTANCE);
+            position.zip(content).for_each(|(to, from)| *to = from);
         } else {
             content.resize(len.max(SEGMENT_BYTES), 0);
             segments.push((tag, content));
@@ -223,8 +223,8 @@ fn write_and_reopen(disk: &SimDisk, mut log: Log<SimDisk>, recovery: &Recovery) 
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-    if let Some(place) = bytes.get_mut(at..at + value.len()) {
-        place.copy_from_slice(value);
+    if let Some(position) = bytes.get_mut(at..at + value.len()) {
+        position.copy_from_slice(value);
     }
 }
 
@@ -257,7 +257,7 @@ fn identity_crc(superblock: &[u8]) -> u32 {
 
 /// Corrects a segment as `mode` says. `chain` is the CRC of the last record of the segment before.
 fn seal_segment(content: &mut [u8], mode: u8, number: u64, identity: u32, chain: &mut u32) {
-    if mode & SEAL_FACTS != 0 {
+    if mode & SEAL_SEGMENT_FIELDS != 0 {
         put(content, 16, &number.to_le_bytes());
         put(content, 32, &(content.len() as u32).to_le_bytes());
         put(content, 40, &identity.to_le_bytes());

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
 
 /// The maximum time between a certificate's renewal deadline and its expiry, in seconds.
-const OVERDUE_SECONDS_MAX: u64 = 30 * 86_400;
+const RENEWAL_MARGIN_SECONDS_MAX: u64 = 30 * 86_400;
 
 /// The fields of an X.509 certificate. They are parsed, but not verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl CertificateInfo {
     #[must_use]
     pub fn renewal_deadline(&self) -> u64 {
         let lifetime = self.expiry.saturating_sub(self.start);
-        self.expiry - (lifetime / 4).min(OVERDUE_SECONDS_MAX)
+        self.expiry - (lifetime / 4).min(RENEWAL_MARGIN_SECONDS_MAX)
     }
 }
 
@@ -82,7 +82,7 @@ impl CertificateInfo {
 ///
 /// The name of a CA does not identify it: a CA with a new key often keeps its name. If a CA was
 /// renewed with the same key, the certificate that expires last counts.
-pub(super) fn with_issuers(
+pub(super) fn chain_with_issuers(
     chain: &[CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
 ) -> Vec<CertificateInfo> {
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn info(start: u64, expiry: u64) -> CertificateInfo {
+    fn valid_between(start: u64, expiry: u64) -> CertificateInfo {
         CertificateInfo {
             start,
             expiry,
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_issuer_is_the_ca_whose_key_has_signed() {
+    fn issuer_is_the_latest_ca_with_the_signing_key() {
         let until = |name: &str, year| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, name);
@@ -170,7 +170,7 @@ mod tests {
             ca(&key, 2050),
             ca(&other_key, 2060),
         ];
-        let chain = with_issuers(&[own.der().clone()], &authorities);
+        let chain = chain_with_issuers(&[own.der().clone()], &authorities);
 
         let expected =
             [own.der(), &authorities[2]].map(|der| CertificateInfo::from_der(der).unwrap());
@@ -178,31 +178,31 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_for_a_renewal_follows_the_lifetime() {
+    fn renewal_deadline_depends_on_the_certificate_lifetime() {
         const HOUR: u64 = 3600;
         let hours_left = |days: u64| {
-            let info = info(1000, 1000 + days * 24 * HOUR);
+            let info = valid_between(1000, 1000 + days * 24 * HOUR);
             (info.expiry - info.renewal_deadline()) / HOUR
         };
         assert_eq!([3, 90, 365].map(hours_left), [18, 540, 30 * 24]);
-        assert_eq!(info(9, 5).renewal_deadline(), 5);
+        assert_eq!(valid_between(9, 5).renewal_deadline(), 5);
     }
 
     #[test]
-    fn only_a_single_common_name_in_a_known_encoding_counts() {
+    fn common_name_must_be_unique_and_in_a_known_encoding() {
         const UTF8_STRING: u8 = 0x0c;
         const BMP_STRING: u8 = 0x1e;
-        let part = |id: u8, tag: u8| {
+        let attribute = |id: u8, tag: u8| {
             [&[0x31, 12, 0x30, 10, 6, 3, 0x55, 4, id, tag, 3][..], b"web"].concat()
         };
-        let name_in = |parts: &[&[u8]]| {
-            let content = parts.concat();
+        let name_in = |attributes: &[&[u8]]| {
+            let content = attributes.concat();
             let der = [&[0x30, content.len() as u8], &content[..]].concat();
             common_name(&X509Name::from_der(&der).unwrap().1)
         };
-        let common_name = &part(3, UTF8_STRING);
-        let organization = &part(10, UTF8_STRING);
-        let in_utf_16 = &part(3, BMP_STRING);
+        let common_name = &attribute(3, UTF8_STRING);
+        let organization = &attribute(10, UTF8_STRING);
+        let in_utf_16 = &attribute(3, BMP_STRING);
 
         assert_eq!(name_in(&[organization, common_name]).unwrap(), "web");
         assert_eq!(name_in(&[organization]), None);
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn a_damaged_certificate_is_refused_or_read() {
+    fn parsing_a_corrupt_certificate_never_panics() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(vec![
             "2.node.raft-kv.internal".to_owned(),
@@ -235,11 +235,11 @@ mod tests {
             assert_eq!(CertificateInfo::from_der(&der[..length]), None, "{length}");
         }
         // A corrupt byte may give any result, but must not cause a panic.
-        for place in 0..der.len() {
+        for position in 0..der.len() {
             for byte in 0..=255 {
-                let mut damaged = der.clone();
-                damaged[place] = byte;
-                let _ = CertificateInfo::from_der(&damaged);
+                let mut corrupt = der.clone();
+                corrupt[position] = byte;
+                let _ = CertificateInfo::from_der(&corrupt);
             }
         }
     }

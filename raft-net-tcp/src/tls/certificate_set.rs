@@ -15,16 +15,16 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::certificate::{CertificateInfo, with_issuers};
+use super::certificate::{CertificateInfo, chain_with_issuers};
+use super::chain_length_limit::ChainLengthLimit;
 use super::errors::{TlsError, explain_certificate};
-use super::short_chains::ShortChains;
 use crate::system;
 
 /// The name of this crate's protocol in ALPN.
-pub(super) const OURS: &str = "raft-kv/1";
+pub(super) const ALPN_PROTOCOL: &str = "raft-kv/1";
 
-const AUTHORITIES: &str = "ca.crt";
-pub(super) const CERTIFICATE: &str = "tls.crt";
+const CA_FILE: &str = "ca.crt";
+pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
 
 /// The maximum size of a certificate or key file.
@@ -32,43 +32,43 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The certificates of this side, and the CAs that it trusts.
 pub(super) struct CertificateSet {
-    pub(super) times: FileTimes,
+    pub(super) fingerprints: FileFingerprints,
     pub(super) authorities: Vec<CertificateDer<'static>>,
-    pub(super) client: Arc<ClientConfig>,
-    pub(super) own: Option<Own>,
+    pub(super) client_config: Arc<ClientConfig>,
+    pub(super) own: Option<OwnCertificate>,
     /// The certificates that this side presents, and their CA. `ca.crt` may have other CAs too.
-    pub(super) in_use: Vec<CertificateInfo>,
+    pub(super) chain_in_use: Vec<CertificateInfo>,
 }
 
 /// The certificate of this side, and the rustls server configuration that presents it.
-pub(super) struct Own {
+pub(super) struct OwnCertificate {
     pub(super) certificate: CertificateDer<'static>,
     /// The certificate, followed by its intermediate certificates.
     chain: Vec<CertificateDer<'static>>,
-    pub(super) server: Arc<ServerConfig>,
+    pub(super) server_config: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// The size, modification time and id of each certificate file, to detect that one was replaced.
 /// Symbolic links are followed, because Kubernetes replaces a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FileTimes([Option<FileTime>; 3]);
+pub(super) struct FileFingerprints([Option<FileFingerprint>; 3]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileTime {
+struct FileFingerprint {
     bytes: u64,
     modified: Option<SystemTime>,
-    number: u64,
+    file_id: u64,
 }
 
-impl FileTimes {
-    pub(super) fn read(dir: &Path) -> FileTimes {
-        FileTimes([AUTHORITIES, CERTIFICATE, KEY_FILE].map(|name| {
+impl FileFingerprints {
+    pub(super) fn read_from_dir(dir: &Path) -> FileFingerprints {
+        FileFingerprints([CA_FILE, CERTIFICATE_FILE, KEY_FILE].map(|name| {
             let file = fs::metadata(dir.join(name)).ok()?;
-            Some(FileTime {
+            Some(FileFingerprint {
                 bytes: file.len(),
                 modified: file.modified().ok(),
-                number: system::file_id(&file),
+                file_id: system::file_id(&file),
             })
         }))
     }
@@ -80,13 +80,13 @@ impl CertificateSet {
     /// is noticed later.
     pub(super) fn load(
         dir: &Path,
-        times: FileTimes,
+        fingerprints: FileFingerprints,
         http: &[&str],
     ) -> Result<CertificateSet, TlsError> {
-        let provider = Arc::new(provider());
+        let provider = Arc::new(crypto_provider());
 
-        let path = dir.join(AUTHORITIES);
-        let authorities = certificates(&path)?;
+        let path = dir.join(CA_FILE);
+        let authorities = read_certificates(&path)?;
         let mut roots = RootCertStore::empty();
         for ca in &authorities {
             roots
@@ -103,17 +103,17 @@ impl CertificateSet {
             .map_err(|error| TlsError::new(dir, error))?
             // rustls calls every custom verifier dangerous. This one wraps the standard verifier.
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ShortChains(verifier)));
+            .with_custom_certificate_verifier(Arc::new(ChainLengthLimit(verifier)));
 
-        let (mut client, own) = match chain_and_key(dir)? {
+        let (mut client, own) = match read_chain_and_key(dir)? {
             // Clients with a token need no certificate.
             None => (client.with_no_client_auth(), None),
             Some((chain, key)) => {
-                let path = dir.join(CERTIFICATE);
-                let own = Own::new(&path, provider, roots, &chain, &key, http)?;
+                let path = dir.join(CERTIFICATE_FILE);
+                let own = OwnCertificate::new(&path, provider, roots, &chain, &key, http)?;
                 let client = client
                     .with_client_auth_cert(chain, key)
-                    .map_err(|error| unusable(&path, error))?;
+                    .map_err(|error| certificate_or_key_error(&path, error))?;
                 (client, Some(own))
             }
         };
@@ -121,23 +121,23 @@ impl CertificateSet {
         // A resumed session would outlive a CA that was removed.
         client.resumption = Resumption::disabled();
         // Tells the node that frames follow, and not HTTP.
-        client.alpn_protocols = vec![OURS.into()];
+        client.alpn_protocols = vec![ALPN_PROTOCOL.into()];
 
-        let in_use = match &own {
-            Some(own) => with_issuers(&own.chain, &authorities),
+        let chain_in_use = match &own {
+            Some(own) => chain_with_issuers(&own.chain, &authorities),
             None => Vec::new(),
         };
         Ok(CertificateSet {
-            times,
+            fingerprints,
             authorities,
-            client: Arc::new(client),
+            client_config: Arc::new(client),
             own,
-            in_use,
+            chain_in_use,
         })
     }
 }
 
-impl Own {
+impl OwnCertificate {
     fn new(
         path: &Path,
         provider: Arc<CryptoProvider>,
@@ -145,20 +145,20 @@ impl Own {
         chain: &[CertificateDer<'static>],
         key: &PrivateKeyDer<'static>,
         http: &[&str],
-    ) -> Result<Own, TlsError> {
+    ) -> Result<OwnCertificate, TlsError> {
         // Users with tokens and health checks have no certificate.
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .allow_unauthenticated()
             .build()
             .map_err(|error| TlsError::new(path, error))?;
-        let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ShortChains(verifier));
+        let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ChainLengthLimit(verifier));
 
         let certificate = chain
             .first()
             .ok_or_else(|| TlsError::new(path, "there is no certificate in it"))?;
         // Verify this side's own certificate now, so that its operator sees the error.
-        if let Some(why) = refusal(&*verifier, chain, UnixTime::now()) {
-            return Err(TlsError::new(path, why));
+        if let Some(reason) = rejection_reason(&*verifier, chain, UnixTime::now()) {
+            return Err(TlsError::new(path, reason));
         }
 
         let mut server = ServerConfig::builder_with_provider(provider)
@@ -166,35 +166,39 @@ impl Own {
             .map_err(|error| TlsError::new(path, error))?
             .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.to_vec(), key.clone_key())
-            .map_err(|error| unusable(path, error))?;
+            .map_err(|error| certificate_or_key_error(path, error))?;
         // Disable session resumption, because a resumed session would outlive a removed CA.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        server.alpn_protocols = [OURS].iter().chain(http).map(|&name| name.into()).collect();
+        server.alpn_protocols = [ALPN_PROTOCOL]
+            .iter()
+            .chain(http)
+            .map(|&name| name.into())
+            .collect();
 
-        Ok(Own {
+        Ok(OwnCertificate {
             certificate: certificate.clone(),
             chain: chain.to_vec(),
-            server: Arc::new(server),
+            server_config: Arc::new(server),
             verifier,
         })
     }
 
     /// Why peers would reject this certificate at the time `now`, or `None` if they accept it.
-    pub(super) fn refusal(&self, now: UnixTime) -> Option<String> {
-        refusal(&*self.verifier, &self.chain, now)
+    pub(super) fn rejection_reason(&self, now: UnixTime) -> Option<String> {
+        rejection_reason(&*self.verifier, &self.chain, now)
     }
 }
 
 /// Verifies a certificate chain as peers do. Returns why they would reject it, if they would.
-fn refusal(
+fn rejection_reason(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
     now: UnixTime,
 ) -> Option<String> {
-    let (certificate, between) = chain.split_first()?;
+    let (certificate, intermediates) = chain.split_first()?;
     let error = verifier
-        .verify_client_cert(certificate, between, now)
+        .verify_client_cert(certificate, intermediates, now)
         .err()?;
     Some(match error {
         rustls::Error::InvalidCertificate(error) => explain_certificate(&error, "the certificate"),
@@ -203,7 +207,7 @@ fn refusal(
 }
 
 /// Builds the error for a certificate and key that rustls cannot use.
-fn unusable(path: &Path, error: rustls::Error) -> TlsError {
+fn certificate_or_key_error(path: &Path, error: rustls::Error) -> TlsError {
     match error {
         rustls::Error::InconsistentKeys(_) => TlsError::new(
             path,
@@ -214,7 +218,7 @@ fn unusable(path: &Path, error: rustls::Error) -> TlsError {
 }
 
 /// The crypto provider of ring, restricted to the key exchanges that it computes fast.
-fn provider() -> CryptoProvider {
+fn crypto_provider() -> CryptoProvider {
     #[expect(
         deprecated,
         reason = "it has no post-quantum key exchange; the alternative is a large C build"
@@ -229,8 +233,8 @@ fn provider() -> CryptoProvider {
 type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Reads the certificate of this side and its key. None if neither file exists.
-fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
-    let certificate = dir.join(CERTIFICATE);
+fn read_chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
+    let certificate = dir.join(CERTIFICATE_FILE);
     let key = dir.join(KEY_FILE);
 
     // If only one of the two files is missing, that is a mistake, and reading it reports an error.
@@ -238,33 +242,33 @@ fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
         return Ok(None);
     }
 
-    let chain = certificates(&certificate)?;
-    let found = fs::metadata(&key).map_err(|error| TlsError::io(&key, &error))?;
-    if system::is_world_accessible(&found) {
-        let why = "all users of this machine can use this key; run `chmod 600` on it";
-        return Err(TlsError::new(&key, why));
+    let chain = read_certificates(&certificate)?;
+    let key_metadata = fs::metadata(&key).map_err(|error| TlsError::io(&key, &error))?;
+    if system::is_world_accessible(&key_metadata) {
+        let reason = "all users of this machine can use this key; run `chmod 600` on it";
+        return Err(TlsError::new(&key, reason));
     }
 
     // Discard the parser's error, because it may quote the private key.
-    let private_key = PrivateKeyDer::from_pem_slice(&read(&key)?)
+    let private_key = PrivateKeyDer::from_pem_slice(&read_file(&key)?)
         .map_err(|_| TlsError::new(&key, "this is not a private key in PEM"))?;
     Ok(Some((chain, private_key)))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read(path)?;
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    match all {
-        Ok(all) if !all.is_empty() => Ok(all),
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let bytes = read_file(path)?;
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    match certificates {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(TlsError::new(path, "this is not a certificate in PEM")),
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let failed = |error: io::Error| TlsError::io(path, &error);
+fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let io_error = |error: io::Error| TlsError::io(path, &error);
     // The size is checked before reading, so that a wrong file does not fill the memory.
-    if fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
+    if fs::metadata(path).map_err(io_error)?.len() > FILE_BYTES_MAX {
         return Err(TlsError::new(path, "the file is too large"));
     }
-    fs::read(path).map_err(failed)
+    fs::read(path).map_err(io_error)
 }

@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
-use super::short_chains::INTERMEDIATES_MAX;
+use super::chain_length_limit::INTERMEDIATES_MAX;
 use crate::error::CloseReason;
 use crate::transport::Certificate;
 
 /// Why the certificates in a directory cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {why}", path.display())]
+#[error("{}: {reason}", path.display())]
 pub struct TlsError {
     path: PathBuf,
-    why: String,
+    reason: String,
     is_permission_denied: bool,
 }
 
 impl TlsError {
-    pub(super) fn new(path: &Path, why: impl Display) -> TlsError {
+    pub(super) fn new(path: &Path, reason: impl Display) -> TlsError {
         TlsError {
             path: path.to_owned(),
-            why: why.to_string(),
+            reason: reason.to_string(),
             is_permission_denied: false,
         }
     }
@@ -44,7 +44,7 @@ impl TlsError {
 
 /// Describes why TLS failed. Returns `None` if the error comes from the socket.
 pub(super) fn explain(error: &io::Error) -> Option<String> {
-    Some(match cause(error)? {
+    Some(match rustls_error(error)? {
         Error::InvalidCertificate(error) => {
             explain_certificate(error, "the certificate of the other side")
         }
@@ -57,7 +57,7 @@ pub(super) fn explain(error: &io::Error) -> Option<String> {
     })
 }
 
-fn cause(error: &io::Error) -> Option<&Error> {
+fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
@@ -119,38 +119,39 @@ fn explain_alert(alert: AlertDescription) -> String {
 }
 
 /// Replaces an error of rustls with a readable [`CloseReason::Tls`]. Other errors are unchanged.
-pub(super) fn explained(error: io::Error) -> io::Error {
+pub(super) fn to_transport_error(error: io::Error) -> io::Error {
     match explain(&error) {
-        Some(why) => io::Error::other(CloseReason::Tls(why)),
+        Some(reason) => io::Error::other(CloseReason::Tls(reason)),
         None => error,
     }
 }
 
 /// Like [`to_transport_error`], for the acceptor. If the dialer asked for a `requested_name` that
 /// this side's certificate lacks, the message gives the requested and the actual names.
-pub(super) fn explained_to_acceptor(
+pub(super) fn to_acceptor_error(
     error: io::Error,
-    wanted: Option<String>,
+    requested_name: Option<String>,
     own: &Certificate,
 ) -> io::Error {
     // rustls sends this alert if the name is wrong, but for other reasons too.
-    let refused = matches!(
-        cause(&error),
+    let is_certificate_rejected = matches!(
+        rustls_error(&error),
         Some(Error::AlertReceived(AlertDescription::BadCertificate))
     );
 
-    match wanted {
-        Some(wanted) if refused && !own.is_for(&wanted) => {
-            let why =
-                format!("the other side wants {wanted}, and the certificate here is for {own}");
-            io::Error::other(CloseReason::Tls(why))
+    match requested_name {
+        Some(requested_name) if is_certificate_rejected && !own.is_for(&requested_name) => {
+            let reason = format!(
+                "the other side wants {requested_name}, and the certificate here is for {own}"
+            );
+            io::Error::other(CloseReason::Tls(reason))
         }
-        _ => explained(error),
+        _ => to_transport_error(error),
     }
 }
 
 /// Whether the other side's response was not TLS, as from a node without certificates.
 pub(super) fn has_no_tls(error: &io::Error) -> bool {
-    let answer = Error::InvalidMessage(InvalidMessage::InvalidContentType);
-    cause(error) == Some(&answer)
+    let not_tls_error = Error::InvalidMessage(InvalidMessage::InvalidContentType);
+    rustls_error(error) == Some(&not_tls_error)
 }

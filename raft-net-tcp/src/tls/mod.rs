@@ -5,8 +5,8 @@
 
 mod certificate;
 mod certificate_set;
+mod chain_length_limit;
 mod errors;
-mod short_chains;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -22,16 +22,17 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
-use crate::early_refusal::{refuse_frames, refuse_http};
 use crate::error::CloseReason;
 use crate::handshake::{OtherProtocol, PREAMBLE};
 use crate::refusal::Refusal;
 use crate::socket::Socket;
 use crate::sync::lock;
+use crate::tls_mismatch::{refuse_with_close_frame, refuse_with_http_error};
 use crate::transport::{
-    ANY_NODE, Certificate, Plain, Secured, Security, Stream, TLS_RECORD, Transport, node_name,
+    ANY_NODE, Certificate, Plain, Secured, Security, Stream, TLS_HANDSHAKE_RECORD, Transport,
+    node_name,
 };
-use certificate_set::{CertificateSet, FileTimes, OURS};
+use certificate_set::{ALPN_PROTOCOL, CertificateSet, FileFingerprints};
 
 pub use certificate::CertificateInfo;
 pub use errors::TlsError;
@@ -43,15 +44,15 @@ pub use errors::TlsError;
 #[doc(alias = "mTLS")]
 pub struct Tls {
     dir: PathBuf,
-    kind: Kind,
-    set: Mutex<Arc<CertificateSet>>,
+    role: TlsRole,
+    certificate_set: Mutex<Arc<CertificateSet>>,
     /// The number of reloads that removed a CA.
-    removals: watch::Sender<u64>,
+    ca_removals: watch::Sender<u64>,
     /// When the last plaintext connection was accepted, and from which address.
     last_plain: Mutex<Option<(Instant, IpAddr)>>,
 }
 
-enum Kind {
+enum TlsRole {
     Client,
     Node {
         id: u64,
@@ -69,7 +70,7 @@ impl Tls {
     /// # Errors
     /// A file is missing or invalid.
     pub fn for_client(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
-        Tls::load(dir.into(), Kind::Client)
+        Tls::load(dir.into(), TlsRole::Client)
     }
 
     /// Loads the TLS transport of a node, which should call [`reload`](Tls::reload) periodically.
@@ -87,18 +88,18 @@ impl Tls {
         migrates: bool,
         http: &'static [&'static str],
     ) -> Result<Tls, TlsError> {
-        Tls::load(dir.into(), Kind::Node { id, migrates, http })
+        Tls::load(dir.into(), TlsRole::Node { id, migrates, http })
     }
 
-    fn load(dir: PathBuf, kind: Kind) -> Result<Tls, TlsError> {
+    fn load(dir: PathBuf, role: TlsRole) -> Result<Tls, TlsError> {
         // The files are read again later, when the working directory may be another one.
         let dir = std::path::absolute(&dir).map_err(|error| TlsError::io(&dir, &error))?;
-        let set = kind.load(&dir, FileTimes::read(&dir))?;
+        let set = role.load_certificates(&dir, FileFingerprints::read_from_dir(&dir))?;
         Ok(Tls {
             dir,
-            kind,
-            set: Mutex::new(Arc::new(set)),
-            removals: watch::Sender::new(0),
+            role,
+            certificate_set: Mutex::new(Arc::new(set)),
+            ca_removals: watch::Sender::new(0),
             last_plain: Mutex::default(),
         })
     }
@@ -110,7 +111,7 @@ impl Tls {
 
     /// Whether plaintext connections are allowed too, for a migration to TLS.
     pub fn migrates(&self) -> bool {
-        matches!(self.kind, Kind::Node { migrates: true, .. })
+        matches!(self.role, TlsRole::Node { migrates: true, .. })
     }
 
     /// How long ago the last connection without TLS was accepted, of any protocol, and from where.
@@ -126,43 +127,50 @@ impl Tls {
     /// A file is missing or invalid. The previous certificates stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         // Read the metadata first, so that the next call notices a change during the loading.
-        let times = FileTimes::read(&self.dir);
-        let before = self.set();
-        if times == before.times {
+        let fingerprints = FileFingerprints::read_from_dir(&self.dir);
+        let previous = self.certificate_set();
+        if fingerprints == previous.fingerprints {
             return Ok(false);
         }
 
-        let set = self.kind.load(&self.dir, times)?;
+        let set = self.role.load_certificates(&self.dir, fingerprints)?;
         // It is not known which connections depend on a removed CA, so all of them are replaced.
         let removed = |ca| !set.authorities.contains(ca);
-        let ca_removed = before.authorities.iter().any(removed);
+        let ca_removed = previous.authorities.iter().any(removed);
 
-        *lock(&self.set) = Arc::new(set);
+        *lock(&self.certificate_set) = Arc::new(set);
         // Notify after the swap, so that every connection that uses the old CAs is notified.
         if ca_removed {
-            self.removals.send_modify(|count| *count += 1);
+            self.ca_removals.send_modify(|count| *count += 1);
         }
         Ok(true)
     }
 
     /// The certificate of this side, if it has one.
     pub fn own_certificate(&self) -> Option<Certificate> {
-        let set = self.set();
+        let set = self.certificate_set();
         let own = set.own.as_ref()?;
-        Some(certificate(&own.certificate, self.removals.subscribe()))
+        Some(certificate_from_der(
+            &own.certificate,
+            self.ca_removals.subscribe(),
+        ))
     }
 
     /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
     pub fn certificate_expiry(&self) -> Option<u64> {
-        self.set().in_use.iter().map(|info| info.expiry).min()
+        self.certificate_set()
+            .chain_in_use
+            .iter()
+            .map(|info| info.expiry)
+            .min()
     }
 
     /// The earliest [`renewal_deadline`](CertificateInfo::renewal_deadline) of the certificate of
     /// this side and of its CA.
     pub fn renewal_deadline(&self) -> Option<u64> {
-        let set = self.set();
-        set.in_use
+        let set = self.certificate_set();
+        set.chain_in_use
             .iter()
             .map(CertificateInfo::renewal_deadline)
             .min()
@@ -170,20 +178,22 @@ impl Tls {
 
     /// Why peers would reject the certificate of this side, if their clocks show `now`. None if
     /// they accept it.
-    pub fn refusal(&self, now: SystemTime) -> Option<String> {
+    pub fn rejection_reason(&self, now: SystemTime) -> Option<String> {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let set = self.set();
-        set.own.as_ref()?.refusal(UnixTime::since_unix_epoch(now))
+        let set = self.certificate_set();
+        set.own
+            .as_ref()?
+            .rejection_reason(UnixTime::since_unix_epoch(now))
     }
 
-    fn set(&self) -> Arc<CertificateSet> {
-        lock(&self.set).clone()
+    fn certificate_set(&self) -> Arc<CertificateSet> {
+        lock(&self.certificate_set).clone()
     }
 
     async fn accept_tls(&self, socket: Socket) -> io::Result<Secured> {
         // Subscribe before reading the certificates, so that no CA removal is missed.
-        let removals = self.removals.subscribe();
-        let set = self.set();
+        let ca_removals = self.ca_removals.subscribe();
+        let set = self.certificate_set();
         // Only clients can be without a certificate, and they accept no connections.
         let own = set.own.as_ref().ok_or(io::ErrorKind::Unsupported)?;
 
@@ -191,23 +201,26 @@ impl Tls {
         // dialer rejects the certificate, the error can then say why.
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket)
             .await
-            .map_err(errors::explained)?;
-        let wanted = start.client_hello().server_name().map(str::to_owned);
+            .map_err(errors::to_transport_error)?;
+        let requested_name = start.client_hello().server_name().map(str::to_owned);
 
         let stream = start
-            .into_stream(own.server.clone())
+            .into_stream(own.server_config.clone())
             .await
             .map_err(|error| {
-                let certificate = certificate(&own.certificate, removals.clone());
-                errors::explained_to_acceptor(error, wanted, &certificate)
+                let certificate = certificate_from_der(&own.certificate, ca_removals.clone());
+                errors::to_acceptor_error(error, requested_name, &certificate)
             })?;
-        Ok(secured(stream.into(), removals))
+        Ok(secured_tls_stream(stream.into(), ca_removals))
     }
 }
 
 /// Builds a [`Certificate`] from DER. Subscribe to `ca_removals` before reading this side's
 /// certificates, so that no CA removal is missed.
-fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Certificate {
+fn certificate_from_der(
+    der: &CertificateDer<'_>,
+    ca_removals: watch::Receiver<u64>,
+) -> Certificate {
     let der = der.clone().into_owned();
     let info = CertificateInfo::from_der(&der);
     let common_name = info
@@ -224,17 +237,17 @@ fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Cert
         let parsed = ParsedCertificate::try_from(&der);
         parsed.is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
     };
-    Certificate::new(names, is_for, removals).with_common_name(common_name)
+    Certificate::new(names, is_for, ca_removals).with_common_name(common_name)
 }
 
-fn secured(stream: TlsStream<Socket>, removals: watch::Receiver<u64>) -> Secured {
+fn secured_tls_stream(stream: TlsStream<Socket>, ca_removals: watch::Receiver<u64>) -> Secured {
     let (_, connection) = stream.get_ref();
     let first = connection.peer_certificates().and_then(<[_]>::first);
-    let certificate = first.map(|der| certificate(der, removals));
+    let certificate = first.map(|der| certificate_from_der(der, ca_removals));
 
     Secured {
         // HTTP clients may offer no ALPN protocol, so everything but ours counts as HTTP.
-        http: connection.alpn_protocol() != Some(OURS.as_bytes()),
+        http: connection.alpn_protocol() != Some(ALPN_PROTOCOL.as_bytes()),
         security: Security {
             tls: true,
             certificate,
@@ -243,27 +256,32 @@ fn secured(stream: TlsStream<Socket>, removals: watch::Receiver<u64>) -> Secured
     }
 }
 
-impl Kind {
+impl TlsRole {
     /// Loads the files, and checks that a node has its own certificate.
-    fn load(&self, dir: &Path, times: FileTimes) -> Result<CertificateSet, TlsError> {
-        let Kind::Node { id, http, .. } = self else {
-            return CertificateSet::load(dir, times, &[]);
+    fn load_certificates(
+        &self,
+        dir: &Path,
+        fingerprints: FileFingerprints,
+    ) -> Result<CertificateSet, TlsError> {
+        let TlsRole::Node { id, http, .. } = self else {
+            return CertificateSet::load(dir, fingerprints, &[]);
         };
 
-        let set = CertificateSet::load(dir, times, http)?;
-        let refused = |why: String| TlsError::new(&dir.join(certificate_set::CERTIFICATE), why);
+        let set = CertificateSet::load(dir, fingerprints, http)?;
+        let certificate_error =
+            |reason: String| TlsError::new(&dir.join(certificate_set::CERTIFICATE_FILE), reason);
         let Some(own) = &set.own else {
-            let why = "the file is missing; a node needs a certificate";
-            return Err(refused(why.into()));
+            let reason = "the file is missing; a node needs a certificate";
+            return Err(certificate_error(reason.into()));
         };
 
         // This `Certificate` is only for the check below, so it needs no CA removals.
-        let own = certificate(&own.certificate, watch::channel(0).1);
+        let own = certificate_from_der(&own.certificate, watch::channel(0).1);
         // A dialer that does not know the id asks for `ANY_NODE`, so both names are required.
         if own.is_node(*id) && own.is_any_node() {
             Ok(set)
         } else {
-            Err(refused(format!(
+            Err(certificate_error(format!(
                 "this certificate is for {own}, not for node {id}"
             )))
         }
@@ -275,15 +293,17 @@ impl Transport for Tls {
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
         const PREAMBLE_FIRST_BYTE: u8 = PREAMBLE[0];
         match socket.first_byte().await? {
-            Some(TLS_RECORD) => self.accept_tls(socket).await,
+            Some(TLS_HANDSHAKE_RECORD) => self.accept_tls(socket).await,
             Some(_) if self.migrates() => {
                 let remote = socket.tcp()?.peer_addr()?;
                 // Record the connection, so that operators see who still connects without TLS.
                 *lock(&self.last_plain) = Some((Instant::now(), remote.ip()));
                 Plain.accept(socket).await
             }
-            Some(PREAMBLE_FIRST_BYTE) => Err(refuse_frames(socket, Refusal::TlsOnly).await),
-            Some(b'A'..=b'Z') => Err(refuse_http(socket, Refusal::TlsOnly).await),
+            Some(PREAMBLE_FIRST_BYTE) => {
+                Err(refuse_with_close_frame(socket, Refusal::TlsOnly).await)
+            }
+            Some(b'A'..=b'Z') => Err(refuse_with_http_error(socket, Refusal::TlsOnly).await),
             Some(_) => {
                 let unknown = CloseReason::WrongProtocol(OtherProtocol::Unknown);
                 Err(io::Error::other(unknown))
@@ -293,7 +313,7 @@ impl Transport for Tls {
     }
 
     async fn connect(&self, mut socket: Socket, node: Option<u64>) -> io::Result<Secured> {
-        if matches!(self.kind, Kind::Client)
+        if matches!(self.role, TlsRole::Client)
             && let Err(error) = self.reload()
         {
             // A reload may fail during a renewal, which replaces the files one by one.
@@ -303,13 +323,13 @@ impl Transport for Tls {
         // Read the address now, because the TLS handshake consumes the socket.
         let remote = socket.tcp()?.peer_addr()?;
         // Subscribe before reading the certificates, so that no CA removal is missed.
-        let removals = self.removals.subscribe();
+        let ca_removals = self.ca_removals.subscribe();
 
         let name = node.map_or_else(|| ANY_NODE.to_owned(), node_name);
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(self.set().client.clone());
+        let connector = TlsConnector::from(self.certificate_set().client_config.clone());
         match connector.connect(name, socket).await {
-            Ok(stream) => Ok(secured(stream.into(), removals)),
+            Ok(stream) => Ok(secured_tls_stream(stream.into(), ca_removals)),
             // Fall back to plaintext only if the other side has no TLS, never for a bad
             // certificate.
             Err(error) if self.migrates() && errors::has_no_tls(&error) => {
@@ -318,7 +338,7 @@ impl Transport for Tls {
                 tcp.set_nodelay(true)?;
                 Plain.connect(tcp.into(), node).await
             }
-            Err(error) => Err(errors::explained(error)),
+            Err(error) => Err(errors::to_transport_error(error)),
         }
     }
 }

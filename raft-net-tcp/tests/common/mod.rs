@@ -9,16 +9,18 @@ use raft_net_tcp::{
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
-pub(crate) use xtask_fixtures::clock::ignore_stalls;
-pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, patient_network};
+pub(crate) use xtask_fixtures::clock::pause_clock_during_stalls;
+pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
 
-pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
-    timeout(WAIT_TIMEOUT, what).await.expect("it took too long")
+pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    timeout(WAIT_TIMEOUT, future)
+        .await
+        .expect("it took too long")
 }
 
 /// Waits for something that other tasks of this thread do.
-pub(crate) async fn until(is_done: impl Fn() -> bool) {
-    soon(async {
+pub(crate) async fn wait_until(is_done: impl Fn() -> bool) {
+    with_timeout(async {
         while !is_done() {
             tokio::task::yield_now().await;
         }
@@ -27,7 +29,7 @@ pub(crate) async fn until(is_done: impl Fn() -> bool) {
 }
 
 /// Why the handshake failed.
-pub(crate) fn refused(result: Result<Link, ConnectError>) -> CloseReason {
+pub(crate) fn expect_handshake_failure(result: Result<Link, ConnectError>) -> CloseReason {
     match result {
         Err(ConnectError::Handshake { reason, .. }) => reason,
         other => panic!("not refused: {other:?}"),
@@ -68,7 +70,7 @@ pub(crate) fn address(listener: &Listener) -> String {
 }
 
 pub(crate) fn dial(role: Role) -> Dial {
-    Dial::new(patient_network(), role, local(9))
+    Dial::new(network_with_long_timeouts(), role, local(9))
 }
 
 pub(crate) fn dial_node(role: Role, node: u64) -> Dial {
@@ -81,9 +83,9 @@ pub(crate) fn spawn_peer(address: impl ToString, dial: Dial) -> Peer {
 }
 
 /// Both ends of a new connection.
-pub(crate) async fn pair(listener: &mut Listener, role: Role) -> (Link, Link) {
+pub(crate) async fn connect_pair(listener: &mut Listener, role: Role) -> (Link, Link) {
     let address = address(listener);
-    let (near, far) = soon(async {
+    let (near, far) = with_timeout(async {
         tokio::join!(
             async { dial(role).connect(&address).await.expect("it works") },
             listener.accept()
@@ -94,7 +96,7 @@ pub(crate) async fn pair(listener: &mut Listener, role: Role) -> (Link, Link) {
 }
 
 /// Sends every frame back.
-pub(crate) fn echo(mut listener: Listener) {
+pub(crate) fn spawn_echo_server(mut listener: Listener) {
     tokio::spawn(async move {
         loop {
             let mut link = listener.accept().await;
@@ -119,16 +121,19 @@ pub(crate) fn echo(mut listener: Listener) {
 pub(crate) async fn echo_client(config: NetworkConfig) -> Client {
     let listener = listen(1, config.clone()).await;
     let address = address(&listener);
-    echo(listener);
+    spawn_echo_server(listener);
     Client::connect(&address, &Dial::new(config, Role::Client, local(9)))
         .await
         .expect("it works")
 }
 
 /// Waits until the status of the peer is as wanted.
-pub(crate) async fn status(peer: &Peer, wanted: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
+pub(crate) async fn wait_for_status(
+    peer: &Peer,
+    predicate: impl Fn(&PeerStatus) -> bool,
+) -> PeerStatus {
     let mut watch = peer.status();
-    soon(watch.wait_for(|status| wanted(status)))
+    with_timeout(watch.wait_for(|status| predicate(status)))
         .await
         .expect("it works")
         .clone()
@@ -138,6 +143,6 @@ pub(crate) async fn status(peer: &Peer, wanted: impl Fn(&PeerStatus) -> bool) ->
 pub(crate) async fn read_to_end(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     use tokio::io::AsyncReadExt;
     let mut bytes = Vec::new();
-    let _ = soon(stream.read_to_end(&mut bytes)).await;
+    let _ = with_timeout(stream.read_to_end(&mut bytes)).await;
     bytes
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use crate::system::{is_same_file, program_in};
+use crate::system::{binary_in, is_same_file};
 
 /// The root of the workspace in which this package was compiled.
 #[must_use]
@@ -82,7 +82,7 @@ pub fn packages() -> Result<Vec<Value>> {
 /// alone, `raft-cli` would need it without its default features.
 ///
 /// TLS and the etcd API are left out, so that the first `cargo xtask cluster` compiles fast.
-pub const PROGRAMS: [&str; 4] = [
+pub const BINARY_PACKAGES: [&str; 4] = [
     "--package=raft-kv",
     "--package=raft-cli",
     "--no-default-features",
@@ -90,7 +90,7 @@ pub const PROGRAMS: [&str; 4] = [
 ];
 
 /// The features with which the binaries are shipped.
-pub const SHIPPED: [&str; 2] = ["--features", "tls,etcd,man"];
+pub const SHIPPED_FEATURES: [&str; 2] = ["--features", "tls,etcd,man"];
 
 /// The binaries of a cluster.
 #[derive(Clone, Debug)]
@@ -124,7 +124,7 @@ impl Binaries {
     /// # Errors
     /// If the build fails.
     pub fn build_shipped(release: bool) -> Result<Binaries> {
-        Binaries::build_with(release, &SHIPPED)
+        Binaries::build_with(release, &SHIPPED_FEATURES)
     }
 
     /// Builds both binaries for a package. They contain no paths of this machine, and `epoch`
@@ -134,7 +134,13 @@ impl Binaries {
     /// If the build fails.
     pub fn build_package(epoch: &str) -> Result<Binaries> {
         let profile = ["--release", "--locked"];
-        let arguments = [&["build", "--bins"], &PROGRAMS[..], &SHIPPED, &profile].concat();
+        let arguments = [
+            &["build", "--bins"],
+            &BINARY_PACKAGES[..],
+            &SHIPPED_FEATURES,
+            &profile,
+        ]
+        .concat();
 
         let home = std::env::var_os("CARGO_HOME")
             .map(PathBuf::from)
@@ -160,7 +166,13 @@ impl Binaries {
 
     fn build_with(release: bool, features: &[&str]) -> Result<Binaries> {
         let profile: &[&str] = if release { &["--release"] } else { &[] };
-        let arguments = [&["build", "--bins"], &PROGRAMS[..], features, profile].concat();
+        let arguments = [
+            &["build", "--bins"],
+            &BINARY_PACKAGES[..],
+            features,
+            profile,
+        ]
+        .concat();
         Binaries::built_by(&mut command(&arguments))
     }
 
@@ -180,10 +192,10 @@ impl Binaries {
     pub fn kept_in(&self, folder: &Path) -> Result<Binaries> {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
 
-        let server = program_in(folder, "raft-kv");
-        let client = program_in(folder, "raft-cli");
-        keep(&self.server, &server)?;
-        keep(&self.client, &client)?;
+        let server = binary_in(folder, "raft-kv");
+        let client = binary_in(folder, "raft-cli");
+        keep_binary(&self.server, &server)?;
+        keep_binary(&self.client, &client)?;
         Ok(Binaries { server, client })
     }
 
@@ -193,15 +205,15 @@ impl Binaries {
     /// A binary is missing. The message says how to build them.
     pub fn in_folder(folder: &Path) -> Result<Binaries> {
         let binaries = Binaries {
-            server: program_in(folder, "raft-kv"),
-            client: program_in(folder, "raft-cli"),
+            server: binary_in(folder, "raft-kv"),
+            client: binary_in(folder, "raft-cli"),
         };
 
-        for program in [&binaries.server, &binaries.client] {
+        for binary in [&binaries.server, &binaries.client] {
             ensure!(
-                program.is_file(),
+                binary.is_file(),
                 "{} is missing; build it with `cargo build -p raft-kv -p raft-cli`",
-                program.display()
+                binary.display()
             );
         }
 
@@ -213,14 +225,13 @@ impl Binaries {
 ///
 /// # Errors
 /// `kept` cannot be written, or is on another disk.
-pub fn keep(program: &Path, kept: &Path) -> Result<()> {
+pub fn keep_binary(binary: &Path, kept: &Path) -> Result<()> {
     // Another process may be using an unchanged file.
-    if !is_same_file(kept, program) {
+    if !is_same_file(kept, binary) {
         if kept.exists() {
             fs::remove_file(kept).with_context(|| format!("cannot remove {}", kept.display()))?;
         }
-        fs::hard_link(program, kept)
-            .with_context(|| format!("cannot create {}", kept.display()))?;
+        fs::hard_link(binary, kept).with_context(|| format!("cannot create {}", kept.display()))?;
     }
     Ok(())
 }

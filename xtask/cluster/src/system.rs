@@ -13,7 +13,7 @@ pub(crate) const STOP_SIGNALS: &[c_int] = &[signal::SIGINT, signal::SIGTERM, sig
 pub(crate) const STOP_SIGNALS: &[c_int] = &[signal::SIGINT, signal::SIGBREAK];
 
 /// The path of a binary in a folder. On Windows, it ends with `.exe`.
-pub(crate) fn program_in(folder: &Path, name: &str) -> PathBuf {
+pub(crate) fn binary_in(folder: &Path, name: &str) -> PathBuf {
     folder.join(format!("{name}{}", std::env::consts::EXE_SUFFIX))
 }
 

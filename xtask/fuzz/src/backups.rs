@@ -13,10 +13,10 @@ use raft_kv_api::wire::{decode_command, encode_command};
 use raft_kv_api::{Command, KeyValue, TTL_MS_MAX};
 use raft_kv_etcd::proto::etcdserverpb as etcd;
 use raft_kv_store::backup::{Backup, BackupState};
-use raft_kv_store::{Import, Store, StoreSnapshotError};
+use raft_kv_store::{Store, StoreImport, StoreSnapshotError};
 use raft_log_sim::SimDisk;
 use raft_node_database::{Image, offline};
-use raft_node_disk::{NotRestored, RestoreParams, restore_with};
+use raft_node_disk::{NotRestored, RestoreParams, restore_data_dir};
 use raft_node_machine::backup_file::BackupContent;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{
@@ -28,7 +28,7 @@ use tempfile::{NamedTempFile, tempdir};
 use crate::decoders::state::{self, Journal};
 use crate::decoders::wire::store as samples;
 use crate::parser::Parser;
-use crate::{input, scripted, sessions, store};
+use crate::{input, scripted_node, session_hash, store};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
@@ -53,7 +53,7 @@ pub(crate) const PARSERS: &[Parser] = &[
 
 /// Restores the input as the payload of a backup of any kind of state.
 fn forge_backup(input: &[u8]) -> Option<()> {
-    let mut payload = sessions::repair_hash(input).unwrap_or_else(|| input.to_vec());
+    let mut payload = session_hash::repair_hash(input).unwrap_or_else(|| input.to_vec());
     let mut state = &payload[..];
     let last = wire::read_snapshot_head(&mut state).ok()?.snapshot.last;
     if let Some(hash) = correct_hash(last, state) {
@@ -83,18 +83,18 @@ fn restore(file: &Path) -> Option<()> {
     let params = RestoreParams {
         node_id: 1,
         incarnation: Incarnation(1),
-        log_options: scripted::log_options(),
+        log_options: scripted_node::log_options(),
         initial_members: &members,
         predecessors: None,
         jump: 1,
     };
-    match restore_with(&disk, scripted::dir(), backup, params) {
+    match restore_data_dir(&disk, scripted_node::dir(), backup, params) {
         Err(NotRestored::Jump(_)) => return None,
         restored => restored.unwrap(),
     };
 
     if is_store {
-        scripted::load_store(&disk).unwrap();
+        scripted_node::load_store(&disk).unwrap();
     }
     Some(())
 }
@@ -118,7 +118,7 @@ fn check_state(last: LogId, state: BackupState) -> Option<()> {
 fn correct_hash(last: LogId, mut state: &[u8]) -> Option<u64> {
     SessionTable::read_before_state(last.index, StateKind::Store, u8::MAX, &mut state).ok()?;
     match Store::read_from(&mut state) {
-        Err(StoreSnapshotError::HashDiffers { read, .. }) => Some(read),
+        Err(StoreSnapshotError::HashMismatch { read, .. }) => Some(read),
         _ => None,
     }
 }
@@ -146,7 +146,7 @@ fn payloads() -> Vec<Vec<u8>> {
             let mut payload = payload(store.applied(), store.snapshot());
             // So the seed is accepted only as long as the repair of the hash works.
             *payload.last_chunk_mut().unwrap() = [0; 8];
-            assert_eq!(sessions::repair_hash(&payload).as_ref(), Some(&payload));
+            assert_eq!(session_hash::repair_hash(&payload).as_ref(), Some(&payload));
             payloads.push(payload);
         }
     }
@@ -159,9 +159,9 @@ fn state_payload() -> Vec<u8> {
         machine.apply(LogId::new(1, 1), &command).unwrap();
     }
 
-    let mut state = Sessions::of_any(machine, SessionSettings::default());
+    let mut state = Sessions::with_erased_type(machine, SessionSettings::default());
     state.restart_at(Index(1));
-    payload(Index(1), state.backup())
+    payload(Index(1), state.backup_snapshot())
 }
 
 fn database_payload() -> Vec<u8> {
@@ -247,7 +247,7 @@ fn sample_commands() -> Vec<Bytes> {
 /// Imports the input as a page of keys from etcd. If they are accepted, their backup must be valid.
 fn import_page(input: &[u8]) -> Option<()> {
     let page = etcd::RangeResponse::decode(input).ok()?;
-    let mut import = Import::new(page.header?.revision.cast_unsigned()).ok()?;
+    let mut import = StoreImport::new(page.header?.revision.cast_unsigned()).ok()?;
     import.add_lease(1, TTL_MS_MAX, 1000).unwrap();
 
     for kv in page.kvs {
@@ -262,8 +262,12 @@ fn import_page(input: &[u8]) -> Option<()> {
         import.add_key(&kv).ok()?;
     }
 
-    let last = LogId::new(Import::INDEX.0, 1);
-    let file = backup_file(last, &payload(last.index, import.finish().backup())).unwrap();
+    let last = LogId::new(StoreImport::INDEX.0, 1);
+    let file = backup_file(
+        last,
+        &payload(last.index, import.finish().backup_snapshot()),
+    )
+    .unwrap();
     restore(file.path())?;
     check_state(last, Backup::read(file.path()).unwrap().state)
 }

@@ -5,12 +5,14 @@
 
 #[path = "../../../raft-cli/src/commands/access/format.rs"]
 pub(crate) mod access_format;
+#[path = "../../../raft-cli/src/arg_parsers.rs"]
+pub(crate) mod arg_parsers;
 #[path = "../../../raft-cli/src/cluster_options.rs"]
 pub(crate) mod cluster_options;
+#[path = "../../../raft-cli/src/export_format.rs"]
+pub(crate) mod export_format;
 #[path = "../../../raft-cli/src/failure/mod.rs"]
 pub(crate) mod failure;
-#[path = "../../../raft-cli/src/key_file.rs"]
-pub(crate) mod key_file;
 #[path = "../../../raft-cli/src/output.rs"]
 pub(crate) mod output;
 #[path = "../../../raft-cli/src/commands/txn/strict.rs"]
@@ -19,5 +21,3 @@ pub(crate) mod strict;
 pub(crate) mod system;
 #[path = "../../../raft-cli/src/commands/txn/format.rs"]
 pub(crate) mod txn_format;
-#[path = "../../../raft-cli/src/values.rs"]
-pub(crate) mod values;

@@ -18,15 +18,15 @@ mod input;
 mod parser;
 mod peers;
 mod port;
-mod running;
-mod scripted;
-mod sessions;
+mod running_node;
+mod scripted_node;
+mod session_hash;
 mod sqlite;
 mod store;
 mod store_files;
 
 // The modules of raft-cli expect each other here.
-use cli::{cluster_options, failure, key_file, output, system, values};
+use cli::{arg_parsers, cluster_options, export_format, failure, output, system};
 use parser::Parser;
 
 /// The first byte of an input chooses among the parsers of its target.
@@ -75,7 +75,7 @@ mod fuzzer {
     /// Ignores SIGPIPE, as the `main` of any Rust binary does. Otherwise a closed connection ends
     /// the process.
     fn ignore_sigpipe() {
-        let _entered = crate::running::RUNTIME.enter();
+        let _entered = crate::running_node::RUNTIME.enter();
         // The handler stays installed after the drop.
         drop(signal(SignalKind::pipe()).unwrap());
     }

@@ -7,7 +7,7 @@ static MEMORY: PeakAlloc = PeakAlloc;
 
 /// The memory that a parser may take for each byte of input. The wire format allows a decoder 160
 /// bytes, and the checks hold two values and their encodings.
-const BYTES_FOR_A_BYTE: usize = 400;
+const MEMORY_PER_INPUT_BYTE: usize = 400;
 
 /// One kind of input, with its checks.
 pub(crate) struct Parser {
@@ -28,7 +28,7 @@ impl Parser {
         let taken = MEMORY.peak_usage().saturating_sub(before);
 
         assert!(
-            taken <= self.fixed_bytes + BYTES_FOR_A_BYTE * input.len(),
+            taken <= self.fixed_bytes + MEMORY_PER_INPUT_BYTE * input.len(),
             "{}: {taken} bytes of memory for an input of {}",
             self.name,
             input.len()

@@ -16,12 +16,12 @@ use raft_node_replica::{Action, PeerMessage, fetch};
 
 use crate::input::{numbered, split_number};
 use crate::parser::Parser;
-use crate::scripted::{self, Kind, OfDatabase, OfStore, STEP};
+use crate::scripted_node::{self, Kind, OfDatabase, OfStore, STEP};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
         name: "store",
-        check: |input| scripted::read_history(&forge::<OfStore>(input)?),
+        check: |input| scripted_node::read_history(&forge::<OfStore>(input)?),
         seeds: seeds::<OfStore>,
         fixed_bytes: FIXED_BYTES,
     },
@@ -37,7 +37,7 @@ pub(crate) const PARSERS: &[Parser] = &[
 const FIXED_BYTES: usize = 128 << 20;
 /// The most rounds of messages in one step. Messages take no time, so two nodes that disagree could
 /// otherwise keep the clock from moving.
-const HOPS_IN_A_STEP: usize = 12;
+const HOPS_PER_STEP_MAX: usize = 12;
 
 /// Runs the cluster with one forged message. Returns the node that was behind, if it has caught up.
 fn forge<K: Kind>(input: &[u8]) -> Option<ScriptedNode<K>> {
@@ -84,7 +84,12 @@ struct Cluster<K: Kind> {
 
 impl<K: Kind> Cluster<K> {
     fn start() -> Self {
-        let node = |id| (NodeId(id), scripted::start(&SimDisk::new(), id, 3).unwrap());
+        let node = |id| {
+            (
+                NodeId(id),
+                scripted_node::start(&SimDisk::new(), id, 3).unwrap(),
+            )
+        };
         Self {
             nodes: (1..=3).map(node).collect(),
             disconnected: None,
@@ -123,7 +128,7 @@ impl<K: Kind> Cluster<K> {
     fn advance(&mut self, steps: usize) -> Option<()> {
         for _ in 0..steps {
             self.nodes.values_mut().for_each(|node| node.advance(STEP));
-            for _ in 0..HOPS_IN_A_STEP {
+            for _ in 0..HOPS_PER_STEP_MAX {
                 if self.exchange()? == 0 {
                     break;
                 }
@@ -185,7 +190,7 @@ impl<K: Kind> Cluster<K> {
             requests.find(|(from, request)| *from == to && request.id == response.id)?;
 
         let mut rest = response.blocks.strip_suffix(&[0; 4])?;
-        response.blocks = fetch::pack(request, |_, out| {
+        response.blocks = fetch::pack_blocks(request, |_, out| {
             let length = rest.try_get_u32_le().unwrap_or(u32::MAX) as usize;
             let Some(block) = rest.split_off(..length + 4) else {
                 return false;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft_net_tcp::Client;
 use raft_node_database::DATABASE_DIR;
 use raft_node_protocol::wire::{ProtocolVersion, encode_request};
-use raft_node_protocol::{Command, Custom, Opaque, Request};
+use raft_node_protocol::{Command, Opaque, OpaqueCommand, Request};
 use raft_sqlite::rusqlite::limits::Limit;
 use raft_sqlite::rusqlite::{self, Connection};
 use raft_sqlite::{Error, Exit, NodeConfig, Source, Sqlite};
@@ -17,7 +17,7 @@ use tempfile::{NamedTempFile, tempdir};
 
 use crate::input::{self, numbered, overwrite, split_number};
 use crate::parser::Parser;
-use crate::running::{self, FIXED_BYTES, Node, RUNTIME, Running};
+use crate::running_node::{self, FIXED_BYTES, Node, RUNTIME, RunningNode};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
@@ -58,21 +58,23 @@ const READ_VALUE_BYTES_MAX: i32 = 64 << 10;
 /// The part of a node's file that one input replaces.
 const CHUNK_BYTES: usize = 512;
 
-static NODE: Mutex<Option<Running<Sqlite>>> = Mutex::new(None);
+static NODE: Mutex<Option<RunningNode<Sqlite>>> = Mutex::new(None);
 
 /// The names and contents of the files that a node has left in a crash.
 static CRASHED: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
-    let running = RUNTIME.block_on(Running::start(start));
+    let running = RUNTIME.block_on(RunningNode::start(start));
     RUNTIME
         .block_on(running.node.migrate(&["CREATE TABLE t (x)"]))
         .unwrap();
 
-    let dir = running::config(&running.home).data_dir.join(DATABASE_DIR);
+    let dir = running_node::config(&running.home)
+        .data_dir
+        .join(DATABASE_DIR);
     let names = ["", "-wal", "-checkpoint"].map(|suffix| format!("data.sqlite{suffix}"));
     let read = |name: String| Some((name.clone(), fs::read(dir.join(name)).ok()?));
     let files = names.into_iter().filter_map(read).collect();
 
-    RUNTIME.block_on(running::stop(&running.node));
+    RUNTIME.block_on(running_node::stop(&running.node));
     files
 });
 
@@ -82,7 +84,7 @@ async fn start(config: NodeConfig) -> Sqlite {
 }
 
 impl Node for Sqlite {
-    async fn tells_status(&self) -> bool {
+    async fn reports_status(&self) -> bool {
         self.status().await.is_ok()
     }
 
@@ -108,7 +110,7 @@ fn send_command(input: &[u8]) -> Option<()> {
     }
 
     let command = postcard::to_extend(&(STEPS_MAX, QUOTA_BYTES), input.to_vec()).unwrap();
-    let operation = Custom {
+    let operation = OpaqueCommand {
         version: 1,
         command: command.into(),
     };
@@ -120,12 +122,12 @@ fn send_command(input: &[u8]) -> Option<()> {
     let body = encode_request(&request, ProtocolVersion::NEWEST)
         .concat()
         .into();
-    Running::with(&NODE, start, async |node| {
+    RunningNode::with(&NODE, start, async |node| {
         let address = node.control().local_addr().to_string();
-        let client = Client::connect(&address, &running::dial(Bytes::new()))
+        let client = Client::connect(&address, &running_node::dial(Bytes::new()))
             .await
             .ok()?;
-        running::send::<Opaque>(&client, "", [body], |_| {}).await
+        running_node::send::<Opaque>(&client, "", [body], |_| {}).await
     })
 }
 
@@ -151,7 +153,7 @@ fn command_seeds() -> Vec<Vec<u8>> {
 
 /// Runs each statement of the input as a read and as a write.
 fn run_sql(input: &[u8]) -> Option<()> {
-    Running::with(&NODE, start, async |node| {
+    RunningNode::with(&NODE, start, async |node| {
         let mut accepted = None;
         for sql in input::split(input).into_iter().map(String::from_utf8_lossy) {
             // One read runs at a time, so the query gets the same connection.
@@ -216,7 +218,7 @@ fn directory_seeds() -> Vec<Vec<u8>> {
 /// Checks that a node can start with an accepted database, write to it and save it.
 fn import(source: &Path, input: &[u8]) -> Option<()> {
     let home = tempdir().unwrap();
-    let config = running::config(&home);
+    let config = running_node::config(&home);
     Source::new(source).restore(&config).ok()?;
 
     // A new cluster waits for as long as dozens of imports take, so the fuzzer starts only some.
@@ -232,7 +234,7 @@ fn import(source: &Path, input: &[u8]) -> Option<()> {
             .await
             .unwrap();
         node.backup(home.path().join("backup")).await.unwrap();
-        running::stop(&node).await;
+        running_node::stop(&node).await;
     });
     Some(())
 }

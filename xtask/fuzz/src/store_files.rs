@@ -20,8 +20,8 @@ use raft_node_disk::{DirectoryError, members_file};
 
 use crate::input::{numbered, overwrite, snapshot_file, split_number, split_once};
 use crate::parser::Parser;
-use crate::scripted::{self, Kind, OfStore, STEP};
-use crate::{sessions, store};
+use crate::scripted_node::{self, Kind, OfStore, STEP};
+use crate::{session_hash, store};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
@@ -54,7 +54,7 @@ const FIXED_BYTES: usize = 32 << 20;
 
 static ORIGINAL: LazyLock<SimDisk> = LazyLock::new(|| {
     let disk = SimDisk::new();
-    write(&mut scripted::start(&disk, 1, 1).unwrap()).unwrap();
+    write(&mut scripted_node::start(&disk, 1, 1).unwrap()).unwrap();
     disk
 });
 
@@ -81,7 +81,7 @@ fn files_with(text: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The checksum of a block, as `raft-kv/files/src/blocks.rs` specifies it.
+/// The checksum of a block, as `raft-kv/files/src/block_file.rs` specifies it.
 fn checksum(file: &Path, offset: usize, content: &[u8]) -> [u8; 4] {
     let position = crc32c_append(
         crc32c(name(file).as_bytes()),
@@ -150,8 +150,8 @@ fn block_seeds() -> Vec<Vec<u8>> {
 
 /// The input is the number of a file to corrupt as well, and the payload of the checkpoint.
 fn replace_checkpoint(input: &[u8]) -> Option<()> {
-    let (damaged, payload) = split_number(input)?;
-    let payload = sessions::repair_hash(payload).unwrap_or_else(|| payload.to_vec());
+    let (corrupt, payload) = split_number(input)?;
+    let payload = session_hash::repair_hash(payload).unwrap_or_else(|| payload.to_vec());
     let (file, reader) = checkpoint();
     let content = snapshot_file(LogId::new(reader.id().index, reader.id().term), &payload)?;
 
@@ -161,7 +161,7 @@ fn replace_checkpoint(input: &[u8]) -> Option<()> {
     files_with(".seg")
         .iter()
         .for_each(|segment| disk.lose(segment));
-    if let Some(file) = disk.files().get(damaged) {
+    if let Some(file) = disk.files().get(corrupt) {
         disk.rot(file, |bytes| {
             bytes
                 .iter_mut()
@@ -191,19 +191,20 @@ fn checkpoint_seeds() -> Vec<Vec<u8>> {
     // In the whole payload, most changes would hit the parity.
     let (content, _) = split_once(&payload, &SNAPSHOT_TRAILER_MAGIC).unwrap();
 
-    let seeds = |damaged| [numbered(damaged, &payload), numbered(damaged, content)];
+    let seeds = |corrupt| [numbered(corrupt, &payload), numbered(corrupt, content)];
     (0..=ORIGINAL.files().len()).flat_map(seeds).collect()
 }
 
 /// The input is the payload of the checkpoint, up to the hash with which the store ends.
 fn start_on_checkpoint(input: &[u8]) -> Option<()> {
-    let content = sessions::repair_hash(input).unwrap_or_else(|| input.to_vec());
+    let content = session_hash::repair_hash(input).unwrap_or_else(|| input.to_vec());
     let with_hash = |hash: u64| with_checkpoint(&[&content[..], &hash.to_le_bytes()].concat());
 
-    let Err(DirectoryError::Snapshot { source, .. }) = scripted::load_store(&with_hash(0)) else {
+    let Err(DirectoryError::Snapshot { source, .. }) = scripted_node::load_store(&with_hash(0))
+    else {
         return None;
     };
-    let Ok(StoreSnapshotError::HashDiffers { read, .. }) = source.downcast() else {
+    let Ok(StoreSnapshotError::HashMismatch { read, .. }) = source.downcast() else {
         return None;
     };
     run_node(&with_hash(read))
@@ -242,7 +243,7 @@ fn replace_members(input: &[u8]) -> Option<()> {
         *bytes = half.repeat(2);
     });
 
-    members_file::read(&disk, scripted::dir())?;
+    members_file::read(&disk, scripted_node::dir())?;
     run_node(&disk)
 }
 
@@ -252,9 +253,9 @@ fn members_seeds() -> Vec<Vec<u8>> {
 }
 
 fn run_node(disk: &SimDisk) -> Option<()> {
-    let mut node = scripted::start(disk, 1, 1)?;
+    let mut node = scripted_node::start(disk, 1, 1)?;
     wait(&mut node)?;
-    scripted::read_history(&node).and(write(&mut node))
+    scripted_node::read_history(&node).and(write(&mut node))
 }
 
 fn write(node: &mut ScriptedNode<OfStore>) -> Option<()> {

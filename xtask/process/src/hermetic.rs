@@ -11,7 +11,7 @@ use std::{env, path};
 use crate::system;
 
 /// The variables that the system needs to find and run a program.
-const INHERITED: [&str; 7] = [
+const INHERITED_VARIABLES: [&str; 7] = [
     "PATH",
     "LD_LIBRARY_PATH",
     // Emulation, and measurements of coverage.
@@ -24,7 +24,7 @@ const INHERITED: [&str; 7] = [
 ];
 
 /// The prefixes of the variables that configure our binaries.
-const SETTINGS: [&str; 3] = ["RAFT_", "ETCD", "RUST_LOG"];
+const SETTING_PREFIXES: [&str; 3] = ["RAFT_", "ETCD", "RUST_LOG"];
 
 /// Creates a command that does not depend on how this process was started.
 ///
@@ -40,7 +40,7 @@ pub fn hermetic_command(program: impl AsRef<OsStr>) -> Command {
 
     let mut command = Command::new(program);
     command.env_clear().stdin(Stdio::null());
-    for name in INHERITED {
+    for name in INHERITED_VARIABLES {
         if let Some(value) = env::var_os(name) {
             command.env(name, value);
         }
@@ -61,7 +61,10 @@ pub fn toolchain_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = hermetic_command(program);
     for (name, value) in env::vars_os() {
         let text = name.to_string_lossy();
-        if !SETTINGS.iter().any(|prefix| text.starts_with(prefix)) {
+        if !SETTING_PREFIXES
+            .iter()
+            .any(|prefix| text.starts_with(prefix))
+        {
             command.env(name, value);
         }
     }

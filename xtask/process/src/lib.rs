@@ -197,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(30);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn shell(script: &str) -> Process {
         let mut command = hermetic_command("sh");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_is_named() {
+    fn start_error_names_the_missing_executable() {
         let error = Process::start(&mut hermetic_command("/no/program")).unwrap_err();
         assert!(error.to_string().starts_with("cannot start /no/program: "));
     }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn finish_closes_the_input_and_reads_more_than_a_pipe_holds() {
         let script = "cat; head -c 200000 /dev/zero >&2; echo out; exit 3";
-        let output = shell(script).finish(SOON).unwrap();
+        let output = shell(script).finish(WAIT_TIMEOUT).unwrap();
 
         assert_eq!(output.status.code(), Some(3));
         assert_eq!(output.stdout, b"out\n");
@@ -242,7 +242,7 @@ mod tests {
 
         process.resume().unwrap();
         process.signal(Signal::TERM).unwrap();
-        let status = process.wait(SOON).unwrap();
+        let status = process.wait(WAIT_TIMEOUT).unwrap();
         assert_eq!(status.signal(), Some(Signal::TERM.as_raw()));
 
         let error = process.signal(Signal::TERM).unwrap_err();

@@ -8,12 +8,12 @@ use std::{fs, io};
 const TICK: Duration = Duration::from_millis(10);
 
 /// The user and system time that a process has used.
-pub fn processor_time(id: u32) -> io::Result<Duration> {
+pub fn cpu_time(id: u32) -> io::Result<Duration> {
     sum_of_times(id, 2)
 }
 
-/// Like [`processor_time`], and adds the time of all descendants that were waited for.
-pub fn processor_time_with_children(id: u32) -> io::Result<Duration> {
+/// Like [`cpu_time`], and adds the time of all descendants that were waited for.
+pub fn cpu_time_with_children(id: u32) -> io::Result<Duration> {
     sum_of_times(id, 4)
 }
 
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peak_includes_memory_that_was_freed() {
+    fn peak_resident_memory_includes_freed_memory() {
         let id = std::process::id();
         drop(std::hint::black_box(vec![1_u8; 64 << 20]));
 
@@ -95,13 +95,13 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_only_sleeps_uses_little_time() {
+    fn sleeping_process_uses_little_cpu_time() {
         let mut sleep = crate::hermetic_command("sleep");
         let process = crate::Process::start(sleep.arg("1000")).unwrap();
         let id = process.id();
-        assert!(processor_time(id).unwrap() < Duration::from_secs(1));
+        assert!(cpu_time(id).unwrap() < Duration::from_secs(1));
 
         drop(process);
-        assert!(processor_time(id).is_err());
+        assert!(cpu_time(id).is_err());
     }
 }

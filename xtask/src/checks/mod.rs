@@ -20,13 +20,13 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use xtask_process::{Signal, signal_group, usage};
 
-use self::needs::NotRun;
+use self::needs::SkippedCheck;
 pub(crate) use self::summary::{HEADINGS, conclude, print_table};
 
 /// A check that can run alone.
 pub(crate) struct Part<Run = fn() -> Result<()>> {
     pub(crate) name: &'static str,
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) run: Run,
 }
 
@@ -96,10 +96,11 @@ impl Selection {
 pub(crate) struct Outcome {
     pub(crate) name: String,
     pub(crate) error: Option<String>,
-    not_run: Vec<NotRun>,
+    not_run: Vec<SkippedCheck>,
     elapsed: Duration,
     /// The CPU time of the part. Only Linux measures it.
-    processor_time: Option<Duration>,
+    #[serde(rename = "processor_time")]
+    cpu_time: Option<Duration>,
 }
 
 impl Outcome {
@@ -141,7 +142,7 @@ impl<Run> Part<Run> {
 
         let mut process = match mode {
             Mode::Foreground => {
-                println!("── {}: {}", self.name, self.what);
+                println!("── {}: {}", self.name, self.description);
                 Command::new(&*XTASK)
             }
             Mode::Background => in_background(&XTASK, File::create(&log)?)?,
@@ -153,8 +154,10 @@ impl<Run> Part<Run> {
         if mode == Mode::Background {
             let output = fs::read(&log)?;
             let output = String::from_utf8_lossy(&output);
-            let Part { name, what, .. } = self;
-            println!("── {name}, from the background: {what}\n{output}── end of {name}");
+            let Part {
+                name, description, ..
+            } = self;
+            println!("── {name}, from the background: {description}\n{output}── end of {name}");
         }
 
         ended?;
@@ -190,9 +193,9 @@ pub(crate) fn report(name: &str, file: &Path, run: impl FnOnce() -> Result<()>) 
 
     let begun = Instant::now();
     let result = run();
-    let not_run = needs::take_noted();
+    let not_run = needs::take_skipped();
 
-    let result = result.and(needs::are_tolerated(&not_run));
+    let result = result.and(needs::fail_in_ci_if_skipped(&not_run));
     let error = result.err().map(|error| format!("{error:#}"));
     if let Some(error) = &error {
         eprintln!("error: {error}");
@@ -203,7 +206,7 @@ pub(crate) fn report(name: &str, file: &Path, run: impl FnOnce() -> Result<()>) 
         error,
         not_run,
         elapsed: begun.elapsed(),
-        processor_time: usage::processor_time_with_children(std::process::id()).ok(),
+        cpu_time: usage::cpu_time_with_children(std::process::id()).ok(),
     };
     fs::write(file, serde_json::to_vec(&outcome)?)
         .with_context(|| format!("cannot write {}", file.display()))
@@ -223,12 +226,12 @@ fn end_with_parent() {
 /// Prints what each part checks.
 pub(crate) fn list<Run>(parts: &[Part<Run>]) {
     for part in parts {
-        println!("{:<12}  {}", part.name, part.what);
+        println!("{:<12}  {}", part.name, part.description);
     }
 }
 
 /// Runs a program that must succeed.
-pub(crate) fn passes(command: &mut Command) -> Result<()> {
+pub(crate) fn run_to_success(command: &mut Command) -> Result<()> {
     let program = command.get_program().display().to_string();
     let status = command
         .status()

@@ -157,7 +157,7 @@ const NETWORK_NAMESPACES: &str = "network namespaces";
 
 /// A test or a check that did not run.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct NotRun {
+pub(crate) struct SkippedCheck {
     what: String,
     advice: String,
     /// Whether CI may pass without this check.
@@ -181,7 +181,7 @@ pub(crate) fn are_met(check: &str, needs: &str) -> Result<bool> {
 
         if !succeeds(need.probe) {
             are_met = false;
-            note(NotRun {
+            push_skipped(SkippedCheck {
                 what: check.to_owned(),
                 advice: need.advice.to_owned(),
                 is_excused: name == NETWORK_NAMESPACES,
@@ -204,13 +204,13 @@ pub(crate) fn has_target(check: &str, target: &str) -> bool {
     let probe = format!(r#"test -d "$(rustc --print target-libdir --target {target})""#);
     let is_installed = succeeds(&probe);
     if !is_installed {
-        note_not_run(check, &format!("run `rustup target add {target}`"));
+        record_skipped(check, &format!("run `rustup target add {target}`"));
     }
     is_installed
 }
 
 /// Fails in CI if a check did not run, because nobody reads the summary of a CI run that passes.
-pub(super) fn are_tolerated(not_run: &[NotRun]) -> Result<()> {
+pub(super) fn fail_in_ci_if_skipped(not_run: &[SkippedCheck]) -> Result<()> {
     ensure!(
         std::env::var_os("CI").is_none() || not_run.iter().all(|check| check.is_excused),
         "a check could not run, and the variable CI is set"
@@ -225,31 +225,31 @@ fn succeeds(script: &str) -> bool {
 }
 
 /// Notes for the summary that a check does not run, and what would let it run.
-pub(crate) fn note_not_run(what: &str, advice: &str) {
-    note(NotRun {
+pub(crate) fn record_skipped(what: &str, advice: &str) {
+    push_skipped(SkippedCheck {
         what: what.to_owned(),
         advice: advice.to_owned(),
         is_excused: false,
     });
 }
 
-fn note(check: NotRun) {
+fn push_skipped(check: SkippedCheck) {
     println!("   not run: {}; {}", check.what, check.advice);
-    noted().push(check);
+    skipped_checks().push(check);
 }
 
 /// Takes the checks that this process has skipped since the last call.
-pub(crate) fn take_noted() -> Vec<NotRun> {
-    std::mem::take(&mut noted())
+pub(crate) fn take_skipped() -> Vec<SkippedCheck> {
+    std::mem::take(&mut skipped_checks())
 }
 
-fn noted() -> MutexGuard<'static, Vec<NotRun>> {
-    static NOTED: Mutex<Vec<NotRun>> = Mutex::new(Vec::new());
-    NOTED.lock().unwrap_or_else(PoisonError::into_inner)
+fn skipped_checks() -> MutexGuard<'static, Vec<SkippedCheck>> {
+    static SKIPPED: Mutex<Vec<SkippedCheck>> = Mutex::new(Vec::new());
+    SKIPPED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Lists the checks that did not run, under what each needs. Empty if all ran.
-pub(crate) fn summary<'a>(not_run: impl Iterator<Item = &'a NotRun>) -> String {
+pub(crate) fn summary<'a>(not_run: impl Iterator<Item = &'a SkippedCheck>) -> String {
     let mut by_advice: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for check in not_run {
         by_advice
@@ -270,12 +270,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_lists_checks_under_what_they_need() {
+    fn summary_groups_skipped_checks_by_missing_tool() {
         let checks =
-            [("a::x", "get A"), ("c", "get C"), ("a::y", "get A")].map(|(what, advice)| NotRun {
-                what: what.into(),
-                advice: advice.into(),
-                is_excused: false,
+            [("a::x", "get A"), ("c", "get C"), ("a::y", "get A")].map(|(what, advice)| {
+                SkippedCheck {
+                    what: what.into(),
+                    advice: advice.into(),
+                    is_excused: false,
+                }
             });
 
         assert_eq!(
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_need_is_an_error() {
+    fn unknown_prerequisite_is_an_error() {
         let error = are_met("a test", "a miracle").unwrap_err();
         assert!(error.to_string().contains("a miracle"), "{error}");
     }

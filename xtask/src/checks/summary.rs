@@ -19,15 +19,15 @@ impl Outcome {
         } else {
             "incomplete"
         };
-        row(&self.name, verdict, self.elapsed, self.processor_time)
+        row(&self.name, verdict, self.elapsed, self.cpu_time)
     }
 }
 
-fn row(name: &str, verdict: &str, elapsed: Duration, processor_time: Option<Duration>) -> String {
+fn row(name: &str, verdict: &str, elapsed: Duration, cpu_time: Option<Duration>) -> String {
     let seconds = |time: Duration| format!("{:.0} s", time.as_secs_f64());
     let elapsed = seconds(elapsed);
-    let processor_time = processor_time.map(seconds).unwrap_or_default();
-    format!("{name:<12}  {verdict:<12}  {elapsed:>9}  {processor_time:>9}")
+    let cpu_time = cpu_time.map(seconds).unwrap_or_default();
+    format!("{name:<12}  {verdict:<12}  {elapsed:>9}  {cpu_time:>9}")
 }
 
 /// Prints the result and the times of each part. If parts ran at the same time, `elapsed` is less
@@ -38,7 +38,7 @@ pub(crate) fn print_table(outcomes: &[Outcome], elapsed: Duration) {
         println!("{}", outcome.row());
     }
 
-    let times = outcomes.iter().filter_map(|outcome| outcome.processor_time);
+    let times = outcomes.iter().filter_map(|outcome| outcome.cpu_time);
     let total = times.reduce(Duration::saturating_add);
     println!("{}", row("total", "", elapsed, total));
 }

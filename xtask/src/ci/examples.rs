@@ -44,12 +44,12 @@ pub(super) fn check() -> Result<()> {
     // Use the versions of the workspace. Cargo adds the new projects to the lock file.
     fs::copy(root.join("Cargo.lock"), folder.join("Cargo.lock"))?;
     let manifest = manifest.display().to_string();
-    let place = ["--target-dir", "target", "--manifest-path", &manifest];
+    let location_options = ["--target-dir", "target", "--manifest-path", &manifest];
 
     // In one call for all, cargo would give each project the features of the others.
     DOCUMENTS.into_iter().try_for_each(|name| {
         let check = ["check", "--quiet", "--package", &package_name(name)];
-        super::cargo_passes(&[&check[..], &place].concat(), &[])
+        super::cargo_passes(&[&check[..], &location_options].concat(), &[])
     })
 }
 
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_readme_becomes_a_project() {
+    fn readme_examples_and_dependencies_become_a_cargo_project() {
         let packages = [serde_json::json!({"name": "a", "manifest_path": "/w/a/Cargo.toml"})];
         let readme = "```rust\nfn main() {}\n```\nx\n```toml\na = { git = \"URL\" }\n```\n```rust,no_run\nstruct A;\n```\n```rust,ignore\n!\n```\n";
         assert_eq!(

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The broken links of the document `name`, one line each. Links to other sites are not checked.
-pub(super) fn broken(root: &Path, name: &str, text: &str) -> Vec<String> {
+pub(super) fn broken_links(root: &Path, name: &str, text: &str) -> Vec<String> {
     let document = root.join(name);
     let mut wrong = Vec::new();
 
@@ -105,11 +105,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_to_a_function_needs_its_definition() {
+    fn link_to_an_undefined_function_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
         fs::write(root.join("a.rs"), "fn tick() { step() } fn open<S>() {}").unwrap();
-        let faults = |label| broken(root, "a.md", &format!("[a](a.rs), [`{label}`](a.rs)")).len();
+        let faults =
+            |label| broken_links(root, "a.md", &format!("[a](a.rs), [`{label}`](a.rs)")).len();
 
         for label in ["tick()", "Raft::open()", "Raft"] {
             assert_eq!(faults(label), 0, "{label}");
@@ -120,11 +121,11 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_is_checked_like_a_link() {
+    fn reference_style_link_is_checked_like_an_inline_link() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("a.md"), "").unwrap();
 
-        let wrong = broken(root.path(), "a.md", "[a]: a.md\n[b]: b.md");
+        let wrong = broken_links(root.path(), "a.md", "[a]: a.md\n[b]: b.md");
         assert_eq!(wrong, ["a.md: the link to b.md is broken"]);
     }
 
@@ -135,13 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_needs_its_file_and_its_heading() {
+    fn link_to_a_missing_file_or_heading_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
         fs::create_dir(root.join("sub")).unwrap();
         fs::write(root.join("sub/a.md"), "# Top\n```sh\n# comment\n```\n").unwrap();
         fs::write(root.join("b.md"), "## A node's `apply`\n").unwrap();
-        let faults = |link| broken(root, "sub/a.md", &format!("[a](a.md), [b]({link})")).len();
+        let faults =
+            |link| broken_links(root, "sub/a.md", &format!("[a](a.md), [b]({link})")).len();
 
         for link in ["#top", "../b.md", "../b.md#a-nodes-apply", "https://a/b"] {
             assert_eq!(faults(link), 0, "{link}");

@@ -4,15 +4,15 @@
 //! Meanwhile, parts that only compute run in the background (`STAGES`). All parts share the target
 //! directory with `cargo test`, so that each can use what an earlier one has compiled.
 
-mod alone;
-mod bare;
-mod evidence;
+mod dependency_graph;
 mod examples;
-mod graph;
+mod guarantee_evidence;
 mod links;
+mod no_std_build;
 pub(crate) mod packages;
-mod programs;
 mod references;
+mod standalone_builds;
+mod test_files;
 mod tidy;
 
 use std::path::Path;
@@ -25,7 +25,7 @@ use serde_json::Value;
 
 use crate::cargo;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task};
-use crate::test::{self, Test, TestProgram, Tier};
+use crate::test::{self, Test, TestBinary, Tier};
 
 /// Run all checks that a change must pass
 ///
@@ -43,7 +43,7 @@ pub struct Arguments {
 const PARTS: [Part; 24] = [
     Part {
         name: "test",
-        what: "`cargo test`: the quick tests, and those in the documentation",
+        description: "`cargo test`: the quick tests, and those in the documentation",
         run: || {
             cargo_passes(
                 &["test", "--no-fail-fast", "--config=.ci/timeout.toml"],
@@ -53,118 +53,118 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "fmt",
-        what: "formatting",
+        description: "formatting",
         run: fmt,
     },
     Part {
         name: "tidy",
-        what: "documents, references, licences, purity of the core, leftovers",
+        description: "documents, references, licences, purity of the core, leftovers",
         run: tidy::check,
     },
     Part {
         name: "graph",
-        what: "dependencies between crates",
-        run: graph::check,
+        description: "dependencies between crates",
+        run: dependency_graph::check,
     },
     Part {
         name: "build",
-        what: "the binaries of `cargo xtask cluster`, without warnings",
+        description: "the binaries of `cargo xtask cluster`, without warnings",
         run: build,
     },
     Part {
         name: "clippy",
-        what: "all crates, tests and examples have no warnings",
+        description: "all crates, tests and examples have no warnings",
         run: clippy,
     },
     Part {
         name: "simulator",
-        what: "the simulator and the search compile, with all mutations",
-        run: || crate::mutants::programs().map(drop),
+        description: "the simulator and the search compile, with all mutations",
+        run: || crate::mutants::build_binaries().map(drop),
     },
     Part {
         name: "quick-start",
-        what: "`cargo xtask cluster`: its commands and its page",
+        description: "`cargo xtask cluster`: its commands and its page",
         run: quick_start,
     },
     Part {
         name: "process",
-        what: "real clusters under faults",
+        description: "real clusters under faults",
         run: process,
     },
     Part {
         name: "search",
-        what: "model checking: every state of a small cluster",
+        description: "model checking: every state of a small cluster",
         run: crate::search::ci,
     },
     Part {
         name: "mutants",
-        what: "mutation tests: mutants that the search and the simulator must find",
+        description: "mutation tests: mutants that the search and the simulator must find",
         run: crate::mutants::ci,
     },
     Part {
         name: "sim",
-        what: "simulated clusters under faults",
+        description: "simulated clusters under faults",
         run: crate::sim::ci,
     },
     Part {
         name: "spec",
-        what: "the TLA+ specification: small models, and traces of simulated clusters",
+        description: "the TLA+ specification: small models, and traces of simulated clusters",
         run: crate::spec::ci,
     },
     Part {
         name: "slow",
-        what: "tests that are slow, or need more than Rust",
-        run: || test::ci(&TestProgram::of_cargo_test()?, is_slow),
+        description: "tests that are slow, or need more than Rust",
+        run: || test::ci(&TestBinary::of_cargo_test()?, is_slow),
     },
     Part {
         name: "bare",
-        what: "the core without the standard library",
-        run: bare::check,
+        description: "the core without the standard library",
+        run: no_std_build::check,
     },
     Part {
         name: "install",
-        what: "each binary compiles alone, with the features that `cargo install` gives it",
+        description: "each binary compiles alone, with the features that `cargo install` gives it",
         run: install,
     },
     Part {
         name: "packages",
-        what: "`cargo package` works, and each package has the licences",
+        description: "`cargo package` works, and each package has the licences",
         run: packages::check,
     },
     Part {
         name: "features",
-        what: "each crate compiles alone, without features and with each feature",
-        run: alone::features,
+        description: "each crate compiles alone, without features and with each feature",
+        run: standalone_builds::features,
     },
     Part {
         name: "oldest-rust",
-        what: "everything compiles with the `rust-version` of the manifests",
-        run: alone::oldest_rust,
+        description: "everything compiles with the `rust-version` of the manifests",
+        run: standalone_builds::oldest_rust,
     },
     Part {
         name: "doc",
-        what: "documentation without warnings",
+        description: "documentation without warnings",
         run: doc,
     },
     Part {
         name: "fuzz",
-        what: "the fuzz targets compile, and their seeds are valid",
+        description: "the fuzz targets compile, and their seeds are valid",
         run: crate::fuzz::ci,
     },
     Part {
         name: "examples",
-        what: "the examples in the READMEs, with the dependencies listed there",
+        description: "the examples in the READMEs, with the dependencies listed there",
         run: examples::check,
     },
     Part {
         name: "replay",
-        what: "a seed is the same simulation in every build",
+        description: "a seed is the same simulation in every build",
         run: crate::sim::replay,
     },
     Part {
         name: "alone",
-        what: "timing-sensitive tests, while nothing else runs",
-        run: || test::ci(&TestProgram::all()?, |test| test.mark.tier == Tier::Alone),
+        description: "timing-sensitive tests, while nothing else runs",
+        run: || test::ci(&TestBinary::all()?, |test| test.mark.tier == Tier::Alone),
     },
 ];
 
@@ -355,17 +355,17 @@ pub(crate) fn package_compiles(manifest: &str, environment: &[(&str, &str)]) -> 
 
 /// Builds the binaries without test-only features. Then something may be unused that the tests use.
 fn build() -> Result<()> {
-    has_no_warnings(&[&["build", "--bins"], &cargo::PROGRAMS[..]].concat())
+    has_no_warnings(&[&["build", "--bins"], &cargo::BINARY_PACKAGES[..]].concat())
 }
 
 fn quick_start() -> Result<()> {
-    let programs = TestProgram::of_process_tests()?;
-    test::ci(&programs, |test| is_slow(test) && starts_the_demo(test))
+    let binaries = TestBinary::of_process_tests()?;
+    test::ci(&binaries, |test| is_slow(test) && starts_the_demo(test))
 }
 
 fn process() -> Result<()> {
-    let programs = TestProgram::of_process_tests()?;
-    test::ci(&programs, |test| is_slow(test) && !starts_the_demo(test))
+    let binaries = TestBinary::of_process_tests()?;
+    test::ci(&binaries, |test| is_slow(test) && !starts_the_demo(test))
 }
 
 fn is_slow(test: &Test) -> bool {

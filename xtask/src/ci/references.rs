@@ -43,13 +43,13 @@ pub(super) fn outdated_quotes(tour: &str, read: impl Fn(&str) -> Option<String>)
 }
 
 /// The references in a file to missing files and functions, one line each.
-pub(super) fn dangling(root: &Path, name: &str, text: &str) -> Vec<String> {
+pub(super) fn dangling_references(root: &Path, name: &str, text: &str) -> Vec<String> {
     let is_document = name.ends_with(".md");
     let lines = text
         .lines()
         .filter(|line| is_document || line.trim_start().starts_with("//"));
     let wrong = lines.flat_map(references).filter_map(|reference| {
-        let why = fault(root, reference)?;
+        let why = reference_error(root, reference)?;
         Some(format!("{name}: `{reference}`: {why}"))
     });
     wrong.collect()
@@ -58,13 +58,15 @@ pub(super) fn dangling(root: &Path, name: &str, text: &str) -> Vec<String> {
 /// The paths of this repository in backquotes, without patterns.
 fn references(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2).filter(|quoted| {
-        DIRECTORIES.iter().any(|place| quoted.starts_with(place))
+        DIRECTORIES
+            .iter()
+            .any(|directory| quoted.starts_with(directory))
             && !quoted.contains(['*', ' ', '<', '{'])
     })
 }
 
 /// Explains why `path` or `path::function` does not exist. None if it exists.
-fn fault(root: &Path, reference: &str) -> Option<String> {
+fn reference_error(root: &Path, reference: &str) -> Option<String> {
     let (path, function) = match reference.split_once("::") {
         Some((path, function)) => (path, Some(function)),
         None => (reference, None),
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quote_must_be_in_its_file_in_order() {
+    fn tour_quote_must_match_its_source_file_in_order() {
         let read = |file: &str| (file == "a.rs").then(|| "one(\n);\ntwo();\nthree();".to_owned());
         let faults =
             |quote| outdated_quotes(&format!("A\n```rust\n// {quote}\n```\nB"), read).len();
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn only_paths_are_references() {
+    fn only_repository_paths_in_backquotes_count_as_references() {
         let text = "see `raft-log/src/lib.rs` and `raft-log/tests/*.rs`, `cargo xtask ci`, `xtask/a.rs::f`";
         assert_eq!(
             references(text).collect::<Vec<_>>(),
@@ -130,13 +132,13 @@ mod tests {
     fn missing_files_and_functions_are_reported() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("a.rs"), "fn here() {}").unwrap();
-        assert_eq!(fault(folder.path(), "a.rs::here"), None);
-        assert_eq!(fault(folder.path(), "a.rs"), None);
-        assert!(fault(folder.path(), "a.rs::gone").is_some());
-        assert!(fault(folder.path(), "b.rs").is_some());
+        assert_eq!(reference_error(folder.path(), "a.rs::here"), None);
+        assert_eq!(reference_error(folder.path(), "a.rs"), None);
+        assert!(reference_error(folder.path(), "a.rs::gone").is_some());
+        assert!(reference_error(folder.path(), "b.rs").is_some());
         let comment = concat!("//! `", "docs/gone.md`\nlet other = \"`docs/gone.md`\";");
         assert_eq!(
-            dangling(folder.path(), "a.rs", comment),
+            dangling_references(folder.path(), "a.rs", comment),
             ["a.rs: `docs/gone.md`: there is no such file"]
         );
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use super::evidence::Evidence;
+use super::guarantee_evidence::Evidence;
 use super::{links, references};
 use crate::cargo;
 
@@ -27,7 +27,7 @@ const DOCUMENTS: [&str; 7] = [
 const LINES_BEFORE_A_WARNING: usize = 700;
 
 /// Marks of unfinished work. They are split so that this file does not contain them.
-const LEFT_BEHIND: [&str; 6] = [
+const UNFINISHED_WORK_MARKS: [&str; 6] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
     concat!("XX", "X:"),
@@ -39,7 +39,7 @@ const LEFT_BEHIND: [&str; 6] = [
 
 /// Words that make the core impure: the standard library, threads and synchronization, clocks, hash
 /// order, randomness and floats. So reads cannot depend on a clock (known fault F-C6).
-const IMPURE: [&str; 19] = [
+const IMPURE_WORDS: [&str; 19] = [
     "std::",
     "extern crate std",
     "thread",
@@ -98,8 +98,8 @@ pub(super) fn check() -> Result<()> {
     }
 
     let packages: Vec<&str> = packages.iter().map(String::as_str).collect();
-    wrong.extend(super::programs::forgotten(&root, &packages)?);
-    wrong.extend(crate::mutants::faults(&root)?);
+    wrong.extend(super::test_files::uncompiled_test_files(&root, &packages)?);
+    wrong.extend(crate::mutants::mismatches(&root)?);
 
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
@@ -113,13 +113,13 @@ pub(super) fn check() -> Result<()> {
             .unwrap_or(&path)
             .display()
             .to_string();
-        wrong.extend(references::dangling(&root, &name, &text));
+        wrong.extend(references::dangling_references(&root, &name, &text));
         if name == references::TOUR {
             let read = |file: &str| fs::read_to_string(root.join(file)).ok();
             wrong.extend(references::outdated_quotes(&text, read));
         }
         if name.ends_with(".md") {
-            wrong.extend(links::broken(&root, &name, &text));
+            wrong.extend(links::broken_links(&root, &name, &text));
             continue;
         }
         tested_faults.extend(references::fault_ids(&text).map(str::to_owned));
@@ -129,7 +129,7 @@ pub(super) fn check() -> Result<()> {
         if text.starts_with("// This file is @generated") {
             continue;
         }
-        wrong.extend(file_faults(&name, &text));
+        wrong.extend(file_errors(&name, &text));
         evidence.add_source(&name, &text);
         let lines = text.lines().count();
         if lines > LINES_BEFORE_A_WARNING {
@@ -141,7 +141,7 @@ pub(super) fn check() -> Result<()> {
     let known_faults = fs::read_to_string(root.join(references::KNOWN_FAULTS))
         .with_context(|| format!("cannot read {}", references::KNOWN_FAULTS))?;
     wrong.extend(references::untested_faults(&known_faults, &tested_faults));
-    wrong.extend(evidence.faults(&root)?);
+    wrong.extend(evidence.errors(&root)?);
     if !wrong.is_empty() {
         bail!("{}", wrong.join("\n"));
     }
@@ -186,7 +186,7 @@ fn text_files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 }
 
 /// The errors in a file, one line each.
-fn file_faults(name: &str, text: &str) -> Vec<String> {
+fn file_errors(name: &str, text: &str) -> Vec<String> {
     let mut wrong = Vec::new();
     // The documentation of a crate may be its README.
     let says_what_it_is = ["//!", "#![doc = include_str!"]
@@ -198,13 +198,19 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
         ));
     }
     for (number, line) in text.lines().enumerate() {
-        for mark in LEFT_BEHIND.into_iter().filter(|mark| line.contains(mark)) {
+        for mark in UNFINISHED_WORK_MARKS
+            .into_iter()
+            .filter(|mark| line.contains(mark))
+        {
             wrong.push(format!("{name}:{}: left behind: `{mark}`", number + 1));
         }
     }
     if is_library(name) {
         let shipped = text.lines().take_while(|line| *line != "mod tests {");
-        for (number, _) in (1..).zip(shipped).filter(|(_, line)| names_program(line)) {
+        for (number, _) in (1..)
+            .zip(shipped)
+            .filter(|(_, line)| names_flag_or_command(line))
+        {
             wrong.push(format!("{name}:{number}: a library names a flag or a command; add it in raft-kv/command-line/src/advice.rs"));
         }
     }
@@ -215,7 +221,7 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
 
     if name.starts_with("raft-core/src/") && !is_test_file(name) {
         for (number, line) in shipped_lines(text) {
-            for word in IMPURE.into_iter().filter(|word| has_word(line, word)) {
+            for word in IMPURE_WORDS.into_iter().filter(|word| has_word(line, word)) {
                 wrong.push(format!(
                     "{name}:{number}: the core is pure, and `{word}` is not"
                 ));
@@ -227,14 +233,14 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
 
 /// Whether the file is shipped as a part of a library.
 fn is_library(name: &str) -> bool {
-    let is_program = ["/bench/", "/examples/", "/main.rs"]
+    let is_binary = ["/bench/", "/examples/", "/main.rs"]
         .iter()
         .any(|part| name.contains(part));
-    LIBRARIES.iter().any(|folder| name.starts_with(folder)) && !is_program && !is_test_file(name)
+    LIBRARIES.iter().any(|folder| name.starts_with(folder)) && !is_binary && !is_test_file(name)
 }
 
 /// Whether a line of code has a flag, or one of our commands. Only a string literal can.
-fn names_program(line: &str) -> bool {
+fn names_flag_or_command(line: &str) -> bool {
     const VERBS: [&str; 7] = [
         "serve",
         "check-config",
@@ -308,7 +314,7 @@ mod tests {
     fn a_clean_file_has_no_errors() {
         let text = "//! A file.\n\n/// Uses no std::time.\nlet threads = instant; // not std::thread\n#[cfg(test)]\nuse std::fs;\n";
         assert_eq!(
-            file_faults("raft-core/src/a.rs", text),
+            file_errors("raft-core/src/a.rs", text),
             Vec::<String>::new()
         );
     }
@@ -317,7 +323,7 @@ mod tests {
     fn each_error_has_a_line_number() {
         let text = concat!("use std::fs;\n\n// TO", "DO: more\nlet x: f64 = 1.0;\n");
         assert_eq!(
-            file_faults("raft-core/src/a.rs", text),
+            file_errors("raft-core/src/a.rs", text),
             [
                 "raft-core/src/a.rs:1: does not open with `//!` and what the file is for",
                 concat!("raft-core/src/a.rs:3: left behind: `TO", "DO`"),
@@ -328,17 +334,17 @@ mod tests {
     }
 
     #[test]
-    fn only_the_core_has_to_be_pure() {
+    fn only_raft_core_may_not_use_std_clocks_or_threads() {
         assert_eq!(
-            file_faults("raft-log/src/a.rs", "//! x\nuse std::fs;\n"),
+            file_errors("raft-log/src/a.rs", "//! x\nuse std::fs;\n"),
             Vec::<String>::new()
         );
         assert_eq!(
-            file_faults("raft-core/src/step/tests.rs", "//! x\nuse std::fs;\n"),
+            file_errors("raft-core/src/step/tests.rs", "//! x\nuse std::fs;\n"),
             Vec::<String>::new()
         );
         assert_eq!(
-            file_faults("raft-core/tests/a.rs", "use std::fs;\n"),
+            file_errors("raft-core/tests/a.rs", "use std::fs;\n"),
             Vec::<String>::new()
         );
     }
@@ -346,7 +352,7 @@ mod tests {
     #[test]
     fn tests_start_only_hermetic_processes() {
         let start = concat!("std::process::Command", "::new(\"sh\")");
-        let faults = |name, before| file_faults(name, &format!("//! x\n{before}\n{start}")).len();
+        let faults = |name, before| file_errors(name, &format!("//! x\n{before}\n{start}")).len();
 
         assert_eq!(faults("raft-cli/tests/a.rs", ""), 1);
         assert_eq!(faults("xtask/cluster/src/local/a.rs", ""), 1);
@@ -355,8 +361,8 @@ mod tests {
     }
 
     #[test]
-    fn only_programs_name_flags_and_commands() {
-        let faults = |name, line| file_faults(name, &format!("//! A file.\n{line}")).len();
+    fn libraries_may_not_name_flags_or_commands() {
+        let faults = |name, line| file_errors(name, &format!("//! A file.\n{line}")).len();
         for line in [
             "\"use --force\"",
             "\"see `raft-cli status`\"",

@@ -14,7 +14,7 @@ use crate::abort;
 const WRITERS: usize = 8;
 
 /// The kubelet renews its Lease at this interval.
-const RENEWAL: Duration = Duration::from_secs(10);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval of lists. A list of Nodes needs a progress notification, because no Node changes.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
@@ -121,7 +121,7 @@ impl Run<'_> {
     }
 
     fn renew_leases(&self, leases: &mut [Object]) -> Result<()> {
-        self.every(RENEWAL.div_f64(leases.len() as f64), |_| {
+        self.every(RENEWAL_INTERVAL.div_f64(leases.len() as f64), |_| {
             leases.rotate_left(1);
             let mut next = leases.first_mut().into_iter();
             next.try_for_each(|lease| self.update(&LEASE, lease))

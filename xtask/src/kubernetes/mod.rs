@@ -4,11 +4,11 @@
 //! API server as busy as they would.
 
 mod api;
+mod api_server_build;
 mod informer;
 mod load;
 mod object;
 mod processes;
-mod source;
 mod storage;
 
 use std::env;
@@ -84,7 +84,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     let api_server = match arguments.api_server.clone().or_else(installed_api_server) {
         Some(program) => program,
-        None => source::build_api_server()?,
+        None => api_server_build::build_api_server()?,
     };
     let binaries = binaries()?;
     abort::on_signals()?;
@@ -142,7 +142,7 @@ fn run_load(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> R
 
     let objects: usize = ledger.iter().map(|(_, objects)| objects.len()).sum();
     println!("all {objects} objects are as they were written");
-    store.cluster.all_well()
+    store.cluster.ensure_no_unexpected_exit()
 }
 
 /// Fails if the API server has filled a cache again between two readings of its metrics, or has
@@ -182,8 +182,8 @@ fn kill_nodes(
     let mut sleep_until = |time: Duration, store: &mut Store| {
         // Sleep in short steps, to notice soon if a process has failed.
         while begun.elapsed() < time {
-            server.all_well()?;
-            store.cluster.all_well()?;
+            server.ensure_no_unexpected_exit()?;
+            store.cluster.ensure_no_unexpected_exit()?;
             abort::sleep(Duration::from_millis(100))?;
         }
         anyhow::Ok(())

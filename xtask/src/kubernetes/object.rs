@@ -10,7 +10,7 @@ use std::iter;
 use anyhow::{Context, Result, bail};
 
 /// The namespace of the load.
-const LOAD: &str = "load";
+const LOAD_NAMESPACE: &str = "load";
 
 /// Starts every message, except the frames of a watch.
 const MAGIC: &[u8] = b"k8s\0";
@@ -61,7 +61,7 @@ pub(super) const EVENT: Kind = Kind {
     path: "/api/v1/namespaces/load/events",
     padding_bytes: 200,
     // The namespace of the object that it is about.
-    spec: || field(2, LOAD.as_bytes()),
+    spec: || field(2, LOAD_NAMESPACE.as_bytes()),
 };
 
 /// The fields of an object that the checks compare.
@@ -90,7 +90,7 @@ impl Object {
 
     /// The namespace that all [`Kind`]s use.
     pub(super) fn namespace() -> Object {
-        Object::named(LOAD.to_owned())
+        Object::named(LOAD_NAMESPACE.to_owned())
     }
 
     /// Encodes a request. An update succeeds only if the stored object has the same revision.
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_an_additional_and_an_outdated_object_are_noticed() {
+    fn compare_detects_lost_extra_and_outdated_objects() {
         let at = |revision| {
             let object = Object {
                 revision,

@@ -67,7 +67,7 @@ impl Store {
         for id in self.cluster.ids() {
             let node = self.http(id)?;
             abort::retry("a node to be healthy", || {
-                abort::on_error(self.cluster.all_well())?;
+                abort::on_error(self.cluster.ensure_no_unexpected_exit())?;
                 node.get("/health")?.success()
             })?;
         }
@@ -145,7 +145,7 @@ impl ApiServer {
         let lists = [NODE.path, LEASE.path, POD.path].map(cached);
         for path in lists.iter().map(String::as_str).chain(["/readyz"]) {
             abort::retry("the API server", || {
-                self.all_well()?;
+                self.ensure_no_unexpected_exit()?;
                 api.get(path)
             })?;
         }
@@ -154,12 +154,12 @@ impl ApiServer {
     }
 
     pub(super) fn kill(&mut self) -> Result<()> {
-        self.all_well()?;
+        self.ensure_no_unexpected_exit()?;
         self.process.kill()
     }
 
     /// Aborts the run if the process has ended by itself.
-    pub(super) fn all_well(&mut self) -> Result<()> {
+    pub(super) fn ensure_no_unexpected_exit(&mut self) -> Result<()> {
         let Some(status) = self.process.reap()? else {
             return Ok(());
         };

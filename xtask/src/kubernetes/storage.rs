@@ -177,14 +177,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_package_that_passes_without_tests_is_a_problem() {
+    fn go_package_that_runs_no_tests_is_reported() {
         let events = parse(r#"{"Action":"pass","Package":"p"}"#).unwrap();
 
         assert_eq!(check_package(&events, "p", 1), ["p: 0 passed instead of 1"]);
     }
 
     #[test]
-    fn failures_and_unexpected_skips_are_named() {
+    fn failed_and_unexpectedly_skipped_go_tests_are_reported() {
         let json = r#"{"Action":"run","Package":"p","Test":"A"}
             {"Action":"pass","Package":"p","Test":"A/one"}
             {"Action":"skip","Package":"p","Test":"A/two"}

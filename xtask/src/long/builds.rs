@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::cargo;
-use crate::checks::{all_pass, needs, passes};
+use crate::checks::{all_pass, needs, run_to_success};
 use crate::ci::{cargo_passes, package_compiles};
 
 /// Runs a check of cargo-deny, with the rules in `deny.toml`.
@@ -41,7 +41,7 @@ pub(super) fn install() -> Result<()> {
 
     all_pass(["raft-kv", "raft-cli"].map(|program| {
         cargo_passes(&[&install[..], &["--path", program]].concat(), &[])?;
-        passes(Command::new(folder.path().join("bin").join(program)).arg("--version"))
+        run_to_success(Command::new(folder.path().join("bin").join(program)).arg("--version"))
     }))
 }
 
@@ -50,5 +50,5 @@ fn tool_passes(program: &str, arguments: &str) -> Result<()> {
     println!("   {program} {arguments}");
     let mut command = Command::new(program);
     command.current_dir(cargo::workspace_root());
-    passes(command.args(arguments.split(' ')))
+    run_to_success(command.args(arguments.split(' ')))
 }

@@ -1,12 +1,12 @@
 //! `cargo xtask long`: the checks that take too long for each change, or that can fail without one.
 //!
-//! The parts run one after the other. Each result is saved at once (`record.rs`), so the same
+//! The parts run one after the other. Each result is saved at once (`saved_results.rs`), so the same
 //! command continues an interrupted run.
 
 pub(crate) mod baseline;
 mod builds;
 mod environments;
-mod record;
+mod saved_results;
 mod seeds;
 mod sqlite;
 
@@ -15,10 +15,10 @@ use std::io::{self, Write};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use self::record::Record;
+use self::saved_results::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::soak::programs::Kind;
+use crate::soak::app::Kind;
 use crate::{
     bench, cargo, ci, fuzz, git, kubernetes, mutants, pods, portability, robustness, soak,
 };
@@ -66,37 +66,37 @@ type LongPart = Part<fn(Seeds) -> Result<()>>;
 const PARTS: [LongPart; 28] = [
     Part {
         name: ADVISORIES,
-        what: "no dependency has a security advisory, or was yanked",
+        description: "no dependency has a security advisory, or was yanked",
         run: |_| builds::cargo_deny("advisories"),
     },
     Part {
         name: "licences",
-        what: "all dependencies have permissive licences",
+        description: "all dependencies have permissive licences",
         run: |_| builds::cargo_deny("licenses"),
     },
     Part {
         name: "benchmarks",
-        what: "the benchmarks compile",
+        description: "the benchmarks compile",
         run: |_| builds::benchmarks(),
     },
     Part {
         name: "packages",
-        what: "each crate compiles from its package",
+        description: "each crate compiles from its package",
         run: |_| ci::packages::verify(),
     },
     Part {
         name: "cargo-install",
-        what: "`cargo install --debug` works for both binaries",
+        description: "`cargo install --debug` works for both binaries",
         run: |_| builds::install(),
     },
     Part {
         name: INTERFACES,
-        what: "the public interfaces are compatible with those of the baseline",
+        description: "the public interfaces are compatible with those of the baseline",
         run: |_| baseline::interfaces::check(),
     },
     Part {
         name: UPGRADE,
-        what: "rolling upgrades from the baseline, with old and new clients",
+        description: "rolling upgrades from the baseline, with old and new clients",
         run: |seeds| {
             needs::run_with("the rolling upgrades", "etcdctl", || {
                 baseline::upgrade::check(seeds.first)
@@ -105,87 +105,87 @@ const PARTS: [LongPart; 28] = [
     },
     Part {
         name: "counts",
-        what: "instructions, allocations and system calls have not risen",
+        description: "instructions, allocations and system calls have not risen",
         run: |_| needs::run_with("the counts", "valgrind", bench::counts),
     },
     Part {
         name: "environments",
-        what: "`cargo test` and the demo work in other people's environments",
+        description: "`cargo test` and the demo work in other people's environments",
         run: |_| environments::check(),
     },
     Part {
         name: "mutants",
-        what: "mutation tests: mutants that ordinary tests must find",
+        description: "mutation tests: mutants that ordinary tests must find",
         run: |_| mutants::long(),
     },
     Part {
         name: "properties",
-        what: "property tests and other random tests, with many fresh seeds",
+        description: "property tests and other random tests, with many fresh seeds",
         run: seeds::properties,
     },
     Part {
         name: "sim",
-        what: "simulated clusters, with fresh seeds",
+        description: "simulated clusters, with fresh seeds",
         run: |seeds| seeds::simulate("store", seeds, &[]),
     },
     Part {
         name: "sim-database",
-        what: "simulated clusters with a database",
+        description: "simulated clusters with a database",
         run: |seeds| seeds::simulate("database", seeds.divided_by(4), &["--database"]),
     },
     Part {
         name: "sim-reads",
-        what: "simulated clusters with reads at all nodes",
+        description: "simulated clusters with reads at all nodes",
         run: |seeds| seeds::simulate("reads", seeds.divided_by(8), &["--reads-at-all-nodes"]),
     },
     Part {
         name: "sim-orchestrated",
-        what: "simulated forwarding, readmissions and priorities",
+        description: "simulated forwarding, readmissions and priorities",
         run: |seeds| seeds::simulate("orchestrated", seeds, &["--orchestrated"]),
     },
     Part {
         name: "sim-standby",
-        what: "simulated replacements by standbys, under network faults",
+        description: "simulated replacements by standbys, under network faults",
         run: |seeds| seeds::simulate("standby", seeds.divided_by(8), &seeds::STANDBY),
     },
     Part {
         name: "multi-raft",
-        what: "the example with 1,000 groups survives kills, partitions and moves",
+        description: "the example with 1,000 groups survives kills, partitions and moves",
         run: seeds::multi_raft,
     },
     Part {
         name: "sql",
-        what: "generated SQL does the same on plain SQLite and on all replicas",
+        description: "generated SQL does the same on plain SQLite and on all replicas",
         run: sqlite::statements,
     },
     Part {
         name: "rusqlite",
-        what: "the oldest and the newest rusqlite work, and one fits sqlx and diesel",
+        description: "the oldest and the newest rusqlite work, and one fits sqlx and diesel",
         run: |_| sqlite::versions(),
     },
     Part {
         name: "fuzz",
-        what: "each fuzz target runs for ten minutes",
+        description: "each fuzz target runs for ten minutes",
         run: |_| fuzz::long(),
     },
     Part {
         name: "traces",
-        what: "simulated clusters follow the TLA+ specification",
+        description: "simulated clusters follow the TLA+ specification",
         run: |seeds| seeds::traces(seeds.divided_by(50)),
     },
     Part {
         name: "kubernetes",
-        what: "Kubernetes' storage tests",
+        description: "Kubernetes' storage tests",
         run: |_| needs::run_with("Kubernetes' storage tests", "go", kubernetes::storage_tests),
     },
     Part {
         name: "pods",
-        what: "the Helm chart and the container image on real pods",
+        description: "the Helm chart and the container image on real pods",
         run: |_| needs::run_with("the Helm chart", "micromamba, cgroup v1", pods::long),
     },
     Part {
         name: "robustness",
-        what: "etcd's robustness validation",
+        description: "etcd's robustness validation",
         run: |seeds| {
             let Seeds { first, count } = seeds.divided_by(20);
             needs::run_with("etcd's validation", "go", || robustness::long(first, count))
@@ -193,22 +193,22 @@ const PARTS: [LongPart; 28] = [
     },
     Part {
         name: "soak",
-        what: "soak test: a cluster runs for an hour without data loss or leaks",
+        description: "soak test: a cluster runs for an hour without data loss or leaks",
         run: |seeds| needs::run_with("the soak test", "etcdctl", || soak::long(seeds.first)),
     },
     Part {
         name: "soak-state",
-        what: "soak test of an application with a `State` whose types change",
-        run: |seeds| soak::programs::long(Kind::State, seeds.first),
+        description: "soak test of an application with a `State` whose types change",
+        run: |seeds| soak::app::long(Kind::State, seeds.first),
     },
     Part {
         name: "soak-sqlite",
-        what: "soak test of an application with SQLite whose schema changes",
-        run: |seeds| soak::programs::long(Kind::Sqlite, seeds.first),
+        description: "soak test of an application with SQLite whose schema changes",
+        run: |seeds| soak::app::long(Kind::Sqlite, seeds.first),
     },
     Part {
         name: "portability",
-        what: "all of `cargo xtask portability`",
+        description: "all of `cargo xtask portability`",
         run: |_| portability::all(),
     },
 ];
@@ -234,7 +234,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
-    let _lock = record::lock(&folder())?;
+    let _lock = saved_results::lock(&folder())?;
     let mut record = Record::read(&folder())?;
     if parts.iter().any(|part| needs_baseline(part)) {
         baseline::export(&arguments.baseline)

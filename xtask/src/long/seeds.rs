@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::checks::needs;
-use crate::sim::Programs;
-use crate::test::{self, Options, Test, TestProgram};
+use crate::sim::SimBinaries;
+use crate::test::{self, Options, Test, TestBinary};
 use crate::{cargo, git, spec};
 
 /// The options of the simulator for many replacements by standbys.
@@ -47,7 +47,7 @@ pub(super) fn simulate(name: &str, seeds: Seeds, options: &[&str]) -> Result<()>
     let commit = git::commit()?;
     let progress = super::folder().join(format!("{name}-{commit}-{}.jsonl", seeds.first));
 
-    let mut simulator = Command::new(Programs::build()?.simulator);
+    let mut simulator = Command::new(SimBinaries::build()?.simulator);
     simulator.env("RAFT_COMMIT", commit).args(options);
     simulator.arg(format!("--first={}", seeds.first));
     simulator.arg(format!("--seeds={}", seeds.count));
@@ -74,11 +74,11 @@ pub(super) fn traces(seeds: Seeds) -> Result<()> {
 pub(super) fn properties(seeds: Seeds) -> Result<()> {
     let mut packages = cargo::packages()?;
     packages.retain(has_random_tests);
-    let mut programs = TestProgram::all()?;
-    programs.retain(|program| {
+    let mut binaries = TestBinary::all()?;
+    binaries.retain(|binary| {
         packages
             .iter()
-            .any(|package| package["name"] == *program.package)
+            .any(|package| package["name"] == *binary.package)
     });
 
     let factor = seeds.divided_by(200).count;
@@ -94,7 +94,7 @@ pub(super) fn properties(seeds: Seeds) -> Result<()> {
         timeout: Some(test::TIMEOUT * factor.try_into()?),
     };
     let needs_only_rust = |test: &Test| test.mark.needs.is_none();
-    test::run_selected(&programs, needs_only_rust, &options)
+    test::run_selected(&binaries, needs_only_rust, &options)
 }
 
 fn has_random_tests(package: &Value) -> bool {

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::seeds::Seeds;
-use crate::checks::{all_pass, passes};
+use crate::checks::{all_pass, run_to_success};
 use crate::ci::cargo_passes;
 use crate::{cargo, mutants};
 
@@ -21,7 +21,7 @@ const OPTIMIZED: [&str; 3] = [
 const TEST: [&str; 3] = ["test", "--package=raft-sqlite", "--package=raft-node"];
 
 /// Cargo allows only one version of libsqlite3-sys in a binary, and these crates use it too.
-const NEIGHBOURS: [&str; 2] = ["sqlx", "diesel"];
+const OTHER_SQLITE_USERS: [&str; 2] = ["sqlx", "diesel"];
 
 /// Runs the differential tests. With the default number of seeds, replicas get a million
 /// statements, and real nodes 3,500.
@@ -45,13 +45,13 @@ fn differential(test: &str, seeds: Seeds) -> Result<()> {
 
 pub(super) fn versions() -> Result<()> {
     all_pass([
-        resolves_beside_neighbours(),
+        resolves_with_sqlx_and_diesel(),
         passes_after(&["update", "rusqlite", "--precise", &oldest_rusqlite()?]),
         passes_after(&["update", "rusqlite"]),
     ])
 }
 
-fn resolves_beside_neighbours() -> Result<()> {
+fn resolves_with_sqlx_and_diesel() -> Result<()> {
     let project = super::folder().join("neighbours");
     fs::create_dir_all(project.join("src"))?;
     fs::write(project.join("src/lib.rs"), "")?;
@@ -59,7 +59,7 @@ fn resolves_beside_neighbours() -> Result<()> {
     fs::write(project.join("Cargo.toml"), manifest)?;
 
     // This asks for the newest release, so that cargo cannot fall back on an old one.
-    for name in NEIGHBOURS {
+    for name in OTHER_SQLITE_USERS {
         let add = ["add", name, "--features=sqlite", "--ignore-rust-version"];
         cargo_in(&project, &add)?;
     }
@@ -89,5 +89,5 @@ fn oldest_rusqlite() -> Result<String> {
 fn cargo_in(folder: &Path, arguments: &[&str]) -> Result<()> {
     println!("   cargo {}", arguments.join(" "));
     let mut command = cargo::command(arguments);
-    passes(command.current_dir(folder).env("CARGO_INCREMENTAL", "0"))
+    run_to_success(command.current_dir(folder).env("CARGO_INCREMENTAL", "0"))
 }

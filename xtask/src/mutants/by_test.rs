@@ -14,31 +14,31 @@ use crate::cargo;
 pub(super) fn check(root: &Path, mutants: &[Mutant]) -> Result<()> {
     let copy = copy::prepare(root, &list::read(root)?)?;
 
-    let mut tried = BTreeSet::new();
-    let mut missed = Vec::new();
+    let mut passing_tests = BTreeSet::new();
+    let mut not_found = Vec::new();
     for mutant in mutants {
         let Some(test) = &mutant.test else { continue };
-        if tried.insert(test) {
-            let fails = fails(&copy, test, "")?;
+        if passing_tests.insert(test) {
+            let fails = test_fails(&copy, test, "")?;
             ensure!(!fails, "`cargo test {test}` fails without a mutant");
         }
 
-        if fails(&copy, test, &mutant.name)? {
+        if test_fails(&copy, test, &mutant.name)? {
             println!("{:<26} cargo test {test}", mutant.name);
         } else {
-            missed.push(format!(
+            not_found.push(format!(
                 "{}: {}: `cargo test {test}` does not find this mutant: {}",
                 mutant.listed_in, mutant.name, mutant.mistake
             ));
         }
     }
 
-    ensure!(missed.is_empty(), "{}", missed.join("\n"));
+    ensure!(not_found.is_empty(), "{}", not_found.join("\n"));
     Ok(())
 }
 
 /// Returns whether a test fails in the copy. `active` is the name of a mutant, or empty.
-fn fails(copy: &Path, test: &str, active: &str) -> Result<bool> {
+fn test_fails(copy: &Path, test: &str, active: &str) -> Result<bool> {
     let output = cargo::command(&["test", "--target-dir"])
         // In the usual directory, binaries with mutants would replace the real ones.
         .arg(copy.with_file_name("mutants-tests"))

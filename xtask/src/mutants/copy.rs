@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 use super::list::{self, Mutant};
-use crate::sim::Programs;
+use crate::sim::SimBinaries;
 use crate::{cargo, git};
 
 /// The environment variable that activates mutants.
 pub(crate) const SWITCH: &str = "RAFT_MUTANTS";
 
 /// The suffix of the binaries with mutants, so that they do not overwrite the real binaries.
-const SUFFIX: &str = "-with-mutants";
+const BINARY_SUFFIX: &str = "-with-mutants";
 
 /// Files of the core whose assertions are off while a mutant is active, so that another check has
 /// to find the mutant.
-const WITHOUT_ASSERTIONS: [&str; 3] = [
+const FILES_WITHOUT_ASSERTIONS: [&str; 3] = [
     "raft-core/src/invariants.rs",
     "raft-core/src/membership/log.rs",
     "raft-core/src/replication/progress.rs",
@@ -29,7 +29,7 @@ const WITHOUT_ASSERTIONS: [&str; 3] = [
 
 /// The start of the module `mutants`, which is appended to each mutated crate. A switch for each of
 /// the crate's mutants follows it.
-const SWITCHES: &str = r#"
+const SWITCH_MODULE_START: &str = r#"
 mod mutants {
     extern crate std;
     use std::sync::LazyLock;
@@ -51,7 +51,7 @@ mod mutants {
 "#;
 
 /// Updates the mutated copy of the source, and builds the simulator and the search in it.
-pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<Programs> {
+pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<SimBinaries> {
     let target = root.join("target");
     let copy = prepare(root, mutants)?;
 
@@ -59,7 +59,7 @@ pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<Programs> {
     // Both trees share the compiled dependencies. Cargo stores what a wrapper has compiled
     // separately, so they do not replace each other's crates. `env` only calls the compiler.
     command.arg(&target).current_dir(&copy);
-    Programs::built_by(command.env("RUSTC_WORKSPACE_WRAPPER", "env"), SUFFIX)
+    SimBinaries::built_by(command.env("RUSTC_WORKSPACE_WRAPPER", "env"), BINARY_SUFFIX)
 }
 
 /// Updates the mutated copy of the source, and returns its path.
@@ -72,9 +72,9 @@ pub(super) fn prepare(root: &Path, mutants: &[Mutant]) -> Result<PathBuf> {
 /// Makes `copy` equal to the source, with the mutants injected. Unchanged files keep their
 /// modification times, so that cargo compiles only what has changed.
 fn update(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
-    let (mut changed, faults) = list::planted(root, mutants)?;
-    if !faults.is_empty() {
-        bail!("{}", faults.join("\n"));
+    let (mut changed, errors) = list::inject(root, mutants)?;
+    if !errors.is_empty() {
+        bail!("{}", errors.join("\n"));
     }
 
     let packages: BTreeSet<String> = changed
@@ -83,24 +83,24 @@ fn update(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
         .map(|(package, _)| package.to_owned())
         .collect();
     for package in packages {
-        let front = text_of(root, &mut changed, &format!("{package}/src/lib.rs"))?;
-        *front = with_switches(&package, front, mutants);
+        let lib_text = editable_text(root, &mut changed, &format!("{package}/src/lib.rs"))?;
+        *lib_text = with_switches(&package, lib_text, mutants);
     }
 
     // These assertions would catch some mutants first, and hide whether the tests can find them.
-    for file in WITHOUT_ASSERTIONS {
-        let text = text_of(root, &mut changed, file)?;
+    for file in FILES_WITHOUT_ASSERTIONS {
+        let text = editable_text(root, &mut changed, file)?;
         text.push_str("use crate::mutants::assert_without_mutants as assert;\n");
     }
 
     // Both trees share a target directory, so the binaries with mutants need other names.
     for package in ["raft-kv/sim", "raft-core/search"] {
-        let manifest = text_of(root, &mut changed, &format!("{package}/Cargo.toml"))?;
+        let manifest = editable_text(root, &mut changed, &format!("{package}/Cargo.toml"))?;
         *manifest = with_suffix(manifest)?;
     }
     let variable = "CARGO_BIN_EXE_raft-kv-sim";
-    let test = text_of(root, &mut changed, "raft-kv/sim/tests/campaign.rs")?;
-    *test = test.replace(variable, &format!("{variable}{SUFFIX}"));
+    let test = editable_text(root, &mut changed, "raft-kv/sim/tests/campaign.rs")?;
+    *test = test.replace(variable, &format!("{variable}{BINARY_SUFFIX}"));
 
     copy_source(root, copy, changed)
 }
@@ -130,11 +130,11 @@ pub(crate) fn copy_source(
             .with_context(|| format!("cannot write {}", to.display()))?;
     }
 
-    remove_others(copy, copy, &files)
+    remove_stale_files(copy, copy, &files)
 }
 
 /// Returns the text of `file` for editing, after reading it into `changed` if necessary.
-fn text_of<'a>(
+fn editable_text<'a>(
     root: &Path,
     changed: &'a mut BTreeMap<String, String>,
     file: &str,
@@ -148,19 +148,24 @@ fn text_of<'a>(
     }
 }
 
-/// Adds [`SUFFIX`] to the name of the binary in a manifest.
+/// Adds [`BINARY_SUFFIX`] to the name of the binary in a manifest.
 fn with_suffix(manifest: &str) -> Result<String> {
-    let (before, program) = manifest
+    let (before, binary) = manifest
         .split_once("[[bin]]\nname = \"")
         .context("a manifest has no [[bin]] that begins with its name")?;
-    let (name, after) = program.split_once('"').context("a name has no end")?;
-    Ok(format!("{before}[[bin]]\nname = \"{name}{SUFFIX}\"{after}"))
+    let (name, after) = binary.split_once('"').context("a name has no end")?;
+    Ok(format!(
+        "{before}[[bin]]\nname = \"{name}{BINARY_SUFFIX}\"{after}"
+    ))
 }
 
 /// Returns the text of a crate's `lib.rs`, with a switch for each mutant that changes the crate.
-fn with_switches(package: &str, front: &str, mutants: &[Mutant]) -> String {
-    let mut text = format!("#![allow(warnings)] {front}{SWITCHES}");
-    for Mutant { name, .. } in mutants.iter().filter(|mutant| mutant.changes(package)) {
+fn with_switches(package: &str, lib_text: &str, mutants: &[Mutant]) -> String {
+    let mut text = format!("#![allow(warnings)] {lib_text}{SWITCH_MODULE_START}");
+    for Mutant { name, .. } in mutants
+        .iter()
+        .filter(|mutant| mutant.changes_package(package))
+    {
         text.push_str(&format!(
             "    pub(crate) static {name}: LazyLock<bool> = LazyLock::new(|| is_active(\"{name}\"));\n"
         ));
@@ -170,7 +175,7 @@ fn with_switches(package: &str, front: &str, mutants: &[Mutant]) -> String {
 
 /// The files that git tracks, and new ones that it does not ignore.
 fn source_files(root: &Path) -> Result<BTreeSet<String>> {
-    let listed = [
+    let arguments = [
         "ls-files",
         "-z",
         "--cached",
@@ -178,19 +183,19 @@ fn source_files(root: &Path) -> Result<BTreeSet<String>> {
         "--exclude-standard",
     ];
 
-    let names = git::output(&listed)?;
+    let names = git::output(&arguments)?;
     // A file that was deleted but not committed is still in git's list.
     let files = names.split_terminator('\0').map(str::to_owned);
     Ok(files.filter(|file| root.join(file).is_file()).collect())
 }
 
 /// Removes files that are no longer in the source: cargo would still find binaries and tests there.
-fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<String>) -> Result<()> {
+fn remove_stale_files(copy: &Path, folder: &Path, files: &BTreeSet<String>) -> Result<()> {
     let failed = || format!("cannot clean up {}", folder.display());
     for entry in fs::read_dir(folder).with_context(failed)? {
         let path = entry.with_context(failed)?.path();
         if path.is_dir() {
-            remove_others(copy, &path, files)?;
+            remove_stale_files(copy, &path, files)?;
             continue;
         }
 

@@ -23,11 +23,11 @@ pub(super) struct Mutant {
     /// The seed with which the simulator finds the mutant.
     pub(super) seed: Option<Spanned<u64>>,
     /// Whether the simulator needs `--database` to find the mutant.
-    pub(super) database: bool,
+    pub(super) needs_database: bool,
     /// The name of the state space search that finds the mutant.
     pub(super) search: Option<String>,
     /// Another mutant that has to be active in the search.
-    pub(super) besides: Option<String>,
+    pub(super) companion: Option<String>,
     /// The arguments of `cargo test` for a test that finds the mutant.
     pub(super) test: Option<String>,
 }
@@ -63,7 +63,7 @@ struct Entry {
     /// Whether the simulator runs a database instead of the key-value store.
     #[serde(default)]
     database: bool,
-    /// The name of the search in `raft-core/search/src/staged.rs` that finds the mutant.
+    /// The name of the search in `raft-core/search/src/mutant_scenarios.rs` that finds the mutant.
     search: Option<String>,
     /// Another mutant that must be active in the search, because this mutant does no harm alone.
     besides: Option<String>,
@@ -87,15 +87,15 @@ impl Mutant {
             mistake: entry.mistake,
             edits,
             seed: entry.seed,
-            database: entry.database,
+            needs_database: entry.database,
             search: entry.search,
-            besides: entry.besides,
+            companion: entry.besides,
             test: entry.test,
         }
     }
 
     /// Whether the mutant changes the library of this package.
-    pub(super) fn changes(&self, package: &str) -> bool {
+    pub(super) fn changes_package(&self, package: &str) -> bool {
         let library = format!("{package}/src/");
         self.edits
             .iter()
@@ -107,7 +107,7 @@ impl Mutant {
 struct Patch<'a> {
     mutant: &'a str,
     /// The byte range of the `right` code in its file.
-    at: Range<usize>,
+    range: Range<usize>,
     wrong: &'a str,
 }
 
@@ -155,13 +155,13 @@ pub(crate) fn names(root: &Path) -> Result<BTreeSet<String>> {
 }
 
 /// Returns an error message for each mutant that no longer fits the source.
-pub(crate) fn faults(root: &Path) -> Result<Vec<String>> {
-    Ok(planted(root, &read(root)?)?.1)
+pub(crate) fn mismatches(root: &Path) -> Result<Vec<String>> {
+    Ok(inject(root, &read(root)?)?.1)
 }
 
 /// Returns the changed files with all mutants in them, each behind its switch, and an error message
 /// for each mutant that no longer fits the source.
-pub(super) fn planted(
+pub(super) fn inject(
     root: &Path,
     mutants: &[Mutant],
 ) -> Result<(BTreeMap<String, String>, Vec<String>)> {
@@ -173,21 +173,21 @@ pub(super) fn planted(
     }
 
     let mut files = BTreeMap::new();
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (file, edits) in edits {
         // A missing file contains no `right` code, which is reported below.
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-        let code = Code::of(&text);
+        let code = NormalizedCode::of(&text);
 
-        let mut places = Vec::new();
+        let mut patches = Vec::new();
         for (mutant, right, wrong) in edits {
             match code.find(right) {
-                Ok(at) => places.push(Patch {
+                Ok(range) => patches.push(Patch {
                     mutant: &mutant.name,
-                    at,
+                    range,
                     wrong,
                 }),
-                Err(count) => faults.push(format!(
+                Err(count) => errors.push(format!(
                     "{}: {}: {file} contains the `right` code {count} times, not once: {}",
                     mutant.listed_in,
                     mutant.name,
@@ -196,28 +196,30 @@ pub(super) fn planted(
             }
         }
 
-        match with_switches(&text, places) {
+        match with_switches(&text, patches) {
             Ok(text) => {
                 files.insert(file.to_owned(), text);
             }
-            Err(fault) => faults.push(format!("{FOLDER}: {file}: {fault}")),
+            Err(error) => errors.push(format!("{FOLDER}: {file}: {error}")),
         }
     }
 
-    Ok((files, faults))
+    Ok((files, errors))
 }
 
 /// Replaces the code of each patch by a choice between the wrong code and the right one.
-fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, String> {
-    places.sort_by_key(|place| (place.at.start, place.at.end));
+fn with_switches(text: &str, mut patches: Vec<Patch<'_>>) -> Result<String, String> {
+    patches.sort_by_key(|patch| (patch.range.start, patch.range.end));
 
     let mut changed = String::new();
-    let mut done = 0;
-    for same in places.chunk_by(|a, b| a.at == b.at) {
-        let Some(Patch { mutant, at, .. }) = same.first() else {
+    let mut copied_bytes = 0;
+    for same_range in patches.chunk_by(|a, b| a.range == b.range) {
+        let Some(Patch { mutant, range, .. }) = same_range.first() else {
             continue;
         };
-        let (Some(before), Some(right)) = (text.get(done..at.start), text.get(at.clone())) else {
+        let (Some(before), Some(right)) =
+            (text.get(copied_bytes..range.start), text.get(range.clone()))
+        else {
             return Err(format!(
                 "the `right` code of {mutant} overlaps with that of another mutant; make both the same"
             ));
@@ -229,32 +231,32 @@ fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, Strin
         changed.push_str(before);
         changed.push_str(if is_expression { "(" } else { "" });
 
-        for place in same {
-            let wrong = place.wrong.trim();
+        for patch in same_range {
+            let wrong = patch.wrong.trim();
             changed.push_str(&format!(
                 "if *crate::mutants::{} {{ {wrong} }} else ",
-                place.mutant
+                patch.mutant
             ));
         }
 
         changed.push_str(&format!("{{ {right} }}"));
         changed.push_str(if is_expression { ")" } else { "" });
-        done = at.end;
+        copied_bytes = range.end;
     }
 
-    changed.push_str(text.get(done..).unwrap_or_default());
+    changed.push_str(text.get(copied_bytes..).unwrap_or_default());
     Ok(changed)
 }
 
 /// Source code without white space, line comments and trailing commas. Neither a formatter nor a
 /// new comment changes it.
-struct Code {
+struct NormalizedCode {
     text: String,
     /// For each byte of the text, its position in the source.
     positions: Vec<usize>,
 }
 
-impl Code {
+impl NormalizedCode {
     fn of(source: &str) -> Self {
         let mut code = Self {
             text: String::new(),
@@ -264,19 +266,20 @@ impl Code {
         let mut start = 0;
         for line in source.split_inclusive('\n') {
             let before_comment = line.split("//").next().unwrap_or_default();
-            for (at, shown) in before_comment.char_indices() {
-                if shown.is_whitespace() {
+            for (at, character) in before_comment.char_indices() {
+                if character.is_whitespace() {
                     continue;
                 }
 
                 // rustfmt adds this comma when it breaks a list into lines.
-                if matches!(shown, ')' | ']' | '}') && code.text.ends_with(',') {
+                if matches!(character, ')' | ']' | '}') && code.text.ends_with(',') {
                     code.text.pop();
                     code.positions.pop();
                 }
 
-                code.text.push(shown);
-                code.positions.extend((start + at..).take(shown.len_utf8()));
+                code.text.push(character);
+                code.positions
+                    .extend((start + at..).take(character.len_utf8()));
             }
             start += line.len();
         }
@@ -289,13 +292,13 @@ impl Code {
     fn find(&self, wanted: &str) -> Result<Range<usize>, usize> {
         let wanted = Self::of(wanted).text;
         let mut found = self.text.match_indices(&wanted);
-        let place = found.next().and_then(|(at, _)| {
+        let range = found.next().and_then(|(at, _)| {
             let positions = self.positions.get(at..at + wanted.len())?;
             Some(*positions.first()?..positions.last()? + 1)
         });
 
-        match (place, found.count()) {
-            (Some(place), 0) => Ok(place),
+        match (range, found.count()) {
+            (Some(range), 0) => Ok(range),
             (Some(_), others) => Err(1 + others),
             (None, _) => Err(0),
         }
@@ -334,52 +337,54 @@ pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()
 mod tests {
     use super::*;
 
-    fn changed(text: &str, edits: &[(&str, &str, &str)]) -> Result<String, String> {
-        let code = Code::of(text);
-        let places = edits.iter().map(|&(mutant, right, wrong)| Patch {
+    fn with_mutants(text: &str, edits: &[(&str, &str, &str)]) -> Result<String, String> {
+        let code = NormalizedCode::of(text);
+        let patches = edits.iter().map(|&(mutant, right, wrong)| Patch {
             mutant,
-            at: code.find(right).expect("it occurs once"),
+            range: code.find(right).expect("it occurs once"),
             wrong,
         });
-        with_switches(text, places.collect())
+        with_switches(text, patches.collect())
     }
 
     #[test]
-    fn code_is_found_whatever_its_layout_and_comments() {
+    fn quoted_code_is_found_regardless_of_layout_and_comments() {
         let text = "let a = call(\n    one, // why\n    two,\n);\n";
-        let at = Code::of(text).find("call(one, two)").expect("found");
+        let at = NormalizedCode::of(text)
+            .find("call(one, two)")
+            .expect("found");
         assert_eq!(&text[at], "call(\n    one, // why\n    two,\n)");
     }
 
     #[test]
-    fn code_that_is_missing_or_repeated_is_counted() {
-        let code = Code::of("a + b; a + b;");
+    fn missing_or_repeated_code_is_reported_with_its_count() {
+        let code = NormalizedCode::of("a + b; a + b;");
         assert_eq!(code.find("a+b"), Err(2));
         assert_eq!(code.find("a - b"), Err(0));
         assert_eq!(code.find(""), Err(0));
     }
 
     #[test]
-    fn an_expression_is_chosen_in_parentheses_and_a_statement_without() {
+    fn switch_is_parenthesized_for_an_expression_but_not_for_a_statement() {
         let text = "if n / 2 + 1 > m { done(); }";
         let edits = [("Half", "n / 2 + 1", "n / 2"), ("Never", "done();", "")];
         let expected = "if (if *crate::mutants::Half { n / 2 } else { n / 2 + 1 }) > m \
                         { if *crate::mutants::Never {  } else { done(); } }";
-        assert_eq!(changed(text, &edits).as_deref(), Ok(expected));
+        assert_eq!(with_mutants(text, &edits).as_deref(), Ok(expected));
     }
 
     #[test]
     fn two_mutants_can_change_the_same_code() {
         let edits = [("A", "x", "1"), ("B", "x", "2")];
         let expected = "(if *crate::mutants::A { 1 } else if *crate::mutants::B { 2 } else { x })";
-        assert_eq!(changed("x", &edits).as_deref(), Ok(expected));
+        assert_eq!(with_mutants("x", &edits).as_deref(), Ok(expected));
     }
 
     #[test]
-    fn mutants_that_overlap_are_refused() {
+    fn overlapping_mutants_are_rejected() {
         let edits = [("A", "x + y", "1"), ("B", "y + z", "2")];
-        let fault = changed("x + y + z", &edits).expect_err("they overlap");
-        assert!(fault.contains('B'), "{fault}");
+        let error = with_mutants("x + y + z", &edits).expect_err("they overlap");
+        assert!(error.contains('B'), "{error}");
     }
 
     #[test]
@@ -388,8 +393,8 @@ mod tests {
         let file = root.path().join(FOLDER).join("some.toml");
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let entry = |name: &str, seed: u64| {
-            let place = "mistake = \"m\"\nfile = \"f\"\nright = \"r\"\nwrong = \"w\"";
-            format!("[{name}]\n{place}\nseed = {seed}\n")
+            let fields = "mistake = \"m\"\nfile = \"f\"\nright = \"r\"\nwrong = \"w\"";
+            format!("[{name}]\n{fields}\nseed = {seed}\n")
         };
 
         fs::write(&file, entry("B", 2) + &entry("A", 3) + &entry("C", 456)).unwrap();

@@ -19,17 +19,17 @@ use clap::Args;
 
 use self::list::Mutant;
 use crate::cargo;
-use crate::sim::Programs;
+use crate::sim::SimBinaries;
 
 pub(crate) use self::copy::{SWITCH, copy_source};
-pub(crate) use self::list::{faults, names};
+pub(crate) use self::list::{mismatches, names};
 
 /// How many other seeds, and how many variants of the listed seed, to try if the listed seed no
 /// longer finds its mutant.
-const SEEDS: u64 = 500;
+const OTHER_SEEDS_MAX: u64 = 500;
 
 /// In the simulator, seeds that differ by a multiple of this step have the same setup and faults.
-const VARIANT: u64 = 1_000_000_000;
+const VARIANT_STEP: u64 = 1_000_000_000;
 
 /// Run the mutation tests: check that the tests find every mutant
 ///
@@ -62,13 +62,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         ensure!(listed, "{} lists no mutant named {name}", list::FOLDER);
     }
 
-    let programs = copy::build(&root, &mutants)?;
+    let binaries = copy::build(&root, &mutants)?;
     if !arguments.simulator.is_empty() {
-        return show(&programs, names, &arguments.simulator);
+        return simulate_one_mutant(&binaries, names, &arguments.simulator);
     }
 
     mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
-    check(&root, &programs, &mutants, arguments.write)?;
+    check_by_simulator_and_search(&root, &binaries, &mutants, arguments.write)?;
     by_test::check(&root, &mutants)
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn long() -> Result<()> {
 }
 
 /// Builds the simulator and the search with all mutants. None is active unless [`SWITCH`] names it.
-pub(crate) fn programs() -> Result<Programs> {
+pub(crate) fn build_binaries() -> Result<SimBinaries> {
     let root = cargo::workspace_root();
     copy::build(&root, &list::read(&root)?)
 }
@@ -88,16 +88,16 @@ pub(crate) fn programs() -> Result<Programs> {
 pub(crate) fn ci() -> Result<()> {
     let root = cargo::workspace_root();
     let mutants = list::read(&root)?;
-    check(&root, &copy::build(&root, &mutants)?, &mutants, false)
+    check_by_simulator_and_search(&root, &copy::build(&root, &mutants)?, &mutants, false)
 }
 
 /// Runs the simulator with these options and one mutant.
-fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()> {
+fn simulate_one_mutant(binaries: &SimBinaries, names: &[String], options: &[String]) -> Result<()> {
     let [name] = names else {
         bail!("name one mutant before `--`");
     };
 
-    let status = Command::new(&programs.simulator)
+    let status = Command::new(&binaries.simulator)
         .args(options)
         .env(SWITCH, name)
         .status()
@@ -107,17 +107,22 @@ fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()>
 }
 
 /// Checks the mutants that name a seed or a search, on all cores.
-fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> Result<()> {
+fn check_by_simulator_and_search(
+    root: &Path,
+    binaries: &SimBinaries,
+    mutants: &[Mutant],
+    write: bool,
+) -> Result<()> {
     let begun = Instant::now();
-    let is_wanted = |mutant: &&Mutant| mutant.seed.is_some() || mutant.search.is_some();
-    let mutants: Vec<&Mutant> = mutants.iter().filter(is_wanted).collect();
+    let has_seed_or_search = |mutant: &&Mutant| mutant.seed.is_some() || mutant.search.is_some();
+    let mutants: Vec<&Mutant> = mutants.iter().filter(has_seed_or_search).collect();
 
     // Some mutants take much longer than others, so each worker takes the next one when it is free.
     let next = AtomicUsize::new(0);
     let work = || {
         let mut checked = Vec::new();
         while let Some(mutant) = mutants.get(next.fetch_add(1, Ordering::Relaxed)) {
-            checked.push((mutant, find(programs, mutant, write)));
+            checked.push((mutant, find_mutant(binaries, mutant, write)));
         }
         checked
     };
@@ -132,12 +137,14 @@ fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> R
         checked
     });
 
-    let mut missed = Vec::new();
+    let mut not_found = Vec::new();
     let mut seeds = BTreeMap::new();
     for (mutant, outcome) in checked {
         match outcome {
             Ok(seed) => seeds.extend(seed.map(|seed| (mutant.name.as_str(), seed))),
-            Err(error) => missed.push(format!("{}: {}: {error:#}", mutant.listed_in, mutant.name)),
+            Err(error) => {
+                not_found.push(format!("{}: {}: {error:#}", mutant.listed_in, mutant.name));
+            }
         }
     }
 
@@ -152,7 +159,7 @@ fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> R
         println!("   {name}: seed = {seed}");
     }
 
-    ensure!(missed.is_empty(), "{}", missed.join("\n"));
+    ensure!(not_found.is_empty(), "{}", not_found.join("\n"));
     let count = mutants.len();
     let seconds = begun.elapsed().as_secs();
     println!("the simulator and the search found their {count} mutants in {seconds} s");
@@ -162,51 +169,52 @@ fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> R
 /// Runs the search and the seed that the list names for a mutant. Returns another seed that finds
 /// the mutant if the listed seed does not. With `write`, the listed seed must also pass without the
 /// mutant.
-fn find(programs: &Programs, mutant: &Mutant, write: bool) -> Result<Option<u64>> {
+fn find_mutant(binaries: &SimBinaries, mutant: &Mutant, write: bool) -> Result<Option<u64>> {
     if let Some(search) = &mutant.search {
-        let why = search_with(programs, mutant, search)?;
-        println!("{:<26} search `{search}`: {why}", mutant.name);
+        let violation = search_with(binaries, mutant, search)?;
+        println!("{:<26} search `{search}`: {violation}", mutant.name);
     }
 
-    let Some(known) = &mutant.seed else {
+    let Some(listed_seed) = &mutant.seed else {
         return Ok(None);
     };
-    let known = *known.get_ref();
+    let listed_seed = *listed_seed.get_ref();
 
     // Any change of the code can make a seed miss its mutant, while another one finds it. For a
     // rare mutant, a variant of the old seed is about ten times as likely to find it as any other
     // seed.
-    let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
-    for seed in std::iter::once(known).chain(others) {
-        if let Some(why) = simulate_with(programs, mutant, &mutant.name, seed)? {
+    let others = (1..=OTHER_SEEDS_MAX)
+        .flat_map(|nth| [nth, listed_seed % VARIANT_STEP + nth * VARIANT_STEP]);
+    for seed in std::iter::once(listed_seed).chain(others) {
+        if let Some(violation) = simulate_with(binaries, mutant, &mutant.name, seed)? {
             // The seeds in the list were checked when they were written.
-            if (write || seed != known)
-                && let Some(why) = simulate_with(programs, mutant, "", seed)?
+            if (write || seed != listed_seed)
+                && let Some(violation) = simulate_with(binaries, mutant, "", seed)?
             {
-                bail!("seed {seed} fails without this mutant too: {why}");
+                bail!("seed {seed} fails without this mutant too: {violation}");
             }
-            println!("{:<26} seed {seed}: {why}", mutant.name);
-            return Ok((seed != known).then_some(seed));
+            println!("{:<26} seed {seed}: {violation}", mutant.name);
+            return Ok((seed != listed_seed).then_some(seed));
         }
     }
     bail!(
         "no seed up to {} finds this mutant: {}",
-        SEEDS,
+        OTHER_SEEDS_MAX,
         mutant.mistake
     )
 }
 
 /// Runs a state space search with a mutant, and returns the violation that the search found.
-fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<String> {
+fn search_with(binaries: &SimBinaries, mutant: &Mutant, search: &str) -> Result<String> {
     let run = |active: &str| {
-        let mut command = Command::new(&programs.search);
+        let mut command = Command::new(&binaries.search);
         command.args(["--staged", search]).env(SWITCH, active);
-        found_by(&mut command, "BROKEN: ")
+        run_for_violation(&mut command, "BROKEN: ")
     };
 
     let mut active = mutant.name.clone();
     // The other mutant alone must not break a property.
-    if let Some(other) = &mutant.besides {
+    if let Some(other) = &mutant.companion {
         let found = run(other)?;
         ensure!(found.is_none(), "the search `{search}` finds {other} alone");
         active = format!("{active},{other}");
@@ -224,28 +232,28 @@ fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<Str
 /// Simulates the kind of cluster that `mutant` needs, and returns the violation that the simulator
 /// found. `active` is the name of the mutant, or empty for a run without it.
 fn simulate_with(
-    programs: &Programs,
+    binaries: &SimBinaries,
     mutant: &Mutant,
     active: &str,
     seed: u64,
 ) -> Result<Option<String>> {
-    let mut command = Command::new(&programs.simulator);
+    let mut command = Command::new(&binaries.simulator);
     command.args(["--seed", &seed.to_string(), "--last", "0"]);
-    if mutant.database {
+    if mutant.needs_database {
         command.arg("--database");
     }
-    found_by(command.env(SWITCH, active), " violates ")
+    run_for_violation(command.env(SWITCH, active), " violates ")
 }
 
 /// Runs the simulator or the search, which exit with status 1 after a violation. Returns the text
 /// after the first `mark` in the output, or `None` if the run passed.
-fn found_by(command: &mut Command, mark: &str) -> Result<Option<String>> {
+fn run_for_violation(command: &mut Command, mark: &str) -> Result<Option<String>> {
     let output = command.output().context("cannot run the test")?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let mut found = printed.lines().filter_map(|line| line.split_once(mark));
     match (output.status.code(), found.next()) {
         (Some(0), _) => Ok(None),
-        (Some(1), Some((_, why))) => Ok(Some(why.chars().take(80).collect())),
+        (Some(1), Some((_, violation))) => Ok(Some(violation.chars().take(80).collect())),
         _ => bail!(
             "the test ended with {}: {}",
             output.status,

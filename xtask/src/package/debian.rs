@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::manual::{self, COMPLETIONS};
-use super::root::{Root, read};
+use super::root_dir::{Root, read};
 use super::{Release, architecture, output};
 use crate::cargo::workspace_root;
 
@@ -29,7 +29,7 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     let version = format!("{}-{revision}", release.version);
     let root = Root::new(release.folder.join(format!("debian-{revision}")));
 
-    add_programs(release, &root)?;
+    add_binaries(release, &root)?;
     add_services(&root)?;
     add_documents(release, &root, &version)?;
     add_control(release, &root, &version, architecture)?;
@@ -58,11 +58,11 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
 }
 
 /// Adds the binaries, their manual pages and their completions.
-fn add_programs(release: &Release, root: &Root) -> Result<()> {
-    let programs = &release.programs;
+fn add_binaries(release: &Release, root: &Root) -> Result<()> {
+    let programs = &release.binaries;
     for program in [&programs.server, &programs.client] {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
-        root.write_program(&format!("usr/bin/{name}"), read(program)?)?;
+        root.write_executable(&format!("usr/bin/{name}"), read(program)?)?;
         for (shell, before, after, folder) in COMPLETIONS {
             let file = format!("{before}{name}{after}");
             let script = read(release.folder.join("completions").join(shell).join(&file))?;
@@ -89,7 +89,7 @@ fn add_services(root: &Root) -> Result<()> {
         root.write(&format!("usr/lib/systemd/system/{unit}"), source(unit)?)?;
     }
 
-    root.write_program("usr/lib/raft-kv/backup", source("backup")?)?;
+    root.write_executable("usr/lib/raft-kv/backup", source("backup")?)?;
     for settings in ["config.toml", "backup.env"] {
         root.write(&format!("etc/raft-kv/{settings}"), source(settings)?)?;
     }
@@ -169,7 +169,7 @@ fn add_control(release: &Release, root: &Root, version: &str, architecture: &str
     root.write("DEBIAN/conffiles", settings)?;
 
     for script in ["postinst", "prerm", "postrm"] {
-        root.write_program(&format!("DEBIAN/{script}"), read(source.join(script))?)?;
+        root.write_executable(&format!("DEBIAN/{script}"), read(source.join(script))?)?;
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ fn libraries(release: &Release) -> Result<String> {
     )?;
 
     let mut command = Command::new("dpkg-shlibdeps");
-    let programs: [&Path; 2] = [&release.programs.server, &release.programs.client];
+    let programs: [&Path; 2] = [&release.binaries.server, &release.binaries.client];
     command
         .arg("-O")
         .args(programs.map(|program| format!("-e{}", program.display())));

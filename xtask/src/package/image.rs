@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::root::{Root, read};
+use super::root_dir::{Root, read};
 use super::{Release, architecture, output};
 
 /// The user and the group of the node, which need no name outside of the image.
@@ -98,16 +98,16 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
 fn layer(release: &Release) -> Result<PathBuf> {
     let root = Root::new(release.folder.join("image-root"));
 
-    let programs = &release.programs;
+    let programs = &release.binaries;
     for program in [&programs.server, &programs.client] {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
-        root.write_program(&format!("usr/bin/{name}"), read(program)?)?;
+        root.write_executable(&format!("usr/bin/{name}"), read(program)?)?;
     }
 
     let mut files = libraries(&programs.server)?;
     files.extend(libraries(&programs.client)?);
     for library in files {
-        root.write_program(library.trim_start_matches('/'), read(&library)?)?;
+        root.write_executable(library.trim_start_matches('/'), read(&library)?)?;
     }
 
     root.write(

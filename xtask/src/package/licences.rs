@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::cargo::{self, PROGRAMS, SHIPPED};
+use crate::cargo::{self, BINARY_PACKAGES, SHIPPED_FEATURES};
 
 /// Names of files with a licence start with one of these, in any case.
 const NAMES: [&str; 5] = ["licen", "copying", "copyright", "notice", "unlicense"];
@@ -16,7 +16,7 @@ const NAMES: [&str; 5] = ["licen", "copying", "copyright", "notice", "unlicense"
 pub(super) fn text() -> Result<String> {
     let tree = ["tree", "--locked", "--prefix", "none", "--format", "{p}"];
     let kinds = ["--edges", "normal,no-proc-macro"];
-    let tree = cargo::output(&[&tree[..], &kinds, &PROGRAMS, &SHIPPED].concat())?;
+    let tree = cargo::output(&[&tree[..], &kinds, &BINARY_PACKAGES, &SHIPPED_FEATURES].concat())?;
     // A line is `NAME vVERSION`, and more for our own crates and for repeated ones.
     let used: BTreeSet<(&str, &str)> = tree
         .lines()

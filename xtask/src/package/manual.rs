@@ -26,7 +26,7 @@ pub(super) fn create(release: &Release) -> Result<()> {
     let pages = folder(release);
     fs::create_dir_all(&pages).with_context(|| format!("cannot make {}", pages.display()))?;
 
-    for program in [&release.programs.server, &release.programs.client] {
+    for program in [&release.binaries.server, &release.binaries.client] {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         let mut manual = Command::new(program);
         // Otherwise, the pages would show the user's variables.

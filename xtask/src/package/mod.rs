@@ -3,12 +3,12 @@
 //! Builds are reproducible: the same commit, compiler and system give the same bytes. So nothing
 //! depends on the time, the user or the directory of the build.
 
+mod binaries;
 mod debian;
 mod image;
 mod licences;
 mod manual;
-mod programs;
-mod root;
+mod root_dir;
 mod test;
 
 use std::fs;
@@ -53,7 +53,7 @@ enum What {
 /// The binaries and the metadata that all packages share.
 struct Release {
     /// The binaries, without symbols.
-    programs: Binaries,
+    binaries: Binaries,
     /// The version, such as `0.1.0`.
     version: String,
     /// The licences of the libraries in the binaries.
@@ -71,8 +71,8 @@ struct Release {
 /// # Errors
 /// If a build or a test fails, or a program is missing.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if arguments.test.is_some() && !test::is_separate() {
-        return test::run_separately();
+    if arguments.test.is_some() && !test::has_own_mounts() {
+        return test::rerun_with_own_mounts();
     }
 
     // The modes of the files must not depend on the user.
@@ -118,7 +118,7 @@ impl Release {
         }
 
         Ok(Release {
-            programs: programs::strip(&built, &folder.join("programs"))?,
+            binaries: binaries::strip(&built, &folder.join("programs"))?,
             version: version()?,
             licences: licences::text()?,
             epoch,

@@ -104,7 +104,11 @@ fn create_old_image(arguments: &Arguments) -> Result<PathBuf> {
     } else {
         // In the usual target directory, this build could replace the binaries of `--programs`.
         let mut build = baseline::cargo_command(&["build", "--locked"], &folder().join("build"));
-        Binaries::built_by(build.args(cargo::PROGRAMS).args(cargo::SHIPPED))?
+        Binaries::built_by(
+            build
+                .args(cargo::BINARY_PACKAGES)
+                .args(cargo::SHIPPED_FEATURES),
+        )?
     };
     let programs = binaries.client.parent().expect("a file is in a directory");
 

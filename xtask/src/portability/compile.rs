@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{cargo_for, passes};
+use super::{cargo_for, run_to_success};
 use crate::checks::needs;
 
 /// The C libraries of our dependencies, by the `links` in their manifests. A check links nothing.
@@ -32,7 +32,7 @@ pub(super) fn workspace(target: &str) -> Result<()> {
         ));
     }
 
-    passes(clippy.args(["--", "--deny", "warnings"]))
+    run_to_success(clippy.args(["--", "--deny", "warnings"]))
 }
 
 /// Builds raft-core for a target without an operating system.
@@ -41,5 +41,5 @@ pub(super) fn core(target: &str) -> Result<()> {
         return Ok(());
     }
 
-    passes(cargo_for(target, "build").args(["--package=raft-core", "--features=serde"]))
+    run_to_success(cargo_for(target, "build").args(["--package=raft-core", "--features=serde"]))
 }

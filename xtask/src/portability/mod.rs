@@ -1,10 +1,10 @@
 //! `cargo xtask portability`: checks other systems and CPU architectures, from Linux.
 //!
 //! Some parts only compile (`compile.rs`). The others run binaries under Wine (`wine.rs`) or qemu
-//! (`leaves.rs`). All of them use a target directory of their own.
+//! (`emulation.rs`). All of them use a target directory of their own.
 
 mod compile;
-mod leaves;
+mod emulation;
 mod wine;
 
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::cargo;
-use crate::checks::{self, Mode, Part, Selection, Task, needs, passes};
+use crate::checks::{self, Mode, Part, Selection, Task, needs, run_to_success};
 
 /// Compile for other systems, and run tests under Wine and qemu
 ///
@@ -36,48 +36,48 @@ pub struct Arguments {
 const PARTS: [Part; 9] = [
     Part {
         name: "wasm",
-        what: "raft-core compiles for WebAssembly",
+        description: "raft-core compiles for WebAssembly",
         run: || compile::core("wasm32-unknown-unknown"),
     },
     Part {
         name: "thumb",
-        what: "raft-core compiles for a microcontroller",
+        description: "raft-core compiles for a microcontroller",
         run: || compile::core("thumbv7em-none-eabihf"),
     },
     Part {
         name: "macos",
-        what: "all crates compile for macOS, without warnings",
+        description: "all crates compile for macOS, without warnings",
         run: || compile::workspace("aarch64-apple-darwin"),
     },
     Part {
         name: "windows",
-        what: "all crates compile for Windows with Microsoft's tools, without warnings",
+        description: "all crates compile for Windows with Microsoft's tools, without warnings",
         run: || compile::workspace("x86_64-pc-windows-msvc"),
     },
     Part {
         name: "mingw",
-        what: "all crates compile for Windows with the GNU tools, without warnings",
+        description: "all crates compile for Windows with the GNU tools, without warnings",
         run: || compile::workspace(wine::WINDOWS),
     },
     Part {
         name: "aarch64",
-        what: "all crates compile for Linux on ARM, without warnings",
+        description: "all crates compile for Linux on ARM, without warnings",
         run: || compile::workspace(AARCH64),
     },
     Part {
         name: "wine-demo",
-        what: "`cargo xtask cluster` for Windows: three nodes under faults",
+        description: "`cargo xtask cluster` for Windows: three nodes under faults",
         run: wine::demo,
     },
     Part {
         name: "wine-tests",
-        what: "short tests of raft-core, raft-log and raft-net-tcp, for Windows",
-        run: leaves::under_wine,
+        description: "short tests of raft-core, raft-log and raft-net-tcp, for Windows",
+        run: emulation::under_wine,
     },
     Part {
         name: "qemu-tests",
-        what: "the same tests, for Linux on ARM",
-        run: leaves::under_qemu,
+        description: "the same tests, for Linux on ARM",
+        run: emulation::under_qemu,
     },
 ];
 
@@ -107,10 +107,16 @@ fn run_parts(parts: &[&Part]) -> Result<()> {
 
 /// Runs all parts in this process, for `cargo xtask long`.
 pub(crate) fn all() -> Result<()> {
-    checks::all_pass(PARTS.map(|Part { name, what, run }| {
-        println!("   {name}: {what}");
-        run().with_context(|| format!("`cargo xtask portability --only {name}`"))
-    }))
+    checks::all_pass(PARTS.map(
+        |Part {
+             name,
+             description,
+             run,
+         }| {
+            println!("   {name}: {description}");
+            run().with_context(|| format!("`cargo xtask portability --only {name}`"))
+        },
+    ))
 }
 
 /// Whether the machine has a target of Rust, and a list of programs. Notes all that it lacks.

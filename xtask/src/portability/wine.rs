@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{cargo_for, is_installed, passes, target_dir};
+use super::{cargo_for, is_installed, run_to_success, target_dir};
 use crate::cargo;
 use crate::local::free_ports;
 
@@ -32,14 +32,14 @@ impl Wine {
         if !library.exists() {
             fs::create_dir_all(&wine.prefix)
                 .with_context(|| format!("cannot make {}", wine.prefix.display()))?;
-            passes(wine.command("wine").args(["wineboot", "--init"]))?;
+            run_to_success(wine.command("wine").args(["wineboot", "--init"]))?;
         }
 
         // Wine 8 lacks it.
         if !library.exists() {
             let mut gcc = Command::new("x86_64-w64-mingw32-gcc");
             gcc.arg(source("bcryptprimitives.c"));
-            passes(gcc.args(["-shared", "-ladvapi32", "-o"]).arg(library))?;
+            run_to_success(gcc.args(["-shared", "-ladvapi32", "-o"]).arg(library))?;
         }
         Ok(wine)
     }
@@ -89,8 +89,8 @@ pub(super) fn demo() -> Result<()> {
     }
 
     let mut build = cargo_for(WINDOWS, "build");
-    build.args(cargo::PROGRAMS);
-    passes(build.args(["--package=xtask-cluster", "--bins"]))?;
+    build.args(cargo::BINARY_PACKAGES);
+    run_to_success(build.args(["--package=xtask-cluster", "--bins"]))?;
 
     // The logs stay there after a failure.
     let folder = target_dir().join("wine-demo");
@@ -99,12 +99,12 @@ pub(super) fn demo() -> Result<()> {
 
     let wine = Wine::prepare()?;
     let port = *free_ports(4)?.first().context("there is no free port")?;
-    passes(&mut wine.demo(&folder, port, "faults.txt"))?;
-    pause_is_refused(&mut wine.demo(&folder, port, "pause.txt"))
+    run_to_success(&mut wine.demo(&folder, port, "faults.txt"))?;
+    pause_is_rejected(&mut wine.demo(&folder, port, "pause.txt"))
 }
 
 /// Checks that the demo starts again with its data, and then explains why it cannot pause a node.
-fn pause_is_refused(demo: &mut Command) -> Result<()> {
+fn pause_is_rejected(demo: &mut Command) -> Result<()> {
     let output = demo.output().context("cannot run wine")?;
     let events = String::from_utf8_lossy(&output.stderr);
 

@@ -11,14 +11,14 @@ use anyhow::{Result, ensure};
 use xtask_http::Http;
 
 /// The alarms that no event of a run justifies.
-const ALWAYS_FALSE: [&str; 3] = [
+const NEVER_EXPECTED_ALARMS: [&str; 3] = [
     "raft_kv_diverged_members",
     "raft_kv_budget_shortages_total",
     r#"raft_kv_task_failures_total{task="files"}"#,
 ];
 
 /// The alarms that only corruption of the node's own files justifies.
-const ABOUT_DAMAGE: [&str; 8] = [
+const CORRUPTION_ALARMS: [&str; 8] = [
     "raft_kv_repaired",
     "raft_kv_repairs_total",
     "raft_kv_damaged_files",
@@ -33,7 +33,7 @@ const ABOUT_DAMAGE: [&str; 8] = [
 pub(super) const NOT_COMPARABLE: &str = "raft_kv_state_not_comparable";
 
 /// The alarms that an event or a busy machine may raise, but that must clear again.
-const TEMPORARY: [&str; 4] = [
+const TEMPORARY_ALARMS: [&str; 4] = [
     NOT_COMPARABLE,
     "raft_kv_certificates_failed",
     "raft_kv_disk_hanging_seconds",
@@ -44,7 +44,7 @@ const TEMPORARY: [&str; 4] = [
 pub(super) struct Metrics(BTreeMap<String, u64>);
 
 /// Whether the run has corrupted the files of a process, and whether they are repaired.
-pub(super) enum Damage {
+pub(super) enum InjectedCorruption {
     None,
     Unrepaired,
     /// The metrics after the last repair. Counters keep their values.
@@ -95,24 +95,30 @@ impl Metrics {
     }
 
     pub(super) fn check_alarms_ended(&self) -> Result<()> {
-        TEMPORARY.iter().try_for_each(|name| self.ensure_zero(name))
+        TEMPORARY_ALARMS
+            .iter()
+            .try_for_each(|name| self.ensure_zero(name))
     }
 
     /// Fails if there is an alarm that neither the injected corruption nor mixed releases explain.
-    pub(super) fn check_alarms(&self, damage: &Damage, releases: Releases) -> Result<()> {
-        for name in ALWAYS_FALSE {
+    pub(super) fn check_alarms(
+        &self,
+        corruption: &InjectedCorruption,
+        releases: Releases,
+    ) -> Result<()> {
+        for name in NEVER_EXPECTED_ALARMS {
             self.ensure_zero(name)?;
         }
 
-        if releases == Releases::Equal && !matches!(damage, Damage::Unrepaired) {
+        if releases == Releases::Equal && !matches!(corruption, InjectedCorruption::Unrepaired) {
             self.ensure_zero(NOT_COMPARABLE)?;
         }
 
-        for name in ABOUT_DAMAGE {
-            match damage {
-                Damage::None => self.ensure_zero(name)?,
-                Damage::Unrepaired => {}
-                Damage::Repaired(earlier) => {
+        for name in CORRUPTION_ALARMS {
+            match corruption {
+                InjectedCorruption::None => self.ensure_zero(name)?,
+                InjectedCorruption::Unrepaired => {}
+                InjectedCorruption::Repaired(earlier) => {
                     let before = earlier.sum(name)?;
                     let now = self.sum(name)?;
                     ensure!(
@@ -133,34 +139,63 @@ mod tests {
 
     /// Returns metrics in which all alarms are 0, except the one in `line`.
     fn metrics(line: &str) -> Metrics {
-        let names = [&ALWAYS_FALSE[..], &ABOUT_DAMAGE, &TEMPORARY].concat();
+        let names = [
+            &NEVER_EXPECTED_ALARMS[..],
+            &CORRUPTION_ALARMS,
+            &TEMPORARY_ALARMS,
+        ]
+        .concat();
         Metrics::parse(&format!("{} 0\n{line}", names.join(" 0\n")))
     }
 
     #[test]
-    fn a_repair_needs_new_damage() {
+    fn repair_without_injected_corruption_is_a_false_alarm() {
         let repairs = |count| metrics(&format!("raft_kv_repairs_total{{kind=\"data\"}} {count}"));
-        assert!(repairs(0).check_alarms(&Damage::None, Equal).is_ok());
-        assert!(repairs(1).check_alarms(&Damage::None, Equal).is_err());
-        assert!(repairs(1).check_alarms(&Damage::Unrepaired, Equal).is_ok());
+        assert!(
+            repairs(0)
+                .check_alarms(&InjectedCorruption::None, Equal)
+                .is_ok()
+        );
+        assert!(
+            repairs(1)
+                .check_alarms(&InjectedCorruption::None, Equal)
+                .is_err()
+        );
+        assert!(
+            repairs(1)
+                .check_alarms(&InjectedCorruption::Unrepaired, Equal)
+                .is_ok()
+        );
 
-        let repaired = Damage::Repaired(repairs(1));
+        let repaired = InjectedCorruption::Repaired(repairs(1));
         assert!(repairs(1).check_alarms(&repaired, Equal).is_ok());
         assert!(repairs(2).check_alarms(&repaired, Equal).is_err());
     }
 
     #[test]
-    fn damage_does_not_explain_different_members() {
+    fn injected_corruption_does_not_excuse_replica_divergence() {
         let diverged = metrics("raft_kv_diverged_members 1");
-        assert!(diverged.check_alarms(&Damage::Unrepaired, Equal).is_err());
+        assert!(
+            diverged
+                .check_alarms(&InjectedCorruption::Unrepaired, Equal)
+                .is_err()
+        );
     }
 
     #[test]
     fn a_state_must_be_comparable_except_during_an_upgrade_or_a_repair() {
         let alarm = metrics("raft_kv_state_not_comparable 1");
-        assert!(alarm.check_alarms(&Damage::None, Equal).is_err());
-        assert!(alarm.check_alarms(&Damage::None, Mixed).is_ok());
-        assert!(alarm.check_alarms(&Damage::Unrepaired, Equal).is_ok());
+        assert!(
+            alarm
+                .check_alarms(&InjectedCorruption::None, Equal)
+                .is_err()
+        );
+        assert!(alarm.check_alarms(&InjectedCorruption::None, Mixed).is_ok());
+        assert!(
+            alarm
+                .check_alarms(&InjectedCorruption::Unrepaired, Equal)
+                .is_ok()
+        );
 
         assert!(alarm.check_alarms_ended().is_err());
         assert!(metrics("").check_alarms_ended().is_ok());
@@ -170,7 +205,7 @@ mod tests {
     fn a_missing_metric_is_a_failure() {
         assert!(
             Metrics::parse("")
-                .check_alarms(&Damage::None, Equal)
+                .check_alarms(&InjectedCorruption::None, Equal)
                 .is_err()
         );
     }

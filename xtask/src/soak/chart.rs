@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
-use super::growth::{RESOURCES, Resource, Sample};
+use super::resource_growth::{RESOURCES, Resource, Sample};
 
 const PLOT_WIDTH: f64 = 300.0;
 const PLOT_HEIGHT: f64 = 100.0;

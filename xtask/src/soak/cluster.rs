@@ -13,8 +13,8 @@ use serde_json::Value;
 use xtask_process::hermetic_command;
 
 use super::alarms::Metrics;
-use super::cases::Cases;
 use super::certificates::Certificates;
+use super::coverage::Cases;
 use super::monitor::{Monitor, Target};
 use super::wait_until;
 use crate::abort::WAIT_TIMEOUT;
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts the nodes, and waits until they are healthy. `users` get certificates.
-    pub(crate) fn form(
+    pub(crate) fn bootstrap(
         binaries: Binaries,
         arguments: Vec<String>,
         users: &[&'static str],
@@ -115,7 +115,7 @@ impl Cluster {
     /// Runs a command of `raft-cli` as `admin`. It must succeed.
     pub(crate) fn admin(&self, line: &str) -> Result<Value> {
         let client = self.client("admin").with_endpoints(self.local.endpoints());
-        ask(&client, &line.split(' ').collect::<Vec<_>>())
+        run_cli_json(&client, &line.split(' ').collect::<Vec<_>>())
     }
 
     pub(crate) fn start(&mut self, id: u8) -> Result<()> {
@@ -172,7 +172,7 @@ impl Cluster {
     /// Checks the states, the alarms and the logs of a healthy cluster.
     pub(crate) fn inspect(&self) -> Result<()> {
         self.announce("inspect the cluster");
-        self.compare_members()?;
+        self.check_divergence()?;
 
         for id in self.local.ids() {
             wait_until(&format!("n{id} to end its alarms"), || {
@@ -183,7 +183,7 @@ impl Cluster {
     }
 
     /// Runs a divergence check of the members' whole states.
-    fn compare_members(&self) -> Result<()> {
+    fn check_divergence(&self) -> Result<()> {
         let check = wait_until("all members to be compared", || {
             let check = self.client("admin").json(&["check"])?;
             ensure!(check.get("not_compared") == Some(&0.into()), "{check}");
@@ -250,7 +250,7 @@ impl Cluster {
 }
 
 /// Runs a command of `raft-cli` that must succeed, and returns its JSON.
-pub(super) fn ask(client: &Client, arguments: &[&str]) -> Result<Value> {
+pub(super) fn run_cli_json(client: &Client, arguments: &[&str]) -> Result<Value> {
     let output = client.run(&[&["-o", "json"], arguments].concat())?;
     let reply = output.json();
     output

@@ -20,7 +20,7 @@ impl Cluster {
         for id in ids {
             self.kill(*id)?;
         }
-        self.outage()?;
+        self.sleep_for_outage()?;
 
         for id in ids {
             self.start(*id)?;
@@ -32,7 +32,7 @@ impl Cluster {
     pub(super) fn isolate(&mut self, id: u8) -> Result<()> {
         self.announce(&format!("isolate n{id}"));
         self.local.isolate(id)?;
-        self.outage()?;
+        self.sleep_for_outage()?;
 
         // Sometimes break the connections. Otherwise, the messages from the partition arrive late.
         if self.random.bool() {
@@ -45,7 +45,7 @@ impl Cluster {
     }
 
     /// Disconnects a node until the others have compacted their logs, so that it needs a snapshot.
-    pub(super) fn leave_behind(&mut self, id: u8) -> Result<()> {
+    pub(super) fn isolate_until_snapshot_needed(&mut self, id: u8) -> Result<()> {
         self.announce(&format!("isolate n{id} until it needs a snapshot"));
         let installed_before = self.logged(id, SNAPSHOT_INSTALLED)?.len();
         self.local.isolate(id)?;
@@ -76,7 +76,7 @@ impl Cluster {
     pub(super) fn pause(&mut self, id: u8) -> Result<()> {
         self.announce(&format!("pause n{id}"));
         self.local.node(id)?.pause()?;
-        self.outage()?;
+        self.sleep_for_outage()?;
         self.local.node(id)?.resume()?;
 
         self.cases.add("pauses", 1);
@@ -85,7 +85,7 @@ impl Cluster {
 
     /// Waits for the duration of an outage. Most last for about an election, and some last so long
     /// that the node needs a snapshot.
-    fn outage(&mut self) -> Result<()> {
+    fn sleep_for_outage(&mut self) -> Result<()> {
         let is_long = self.random.u8(..8) == 0;
         let millis = if is_long { 15_000..25_000 } else { 0..4_000 };
         abort::sleep(Duration::from_millis(self.random.u64(millis)))

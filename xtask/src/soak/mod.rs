@@ -10,17 +10,17 @@
 //! The first failure of any thread ends the run, and its files are kept.
 
 mod alarms;
-mod cases;
+pub mod app;
 mod certificates;
 mod chart;
 pub(crate) mod cluster;
-mod damage;
+mod corruption;
+mod coverage;
 mod faults;
-mod growth;
 pub(crate) mod logs;
-mod members;
+mod member_replacement;
 mod monitor;
-pub mod programs;
+mod resource_growth;
 pub(crate) mod store;
 
 use std::path::{Path, PathBuf};
@@ -86,13 +86,16 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
     let duration = Duration::from_secs(arguments.minutes * 60);
 
-    in_folder(seed, |folder| {
+    with_temporary_folder(seed, |folder| {
         store::run(binaries, folder, seed, duration, arguments.chart.as_deref())
     })
 }
 
 /// Gives a run a temporary folder, which stays if the run fails.
-pub(crate) fn in_folder(seed: u64, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(crate) fn with_temporary_folder(
+    seed: u64,
+    run: impl FnOnce(&Path) -> Result<()>,
+) -> Result<()> {
     abort::on_signals()?;
     let folder = tempfile::Builder::new().prefix("soak-").tempdir()?;
     println!("seed {seed}, in {}", folder.path().display());

@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use xtask_http::{Http, Response};
 
-use super::alarms::{Damage, Metrics, Releases};
-use super::cases::Cases;
-use super::growth::{Sample, Usage};
+use super::alarms::{InjectedCorruption, Metrics, Releases};
+use super::coverage::Cases;
+use super::resource_growth::{Sample, Usage};
 use super::{lock, wait_until};
 use crate::abort;
 use crate::local::Journal;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
-const CHECKS: &str = "checks of alarms";
+const ALARM_CHECKS: &str = "checks of alarms";
 /// Counts the requests that nodes have served after they had reported readiness.
 pub(super) const READY_CHECKS: &str = "checks of readiness";
 
@@ -60,7 +60,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     targets: BTreeMap<u8, Target>,
-    damage: BTreeMap<u8, Damage>,
+    corruption: BTreeMap<u8, InjectedCorruption>,
     releases: Releases,
     probe: Option<Probe>,
     /// Counts the changes of the fields above. Metrics from before a change cannot be judged after
@@ -113,22 +113,24 @@ impl Monitor {
 
         self.change(|state| {
             state.targets.remove(&id);
-            state.damage.remove(&id);
+            state.corruption.remove(&id);
         });
         Ok(())
     }
 
     /// Allows alarms about corruption, for the running process of a node or else for its next one.
-    pub(super) fn expect_damage(&self, id: u8) {
+    pub(super) fn expect_corruption(&self, id: u8) {
         self.change(|state| {
-            state.damage.insert(id, Damage::Unrepaired);
+            state.corruption.insert(id, InjectedCorruption::Unrepaired);
         });
     }
 
     /// Allows no more alarms than those in `metrics`.
-    pub(super) fn end_damage(&self, id: u8, metrics: Metrics) {
+    pub(super) fn end_corruption(&self, id: u8, metrics: Metrics) {
         self.change(|state| {
-            state.damage.insert(id, Damage::Repaired(metrics));
+            state
+                .corruption
+                .insert(id, InjectedCorruption::Repaired(metrics));
         });
     }
 
@@ -139,7 +141,7 @@ impl Monitor {
     /// Fails unless, on average, the alarms of two nodes were checked in each interval.
     pub(super) fn require_checks(&self) -> Result<()> {
         let intervals = self.shared.begun.elapsed().as_secs() / INTERVAL.as_secs();
-        self.shared.cases.require(CHECKS, 2 * intervals)
+        self.shared.cases.require(ALARM_CHECKS, 2 * intervals)
     }
 
     /// All samples so far, the oldest first.
@@ -184,7 +186,7 @@ impl Shared {
             let state = lock(&self.state);
             if state.changes == changes {
                 state.check_alarms(target.id, &metrics)?;
-                self.cases.add(CHECKS, 1);
+                self.cases.add(ALARM_CHECKS, 1);
             }
         }
     }
@@ -207,8 +209,8 @@ impl Shared {
                 continue;
             };
 
-            let answer = node.post(probe.path, probe.body);
-            match answer.and_then(Response::success) {
+            let response = node.post(probe.path, probe.body);
+            match response.and_then(Response::success) {
                 Ok(_) => {
                     failures = 0;
                     self.cases.add(READY_CHECKS, 1);
@@ -248,9 +250,12 @@ impl State {
     }
 
     fn check_alarms(&self, id: u8, metrics: &Metrics) -> Result<()> {
-        let damage = self.damage.get(&id).unwrap_or(&Damage::None);
+        let corruption = self
+            .corruption
+            .get(&id)
+            .unwrap_or(&InjectedCorruption::None);
         metrics
-            .check_alarms(damage, self.releases)
+            .check_alarms(corruption, self.releases)
             .with_context(|| format!("n{id} raises an alarm that no event explains"))
     }
 }

@@ -51,7 +51,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     if names.is_empty() {
-        traces::check_both_ways(&tlc, &traces::BUGS)?;
+        traces::check_acceptance_and_rejection(&tlc, &traces::MUTANTS)?;
         traces::check(&tlc, 1, SEEDS)?;
     } else {
         models.retain(|name, _| names.contains(name));
@@ -73,7 +73,7 @@ pub(crate) fn ci() -> Result<()> {
     }
 
     let tlc = Tlc::find()?.for_short_runs();
-    traces::check_both_ways(&tlc, &traces::FREQUENT_BUGS)?;
+    traces::check_acceptance_and_rejection(&tlc, &traces::FREQUENT_MUTANTS)?;
 
     let models = models::read()?;
     let mut short = models.iter().filter(|(_, model)| model.ci);

@@ -12,7 +12,7 @@ use super::tlc::{self, Tlc};
 use crate::mutants;
 
 /// Mutants that nearly every simulated run finds within its first seconds.
-pub(super) const FREQUENT_BUGS: [&str; 4] = [
+pub(super) const FREQUENT_MUTANTS: [&str; 4] = [
     "AcknowledgesBeforeDurable",
     "HalfIsAMajority",
     "PreVoteRaisesTerms",
@@ -20,7 +20,7 @@ pub(super) const FREQUENT_BUGS: [&str; 4] = [
 ];
 
 /// Mutants that break a rule of the specification before the simulator ends the run.
-pub(super) const BUGS: [&str; 16] = [
+pub(super) const MUTANTS: [&str; 16] = [
     "AcknowledgesBeforeDurable",
     "AdoptsAtCommit",
     "CommitsUnverified",
@@ -41,26 +41,26 @@ pub(super) const BUGS: [&str; 16] = [
 
 /// The options of the simulator. Few clients keep the logs short. Corruption is left out, because
 /// the traces do not say which data was destroyed.
-const SETUP: &str =
+const SIMULATOR_OPTIONS: &str =
     "--clients 2 --coordination 0,0,0,300 --horizon 30 --exactly all,-rot,-rollback,-standby";
 
 /// One TLC process replays this number of seeds, and at most this number of runs with mutants.
-const BATCH: usize = 2;
-const BUGS_PER_BATCH: usize = 4;
+const SEEDS_PER_BATCH: usize = 2;
+const MUTANTS_PER_BATCH: usize = 4;
 
 /// How many batches may run until every action was used, and every wrong trace was rejected.
 const BATCHES_MAX: usize = 20;
 
 /// The seeds among which to look for runs with a rare event, or for runs that find a mutant.
-const SEARCHED: Range<u64> = 1..2000;
+const SEARCHED_SEEDS: Range<u64> = 1..2000;
 
 /// Checks that the specification accepts the traces of some seeds.
 pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
-    let simulator = mutants::programs()?.simulator;
+    let simulator = mutants::build_binaries()?.simulator;
     let seeds: Vec<u64> = (first..first.saturating_add(count)).collect();
 
     for (seeds, nodes) in seeds
-        .chunks(BATCH)
+        .chunks(SEEDS_PER_BATCH)
         .zip([3, 5, 3, 5, 3, 1].into_iter().cycle())
     {
         let batch = Batch::new(&simulator, "traces", nodes)?;
@@ -73,12 +73,15 @@ pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
 /// Tests the specification itself: correct traces use each of its actions, and it rejects altered
 /// traces and the traces of `mutants`. Tries further seeds until all of that was seen, so that the
 /// result does not depend on one seed. The first batch is usually enough for four mutants.
-pub(super) fn check_both_ways(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
+pub(super) fn check_acceptance_and_rejection(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
     check_examples(tlc)?;
 
-    let simulator = mutants::programs()?.simulator;
-    let mut seeds = SEARCHED;
-    let mut open_mutants: Vec<_> = mutants.iter().map(|mutant| (*mutant, SEARCHED)).collect();
+    let simulator = mutants::build_binaries()?.simulator;
+    let mut seeds = SEARCHED_SEEDS;
+    let mut open_mutants: Vec<_> = mutants
+        .iter()
+        .map(|mutant| (*mutant, SEARCHED_SEEDS))
+        .collect();
     let mut wanted: BTreeSet<String> = mutants
         .iter()
         .map(|mutant| format!("mutant {mutant}"))
@@ -88,10 +91,10 @@ pub(super) fn check_both_ways(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
     for _ in 0..BATCHES_MAX {
         let batch = Batch::new(&simulator, "altered", 3)?;
         let mut runs = Vec::new();
-        for _ in 0..BATCH {
+        for _ in 0..SEEDS_PER_BATCH {
             runs.push(batch.find(&mut seeds, None, Run::has_rare_steps)?);
         }
-        for (mutant, seeds) in open_mutants.iter_mut().take(BUGS_PER_BATCH) {
+        for (mutant, seeds) in open_mutants.iter_mut().take(MUTANTS_PER_BATCH) {
             runs.push(batch.find(seeds, Some(mutant), |run| run.has_failed)?);
         }
 
@@ -184,7 +187,7 @@ impl<'a> Batch<'a> {
     }
 
     fn options(&self, seed: u64) -> String {
-        format!("--seed {seed} --nodes {} {SETUP}", self.nodes)
+        format!("--seed {seed} --nodes {} {SIMULATOR_OPTIONS}", self.nodes)
     }
 
     fn simulate(&self, seed: u64, mutant: Option<&str>) -> Result<Run> {
@@ -232,7 +235,7 @@ impl<'a> Batch<'a> {
         }
 
         let what = mutant.unwrap_or("an installed snapshot and a joint membership");
-        bail!("too few seeds in {SEARCHED:?} show {what}")
+        bail!("too few seeds in {SEARCHED_SEEDS:?} show {what}")
     }
 
     /// Replays runs with the module `Trace` or `Altered`. The runs without a mutant must be

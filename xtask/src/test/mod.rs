@@ -3,16 +3,16 @@
 //! `cargo test -p CRATE` chooses the features of that crate alone, and so compiles much again. This
 //! command compiles what `cargo test` compiles, and then chooses among the binaries.
 
-mod mark;
-mod program;
+mod ignore_marks;
+mod test_binary;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-pub(crate) use self::mark::Tier;
-pub(crate) use self::program::{Options, Test, TestProgram};
+pub(crate) use self::ignore_marks::Tier;
+pub(crate) use self::test_binary::{Options, Test, TestBinary};
 use crate::cargo::{self, Binaries};
 use crate::checks::{all_pass, needs};
 
@@ -52,9 +52,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "this command passes no options to the tests; to see their output, set RUST_TEST_NOCAPTURE=1"
     );
 
-    let programs = match &arguments.package {
-        Some(package) => TestProgram::of_package(package)?,
-        None => TestProgram::all()?,
+    let binaries = match &arguments.package {
+        Some(package) => TestBinary::of_package(package)?,
+        None => TestBinary::all()?,
     };
 
     let is_wanted = |test: &Test| {
@@ -62,9 +62,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter));
         is_named && (!arguments.quick || test.mark.tier == Tier::Quick)
     };
-    let result = run_selected(&programs, is_wanted, &Options::default());
+    let result = run_selected(&binaries, is_wanted, &Options::default());
 
-    let not_run = needs::take_noted();
+    let not_run = needs::take_skipped();
     print!("{}", needs::summary(not_run.iter()));
     result?;
     ensure!(not_run.is_empty(), "some tests could not run; see above");
@@ -72,26 +72,26 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Runs some tests for `cargo xtask ci`.
-pub(crate) fn ci(programs: &[TestProgram], is_wanted: impl Fn(&Test) -> bool) -> Result<()> {
+pub(crate) fn ci(binaries: &[TestBinary], is_wanted: impl Fn(&Test) -> bool) -> Result<()> {
     let options = Options {
         timeout: Some(TIMEOUT),
         ..Options::default()
     };
-    run_selected(programs, is_wanted, &options)
+    run_selected(binaries, is_wanted, &options)
 }
 
 /// Runs some tests of each binary, also after a failure.
 pub(crate) fn run_selected(
-    programs: &[TestProgram],
+    binaries: &[TestBinary],
     is_wanted: impl Fn(&Test) -> bool,
     options: &Options,
 ) -> Result<()> {
     let mut results = Vec::new();
-    for program in programs {
-        let mut tests = program.tests()?;
+    for binary in binaries {
+        let mut tests = binary.tests()?;
         tests.retain(&is_wanted);
         if !tests.is_empty() {
-            results.push(program.run(&tests, options));
+            results.push(binary.run(&tests, options));
         }
     }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::local::{Client, Shell};
 
 /// How many keys are read at a time.
-const PAGE: usize = 500;
+const PAGE_KEYS: usize = 500;
 
 /// The result of a write, as its writer knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) enum Outcome {
     /// Maybe applied.
     Unknown,
     /// Not applied.
-    Refused,
+    Rejected,
 }
 
 /// A write, as its writer knows it.
@@ -34,18 +34,18 @@ impl Outcome {
     ///
     /// # Errors
     /// If it is neither a revision nor an error that says whether the write may have been applied.
-    pub(super) fn of_put(answer: &Value) -> Result<Outcome> {
-        if let Some(revision) = answer.get("revision").and_then(Value::as_u64) {
+    pub(super) fn of_put(response: &Value) -> Result<Outcome> {
+        if let Some(revision) = response.get("revision").and_then(Value::as_u64) {
             return Ok(Outcome::Acknowledged(revision));
         }
 
-        match answer
+        match response
             .pointer("/error/maybe_applied")
             .and_then(Value::as_bool)
         {
             Some(true) => Ok(Outcome::Unknown),
-            Some(false) => Ok(Outcome::Refused),
-            None => bail!("neither a result nor an error with `maybe_applied`: {answer}"),
+            Some(false) => Ok(Outcome::Rejected),
+            None => bail!("neither a result nor an error with `maybe_applied`: {response}"),
         }
     }
 }
@@ -66,11 +66,11 @@ pub struct Verdict {
     /// Writes with an unknown outcome that were applied.
     pub unknown_applied: usize,
     /// Rejected writes. None of them was applied.
-    pub refused: usize,
+    pub rejected: usize,
 }
 
 /// A key in the store.
-struct Found {
+struct StoredValue {
     value: String,
     version: u64,
 }
@@ -90,7 +90,7 @@ impl Ledger {
         self.compare(&read_all(&mut client.shell()?, prefix)?)
     }
 
-    fn compare(&self, store: &BTreeMap<String, Found>) -> Result<Verdict> {
+    fn compare(&self, store: &BTreeMap<String, StoredValue>) -> Result<Verdict> {
         let mut verdict = Verdict::default();
         let mut written = BTreeSet::new();
         for writes in &self.writers {
@@ -126,18 +126,18 @@ impl Verdict {
         self.acknowledged += other.acknowledged;
         self.unknown += other.unknown;
         self.unknown_applied += other.unknown_applied;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
     }
 }
 
 /// Checks a key against the writes to it. Its version is the number of writes that were applied,
 /// and its value is that of one of the last writes.
-fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verdict> {
+fn check_key(key: &str, writes: &[&Write], found: Option<&StoredValue>) -> Result<Verdict> {
     let count =
         |wanted: fn(&Outcome) -> bool| writes.iter().filter(|write| wanted(&write.outcome)).count();
     let acknowledged = count(|outcome| matches!(outcome, Outcome::Acknowledged(_)));
     let unknown = count(|outcome| *outcome == Outcome::Unknown);
-    let refused = count(|outcome| *outcome == Outcome::Refused);
+    let rejected = count(|outcome| *outcome == Outcome::Rejected);
     let applied = found.map_or(0, |found| {
         usize::try_from(found.version).unwrap_or(usize::MAX)
     });
@@ -161,7 +161,7 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
         let candidates = writes
             .iter()
             .skip(last)
-            .filter(|write| write.outcome != Outcome::Refused);
+            .filter(|write| write.outcome != Outcome::Rejected);
         ensure!(
             candidates
                 .into_iter()
@@ -175,23 +175,23 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
         acknowledged,
         unknown,
         unknown_applied: applied - acknowledged,
-        refused,
+        rejected,
     })
 }
 
 /// Reads all keys that start with `prefix`, one page at a time.
-fn read_all(shell: &mut Shell, prefix: &str) -> Result<BTreeMap<String, Found>> {
+fn read_all(shell: &mut Shell, prefix: &str) -> Result<BTreeMap<String, StoredValue>> {
     let mut found = BTreeMap::new();
     // No character in the keys of a writer is greater than `~`.
     let end = format!("{prefix}~");
     let mut from = prefix.to_owned();
 
     loop {
-        let answer = shell.ask(&format!("range {from} {end} --limit {PAGE}"))?;
-        let items = answer
+        let response = shell.ask(&format!("range {from} {end} --limit {PAGE_KEYS}"))?;
+        let items = response
             .get("kvs")
             .and_then(Value::as_array)
-            .with_context(|| format!("no keys in {answer}"))?;
+            .with_context(|| format!("no keys in {response}"))?;
 
         for item in items {
             let text = |field: &str| item.get(field).and_then(Value::as_str).map(str::to_owned);
@@ -203,11 +203,11 @@ fn read_all(shell: &mut Shell, prefix: &str) -> Result<BTreeMap<String, Found>> 
                 bail!("not a key with a value and a version: {item}");
             };
             from.clone_from(&key);
-            found.insert(key, Found { value, version });
+            found.insert(key, StoredValue { value, version });
         }
 
         // Each page starts with the last key of the page before. So a short page is the last one.
-        if items.len() < PAGE {
+        if items.len() < PAGE_KEYS {
             return Ok(found);
         }
     }
@@ -226,8 +226,8 @@ mod tests {
         }
     }
 
-    fn store(keys: &[(&str, &str, u64)]) -> BTreeMap<String, Found> {
-        let found = |value: &str, version| Found {
+    fn store(keys: &[(&str, &str, u64)]) -> BTreeMap<String, StoredValue> {
+        let found = |value: &str, version| StoredValue {
             value: value.into(),
             version,
         };
@@ -243,7 +243,7 @@ mod tests {
             write("chain", "3", Outcome::Acknowledged(4)),
             write("chain", "4", Outcome::Unknown),
             write("once", "x", Outcome::Acknowledged(9)),
-            write("not", "x", Outcome::Refused),
+            write("not", "x", Outcome::Rejected),
         ]])
     }
 
@@ -261,14 +261,14 @@ mod tests {
                     acknowledged: 3,
                     unknown: 2,
                     unknown_applied,
-                    refused: 1
+                    rejected: 1
                 }
             );
         }
     }
 
     #[test]
-    fn every_broken_guarantee_is_found() {
+    fn ledger_detects_lost_duplicated_and_unknown_writes() {
         for (keys, message) in [
             (
                 vec![("chain", "3", 1), ("once", "x", 1)],
@@ -314,14 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_parsed() {
+    fn put_responses_are_parsed_into_outcomes() {
         let error = |maybe: bool| json!({ "error": { "code": "c", "message": "m", "maybe_applied": maybe } });
         assert_eq!(
             Outcome::of_put(&json!({ "revision": 7 })).unwrap(),
             Outcome::Acknowledged(7)
         );
         assert_eq!(Outcome::of_put(&error(true)).unwrap(), Outcome::Unknown);
-        assert_eq!(Outcome::of_put(&error(false)).unwrap(), Outcome::Refused);
+        assert_eq!(Outcome::of_put(&error(false)).unwrap(), Outcome::Rejected);
         assert!(Outcome::of_put(&json!({})).is_err());
     }
 }

@@ -11,7 +11,7 @@ use std::{env, fs, io};
 
 /// Cargo chooses the features of common dependencies for all named packages together. With these
 /// packages and features each time, it compiles the dependencies only once.
-const PROGRAMS: [&str; 4] = [
+const BINARY_PACKAGES: [&str; 4] = [
     "--package=raft-kv",
     "--package=raft-cli",
     "--no-default-features",
@@ -28,7 +28,7 @@ fn main() -> io::Result<()> {
     let mut program = "xtask";
 
     let mut build = Command::new(env!("CARGO"));
-    build.arg("build").args(PROGRAMS);
+    build.arg("build").args(BINARY_PACKAGES);
     // `cargo run` has set these for this package. With them, the build script of `ring` would run
     // again after each other way to call cargo.
     for (name, _) in env::vars_os() {
@@ -50,7 +50,7 @@ fn main() -> io::Result<()> {
     build.args(["-p", program, "--bin", program]);
 
     let mut command = Command::new(folder.join(program));
-    let is_first_demo = program == "xtask-cluster" && !is_developed_in(&folder);
+    let is_first_demo = program == "xtask-cluster" && !has_incremental_data(&folder);
     if is_first_demo && env::var_os(INCREMENTAL).is_none() {
         build.env(INCREMENTAL, "0");
         command.env(INCREMENTAL, "0");
@@ -65,7 +65,7 @@ fn main() -> io::Result<()> {
 /// Whether anything but the demo has compiled one of our crates, such as `cargo test` or an editor.
 /// Then cargo has stored data that makes the next build after a change faster. Until then, the demo
 /// is built without it. That makes the first start faster, and the start after a change slower.
-fn is_developed_in(folder: &Path) -> bool {
+fn has_incremental_data(folder: &Path) -> bool {
     let stored = fs::read_dir(folder.join("incremental"))
         .into_iter()
         .flatten();

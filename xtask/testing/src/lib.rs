@@ -16,7 +16,7 @@ use std::ops::Range;
 /// # Panics
 /// If a variable is not a number, or the factor is 0.
 pub fn seeds(usual: Range<u64>) -> impl ExactSizeIterator<Item = u64> {
-    let seeds = Vec::from_iter(chosen(usual, number_in));
+    let seeds = Vec::from_iter(choose_seeds(usual, number_in));
     seeds
         .into_iter()
         .inspect(|seed| println!("RAFT_SEED={seed}"))
@@ -28,7 +28,7 @@ pub fn seed() -> u64 {
     seeds(0..1).next().expect("there is at least one seed")
 }
 
-fn chosen(usual: Range<u64>, variable: impl Fn(&str) -> Option<u64>) -> Range<u64> {
+fn choose_seeds(usual: Range<u64>, variable: impl Fn(&str) -> Option<u64>) -> Range<u64> {
     if let Some(seed) = variable("RAFT_SEED") {
         return seed..seed + 1;
     }
@@ -50,15 +50,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_choose_the_seeds() {
+    fn environment_variables_choose_the_seeds() {
         let many = |name: &str| match name {
             "RAFT_FIRST_SEED" => Some(5000),
             "RAFT_SEED_FACTOR" => Some(10),
             _ => None,
         };
 
-        assert_eq!(chosen(2..4, |_| None), 2..4);
-        assert_eq!(chosen(2..4, many), 5020..5040);
-        assert_eq!(chosen(2..4, |_| Some(17)), 17..18);
+        assert_eq!(choose_seeds(2..4, |_| None), 2..4);
+        assert_eq!(choose_seeds(2..4, many), 5020..5040);
+        assert_eq!(choose_seeds(2..4, |_| Some(17)), 17..18);
     }
 }

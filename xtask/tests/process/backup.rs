@@ -15,10 +15,10 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, started};
 
 /// A lower bound for the revision jump of a restore. The clock is further than this ahead of the
 /// revisions of a new cluster.
-const JUMP: u64 = 1 << 40;
+const REVISION_JUMP_MIN: u64 = 1 << 40;
 
 /// Runs `raft-kv` for a command that needs no running node.
-fn offline(arguments: &[&str]) -> CliOutput {
+fn run_offline(arguments: &[&str]) -> CliOutput {
     let output = hermetic_command(binaries().server)
         .args(arguments)
         .output()
@@ -56,7 +56,7 @@ fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
     let data_dir = cluster.data_dir(id);
     let dir = data_dir.to_str().unwrap();
     let id = id.to_string();
-    offline(&[
+    run_offline(&[
         "restore",
         file,
         "--data-dir",
@@ -88,8 +88,8 @@ fn a_backup_has_all_acknowledged_writes() {
             let mut shell = writer.shell().unwrap();
             while !stop.load(Ordering::Relaxed) {
                 let next = acknowledged.load(Ordering::Relaxed) + 1;
-                let answer = shell.ask(&format!("put load/{next} {next}")).unwrap();
-                assert!(answer["revision"].is_u64(), "{answer}");
+                let response = shell.ask(&format!("put load/{next} {next}")).unwrap();
+                assert!(response["revision"].is_u64(), "{response}");
                 acknowledged.store(next, Ordering::Relaxed);
             }
         });
@@ -126,8 +126,8 @@ fn a_backup_has_all_acknowledged_writes() {
     assert_eq!(running.status, Some(3), "{running:?}");
     assert!(running.stderr.contains("in use"), "{running:?}");
     let aside = set_aside(&mut cluster, "old");
-    the_rest_of_a_cluster_becomes_a_backup(&cluster, &aside.join("n1"));
-    damaged_and_missing_backups_are_refused(&cluster, &file);
+    surviving_directory_becomes_a_backup(&cluster, &aside.join("n1"));
+    corrupt_and_missing_backups_are_rejected(&cluster, &file);
     restore_all(&cluster, &file);
     // A directory that is not empty is rejected.
     let twice = restore(&cluster, 1, &file);
@@ -135,17 +135,17 @@ fn a_backup_has_all_acknowledged_writes() {
     assert!(twice.stderr.contains("not empty"), "{twice:?}");
     cluster.start_all().unwrap();
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
-    let mut shell = cluster.patient_shell();
+    let mut shell = cluster.shell_with_long_timeout();
     for number in 1..=before {
-        let answer = shell.ask(&format!("get load/{number}")).unwrap();
-        assert_eq!(answer["value"], number.to_string());
+        let response = shell.ask(&format!("get load/{number}")).unwrap();
+        assert_eq!(response["value"], number.to_string());
     }
     drop(shell);
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let put = client.json(&["put", "new", "1"]).unwrap();
     let revision = put["revision"].as_u64().unwrap();
     assert!(
-        revision > saved["revision"].as_u64().unwrap() + JUMP,
+        revision > saved["revision"].as_u64().unwrap() + REVISION_JUMP_MIN,
         "{put}"
     );
     let check = client.json(&["check"]).unwrap();
@@ -153,7 +153,7 @@ fn a_backup_has_all_acknowledged_writes() {
     let second = save(&cluster, &cluster.path("second.snap"));
     assert_ne!(second["cluster"], saved["cluster"]);
 
-    an_old_node_is_refused(&mut cluster, &aside);
+    node_of_the_old_cluster_is_rejected(&mut cluster, &aside);
     // The restored data survives a restart without the backup.
     fs::remove_file(&file).unwrap();
     for id in cluster.ids() {
@@ -168,16 +168,16 @@ fn a_backup_has_all_acknowledged_writes() {
 fn recover(cluster: &TestCluster, dir: &Path, more: &[&str]) -> CliOutput {
     let out = cluster.path("left.snap");
     let arguments = [dir.to_str().unwrap(), "--out", out.to_str().unwrap()];
-    offline(&[&["recover"], &arguments[..], more].concat())
+    run_offline(&[&["recover"], &arguments[..], more].concat())
 }
 
 /// Two of three nodes are lost. `docs/operations/recovery.md` has the next steps, and its test runs
 /// them.
-fn the_rest_of_a_cluster_becomes_a_backup(cluster: &TestCluster, dir: &Path) {
+fn surviving_directory_becomes_a_backup(cluster: &TestCluster, dir: &Path) {
     let before = content(dir);
     let gone = recover(cluster, &cluster.path("gone"), &[]);
     assert_eq!(gone.status, Some(2), "{gone:?}");
-    let into = offline(&[
+    let into = run_offline(&[
         "recover",
         dir.to_str().unwrap(),
         "--out",
@@ -206,7 +206,7 @@ fn content(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
     content.collect()
 }
 
-fn damaged_and_missing_backups_are_refused(cluster: &TestCluster, file: &Path) {
+fn corrupt_and_missing_backups_are_rejected(cluster: &TestCluster, file: &Path) {
     let verify = |file: &Path| {
         let verify = ["snapshot", "verify", file.to_str().unwrap()];
         cluster.client().run(&verify).unwrap()
@@ -214,19 +214,19 @@ fn damaged_and_missing_backups_are_refused(cluster: &TestCluster, file: &Path) {
     let other = cluster.path("other.snap");
     assert_eq!(verify(&other).status, Some(3));
     assert_eq!(restore(cluster, 1, &other).status, Some(2));
-    let mut damaged = fs::read(file).unwrap();
-    let middle = damaged.len() / 2;
-    damaged[middle] ^= 1;
-    fs::write(&other, damaged).unwrap();
-    for (refused, status) in [(verify(&other), 1), (restore(cluster, 1, &other), 3)] {
-        assert_eq!(refused.status, Some(status), "{refused:?}");
-        assert!(refused.stderr.contains("corrupt"), "{refused:?}");
+    let mut corrupt = fs::read(file).unwrap();
+    let middle = corrupt.len() / 2;
+    corrupt[middle] ^= 1;
+    fs::write(&other, corrupt).unwrap();
+    for (rejected, status) in [(verify(&other), 1), (restore(cluster, 1, &other), 3)] {
+        assert_eq!(rejected.status, Some(status), "{rejected:?}");
+        assert!(rejected.stderr.contains("corrupt"), "{rejected:?}");
     }
     assert!(!cluster.data_dir(1).exists());
 }
 
 /// A node of the old cluster, at its old address, is not a member of the new one.
-fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
+fn node_of_the_old_cluster_is_rejected(cluster: &mut TestCluster, aside: &Path) {
     cluster.kill(3);
     let new = cluster.path("new3");
     let own = cluster.data_dir(3);

@@ -49,7 +49,7 @@ impl Browser {
             "goog:chromeOptions": {"args": arguments},
             "goog:loggingPrefs": {"browser": "ALL"},
         }}});
-        let session = browser.ask("POST", "", &wanted);
+        let session = browser.send_command("POST", "", &wanted);
         browser.session = format!("/{}", session["sessionId"].as_str().unwrap());
         // The size of the window includes its frame.
         let size = json!({"width": 1280, "height": 900, "deviceScaleFactor": 1, "mobile": false});
@@ -57,7 +57,7 @@ impl Browser {
         browser
     }
 
-    fn ask(&self, method: &str, command: &str, arguments: &Value) -> Value {
+    fn send_command(&self, method: &str, command: &str, arguments: &Value) -> Value {
         let path = format!("/session{}{command}", self.session);
         let body = arguments.to_string();
         let response = self.http.send(method, &path, body.as_bytes()).unwrap();
@@ -70,17 +70,17 @@ impl Browser {
     /// Sends a command of the Chrome DevTools Protocol.
     fn devtools(&self, command: &str, parameters: &Value) {
         let command = json!({"cmd": command, "params": parameters});
-        self.ask("POST", "/goog/cdp/execute", &command);
+        self.send_command("POST", "/goog/cdp/execute", &command);
     }
 
     pub(crate) fn open(&self, address: &str) {
-        self.ask("POST", "/url", &json!({"url": address}));
+        self.send_command("POST", "/url", &json!({"url": address}));
     }
 
     /// Evaluates a JavaScript expression.
-    pub(crate) fn value(&self, expression: &str) -> Value {
+    pub(crate) fn evaluate(&self, expression: &str) -> Value {
         let script = format!("return {expression}");
-        self.ask(
+        self.send_command(
             "POST",
             "/execute/sync",
             &json!({"script": script, "args": []}),
@@ -91,9 +91,9 @@ impl Browser {
     pub(crate) fn wait_until(&self, expression: &str) {
         let outcome = wait_for(expression, WAIT_TIMEOUT, || {
             anyhow::ensure!(
-                self.value(expression) == true,
+                self.evaluate(expression) == true,
                 "{}",
-                self.value("document.body.innerText")
+                self.evaluate("document.body.innerText")
             );
             Ok(())
         });
@@ -102,7 +102,7 @@ impl Browser {
 
     /// Clicks the element that a CSS selector finds.
     pub(crate) fn click(&self, selector: &str) {
-        let found = self.ask(
+        let found = self.send_command(
             "POST",
             "/element",
             &json!({"using": "css selector", "value": selector}),
@@ -115,14 +115,14 @@ impl Browser {
             .unwrap()
             .as_str()
             .unwrap();
-        self.ask("POST", &format!("/element/{element}/click"), &json!({}));
+        self.send_command("POST", &format!("/element/{element}/click"), &json!({}));
     }
 
     /// Takes a picture of the window in the light or dark theme: a PNG in base64.
     pub(crate) fn screenshot(&self, theme: &str) -> String {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
         self.devtools("Emulation.setEmulatedMedia", &media);
-        self.ask("GET", "/screenshot", &Value::Null)
+        self.send_command("GET", "/screenshot", &Value::Null)
             .as_str()
             .unwrap()
             .to_owned()
@@ -130,8 +130,8 @@ impl Browser {
 
     /// The browser's log since the last call, for example a violation of the content security
     /// policy.
-    pub(crate) fn complaints(&self) -> Vec<Value> {
-        let log = self.ask("POST", "/se/log", &json!({"type": "browser"}));
+    pub(crate) fn take_log(&self) -> Vec<Value> {
+        let log = self.send_command("POST", "/se/log", &json!({"type": "browser"}));
         log.as_array().unwrap().clone()
     }
 }
@@ -161,7 +161,7 @@ impl Drop for Browser {
     fn drop(&mut self) {
         // The driver closes the browser at the end of the session, but not if it is killed.
         if !self.session.is_empty() && !std::thread::panicking() {
-            self.ask("DELETE", "", &Value::Null);
+            self.send_command("DELETE", "", &Value::Null);
         }
     }
 }

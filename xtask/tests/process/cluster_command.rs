@@ -278,7 +278,7 @@ fn nodes_end_if_the_command_is_killed() {
 /// A script ends at its first error. The next run continues with the data, but without the removed
 /// node, which must not be reported as ready.
 #[test]
-fn scripts_and_the_next_run() {
+fn script_stops_at_its_first_error_and_the_next_run_keeps_the_data() {
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("scenario");
     let port = base_port();
@@ -372,7 +372,7 @@ fn the_suggested_command_of_etcdctl_works() {
 }
 
 /// Runs `cargo xtask cluster`, which must fail.
-fn refused(arguments: &[&str]) -> (Option<i32>, String) {
+fn run_expecting_failure(arguments: &[&str]) -> (Option<i32>, String) {
     let output = xtask()
         .arg("cluster")
         .args(arguments)
@@ -387,7 +387,7 @@ fn refused(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn problems_are_reported_before_the_start() {
+fn bad_arguments_and_busy_ports_are_reported_before_the_start() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
     let port = base_port().to_string();
@@ -398,11 +398,12 @@ fn problems_are_reported_before_the_start() {
         &["--base-port", "x"],
         &["--no"],
     ] {
-        assert_eq!(refused(arguments).0, Some(2), "{arguments:?}");
+        assert_eq!(run_expecting_failure(arguments).0, Some(2), "{arguments:?}");
     }
 
     let taken = TcpListener::bind(("127.0.0.1", port.parse::<u16>().unwrap() + 1)).unwrap();
-    let (status, errors) = refused(&["--base-port", &port, "--data-dir", &path("busy")]);
+    let (status, errors) =
+        run_expecting_failure(&["--base-port", &port, "--data-dir", &path("busy")]);
     assert_eq!(status, Some(1));
     let busy = taken.local_addr().unwrap().port();
     assert!(
@@ -414,7 +415,7 @@ fn problems_are_reported_before_the_start() {
 
     fs::create_dir(path("foreign")).unwrap();
     fs::write(path("foreign/precious"), "x").unwrap();
-    let (status, errors) = refused(&[
+    let (status, errors) = run_expecting_failure(&[
         "--base-port",
         &port,
         "--data-dir",
@@ -428,7 +429,7 @@ fn problems_are_reported_before_the_start() {
     );
     assert!(Path::new(&path("foreign/precious")).exists());
 
-    let (status, errors) = refused(&[
+    let (status, errors) = run_expecting_failure(&[
         "--base-port",
         &port,
         "--data-dir",

@@ -7,7 +7,7 @@ use xtask::writers::Writers;
 use xtask_fixtures::directory_copy::DirectoryCopy;
 
 use crate::harness::{
-    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started,
+    ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started,
     started_without_proxies, wait_for_text,
 };
 
@@ -57,7 +57,7 @@ impl CopiedNode {
             format!("--data-dir={}", self.dir.display()),
             format!("--cluster={members}"),
         ];
-        arguments.extend(election_arguments(T));
+        arguments.extend(election_arguments(ELECTION_TIMEOUT));
         self.process = Node::new(Journal::new(self.id, Echo::Off));
         self.process.start(&binaries().server, &arguments).unwrap();
     }
@@ -96,8 +96,8 @@ fn assert_survives_faults(cluster: &mut TestCluster) {
     }
 
     writers.check(&cluster.client()).unwrap();
-    cluster.assert_equal();
-    cluster.all_well().unwrap();
+    cluster.assert_states_equal();
+    cluster.ensure_no_unexpected_exit().unwrap();
 }
 
 /// Known fault F-M10.
@@ -165,8 +165,8 @@ fn the_originals_do_not_follow_the_addresses_of_copies() {
     }
 
     writers.check(&cluster.client()).unwrap();
-    cluster.assert_equal();
-    cluster.all_well().unwrap();
+    cluster.assert_states_equal();
+    cluster.ensure_no_unexpected_exit().unwrap();
 }
 
 #[test]

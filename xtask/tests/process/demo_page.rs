@@ -15,7 +15,8 @@ use crate::cluster_command::{ClusterCommand, base_port};
 use crate::harness::{WAIT_TIMEOUT, binaries, eventually};
 
 /// An expression for the lines under "What happened".
-const STORY: &str = "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
+const EVENT_LINES: &str =
+    "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
 
 const TRANSACTION: &str = r#"{
     "if": [{"key": "a", "exists": false}],
@@ -46,7 +47,7 @@ fn the_page_shows_nodes_and_kills_one() {
     browser.wait_until(
         "getComputedStyle(document.querySelector('#status .verdict') ?? document.body).display === 'flex'",
     );
-    let leader = browser.value("leader().id");
+    let leader = browser.evaluate("leader().id");
     browser.click(&format!("button[aria-label='Kill: node {leader}']"));
     browser.wait_until(&format!(
         "{roles}[{leader} - 1] === 'Node {leader} stopped'"
@@ -56,11 +57,11 @@ fn the_page_shows_nodes_and_kills_one() {
     browser.wait_until(&format!(
         "![undefined, '{leader}'].includes({names_another})"
     ));
-    assert_eq!(browser.complaints(), Vec::<Value>::new());
+    assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
 #[test]
-fn a_command_needs_the_token_and_the_origin() {
+fn page_rejects_commands_without_its_token_or_origin() {
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
     let rest = address.strip_prefix("http://127.0.0.1:").unwrap();
@@ -108,7 +109,7 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     browser.wait_until("!!leader() && connected().length === 3");
     // Wait until the page's client has a session. Otherwise its registration would be the first
     // uncommitted entry.
-    let leader = Http::plain(browser.value("leader().address").as_str().unwrap());
+    let leader = Http::plain(browser.evaluate("leader().address").as_str().unwrap());
     eventually("the session of the page", || {
         let metrics = leader.get("/metrics")?.text();
         anyhow::ensure!(metrics.contains("\nraft_kv_sessions 1\n"), "{metrics}");
@@ -120,29 +121,29 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     browser.click("#lesson-do");
     browser.wait_until(&format!("{learned}.startsWith('The new box is hollow')"));
     // The exercise continues after a reload.
-    browser.value("location.reload()");
+    browser.evaluate("location.reload()");
     browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
     browser.click("#lesson-do");
     browser.wait_until(&format!("{learned}.startsWith('The quorum is back')"));
     cluster.type_in("cli get demo");
     cluster.line_that_begins("1");
-    assert_eq!(browser.complaints(), Vec::<Value>::new());
+    assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
 /// A client for the cluster whose page is open.
 fn client_of(browser: &Browser) -> Client {
-    let endpoints = browser.value("all().map(node => node.address)");
+    let endpoints = browser.evaluate("all().map(node => node.address)");
     let endpoints = serde_json::from_value(endpoints).unwrap();
     Client::new(&binaries().client, endpoints).with_timeout(WAIT_TIMEOUT)
 }
 
 /// Waits until the page lists a committed entry with this text. Returns its index.
-fn told_index(browser: &Browser, text: &str) -> u64 {
+fn wait_for_listed_entry(browser: &Browser, text: &str) -> u64 {
     let end = json!(format!(" is committed: {text}."));
-    let line = format!("{STORY}.find(line => line.endsWith({end}))");
+    let line = format!("{EVENT_LINES}.find(line => line.endsWith({end}))");
     browser.wait_until(&format!("!!{line}"));
 
-    let index = browser.value(&format!("Number({line}.split(' ')[1])"));
+    let index = browser.evaluate(&format!("Number({line}.split(' ')[1])"));
     index.as_u64().unwrap()
 }
 
@@ -169,7 +170,7 @@ fn the_page_shows_the_writes_of_other_clients() {
     let client = client_of(&browser);
     let shown = |arguments: &[&str], text: &str, label: &str| {
         client.run(arguments).unwrap().success().unwrap();
-        let index = told_index(&browser, text);
+        let index = wait_for_listed_entry(&browser, text);
         let keys = keys_at(index);
         browser.wait_until(&format!("{keys}.every(key => key === {})", json!(label)));
         index
@@ -187,13 +188,16 @@ fn the_page_shows_the_writes_of_other_clients() {
     let text = r#"in one transaction, put "a", delete "b", depending on conditions"#;
     shown(&["txn", file.to_str().unwrap()], text, "a, b");
 
-    assert_eq!(browser.value("document.images.length"), 0);
-    assert_eq!(browser.value(&format!("/xtask/.test({STORY})")), false);
-    assert_eq!(browser.complaints(), Vec::<Value>::new());
+    assert_eq!(browser.evaluate("document.images.length"), 0);
+    assert_eq!(
+        browser.evaluate(&format!("/xtask/.test({EVENT_LINES})")),
+        false
+    );
+    assert_eq!(browser.take_log(), Vec::<Value>::new());
 
     // A flood of writes shares a line. Real writes could not be fast enough on a busy machine.
     let flood = "for (let index = 1; index <= 99; index++) tellEntry({at: 2e12, index, text: 'x'})";
-    let after = browser.value(&format!("(() => {{ {flood}; return {STORY}; }})()"));
+    let after = browser.evaluate(&format!("(() => {{ {flood}; return {EVENT_LINES}; }})()"));
     assert_eq!(after[0], "More writes are committed, up to entry 99: x.");
     assert_eq!(after[1], "Entry 10 is committed: x.");
 
@@ -246,7 +250,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     wait_for_story("demo = 1 is committed");
     let put = client_of(&browser).run(&["put", "hello", "world"]);
     put.unwrap().success().unwrap();
-    told_index(&browser, r#"put "hello""#);
+    wait_for_listed_entry(&browser, r#"put "hello""#);
     browser.click("#lesson-next");
     browser.click("#lesson-next");
     browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
@@ -271,5 +275,5 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
         "document.querySelector('#lesson-learned').textContent.startsWith('It is gone')",
     );
     wait_for_story("which was never committed");
-    assert_eq!(browser.complaints(), Vec::<Value>::new());
+    assert_eq!(browser.take_log(), Vec::<Value>::new());
 }

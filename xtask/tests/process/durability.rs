@@ -83,14 +83,14 @@ fn acknowledged_at(calls: &[Call], value: &str, clients: &str) -> Option<f64> {
             && call.target().contains(&format!("[{clients}->"))
             && call.arguments.contains(value)
     })?;
-    let answered = calls.iter().find(|call| {
+    let responded = calls.iter().find(|call| {
         call.is_send() && call.target() == asked.target() && call.begun >= asked.ended
     })?;
     println!(
         "{value}: asked at {:.6}, answered at {:.6}",
-        asked.ended, answered.begun
+        asked.ended, responded.begun
     );
-    Some(answered.begun)
+    Some(responded.begun)
 }
 
 /// Makes some writes in a cluster under strace, and checks the order of the calls for each.
@@ -117,7 +117,7 @@ fn a_majority_of_three_syncs_before_the_leader_acknowledges() {
             .unwrap();
     }
     // Wait until every node has the writes, or its trace would not show them.
-    let commit = cluster.commit();
+    let commit = cluster.commit_index();
     for id in cluster.ids() {
         cluster.wait_for_row(id, "all writes", |row| {
             row["applied"].as_u64() >= Some(commit)
@@ -133,11 +133,11 @@ fn a_majority_of_three_syncs_before_the_leader_acknowledges() {
             .collect();
         durable.sort_by(f64::total_cmp);
         let on_a_majority = durable[durable.len() / 2];
-        let answered = acknowledged_at(&traces[usize::from(leader) - 1], value, &endpoint)
+        let responded = acknowledged_at(&traces[usize::from(leader) - 1], value, &endpoint)
             .unwrap_or_else(|| panic!("no answer to {value} in the trace of n{leader}"));
         assert!(
-            answered >= on_a_majority,
-            "{value} was acknowledged at {answered:.6}, before it was durable on a majority at {on_a_majority:.6}"
+            responded >= on_a_majority,
+            "{value} was acknowledged at {responded:.6}, before it was durable on a majority at {on_a_majority:.6}"
         );
     }
 }

@@ -13,11 +13,13 @@ use serde_json::Value;
 use xtask_http::Http;
 use xtask_process::{Process, hermetic_command};
 
-use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started, started_with};
+use crate::harness::{
+    ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, started, started_with,
+};
 use crate::hostile_network::peak_memory_bytes;
 
 /// Runs under the lock. Reports if another holder is running, too.
-const SECTION: &str = "mkdir inside || echo both >> log; echo $1 >> log
+const CRITICAL_SECTION: &str = "mkdir inside || echo both >> log; echo $1 >> log
 while [ ! -e $1.done ]; do sleep 0.02; done; rmdir inside";
 
 /// The lock service over JSON, as an application without a library would use it.
@@ -63,9 +65,9 @@ fn start(cluster: &TestCluster, kind: &str) -> Process {
 
 #[test]
 #[ignore = "runs alone; needs curl, etcdctl"]
-fn locks_exclude_programs_of_all_kinds() {
+fn lock_is_exclusive_across_raft_cli_etcdctl_and_json_clients() {
     let cluster = started(3);
-    fs::write(cluster.path("section"), SECTION).unwrap();
+    fs::write(cluster.path("section"), CRITICAL_SECTION).unwrap();
     let log = || fs::read_to_string(cluster.path("log")).unwrap_or_default();
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let wait_for_queue = |length: usize| {
@@ -199,7 +201,7 @@ fn put(endpoint: &str, body: &str) {
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_flood_of_requests_causes_no_election() {
     // The clients of the flood take most of the CPU time from the nodes.
-    let mut cluster = started_with(3, 4 * T, &[]);
+    let mut cluster = started_with(3, 4 * ELECTION_TIMEOUT, &[]);
     let leader = cluster.leader();
     let endpoint = cluster.endpoint(leader);
     // The key `large` with a value of 990,000 bytes, in base64.

@@ -8,7 +8,7 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, started};
 
 /// Waits until a restarted node has applied all entries that are committed now.
 fn wait_caught_up(cluster: &TestCluster, id: u8) {
-    let commit = cluster.commit();
+    let commit = cluster.commit_index();
     cluster.wait_for_row(id, "it to catch up", |row| {
         row["applied"].as_u64() >= Some(commit)
     });
@@ -28,7 +28,7 @@ fn writes_survive_killed_leaders() {
         writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         cluster.start(leader).unwrap();
         wait_caught_up(&cluster, leader);
-        cluster.all_well().unwrap();
+        cluster.ensure_no_unexpected_exit().unwrap();
     }
     assert!(writers.check(&cluster.client()).unwrap().acknowledged >= 40);
 }
@@ -46,7 +46,7 @@ fn writes_survive_a_kill_of_all_nodes() {
         cluster.start_all().unwrap();
         writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         (1..=3).for_each(|id| wait_caught_up(&cluster, id));
-        cluster.all_well().unwrap();
+        cluster.ensure_no_unexpected_exit().unwrap();
     }
     assert!(writers.check(&cluster.client()).unwrap().acknowledged >= 40);
 }
@@ -59,8 +59,8 @@ fn a_restarted_node_catches_up() {
     let leader = cluster.leader();
     let behind = leader % 3 + 1;
     cluster.kill(behind);
-    let target = cluster.commit() + 5000;
-    while cluster.commit() < target {
+    let target = cluster.commit_index() + 5000;
+    while cluster.commit_index() < target {
         // The benchmark fails if the machine stalls for the whole second.
         let bench = ["bench", "--seconds", "1", "--warm-up", "0"];
         cluster.client().run(&bench).unwrap();
@@ -70,6 +70,6 @@ fn a_restarted_node_catches_up() {
     // Now no write can be acknowledged without the node that was behind.
     cluster.kill(leader);
     writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
-    cluster.all_well().unwrap();
+    cluster.ensure_no_unexpected_exit().unwrap();
     writers.check(&cluster.client()).unwrap();
 }

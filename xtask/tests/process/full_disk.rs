@@ -11,7 +11,7 @@ use serde_json::Value;
 use xtask::local::Shell;
 use xtask_process::hermetic_command;
 
-use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
+use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
 
 /// Enough space for the log, the snapshots and the history of all writes, which nobody compacts
 /// here.
@@ -63,9 +63,9 @@ impl Drop for Disk {
 }
 
 /// Three nodes that are not started yet, each with its own disk.
-fn three() -> (TestCluster, Vec<Disk>) {
+fn prepare_three_nodes() -> (TestCluster, Vec<Disk>) {
     let flags = [("--snapshot-bytes", "2MiB"), ("--segment-bytes", "1MiB")];
-    let cluster = prepared_with(3, T, &flags);
+    let cluster = prepared_with(3, ELECTION_TIMEOUT, &flags);
     let mut disks = Vec::new();
     for id in cluster.ids() {
         let disk = Disk::mount(&cluster.path(&format!("disk{id}")));
@@ -89,20 +89,20 @@ impl Writer {
         let value = "v".repeat(VALUE_BYTES);
         self.next += 1;
         // Few keys keep the state small. Each value has the number of its write.
-        let answer = shell
+        let response = shell
             .ask(&format!("put key-{} {key}-{value}", key % 16))
             .unwrap();
-        if answer["revision"].is_u64() {
+        if response["revision"].is_u64() {
             self.acknowledged.push(key);
         }
-        answer
+        response
     }
 
     /// Makes writes that must all succeed.
     fn write_all(&mut self, shell: &mut Shell, count: usize) {
         for _ in 0..count {
-            let answer = self.write(shell);
-            assert!(answer["revision"].is_u64(), "{answer}");
+            let response = self.write(shell);
+            assert!(response["revision"].is_u64(), "{response}");
         }
     }
 
@@ -114,8 +114,8 @@ impl Writer {
                 .iter()
                 .filter(|nth| *nth % 16 == key)
                 .max();
-            let answer = shell.ask(&format!("get key-{key}")).unwrap();
-            let value = answer["value"].as_str().unwrap_or_default();
+            let response = shell.ask(&format!("get key-{key}")).unwrap();
+            let value = response["value"].as_str().unwrap_or_default();
             let found: Option<u64> = value.split('-').next().and_then(|nth| nth.parse().ok());
             assert!(
                 found >= last.copied(),
@@ -133,12 +133,12 @@ fn is_full(row: &Value) -> bool {
 /// Known fault F-O6.
 #[test]
 #[ignore = "needs mounts"]
-fn the_cluster_handles_full_disks() {
-    let (mut cluster, disks) = three();
+fn full_disks_lose_no_write_and_writes_resume_when_space_is_freed() {
+    let (mut cluster, disks) = prepare_three_nodes();
     let disk = |id: u8| &disks[usize::from(id) - 1];
     cluster.start_all().unwrap();
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
-    let mut shell = cluster.patient_shell();
+    let mut shell = cluster.shell_with_long_timeout();
     let mut writer = Writer::default();
     writer.write_all(&mut shell, 16);
 
@@ -167,10 +167,10 @@ fn the_cluster_handles_full_disks() {
     disks.iter().for_each(Disk::fill);
     let hasty = cluster.client().with_timeout(Duration::from_secs(2));
     let mut hasty_shell = hasty.shell().unwrap();
-    let refused = (0..200)
+    let rejected = (0..200)
         .map(|_| writer.write(&mut hasty_shell))
-        .find(|answer| answer["error"].is_object());
-    println!("{}", refused.unwrap());
+        .find(|response| response["error"].is_object());
+    println!("{}", rejected.unwrap());
     // Two full disks are enough to stop all commits. So the third may stay less full.
     let full = eventually("a majority to say it", || {
         let rows = cluster.client().members()?;
@@ -179,11 +179,11 @@ fn the_cluster_handles_full_disks() {
         anyhow::ensure!(full.len() >= 2, "{rows:?}");
         Ok(full)
     });
-    let answer = hasty.run(&["put", "small", "1"]).unwrap();
-    println!("{answer:?}");
-    assert_eq!(answer.status, Some(6), "{answer:?}");
+    let response = hasty.run(&["put", "small", "1"]).unwrap();
+    println!("{response:?}");
+    assert_eq!(response.status, Some(6), "{response:?}");
     for words in ["the disk is full", "hint: free space"] {
-        assert!(answer.stderr.contains(words), "{answer:?}");
+        assert!(response.stderr.contains(words), "{response:?}");
     }
     writer.check(&mut shell);
     for disk in &disks {
@@ -203,6 +203,6 @@ fn the_cluster_handles_full_disks() {
         );
     }
     writer.check(&mut shell);
-    cluster.assert_equal();
-    cluster.assert_nothing_unfinished();
+    cluster.assert_states_equal();
+    cluster.wait_for_no_unfinished_files();
 }

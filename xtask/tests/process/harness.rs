@@ -12,7 +12,7 @@ use xtask::local::{Echo, LocalCluster, Settings, free_ports, wait_for};
 use xtask_process::hermetic_command;
 
 /// The election timeout of the servers in these tests.
-pub(crate) const T: Duration = Duration::from_millis(500);
+pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for something that must happen, on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,7 +23,7 @@ pub(crate) struct TestCluster {
 }
 
 /// Waits until no other test uses the ports that the documents name, such as 7101.
-pub(crate) fn default_ports() -> MutexGuard<'static, ()> {
+pub(crate) fn lock_default_ports() -> MutexGuard<'static, ()> {
     static PORTS: Mutex<()> = Mutex::new(());
     PORTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -72,7 +72,7 @@ pub(crate) fn wait_for_text(part: &str, mut read: impl FnMut() -> anyhow::Result
 
 /// Prepares a cluster without starting its nodes.
 pub(crate) fn prepared(nodes: u8) -> TestCluster {
-    prepared_with(nodes, T, &[])
+    prepared_with(nodes, ELECTION_TIMEOUT, &[])
 }
 
 /// Prepares a cluster with an election timeout, and more flags with their values.
@@ -95,7 +95,7 @@ pub(crate) fn prepared_with_arguments(nodes: u8, serve_arguments: Vec<String>) -
 
 /// Like [`started`], but the nodes dial each other's own addresses. They cannot be isolated.
 pub(crate) fn started_without_proxies(nodes: u8) -> TestCluster {
-    let mut cluster = prepare(nodes, election_arguments(T), false);
+    let mut cluster = prepare(nodes, election_arguments(ELECTION_TIMEOUT), false);
     cluster.start_all().unwrap();
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     cluster
@@ -121,7 +121,7 @@ fn prepare(nodes: u8, serve_arguments: Vec<String>, forwarded: bool) -> TestClus
 
 /// Starts a cluster, and waits until a leader has acknowledged a write.
 pub(crate) fn started(nodes: u8) -> TestCluster {
-    started_with(nodes, T, &[])
+    started_with(nodes, ELECTION_TIMEOUT, &[])
 }
 
 /// [`prepared_with`] and [`started`] together.
@@ -145,8 +145,8 @@ impl TestCluster {
     /// Runs a command of `raft-cli` that must succeed, and returns its output.
     #[track_caller]
     pub(crate) fn cli(&self, arguments: &[&str]) -> String {
-        let answer = self.client().with_timeout(WAIT_TIMEOUT).run(arguments);
-        answer.unwrap().success().unwrap()
+        let output = self.client().with_timeout(WAIT_TIMEOUT).run(arguments);
+        output.unwrap().success().unwrap()
     }
 
     pub(crate) fn put(&self, key: &str, value: &str) {
@@ -168,10 +168,10 @@ impl TestCluster {
 
     /// Checks that a write and a read succeed.
     pub(crate) fn assert_works(&mut self, when: &str) {
-        self.all_well().unwrap();
+        self.ensure_no_unexpected_exit().unwrap();
         self.put("works", when);
         assert_eq!(self.get("works"), when);
-        self.all_well().unwrap();
+        self.ensure_no_unexpected_exit().unwrap();
     }
 
     pub(crate) fn leader(&self) -> u8 {

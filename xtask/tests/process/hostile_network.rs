@@ -57,8 +57,8 @@ fn valid_beginning(cluster: &TestCluster) -> Vec<u8> {
     let mut bytes = vec![0; 4096];
     let length = stream.read(&mut bytes).unwrap();
     drop((stream, listener));
-    let answer = asking.join().unwrap().unwrap();
-    assert_eq!(answer.status, Some(6), "{answer:?}");
+    let response = asking.join().unwrap().unwrap();
+    assert_eq!(response.status, Some(6), "{response:?}");
     bytes.truncate(length);
     assert!(length > 8, "a handshake is longer than {length} bytes");
     bytes
@@ -102,7 +102,7 @@ fn invalid_inputs(valid: &[u8], random: &mut Rng) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn invalid_input_is_refused() {
+fn invalid_input_closes_the_connection_and_takes_little_memory() {
     let mut cluster = started(3);
     let seed = xtask_testing::seed();
     let sent = invalid_inputs(&valid_beginning(&cluster), &mut Rng::with_seed(seed));

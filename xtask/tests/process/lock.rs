@@ -20,7 +20,7 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, started};
 const TTL: Duration = Duration::from_secs(3);
 
 /// Ignores SIGTERM.
-const STUBBORN: &str = "trap '' TERM; while :; do echo $ME >> log; sleep 0.02; done";
+const IGNORES_SIGTERM: &str = "trap '' TERM; while :; do echo $ME >> log; sleep 0.02; done";
 /// Runs until a file exists.
 const UNTIL_DONE: &str = "while echo $ME >> log; [ ! -e $ME.done ]; do sleep 0.02; done";
 
@@ -96,7 +96,7 @@ impl Holder {
 }
 
 /// The names in the log, without repetitions in a row.
-fn turns(cluster: &TestCluster) -> Vec<String> {
+fn holders_in_order(cluster: &TestCluster) -> Vec<String> {
     let log = fs::read_to_string(cluster.path("log")).unwrap();
     let mut turns: Vec<String> = log.lines().map(str::to_owned).collect();
     turns.dedup();
@@ -116,9 +116,9 @@ fn assert_fenced(cluster: &TestCluster, former: &Holder) {
 /// Known fault F-C11.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
-fn a_stopped_holders_command_ends_before_the_next_starts() {
+fn command_of_a_paused_holder_ends_before_the_next_holder_starts() {
     let cluster = started(3);
-    let mut first = Holder::running(&cluster, "first", "next", STUBBORN);
+    let mut first = Holder::running(&cluster, "first", "next", IGNORES_SIGTERM);
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let lock = first.file("token");
     let fenced = client.run(&["put", "fenced", "first", "--if-lock", &lock]);
@@ -135,7 +135,7 @@ fn a_stopped_holders_command_ends_before_the_next_starts() {
     assert!(message.contains("the lock was lost"), "{message}");
     next.done();
     assert_eq!(next.wait().0, Some(0));
-    assert_eq!(turns(&cluster), ["first", "next"]);
+    assert_eq!(holders_in_order(&cluster), ["first", "next"]);
     assert_eq!(cluster.get("fenced"), "first");
 }
 
@@ -144,7 +144,7 @@ fn a_stopped_holders_command_ends_before_the_next_starts() {
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_holder_wakes_its_stopped_watchdog() {
     let cluster = started(3);
-    let mut first = Holder::running(&cluster, "first", "next", STUBBORN);
+    let mut first = Holder::running(&cluster, "first", "next", IGNORES_SIGTERM);
     signal(first.pid("watchdog"), Signal::STOP).unwrap();
     first.signal(Signal::STOP);
     let mut next = Holder::running(&cluster, "next", "none", UNTIL_DONE);
@@ -163,7 +163,7 @@ fn a_holder_wakes_its_stopped_watchdog() {
 #[ignore = "runs alone; use cargo xtask test"]
 fn if_the_watchdog_is_killed_the_holder_ends_the_command() {
     let cluster = started(3);
-    let script = format!("({STUBBORN}) & {STUBBORN}");
+    let script = format!("({IGNORES_SIGTERM}) & {IGNORES_SIGTERM}");
     let mut first = Holder::running(&cluster, "first", "next", &script);
     signal(first.pid("watchdog"), Signal::KILL).unwrap();
     let killed = Instant::now();
@@ -176,6 +176,6 @@ fn if_the_watchdog_is_killed_the_holder_ends_the_command() {
     println!("next after {:?}", killed.elapsed());
     next.done();
     assert_eq!(next.wait().0, Some(0));
-    assert_eq!(turns(&cluster), ["first", "next"]);
+    assert_eq!(holders_in_order(&cluster), ["first", "next"]);
     assert_fenced(&cluster, &first);
 }

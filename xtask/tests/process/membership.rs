@@ -44,12 +44,12 @@ fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8
     cluster.start(victim).unwrap();
     first_try.wait().unwrap();
     eventually(&change.join(" "), || {
-        let answer = cluster
+        let response = cluster
             .client()
             .with_timeout(Duration::from_secs(5))
             .run(change)?;
         let votes = voters(cluster)?.contains(&id);
-        anyhow::ensure!(votes == change.contains(&"add"), "{answer:?}");
+        anyhow::ensure!(votes == change.contains(&"add"), "{response:?}");
         Ok(())
     });
 }
@@ -87,7 +87,7 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
     }
     writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
     assert_eq!(voters(&cluster).unwrap(), cluster.ids());
-    cluster.all_well().unwrap();
+    cluster.ensure_no_unexpected_exit().unwrap();
     assert!(writers.check(&cluster.client()).unwrap().acknowledged > 120);
     let check = cluster.client().json(&["check"]).unwrap();
     assert_eq!(check["equal"], true, "{check}");
@@ -151,7 +151,7 @@ fn one_command_adds_a_wiped_node_again() {
 
 /// The command fails if the new member cannot vote yet. It is safe to run it again.
 #[test]
-fn adding_a_voter_fails_until_it_votes() {
+fn member_add_fails_until_the_new_node_can_vote() {
     let mut cluster = started(1);
     let id = cluster.add().unwrap();
     let name = id.to_string();
@@ -160,11 +160,11 @@ fn adding_a_voter_fails_until_it_votes() {
     let added = client.run(&["member", "add", &name, &address]).unwrap();
     added.success().unwrap();
     cluster.node(id).unwrap().pause().unwrap();
-    client = client.with_timeout(crate::harness::T * 6);
+    client = client.with_timeout(crate::harness::ELECTION_TIMEOUT * 6);
     for _ in 0..2 {
-        let answer = client.run(&["member", "promote", &name]).unwrap();
-        assert_eq!(answer.status, Some(1), "{answer:?}");
-        assert!(answer.stderr.contains("cannot vote yet"), "{answer:?}");
+        let response = client.run(&["member", "promote", &name]).unwrap();
+        assert_eq!(response.status, Some(1), "{response:?}");
+        assert!(response.stderr.contains("cannot vote yet"), "{response:?}");
     }
     cluster.node(id).unwrap().resume().unwrap();
     client = client.with_timeout(WAIT_TIMEOUT);
@@ -205,8 +205,8 @@ fn a_rolling_restart_fails_no_request() {
     let (stop, stopped) = mpsc::channel::<()>();
     let reads = thread::spawn(move || {
         while stopped.try_recv() == Err(TryRecvError::Empty) {
-            let answer = reader.ask("get read").unwrap();
-            assert_eq!(answer["value"], "1", "{answer}");
+            let response = reader.ask("get read").unwrap();
+            assert_eq!(response["value"], "1", "{response}");
         }
     });
     for id in cluster.ids() {
@@ -218,7 +218,7 @@ fn a_rolling_restart_fails_no_request() {
     drop(stop);
     reads.join().unwrap();
     let verdict = writers.check(&cluster.client()).unwrap();
-    assert_eq!((verdict.unknown, verdict.refused), (0, 0), "{verdict:?}");
+    assert_eq!((verdict.unknown, verdict.rejected), (0, 0), "{verdict:?}");
 }
 
 /// Adding a member again does nothing. This also works for the leader, which cannot ask itself for
@@ -253,10 +253,10 @@ fn a_standby_replaces_a_dead_voter_after_a_pause() {
     assert!(run(&add).unwrap().contains("standby"));
     cluster.wait_for_row(standby, "its role", |row| row["role"] == "standby");
 
-    let refused = run(&["member", "pause", "25h"]).unwrap_err();
+    let rejected = run(&["member", "pause", "25h"]).unwrap_err();
     assert!(
-        format!("{refused:#}").contains("at most 24h"),
-        "{refused:#}"
+        format!("{rejected:#}").contains("at most 24h"),
+        "{rejected:#}"
     );
     let paused = run(&["member", "pause", "1h"]).unwrap();
     assert!(paused.contains("paused for another 60 min"), "{paused}");

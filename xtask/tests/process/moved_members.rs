@@ -9,7 +9,7 @@ use anyhow::Context;
 use xtask::local::{LocalCluster, Settings};
 use xtask_process::Process;
 
-use crate::harness::{T, WAIT_TIMEOUT, binaries, election_arguments, eventually};
+use crate::harness::{ELECTION_TIMEOUT, WAIT_TIMEOUT, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -40,7 +40,7 @@ fn start(command: &mut Command) -> Process {
 fn clients_follow_members_that_all_move() {
     let folder = tempfile::tempdir().unwrap();
     let mut settings = Settings::new(binaries(), folder.path(), 3).unwrap();
-    settings.serve_arguments = election_arguments(T);
+    settings.serve_arguments = election_arguments(ELECTION_TIMEOUT);
     let mut cluster = LocalCluster::new(settings).unwrap();
     cluster.start_all().unwrap();
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
@@ -83,14 +83,14 @@ fn clients_follow_members_that_all_move() {
     }
 
     cli(&cluster, &["put", "after", "2"]);
-    let answer = idle.ask("get after").unwrap();
-    assert_eq!(answer["value"], "2", "{answer}");
+    let response = idle.ask("get after").unwrap();
+    assert_eq!(response["value"], "2", "{response}");
     // Administrative commands also find the leader.
-    let answer = idle.ask("member list").unwrap();
+    let response = idle.ask("member list").unwrap();
     assert_eq!(
-        answer["members"].as_array().map(Vec::len),
+        response["members"].as_array().map(Vec::len),
         Some(3),
-        "{answer}"
+        "{response}"
     );
     assert!(watch.wait(WAIT_TIMEOUT).unwrap().success());
     // If the lease was not renewed, the lock would be lost by now.

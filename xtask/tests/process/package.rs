@@ -1,12 +1,12 @@
 //! Installs the Debian package on a copy of this machine, and upgrades a running cluster with it.
 
 use crate::cluster_command::xtask;
-use crate::harness::{binaries, default_ports};
+use crate::harness::{binaries, lock_default_ports};
 
 #[test]
 #[ignore = "needs dpkg, mounts"]
 fn the_package_installs_and_upgrades_a_cluster_under_load() {
-    let _ports = default_ports();
+    let _ports = lock_default_ports();
     let programs = binaries();
     let mut package = xtask();
     package.args(["package", "deb", "--test=short", "--programs"]);

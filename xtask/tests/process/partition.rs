@@ -6,15 +6,15 @@ use std::time::Duration;
 use serde_json::Value;
 use xtask::local::{CliOutput, Client, wait_for};
 
-use crate::harness::{T, TestCluster, WAIT_TIMEOUT, started};
+use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, started};
 
 /// The value that was read. None if the read failed.
-fn value(answer: &CliOutput) -> Option<String> {
-    (answer.status == Some(0)).then(|| answer.stdout.trim_end().to_owned())
+fn value(response: &CliOutput) -> Option<String> {
+    (response.status == Some(0)).then(|| response.stdout.trim_end().to_owned())
 }
 
 /// Waits until a node other than `old` leads and has acknowledged a write.
-fn another_leads(cluster: &TestCluster, old: u8, key: &str, value: &str) {
+fn wait_for_other_leader(cluster: &TestCluster, old: u8, key: &str, value: &str) {
     let others: Vec<u8> = cluster.ids().into_iter().filter(|id| *id != old).collect();
     let endpoints = others.iter().map(|id| cluster.endpoint(*id)).collect();
     let client = cluster
@@ -38,7 +38,7 @@ fn read_in_background(client: &Client, key: &'static str) -> thread::JoinHandle<
 
 /// Known faults F-C3, F-C5, F-O5.
 #[test]
-fn a_leader_without_a_majority_answers_no_request() {
+fn leader_without_a_majority_serves_no_request() {
     let mut cluster = started(3);
     stop_the_leader(&mut cluster);
     disconnect_the_leader(&mut cluster);
@@ -49,7 +49,7 @@ fn stop_the_leader(cluster: &mut TestCluster) {
     cluster.put("x", "old");
     let old = cluster.leader();
     cluster.node(old).unwrap().pause().unwrap();
-    another_leads(cluster, old, "x", "new");
+    wait_for_other_leader(cluster, old, "x", "new");
 
     // The old leader finds these requests in its sockets when it continues, and still believes that
     // it leads.
@@ -57,13 +57,13 @@ fn stop_the_leader(cluster: &mut TestCluster) {
     let readers: Vec<_> = (0..10).map(|_| read_in_background(&client, "x")).collect();
     cluster.node(old).unwrap().resume().unwrap();
     for reader in readers {
-        let answer = reader.join().unwrap();
-        assert_ne!(value(&answer).as_deref(), Some("old"), "{answer:?}");
+        let response = reader.join().unwrap();
+        assert_ne!(value(&response).as_deref(), Some("old"), "{response:?}");
     }
-    let answer = wait_for("the old leader to serve again", WAIT_TIMEOUT, || {
+    let response = wait_for("the old leader to serve again", WAIT_TIMEOUT, || {
         cluster.client_of(old).run(&["get", "x"])?.success()
     });
-    assert_eq!(answer.unwrap().trim_end(), "new");
+    assert_eq!(response.unwrap().trim_end(), "new");
     cluster.assert_works("after the pause");
 }
 
@@ -72,15 +72,15 @@ fn disconnect_the_leader(cluster: &mut TestCluster) {
     let old = cluster.leader();
     cluster.network().isolate(old);
     // Its clients still reach it: at once, when it does not know of the partition, and later.
-    let cut_off = cluster.client_of(old).with_timeout(T * 10);
+    let cut_off = cluster.client_of(old).with_timeout(ELECTION_TIMEOUT * 10);
     let early = thread::spawn({
         let cut_off = cut_off.clone();
         move || cut_off.json(&["put", "early", "1"]).unwrap()
     });
-    another_leads(cluster, old, "x", "new");
+    wait_for_other_leader(cluster, old, "x", "new");
     for _ in 0..5 {
-        let answer = cut_off.run(&["get", "x"]).unwrap();
-        assert_ne!(value(&answer).as_deref(), Some("old"), "{answer:?}");
+        let response = cut_off.run(&["get", "x"]).unwrap();
+        assert_ne!(value(&response).as_deref(), Some("old"), "{response:?}");
     }
     let early = early.join().unwrap();
     println!("a put by way of the leader that was cut off: {early}");
@@ -108,12 +108,12 @@ fn disconnect_all(cluster: &mut TestCluster) {
         .client_of(leader)
         .with_timeout(Duration::from_secs(2));
     for command in [&["get", "x"][..], &["put", "x", "new"]] {
-        let answer = client.run(command).unwrap();
+        let response = client.run(command).unwrap();
         assert!(
-            matches!(answer.status, Some(6 | 7)),
-            "{command:?}: {answer:?}"
+            matches!(response.status, Some(6 | 7)),
+            "{command:?}: {response:?}"
         );
-        assert!(answer.stderr.starts_with("error: "), "{answer:?}");
+        assert!(response.stderr.starts_with("error: "), "{response:?}");
     }
     cluster.network().heal();
     cluster.assert_works("after healing");

@@ -10,7 +10,7 @@ use xtask::cargo::workspace_root;
 use xtask_process::toolchain_command;
 
 use crate::cluster_command::ClusterCommand;
-use crate::harness::default_ports;
+use crate::harness::lock_default_ports;
 
 /// The commands of each `sh` block, without comments.
 fn blocks(readme: &str) -> Vec<Vec<String>> {
@@ -35,7 +35,7 @@ fn shell(command: &str) -> Command {
 
 #[test]
 fn the_quick_start_of_the_readme_works() {
-    let _ports = default_ports();
+    let _ports = lock_default_ports();
     let readme = fs::read_to_string(workspace_root().join("README.md")).unwrap();
     let blocks = blocks(&readme);
     let [first, second, ..] = &blocks[..] else {
@@ -64,7 +64,7 @@ fn the_quick_start_of_the_readme_works() {
 }
 
 #[test]
-fn blocks_are_split_into_commands() {
+fn readme_shell_blocks_are_split_into_commands() {
     let readme = "x\n```sh\na    # one\n```\n```text\nother\n```\n```sh\n# there\n\nb\nc\n```\n";
     assert_eq!(blocks(readme), [vec!["a"], vec!["b", "c"]]);
 }

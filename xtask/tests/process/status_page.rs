@@ -16,7 +16,7 @@ fn wait_for_verdict(browser: &Browser, pattern: &str) {
 /// The page is loaded once, and updates itself.
 #[test]
 #[ignore = "needs chromedriver"]
-fn the_status_page_follows_the_cluster() {
+fn status_page_updates_itself_when_nodes_fail() {
     let browser = Browser::start();
     let mut cluster = prepared(3);
     cluster.start(3).unwrap();
@@ -49,9 +49,9 @@ fn the_status_page_follows_the_cluster() {
 
     // The page is updated every second. Selected text stays selected.
     browser.click(".findings .copy");
-    let answer = browser.value("document.querySelector('caption').innerText");
+    let response = browser.evaluate("document.querySelector('caption').innerText");
     browser.wait_until(&format!(
-        "document.querySelector('caption').innerText !== {answer} \
+        "document.querySelector('caption').innerText !== {response} \
          && getSelection().toString().startsWith('raft-kv serve --id 1')"
     ));
 
@@ -61,7 +61,7 @@ fn the_status_page_follows_the_cluster() {
         "✕ Does not work: there is no leader; only 1 of 3 voters answer",
     );
     // A violation of the content security policy would be in the log.
-    let complaints = browser.complaints();
+    let complaints = browser.take_log();
     assert!(complaints.is_empty(), "{complaints:?}");
 
     cluster.kill(3);
@@ -79,7 +79,7 @@ fn wait_for_text(browser: &Browser, selector: &str, text: &str) {
 
 #[test]
 #[ignore = "needs chromedriver"]
-fn a_visitor_finds_a_key_and_its_history() {
+fn web_ui_shows_a_key_and_its_history() {
     let browser = Browser::start();
     let cluster = started(1);
     let hostile = "<img src=x onerror=alert(1)>";
@@ -93,25 +93,25 @@ fn a_visitor_finds_a_key_and_its_history() {
     wait_for_text(&browser, ".value", "red");
 
     // An update shows the new value, and keeps what the visitor is typing.
-    browser.value("document.querySelector('input').value = 'ONERROR'");
+    browser.evaluate("document.querySelector('input').value = 'ONERROR'");
     cluster.put("app/colour", "blue");
     wait_for_text(&browser, ".value", "blue");
     assert_eq!(
-        browser.value("document.querySelector('input').value"),
+        browser.evaluate("document.querySelector('input').value"),
         "ONERROR"
     );
 
     browser.click(".history .other a");
     wait_for_text(&browser, ".value", "red");
 
-    browser.value("document.querySelector('input').value = 'ONERROR'");
-    browser.value("document.querySelector('form').requestSubmit()");
+    browser.evaluate("document.querySelector('input').value = 'ONERROR'");
+    browser.evaluate("document.querySelector('form').requestSubmit()");
     wait_for_text(&browser, ".found", hostile);
     browser.click(".found a");
     wait_for_text(&browser, ".path", &format!(r"app/{hostile}\xe2\x80\xae"));
     wait_for_text(&browser, ".value", hostile);
-    assert_eq!(browser.value("document.images.length"), 0);
+    assert_eq!(browser.evaluate("document.images.length"), 0);
 
-    let complaints = browser.complaints();
+    let complaints = browser.take_log();
     assert!(complaints.is_empty(), "{complaints:?}");
 }

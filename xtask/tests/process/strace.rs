@@ -84,14 +84,14 @@ pub(crate) fn parse(text: &str) -> Vec<Call> {
             }
             None => (time, rest.to_owned()),
         };
-        calls.extend(finished(begun, &whole));
+        calls.extend(parse_finished_call(begun, &whole));
     }
     calls.sort_by(|a, b| a.begun.total_cmp(&b.begun));
     calls
 }
 
 /// Parses `name(arguments) = result … <duration>`.
-fn finished(begun: f64, whole: &str) -> Option<Call> {
+fn parse_finished_call(begun: f64, whole: &str) -> Option<Call> {
     let (name, rest) = whole.split_once('(')?;
     let (call, duration) = rest.strip_suffix('>')?.rsplit_once(" <")?;
     let (arguments, result) = call.rsplit_once(" = ")?;
@@ -119,7 +119,7 @@ mod tests {
 ";
 
     #[test]
-    fn calls_are_read_and_put_together() {
+    fn strace_output_is_parsed_and_interrupted_calls_are_joined() {
         let calls = parse(TRACE);
         let names: Vec<&str> = calls.iter().map(|call| call.name.as_str()).collect();
         assert_eq!(

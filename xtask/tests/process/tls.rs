@@ -8,16 +8,16 @@ use tempfile::TempDir;
 use xtask::local::CliOutput;
 use xtask_process::{Signal, hermetic_command, signal};
 
-use crate::harness::{T, TestCluster, binaries, eventually, prepared_with};
+use crate::harness::{ELECTION_TIMEOUT, TestCluster, binaries, eventually, prepared_with};
 
 /// A cluster of one node with TLS, and its certificates.
-struct Secured {
+struct TlsCluster {
     cluster: TestCluster,
     certificates: TempDir,
 }
 
 /// Runs `raft-cli certs`.
-pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
+pub(crate) fn run_certs_command(certificates: &Path, arguments: &[&str]) {
     let mut certs = hermetic_command(binaries().client);
     certs
         .arg("certs")
@@ -28,13 +28,13 @@ pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
     assert!(output.status.success(), "{arguments:?}: {output:?}");
 }
 
-impl Secured {
+impl TlsCluster {
     /// The certificate of the node is old, and expires in five days.
-    fn start() -> Secured {
+    fn start() -> TlsCluster {
         let certificates = tempfile::tempdir().unwrap();
-        create(certificates.path(), &["ca"]);
-        create(certificates.path(), &["node", "1"]);
-        create(certificates.path(), &["client", "web"]);
+        run_certs_command(certificates.path(), &["ca"]);
+        run_certs_command(certificates.path(), &["node", "1"]);
+        run_certs_command(certificates.path(), &["client", "web"]);
 
         let mut backdate = hermetic_command("sh");
         backdate.args(["-c", include_str!("../../src/package/test/backdate.sh")]);
@@ -43,9 +43,10 @@ impl Secured {
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
 
         let own = certificates.path().join("node-1");
-        let mut cluster = prepared_with(1, T, &[("--tls-dir", own.to_str().unwrap())]);
+        let mut cluster =
+            prepared_with(1, ELECTION_TIMEOUT, &[("--tls-dir", own.to_str().unwrap())]);
         cluster.start_all().unwrap();
-        let secured = Secured {
+        let secured = TlsCluster {
             cluster,
             certificates,
         };
@@ -56,7 +57,11 @@ impl Secured {
 
     /// Runs `raft-cli` as the user web.
     fn cli(&self, arguments: &[&str]) -> CliOutput {
-        let mut command = self.cluster.client().with_timeout(T * 8).command();
+        let mut command = self
+            .cluster
+            .client()
+            .with_timeout(ELECTION_TIMEOUT * 8)
+            .command();
         command.env("RAFT_TLS_DIR", self.certificates.path().join("web"));
         let output = command.args(arguments).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -85,7 +90,7 @@ impl Secured {
 #[test]
 #[ignore = "needs curl, openssl"]
 fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
-    let node = Secured::start();
+    let node = TlsCluster::start();
     for (line, succeeds, part) in [
         (
             "s_client -tls1_3 -verify_hostname localhost",
@@ -111,7 +116,7 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
         assert!(text.contains(part), "{line}: {text}");
     }
     let web = "--cert web/tls.crt --key web/tls.key";
-    for (request, answer) in [
+    for (request, response) in [
         ("https://localhost:PORT/livez".to_owned(), "ok\n200"),
         ("https://localhost:PORT/metrics".to_owned(), "401"),
         (format!("{web} https://localhost:PORT/metrics"), "200"),
@@ -119,18 +124,22 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
     ] {
         let line = format!("curl -sS --cacert web/ca.crt -w %{{http_code}} {request}");
         let (succeeded, text) = node.run(&line);
-        assert!(succeeded && text.ends_with(answer), "{line}: {text}");
-        assert_eq!(text.contains("TLS only"), answer == "400", "{line}: {text}");
+        assert!(succeeded && text.ends_with(response), "{line}: {text}");
+        assert_eq!(
+            text.contains("TLS only"),
+            response == "400",
+            "{line}: {text}"
+        );
     }
 
     // The operator expects node 2 at the address of node 1. Both sides report the names.
     let address = node.cluster.endpoint(1).replace("127.0.0.1", "localhost");
-    let answer = node.cli(&["member", "add", "2", &address]);
-    assert_ne!(answer.status, Some(0), "{answer:?}");
+    let response = node.cli(&["member", "add", "2", &address]);
+    assert_ne!(response.status, Some(0), "{response:?}");
     let names = ["1.node.raft-kv.internal", "2.node.raft-kv.internal"];
     assert!(
-        names.iter().all(|name| answer.stderr.contains(name)),
-        "{answer:?}"
+        names.iter().all(|name| response.stderr.contains(name)),
+        "{response:?}"
     );
     eventually("the log of the refusal", || {
         let log = node.cluster.journals(100);
@@ -142,7 +151,7 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
 #[test]
 #[ignore = "needs curl, openssl"]
 fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
-    let mut node = Secured::start();
+    let mut node = TlsCluster::start();
     let health = node.cli(&["health"]);
     assert_eq!(health.status, Some(10), "{health:?}");
     let ends = "the certificate expires in 5 days";
@@ -157,7 +166,7 @@ fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
         "{status}"
     );
 
-    let metric = |node: &Secured| -> u64 {
+    let metric = |node: &TlsCluster| -> u64 {
         let (_, text) = node.run(
             "curl -sS --cacert web/ca.crt --cert web/tls.crt --key web/tls.key https://ADDRESS/metrics",
         );
@@ -166,7 +175,7 @@ fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
         line.unwrap_or_else(|| panic!("{text}")).parse().unwrap()
     };
     let before = metric(&node);
-    create(node.certificates.path(), &["node", "1"]);
+    run_certs_command(node.certificates.path(), &["node", "1"]);
     let pid = node.cluster.node(1).unwrap().pid().unwrap();
     signal(pid, Signal::HUP).unwrap();
     // The metrics may be a second old.
@@ -179,7 +188,7 @@ fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
     assert!(status.contains("  365 days\n"), "{status}");
 
     // A new certificate with a short lifetime is no problem.
-    create(node.certificates.path(), &["node", "1", "--days", "3"]);
+    run_certs_command(node.certificates.path(), &["node", "1", "--days", "3"]);
     signal(pid, Signal::HUP).unwrap();
     eventually("the short certificate", || -> Result<()> {
         ensure!(metric(&node) < before);

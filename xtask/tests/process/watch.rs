@@ -35,10 +35,10 @@ fn a_watch_misses_no_event_while_leaders_are_killed() {
             cluster.start(leader).unwrap();
             kills += 1;
         }
-        let answer = shell.ask(&format!("put w/{nth} {nth}")).unwrap();
-        let revision = answer["revision"].as_u64();
+        let response = shell.ask(&format!("put w/{nth} {nth}")).unwrap();
+        let revision = response["revision"].as_u64();
         written.push((
-            revision.unwrap_or_else(|| panic!("{answer}")),
+            revision.unwrap_or_else(|| panic!("{response}")),
             format!("w/{nth}"),
         ));
     }

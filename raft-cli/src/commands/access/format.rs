@@ -6,7 +6,7 @@ use std::fmt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::access::TokenHash;
-use raft_kv_client::api::{Access, AccessToken, KeyGrant, Rights, Role, User};
+use raft_kv_client::api::{Access, AccessToken, KeyGrant, Permissions, Role, User};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -20,11 +20,11 @@ pub(crate) fn grant_parser() -> impl TypedValueParser<Value = KeyGrant> {
 }
 
 /// Combines the flags `read` and `write` into the permissions of a grant. None if both are false.
-pub(super) fn permissions_from_flags(read: bool, write: bool) -> Option<Rights> {
+pub(super) fn permissions_from_flags(read: bool, write: bool) -> Option<Permissions> {
     match (read, write) {
-        (true, true) => Some(Rights::ReadWrite),
-        (true, false) => Some(Rights::Read),
-        (false, true) => Some(Rights::Write),
+        (true, true) => Some(Permissions::ReadWrite),
+        (true, false) => Some(Permissions::Read),
+        (false, true) => Some(Permissions::Write),
         (false, false) => None,
     }
 }
@@ -46,9 +46,9 @@ pub(crate) fn format_quota(percent: Option<u8>) -> String {
 struct JsonAccess {
     /// Whether authentication is enabled. None leaves the setting unchanged.
     closed: Option<bool>,
-    #[serde(deserialize_with = "unique_names")]
+    #[serde(deserialize_with = "deserialize_unique_names")]
     users: BTreeMap<String, JsonUser>,
-    #[serde(deserialize_with = "unique_names")]
+    #[serde(deserialize_with = "deserialize_unique_names")]
     roles: BTreeMap<String, JsonRole>,
     removed: BTreeSet<String>,
     /// The version of the document. `access show` prints this field and the two that follow.
@@ -91,15 +91,15 @@ struct JsonToken {
 
 /// Deserializes a map of users or roles, and rejects duplicate names. A plain map would silently
 /// drop the first duplicate.
-fn unique_names<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn deserialize_unique_names<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     json: D,
 ) -> Result<BTreeMap<String, T>, D::Error> {
-    json.deserialize_map(UniqueNames(BTreeMap::new()))
+    json.deserialize_map(UniqueNamesVisitor(BTreeMap::new()))
 }
 
-struct UniqueNames<T>(BTreeMap<String, T>);
+struct UniqueNamesVisitor<T>(BTreeMap<String, T>);
 
-impl<'de, T: Deserialize<'de>> Visitor<'de> for UniqueNames<T> {
+impl<'de, T: Deserialize<'de>> Visitor<'de> for UniqueNamesVisitor<T> {
     type Value = BTreeMap<String, T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,7 +153,7 @@ pub(crate) fn to_json(access: &Access) -> Value {
     };
 
     let document = JsonAccess {
-        closed: Some(access.closed),
+        closed: Some(access.auth_enabled),
         users: access.users.iter().map(user).collect(),
         roles: access.roles.iter().map(role).collect(),
         removed: access.removed.clone(),
@@ -164,7 +164,7 @@ pub(crate) fn to_json(access: &Access) -> Value {
 
 /// Parses an access document that is to replace `current`. Also returns the version that the JSON
 /// names, if any.
-pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u64>), String> {
+pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option<u64>), String> {
     let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
 
     let token = |token: JsonToken| {
@@ -184,7 +184,7 @@ pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
         let tokens: Result<_, String> = match user.tokens {
             Some(tokens) => tokens.into_iter().map(token).collect(),
             // A file that was written by hand has no hashes, and must not remove the tokens.
-            None => Ok(known
+            None => Ok(current
                 .users
                 .get(&name)
                 .map_or_else(Vec::new, |user| user.tokens.clone())),
@@ -211,16 +211,16 @@ pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
     let users: BTreeMap<String, User> = users?;
 
     // An old file must not restore a removed user with its tokens, which may be stolen.
-    let is_gone =
-        |name: &&String| known.removed.contains(*name) && !known.users.contains_key(*name);
-    if let Some(name) = users.keys().find(is_gone) {
+    let was_removed =
+        |name: &&String| current.removed.contains(*name) && !current.users.contains_key(*name);
+    if let Some(name) = users.keys().find(was_removed) {
         return Err(format!(
             "user {name} was removed; move the name from `users` to `removed`"
         ));
     }
 
     let access = Access {
-        closed: document.closed.unwrap_or(known.closed),
+        auth_enabled: document.closed.unwrap_or(current.auth_enabled),
         users,
         roles: roles?,
         // The store rejects a document that forgets the name of a user.
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_is_rights_and_keys() {
+    fn grant_is_parsed_as_permissions_and_a_key_or_prefix() {
         let parse = |text: &str| KeyGrant::parse(text.as_bytes());
         let prefix = KeyRange::Prefix("/app/".into());
         assert_eq!(parse("rw:/app/*").unwrap().keys, prefix);
@@ -250,16 +250,16 @@ mod tests {
 
     #[test]
     fn an_old_file_does_not_bring_back_a_removed_user() {
-        let known = Access {
+        let current = Access {
             removed: ["web".to_owned()].into(),
             ..Access::default()
         };
-        let why = from_json(br#"{"users": {"web": {}}, "removed": ["web"]}"#, &known);
-        assert!(why.unwrap_err().starts_with("user web was removed"));
+        let parsed = from_json(br#"{"users": {"web": {}}, "removed": ["web"]}"#, &current);
+        assert!(parsed.unwrap_err().starts_with("user web was removed"));
     }
 
     #[test]
-    fn the_document_survives_json() {
+    fn access_document_round_trips_through_json() {
         let keys = [
             KeyRange::Key("a".into()),
             KeyRange::Key("ends with *".into()),
@@ -269,8 +269,8 @@ mod tests {
             KeyRange::Range("a".into(), Some("b".into())),
             KeyRange::Range("a".into(), None),
         ];
-        let rights = Rights::ReadWrite;
-        let grants: Vec<KeyGrant> = keys.map(|keys| KeyGrant { rights, keys }).into();
+        let permissions = Permissions::ReadWrite;
+        let grants: Vec<KeyGrant> = keys.map(|keys| KeyGrant { permissions, keys }).into();
         let hash = TokenHash::from_hex(&"5a".repeat(32)).unwrap();
         let web = User {
             grants: grants.clone(),
@@ -288,7 +288,7 @@ mod tests {
             data_percent: None,
         };
         let access = Access {
-            closed: true,
+            auth_enabled: true,
             users: [("web".to_owned(), web)].into(),
             roles: [("all".to_owned(), all)].into(),
             removed: ["old".to_owned()].into(),
@@ -302,7 +302,7 @@ mod tests {
         // access.
         let short = r#"{"version": 3, "users": {"web": {"grants": ["r:a"]}}}"#;
         let (short, version) = read(short).unwrap();
-        assert_eq!((short.closed, version), (true, Some(3)));
+        assert_eq!((short.auth_enabled, version), (true, Some(3)));
         assert_eq!(short.users["web"].tokens, access.users["web"].tokens);
         assert_eq!(short.users["web"].grants.len(), 1);
         for bad in [

@@ -6,14 +6,14 @@ mod format;
 use std::ffi::OsString;
 
 use clap::Subcommand;
-use raft_kv_api::{Access, AccessReply, KeyGrant, Refusal, counted};
-use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_api::{Access, AccessReply, KeyGrant, Rejection, counted};
+use raft_kv_client::{WriteError, WriteRejection};
 use serde_json::{Value, json};
 
-use super::status::overview;
+use super::status::fetch_overview;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::add;
+use crate::output::add_json_field;
 
 pub(super) use self::format::{format_grants, format_quota, grant_parser};
 
@@ -57,85 +57,89 @@ pub(crate) enum AccessCommand {
 
 pub(super) async fn access(context: &mut Context, command: AccessCommand) -> Outcome {
     match command {
-        AccessCommand::Show => show(context).await,
-        AccessCommand::Close { force } => close(context, force).await,
+        AccessCommand::Show => show_access(context).await,
+        AccessCommand::Close { force } => enable_authentication(context, force).await,
         AccessCommand::Open => {
-            let open = |access: &mut Access| {
-                access.closed = false;
-                Ok(OPEN.to_owned())
+            let disable = |access: &mut Access| {
+                access.auth_enabled = false;
+                Ok(AUTH_DISABLED_TEXT.to_owned())
             };
-            update(context, open).await
+            update_access_and_print(context, disable).await
         }
-        AccessCommand::Set { file, force } => set(context, file, force).await,
+        AccessCommand::Set { file, force } => replace_from_file(context, file, force).await,
     }
 }
 
-async fn show(context: &mut Context) -> Outcome {
-    let (reply, access) = read(context).await?;
+async fn show_access(context: &mut Context) -> Outcome {
+    let (reply, access) = read_access(context).await?;
     let output = &mut context.output;
-    let refused = &reply.would_refuse;
+    let rejected = &reply.would_reject;
 
     if output.is_json() {
-        let refused: Vec<Value> = refused
+        let rejected: Vec<Value> = rejected
             .iter()
-            .map(|refused| {
+            .map(|rejected| {
                 json!({
-                    "user": refused.last.user,
-                    "last": refused.last.to_string(),
-                    "ago_ms": refused.ago_ms,
-                    "count": refused.count,
+                    "user": rejected.last.user,
+                    "last": rejected.last.to_string(),
+                    "ago_ms": rejected.ago_ms,
+                    "count": rejected.count,
                 })
             })
             .collect();
         let mut document = format::to_json(&access);
-        add(&mut document, "version", json!(reply.version));
-        add(&mut document, "would_refuse", json!(refused));
-        add(&mut document, "counted_ms", json!(reply.counted_ms));
-        output.json(&document)?;
+        add_json_field(&mut document, "version", json!(reply.version));
+        add_json_field(&mut document, "would_refuse", json!(rejected));
+        add_json_field(&mut document, "counted_ms", json!(reply.counted_ms));
+        output.write_json(&document)?;
         return Ok(());
     }
 
-    output.line(state(&access))?;
+    output.write_line(authentication_state_text(&access))?;
     // The remaining output is about requests that are only allowed while authentication is
     // disabled.
-    if access.closed {
+    if access.auth_enabled {
         return Ok(());
     }
     if access.users.is_empty() {
-        output.line(NO_USERS)?;
+        output.write_line(NO_USERS_TEXT)?;
         return Ok(());
     }
-    if refused.is_empty() {
-        let counted = duration(reply.counted_ms);
-        output.line(format_args!(
+    if rejected.is_empty() {
+        let counted = format_age(reply.counted_ms);
+        output.write_line(format_args!(
             "with authentication enabled, nothing would have been rejected since users were last changed, {counted} ago"
         ))?;
         return Ok(());
     }
 
-    output.line("with authentication enabled, these requests would have been rejected:")?;
-    for refused in refused {
-        let ago = duration(refused.ago_ms);
-        output.line(format_args!(
+    output.write_line("with authentication enabled, these requests would have been rejected:")?;
+    for rejected in rejected {
+        let ago = format_age(rejected.ago_ms);
+        output.write_line(format_args!(
             "  {}: {}, last {ago} ago",
-            refused.last,
-            counted(refused.count, "time")
+            rejected.last,
+            counted(rejected.count, "time")
         ))?;
     }
     Ok(())
 }
 
-const OPEN: &str = "open: every client with a certificate or a token has full access";
-const CLOSED: &str = "closed: authentication is enabled, and permissions are enforced";
-const NO_USERS: &str =
+const AUTH_DISABLED_TEXT: &str = "open: every client with a certificate or a token has full access";
+const AUTH_ENABLED_TEXT: &str = "closed: authentication is enabled, and permissions are enforced";
+const NO_USERS_TEXT: &str =
     "no users are defined: with authentication enabled, only admin would have access";
 
-fn state(access: &Access) -> &'static str {
-    if access.closed { CLOSED } else { OPEN }
+fn authentication_state_text(access: &Access) -> &'static str {
+    if access.auth_enabled {
+        AUTH_ENABLED_TEXT
+    } else {
+        AUTH_DISABLED_TEXT
+    }
 }
 
 /// Formats an age in seconds, minutes or hours, rounded down.
-fn duration(ms: u64) -> String {
+fn format_age(ms: u64) -> String {
     match ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),
@@ -143,53 +147,56 @@ fn duration(ms: u64) -> String {
     }
 }
 
-async fn close(context: &mut Context, force: bool) -> Outcome {
+async fn enable_authentication(context: &mut Context, force: bool) -> Outcome {
     if !force {
-        let (known, access) = read(context).await?;
-        if !access.closed {
-            check_closing(context, &known, &access).await?;
+        let (reply, access) = read_access(context).await?;
+        if !access.auth_enabled {
+            check_no_lockout(context, &reply, &access).await?;
         }
     }
 
-    let close = |access: &mut Access| {
-        access.closed = true;
-        Ok(CLOSED.to_owned())
+    let enable = |access: &mut Access| {
+        access.auth_enabled = true;
+        Ok(AUTH_ENABLED_TEXT.to_owned())
     };
-    update(context, close).await
+    update_access_and_print(context, enable).await
 }
 
 /// Fails if enabling authentication would lock out applications, or nodes without TLS.
-async fn check_closing(context: &Context, known: &AccessReply, next: &Access) -> Outcome {
-    let refuse = |message: String, hint: &'static str| {
-        let failure = Failure::new(Exit::Refused, message);
+async fn check_no_lockout(context: &Context, reply: &AccessReply, next: &Access) -> Outcome {
+    let reject = |message: String, hint: &'static str| {
+        let failure = Failure::new(Exit::Rejected, message);
         Err(failure.hint(hint))
     };
 
     if next.users.is_empty() {
         let hint = "add users with `raft-cli user add`, or use --force";
-        return refuse(
+        return reject(
             "no users are defined, so only admin would have access".into(),
             hint,
         );
     }
-    if let Some(refused) = known.would_refuse.first() {
-        let ago = duration(refused.ago_ms);
-        return refuse(
-            format!("{ago} ago, this would have been rejected: {}", refused.last),
+    if let Some(rejected) = reply.would_reject.first() {
+        let ago = format_age(rejected.ago_ms);
+        return reject(
+            format!(
+                "{ago} ago, this would have been rejected: {}",
+                rejected.last
+            ),
             "see `raft-cli access show`, and allow what is missing, or use --force",
         );
     }
 
     // Enabling authentication closes all connections without TLS.
-    for member in overview(context).await.members {
+    for member in fetch_overview(context).await.members {
         // An unstarted member can still be started with TLS.
         if member.is_unstarted() {
             continue;
         }
 
         let name = member.id.map_or(member.address, |id| format!("node {id}"));
-        let (what, hint) = match member.status {
-            Ok(status) if !status.takes_plain => continue,
+        let (problem, hint) = match member.status {
+            Ok(status) if !status.accepts_plaintext => continue,
             Ok(_) => (
                 "accepts connections without TLS",
                 "restart all nodes with --tls-dir and without --tls-migrate, or use --force",
@@ -200,82 +207,84 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
                 "start it first, or use --force",
             ),
         };
-        return refuse(format!("{name} {what}"), hint);
+        return reject(format!("{name} {problem}"), hint);
     }
     Ok(())
 }
 
-async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
+async fn replace_from_file(context: &mut Context, file: OsString, force: bool) -> Outcome {
     let text = context.read_file(&file)?;
     loop {
-        let (known, access) = read(context).await?;
-        let (next, made_from) = format::from_json(&text, &access)
-            .map_err(|why| Failure::usage(format!("{}: {why}", file.display())))?;
+        let (reply, access) = read_access(context).await?;
+        let (next, file_version) = format::from_json(&text, &access)
+            .map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
         let users = counted(next.users.len(), "user");
         let roles = counted(next.roles.len(), "role");
-        let summary = format!("{users}, {roles}\n{}", state(&next));
+        let summary = format!("{users}, {roles}\n{}", authentication_state_text(&next));
 
         // The cluster already matches the file. Succeed even if the file's version is outdated, so
         // that the command can be repeated.
         if next == access {
-            return print(context, known.version, &summary);
+            return print_access_change(context, reply.version, &summary);
         }
 
-        if next.closed && !access.closed && !force {
-            check_closing(context, &known, &next).await?;
+        if next.auth_enabled && !access.auth_enabled && !force {
+            check_no_lockout(context, &reply, &next).await?;
         }
 
         // Require the file's version, so that an old file cannot restore revoked permissions or
         // tokens.
-        let expected = made_from.unwrap_or(known.version);
+        let expected = file_version.unwrap_or(reply.version);
         match context.client().set_access(expected, &next).await {
-            Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. })))
+            Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged { .. })))
                 // The file does not name a version, so it can replace the changed document too.
-                if made_from.is_none() => {}
-            set => return print(context, set?, &summary),
+                if file_version.is_none() => {}
+            set => return print_access_change(context, set?, &summary),
         }
     }
 }
 
 /// Applies `change` to the access document, and prints the text that `change` returns.
-pub(super) async fn update(
+pub(super) async fn update_access_and_print(
     context: &mut Context,
     change: impl Fn(&mut Access) -> Result<String, Failure>,
 ) -> Outcome {
-    let (version, text) = replace(context, change).await?;
-    print(context, version, &text)
+    let (version, text) = update_access(context, change).await?;
+    print_access_change(context, version, &text)
 }
 
 /// Applies `change` to the access document with a compare-and-swap, and retries after a concurrent
 /// update. Returns the document's version, and the result of `change`.
-pub(super) async fn replace<T>(
+pub(super) async fn update_access<T>(
     context: &Context,
     change: impl Fn(&mut Access) -> Result<T, Failure>,
 ) -> Result<(u64, T), Failure> {
     loop {
-        let (known, before) = read(context).await?;
+        let (reply, before) = read_access(context).await?;
         let mut access = before.clone();
         let result = change(&mut access)?;
         // Skip a write that changes nothing: a new version would outdate files from `access show`.
         if access == before {
-            return Ok((known.version, result));
+            return Ok((reply.version, result));
         }
 
-        match context.client().set_access(known.version, &access).await {
-            Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. }))) => {}
+        match context.client().set_access(reply.version, &access).await {
+            Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged {
+                ..
+            }))) => {}
             changed => return Ok((changed?, result)),
         }
     }
 }
 
 /// Prints `text` after a change of the access document, or its version in JSON.
-fn print(context: &mut Context, version: u64, text: &str) -> Outcome {
+fn print_access_change(context: &mut Context, version: u64, text: &str) -> Outcome {
     let json = json!({ "version": version });
-    Ok(context.output.result(text, &json)?)
+    Ok(context.output.write_result(text, &json)?)
 }
 
 /// Reads the access document from the cluster. Returns the reply and the decoded document.
-pub(super) async fn read(context: &Context) -> Result<(AccessReply, Access), Failure> {
+pub(super) async fn read_access(context: &Context) -> Result<(AccessReply, Access), Failure> {
     let reply = context.client().access().await?;
     let access = reply.access().map_err(|error| {
         let message = format!("unexpected answer from a node: {error}");
@@ -285,13 +294,17 @@ pub(super) async fn read(context: &Context) -> Result<(AccessReply, Access), Fai
 }
 
 /// Adds the grants `more` to `grants`. Two grants for the same keys merge their permissions.
-pub(super) fn allow(grants: &mut Vec<KeyGrant>, more: &[KeyGrant]) {
+pub(super) fn add_grants(grants: &mut Vec<KeyGrant>, more: &[KeyGrant]) {
     for grant in more {
-        match grants.iter_mut().find(|known| known.keys == grant.keys) {
-            Some(known) => {
-                let read = known.rights.read() || grant.rights.read();
-                let write = known.rights.write() || grant.rights.write();
-                known.rights = format::permissions_from_flags(read, write).unwrap_or(known.rights);
+        match grants
+            .iter_mut()
+            .find(|existing| existing.keys == grant.keys)
+        {
+            Some(existing) => {
+                let read = existing.permissions.allows_read() || grant.permissions.allows_read();
+                let write = existing.permissions.allows_write() || grant.permissions.allows_write();
+                existing.permissions =
+                    format::permissions_from_flags(read, write).unwrap_or(existing.permissions);
             }
             None => grants.push(grant.clone()),
         }
@@ -299,26 +312,30 @@ pub(super) fn allow(grants: &mut Vec<KeyGrant>, more: &[KeyGrant]) {
 }
 
 /// Revokes permissions from `grants`. Fails unless they were granted for exactly the same keys.
-pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -> Outcome {
-    for grant in less {
-        let covers = |known: &KeyGrant| {
-            known.keys == grant.keys
-                && (known.rights.read() || !grant.rights.read())
-                && (known.rights.write() || !grant.rights.write())
+pub(super) fn revoke_grants(
+    grants: &mut Vec<KeyGrant>,
+    revoked: &[KeyGrant],
+    owner: &str,
+) -> Outcome {
+    for grant in revoked {
+        let covers = |existing: &KeyGrant| {
+            existing.keys == grant.keys
+                && (existing.permissions.allows_read() || !grant.permissions.allows_read())
+                && (existing.permissions.allows_write() || !grant.permissions.allows_write())
         };
         let Some(at) = grants.iter().position(covers) else {
-            let message = format!("{whose} has no grant {grant}");
+            let message = format!("{owner} has no grant {grant}");
             return Err(Failure::new(Exit::NotFound, message)
                 .hint("revoke permissions for the same keys for which they were granted"));
         };
 
         // The grant keeps its position, if any of its permissions remain.
-        let mut known = grants.remove(at);
-        let read = known.rights.read() && !grant.rights.read();
-        let write = known.rights.write() && !grant.rights.write();
-        if let Some(rights) = format::permissions_from_flags(read, write) {
-            known.rights = rights;
-            grants.insert(at, known);
+        let mut existing = grants.remove(at);
+        let read = existing.permissions.allows_read() && !grant.permissions.allows_read();
+        let write = existing.permissions.allows_write() && !grant.permissions.allows_write();
+        if let Some(permissions) = format::permissions_from_flags(read, write) {
+            existing.permissions = permissions;
+            grants.insert(at, existing);
         }
     }
     Ok(())
@@ -334,14 +351,14 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_added_and_taken_away() {
-        let mut known = grants(&["r:/a/*", "rw:/b"]);
-        allow(&mut known, &grants(&["w:/a/*", "r:/a"]));
-        assert_eq!(known, grants(&["rw:/a/*", "rw:/b", "r:/a"]));
-        deny(&mut known, &grants(&["r:/a/*", "rw:/b"]), "web").unwrap();
-        assert_eq!(known, grants(&["w:/a/*", "r:/a"]));
+    fn permissions_merge_when_granted_and_are_revoked_only_for_the_same_keys() {
+        let mut granted = grants(&["r:/a/*", "rw:/b"]);
+        add_grants(&mut granted, &grants(&["w:/a/*", "r:/a"]));
+        assert_eq!(granted, grants(&["rw:/a/*", "rw:/b", "r:/a"]));
+        revoke_grants(&mut granted, &grants(&["r:/a/*", "rw:/b"]), "web").unwrap();
+        assert_eq!(granted, grants(&["w:/a/*", "r:/a"]));
         for missing in ["r:/a/*", "rw:/a", "w:/c", "w:/a/b"] {
-            let error = deny(&mut known, &grants(&[missing]), "web").unwrap_err();
+            let error = revoke_grants(&mut granted, &grants(&[missing]), "web").unwrap_err();
             assert_eq!(error.exit, Exit::NotFound);
             assert_eq!(error.message, format!("web has no grant {missing}"));
         }

@@ -15,11 +15,13 @@ use raft_kv_client::api::KeyRange;
 use raft_kv_client::{Client, ReadFrom, WriteError};
 use tokio::time::{Instant, sleep};
 
-use self::load::{Connection, Found, Keys, Load, Op, RequestFailure, Results, value};
-use self::report::Report;
-use crate::context::{self, CLOSE_TIMEOUT, Context, Global};
+use self::load::{
+    Connection, KeySpace, Load, LoadResults, ObservedValue, Op, RequestFailure, value,
+};
+use self::report::BenchReport;
+use crate::arg_parsers::parse_nonzero_duration;
+use crate::context::{self, Context, GlobalOptions, SESSION_CLOSE_TIMEOUT};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::values::duration;
 
 /// How many clients share a connection by default.
 const CLIENTS_PER_CONNECTION: u32 = 64;
@@ -65,7 +67,7 @@ pub(crate) struct BenchArgs {
     keys: u32,
     /// Give up on a request after this time [default: RAFT_TIMEOUT or 5s]
     // This replaces the global option of the same name.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     timeout: Option<Duration>,
 }
 
@@ -100,15 +102,15 @@ impl Connection for BenchClient {
         Ok(self.client.put(self.key(key), value).await?.revision)
     }
 
-    async fn get(&mut self, key: u64) -> Result<Option<Found>, RequestFailure> {
-        let found = self
+    async fn get(&mut self, key: u64) -> Result<Option<ObservedValue>, RequestFailure> {
+        let reply = self
             .client
             .get(self.key(key))
             .await
             .map_err(RequestFailure::not_applied)?;
-        Ok(found.kv.map(|kv| Found {
+        Ok(reply.kv.map(|kv| ObservedValue {
             revision: kv.mod_revision,
-            write: value::decode(key, &kv.value),
+            write_number: value::decode(key, &kv.value),
         }))
     }
 }
@@ -119,8 +121,8 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
     }
 
     // A random prefix keeps concurrent runs apart.
-    let run = fastrand::u32(..);
-    let prefix: Arc<str> = format!("bench/{run:08x}/").into();
+    let run_id = fastrand::u32(..);
+    let prefix: Arc<str> = format!("bench/{run_id:08x}/").into();
     let connections = connect(context, &args, &prefix)?;
     let first = connections
         .first()
@@ -131,14 +133,14 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         OpArg::Get => Op::Get,
         OpArg::Mix => Op::Mix,
     };
-    let keys = Arc::new(Keys::new(args.keys, args.value_size as usize));
+    let keys = Arc::new(KeySpace::new(args.keys, args.value_size as usize));
 
     let interrupted = Arc::new(AtomicBool::new(false));
     // Ctrl-C only ends the test early, because its keys must still be deleted.
-    let caught = context.interrupt.catch();
+    let caught = context.interrupt.catch_next_signal();
     let on_interrupt = interrupted.clone();
     let interrupt = tokio::spawn(async move {
-        caught.signal().await;
+        caught.wait_for_signal().await;
         on_interrupt.store(true, Ordering::Relaxed);
     });
 
@@ -151,7 +153,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         }
     };
     let results = match filled {
-        Ok(()) => Ok(measure(&connections, &keys, op, &args, &interrupted).await),
+        Ok(()) => Ok(run_measurement(&connections, &keys, op, &args, &interrupted).await),
         Err(error) => Err(error),
     };
 
@@ -162,11 +164,15 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         .await;
     interrupt.abort();
     for connection in &connections {
-        connection.client.timeout(CLOSE_TIMEOUT).close().await;
+        connection
+            .client
+            .timeout(SESSION_CLOSE_TIMEOUT)
+            .close()
+            .await;
     }
     let results = results?;
 
-    let report = Report {
+    let report = BenchReport {
         op,
         clients: args.clients,
         connections: connections.len(),
@@ -178,17 +184,17 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
 
     let output = &mut context.output;
     if output.is_json() {
-        output.json(&report.json())?;
+        output.write_json(&report.json())?;
     } else {
-        output.text(report.text())?;
+        output.write_text(report.text())?;
     }
 
     if let Some(failure) = report.failure() {
-        return Err(failure.answered());
+        return Err(failure.without_json_error());
     }
     deleted.map(drop).map_err(|error| {
         let message = format!("cannot delete the keys under {prefix}: {error}");
-        Failure::new(Exit::Other, message).answered()
+        Failure::new(Exit::Other, message).without_json_error()
     })
 }
 
@@ -204,11 +210,11 @@ fn connect(
     // More connections than clients would stay unused.
     let connections = args.connections.unwrap_or(default).clamp(1, args.clients);
 
-    let global = Global {
+    let global = GlobalOptions {
         timeout: args.timeout.unwrap_or(context.global.timeout),
         ..context.global.clone()
     };
-    let mut options = context::options(&global)?;
+    let mut options = context::client_options(&global)?;
     if args.all_nodes {
         options = options.read_from(ReadFrom::AllNodes);
     }
@@ -221,16 +227,16 @@ fn connect(
     (0..connections).map(connect).collect()
 }
 
-async fn measure(
+async fn run_measurement(
     connections: &[BenchClient],
-    keys: &Arc<Keys>,
+    keys: &Arc<KeySpace>,
     op: Op,
     args: &BenchArgs,
     interrupted: &AtomicBool,
-) -> Results {
+) -> LoadResults {
     let mut load = Load::start(connections, keys, op, args.clients);
     let warm_up = Duration::from_secs(args.warm_up);
-    wait(warm_up, interrupted, |_| {}).await;
+    sleep_with_progress(warm_up, interrupted, |_| {}).await;
     load.start_measuring();
 
     let bar = if io::stderr().is_terminal() {
@@ -243,13 +249,14 @@ async fn measure(
     }
 
     // The rate must not include the requests for warming up.
-    let answered = load.answered();
+    let warm_up_requests = load.completed_requests();
     let show_progress = |elapsed: Duration| {
-        let rate = (load.answered() - answered) as f64 / elapsed.as_secs_f64().max(0.1);
+        let rate =
+            (load.completed_requests() - warm_up_requests) as f64 / elapsed.as_secs_f64().max(0.1);
         bar.set_position(u64::try_from(elapsed.as_millis() / 100).unwrap_or_default());
         bar.set_message(format!("{rate:.0} per second"));
     };
-    wait(
+    sleep_with_progress(
         Duration::from_secs(args.seconds),
         interrupted,
         show_progress,
@@ -261,7 +268,11 @@ async fn measure(
 }
 
 /// Sleeps for `time`, or until an interrupt. Calls `on_progress` with the elapsed time.
-async fn wait(time: Duration, interrupted: &AtomicBool, on_progress: impl Fn(Duration)) {
+async fn sleep_with_progress(
+    time: Duration,
+    interrupted: &AtomicBool,
+    on_progress: impl Fn(Duration),
+) {
     let started = Instant::now();
     while !interrupted.load(Ordering::Relaxed) && started.elapsed() < time {
         let left = time.saturating_sub(started.elapsed());

@@ -3,27 +3,27 @@
 use raft_kv_api::counted;
 use serde_json::{Value, json};
 
-use super::load::{Counts, Op, Results};
+use super::load::{LoadResults, Op, RequestCounts};
 use crate::failure::{Exit, Failure};
 
 /// The results of a run, and its settings.
-pub(super) struct Report {
+pub(super) struct BenchReport {
     pub(super) op: Op,
     pub(super) clients: u32,
     pub(super) connections: usize,
     pub(super) value_size: u32,
     pub(super) keys: u32,
     pub(super) interrupted: bool,
-    pub(super) results: Results,
+    pub(super) results: LoadResults,
 }
 
-impl Report {
+impl BenchReport {
     fn ops_per_second(&self) -> f64 {
         let seconds = self.results.elapsed.as_secs_f64();
         self.results.counts.ops as f64 / seconds.max(f64::EPSILON)
     }
 
-    fn quantile(&self, quantile: f64) -> u64 {
+    fn latency_quantile_us(&self, quantile: f64) -> u64 {
         self.results.latencies.value_at_quantile(quantile)
     }
 
@@ -31,14 +31,14 @@ impl Report {
     /// useful result.
     pub(super) fn failure(&self) -> Option<Failure> {
         let counts = &self.results.counts;
-        if let Some(wrong) = &counts.first_wrong {
-            let count = counted(counts.wrong, "wrong answer");
-            let message = format!("{count}; the first: {wrong}");
+        if let Some(violation) = &counts.first_violation {
+            let count = counted(counts.violations, "wrong answer");
+            let message = format!("{count}; the first: {violation}");
             return Some(Failure::new(Exit::Other, message));
         }
 
-        let failed = counts.errors + counts.unknown;
-        let exit = match counts.unknown {
+        let failed = counts.errors + counts.unknown_outcomes;
+        let exit = match counts.unknown_outcomes {
             0 => Exit::Unavailable,
             _ => Exit::Other,
         };
@@ -64,7 +64,7 @@ impl Report {
     }
 
     pub(super) fn json(&self) -> Value {
-        let Results {
+        let LoadResults {
             counts,
             latencies,
             elapsed,
@@ -81,14 +81,14 @@ impl Report {
             "puts": counts.puts,
             "gets": counts.ops - counts.puts,
             "errors": counts.errors,
-            "unknown": counts.unknown,
-            "wrong": counts.wrong,
+            "unknown": counts.unknown_outcomes,
+            "wrong": counts.violations,
             "ops_per_second": (self.ops_per_second() * 10.0).round() / 10.0,
             "mean_us": latencies.mean().round(),
-            "p50_us": self.quantile(0.5),
-            "p90_us": self.quantile(0.9),
-            "p99_us": self.quantile(0.99),
-            "p999_us": self.quantile(0.999),
+            "p50_us": self.latency_quantile_us(0.5),
+            "p90_us": self.latency_quantile_us(0.9),
+            "p99_us": self.latency_quantile_us(0.99),
+            "p999_us": self.latency_quantile_us(0.999),
             "max_us": latencies.max(),
         })
     }
@@ -124,22 +124,25 @@ impl Report {
             ("p99.9", 0.999),
             ("max", 1.0),
         ] {
-            text += &format!("  {name:<6} {:>10}\n", micros(self.quantile(quantile)));
+            text += &format!(
+                "  {name:<6} {:>10}\n",
+                format_micros(self.latency_quantile_us(quantile))
+            );
         }
         text.push('\n');
         text += &self.histogram();
 
-        let Counts {
+        let RequestCounts {
             errors,
-            unknown,
-            wrong,
+            unknown_outcomes,
+            violations,
             ..
         } = counts;
         text += &format!(
             "\n{}, {}, {}\n",
             counted(*errors, "error"),
-            counted(*unknown, "unknown outcome"),
-            counted(*wrong, "wrong answer")
+            counted(*unknown_outcomes, "unknown outcome"),
+            counted(*violations, "wrong answer")
         );
         if let Some(error) = &counts.first_error {
             text += &format!("first error: {error}\n");
@@ -173,8 +176,8 @@ impl Report {
         for (low, count) in bars.iter().skip_while(|(_, count)| *count == 0) {
             let length = (count * WIDTH).div_ceil(highest);
             let bar = "#".repeat(usize::try_from(length).unwrap_or_default());
-            let from = micros(*low);
-            let to = micros(low * 2);
+            let from = format_micros(*low);
+            let to = format_micros(low * 2);
             text += format!("  {from:>8} .. {to:<8} {count:>9} {bar}").trim_end();
             text.push('\n');
         }
@@ -182,7 +185,7 @@ impl Report {
     }
 }
 
-fn micros(micros: u64) -> String {
+fn format_micros(micros: u64) -> String {
     match micros {
         0..1_000 => format!("{micros} us"),
         1_000..1_000_000 => format!("{:.2} ms", micros as f64 / 1e3),
@@ -197,15 +200,15 @@ mod tests {
     use super::*;
     use crate::commands::bench::load::latency_histogram;
 
-    fn report(counts: Counts, interrupted: bool) -> Report {
-        Report {
+    fn report(counts: RequestCounts, interrupted: bool) -> BenchReport {
+        BenchReport {
             op: Op::Put,
             clients: 2,
             connections: 1,
             value_size: 256,
             keys: 10,
             interrupted,
-            results: Results {
+            results: LoadResults {
                 counts,
                 latencies: latency_histogram(),
                 elapsed: Duration::from_secs(2),
@@ -214,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn the_report_has_the_recorded_results() {
-        let counts = Counts {
+    fn report_shows_counts_and_latencies_in_text_and_json() {
+        let counts = RequestCounts {
             ops: 4,
             puts: 4,
-            unknown: 1,
+            unknown_outcomes: 1,
             first_error: Some("gone".into()),
-            ..Counts::default()
+            ..RequestCounts::default()
         };
         let mut report = report(counts, false);
         for micros in [100, 100, 100, 300] {
@@ -244,12 +247,12 @@ mod tests {
 
     #[test]
     fn a_run_with_mostly_failed_requests_is_a_failure() {
-        let exit = |ops, errors, unknown, interrupted| {
-            let counts = Counts {
+        let exit = |ops, errors, unknown_outcomes, interrupted| {
+            let counts = RequestCounts {
                 ops,
                 errors,
-                unknown,
-                ..Counts::default()
+                unknown_outcomes,
+                ..RequestCounts::default()
             };
             let failure = report(counts, interrupted).failure();
             failure.map(|failure| failure.exit)

@@ -18,45 +18,45 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::system;
 
 /// How far certificates are backdated, to tolerate clock skew between machines.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 /// The loopback host names that every node certificate includes.
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-const CHANGE_CA: &str =
+const ROTATE_CA_HINT: &str =
     "to change the CA of a cluster, see \"Rotate the CA\" in docs/operations/tls.md";
 
 /// The mode of certificate files, which everyone may read.
-const PUBLIC: u32 = 0o644;
+const PUBLIC_FILE_MODE: u32 = 0o644;
 /// The mode of private key files, which only their owner may read.
-const PRIVATE: u32 = 0o600;
+const PRIVATE_FILE_MODE: u32 = 0o600;
 
 /// Creates a CA in `dir/ca`. Returns its directory.
-pub(super) fn ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
-    let home = dir.join("ca");
+pub(super) fn create_ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
+    let certificate_dir = dir.join("ca");
     for name in ["ca.key", "ca.crt"] {
-        let file = home.join(name);
+        let file = certificate_dir.join(name);
         // Unlike `exists`, this also finds a symbolic link whose target is missing.
         if file.symlink_metadata().is_ok() {
             let message = format!(
                 "{} already exists, and a CA is never replaced",
                 file.display()
             );
-            return Err(Failure::usage(message).hint(CHANGE_CA));
+            return Err(Failure::usage(message).hint(ROTATE_CA_HINT));
         }
     }
 
     let key = new_key()?;
     let mut params = ca_params(&key)?;
-    set_validity(&mut params, now() + u64::from(days) * 86_400);
-    let certificate = params.self_signed(&key).map_err(not_created)?;
+    set_validity(&mut params, unix_now_seconds() + u64::from(days) * 86_400);
+    let certificate = params.self_signed(&key).map_err(creation_failure)?;
 
     let files = [
-        ("ca.key", key.serialize_pem(), PRIVATE),
-        ("ca.crt", certificate.pem(), PUBLIC),
+        ("ca.key", key.serialize_pem(), PRIVATE_FILE_MODE),
+        ("ca.crt", certificate.pem(), PUBLIC_FILE_MODE),
     ];
-    write_files(&home, &files)?;
-    Ok(home)
+    write_files(&certificate_dir, &files)?;
+    Ok(certificate_dir)
 }
 
 /// A CA that signs certificates.
@@ -65,7 +65,7 @@ pub(super) struct Ca {
     /// The content of `ca.crt`. During a CA rotation, the file has the old and the new CA.
     pem: String,
     /// When the CA expires, in Unix seconds.
-    expiry: u64,
+    expiry_seconds: u64,
 }
 
 impl Ca {
@@ -74,33 +74,33 @@ impl Ca {
         let certificate_file = dir.join("ca/ca.crt");
         let key_file = dir.join("ca/ca.key");
         let pem = read_ca_file(&certificate_file)?;
-        let wrong = |what| {
+        let invalid_key = |what| {
             let message = format!("{} {what}", key_file.display());
             Failure::new(Exit::Other, message)
         };
 
         let key = KeyPair::from_pem(&read_ca_file(&key_file)?)
-            .map_err(|_| wrong("has no valid private key in PEM format"))?;
+            .map_err(|_| invalid_key("has no valid private key in PEM format"))?;
         let params = ca_params(&key)?;
-        let self_signed = params.self_signed(&key).map_err(not_created)?;
+        let self_signed = params.self_signed(&key).map_err(creation_failure)?;
         let subject = CertificateInfo::from_der(self_signed.der()).map(|info| info.subject);
 
-        let certificates = show::read(&certificate_file)?;
+        let certificates = show::read_certificates(&certificate_file)?;
         // During a CA rotation, the file has two CAs. Find the CA of this key.
         let ca = certificates
             .iter()
             .filter(|ca| subject.as_ref() == Some(&ca.subject))
             .max_by_key(|ca| ca.expiry)
-            .ok_or_else(|| wrong("does not belong to the CA in ca.crt"))?;
-        if ca.expiry <= now() {
+            .ok_or_else(|| invalid_key("does not belong to the CA in ca.crt"))?;
+        if ca.expiry <= unix_now_seconds() {
             let message = format!("the CA in {} has expired", certificate_file.display());
-            return Err(Failure::new(Exit::Other, message).hint(CHANGE_CA));
+            return Err(Failure::new(Exit::Other, message).hint(ROTATE_CA_HINT));
         }
 
         Ok(Ca {
             issuer: Issuer::new(params, key),
             pem,
-            expiry: ca.expiry,
+            expiry_seconds: ca.expiry,
         })
     }
 
@@ -113,18 +113,18 @@ impl Ca {
         hosts: &[String],
         days: u32,
     ) -> Result<PathBuf, Failure> {
-        let (home, subject, label) = match id {
+        let (certificate_dir, subject, label) = match id {
             NodeId::One(id) => (format!("node-{id}"), format!("node {id}"), id.to_string()),
             NodeId::Any => ("node-any".into(), "any node".into(), "*".into()),
         };
-        let home = dir.join(home);
-        let old = home.join("tls.crt");
+        let certificate_dir = dir.join(certificate_dir);
+        let old_certificate = certificate_dir.join("tls.crt");
 
         let mut names = vec![format!("{label}.{ANY_NODE}"), ANY_NODE.to_owned()];
         names.extend(LOCAL_HOSTS.map(str::to_owned));
         // Renewing a certificate must not take away the names under which the node is reached.
-        let hosts = if hosts.is_empty() && old.exists() {
-            show::read(&old)?
+        let hosts = if hosts.is_empty() && old_certificate.exists() {
+            show::read_certificates(&old_certificate)?
                 .first()
                 .map(show::hosts)
                 .unwrap_or_default()
@@ -138,7 +138,7 @@ impl Ca {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        self.create(&home, &subject, names, usages, days)
+        self.issue_certificate(&certificate_dir, &subject, names, usages, days)
     }
 
     /// Creates or renews the client certificate of a user, and returns its path.
@@ -151,12 +151,12 @@ impl Ca {
         let subject = format!("user {user}");
         let usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let names = vec![user_name(user)];
-        self.create(&dir.join(user), &subject, names, usages, days)
+        self.issue_certificate(&dir.join(user), &subject, names, usages, days)
     }
 
-    fn create(
+    fn issue_certificate(
         &self,
-        home: &Path,
+        certificate_dir: &Path,
         subject: &str,
         names: Vec<String>,
         usages: Vec<ExtendedKeyUsagePurpose>,
@@ -169,7 +169,7 @@ impl Ca {
             }
         }
 
-        let mut params = CertificateParams::new(unique).map_err(not_created)?;
+        let mut params = CertificateParams::new(unique).map_err(creation_failure)?;
         params.distinguished_name.push(DnType::CommonName, subject);
         // The owner of this certificate must not be able to sign others.
         params.is_ca = IsCa::ExplicitNoCa;
@@ -177,26 +177,28 @@ impl Ca {
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
         // A certificate is useless when its CA has expired.
-        let expiry = now() + u64::from(days) * 86_400;
-        set_validity(&mut params, expiry.min(self.expiry));
+        let expiry = unix_now_seconds() + u64::from(days) * 86_400;
+        set_validity(&mut params, expiry.min(self.expiry_seconds));
 
         let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(not_created)?;
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(creation_failure)?;
 
         let files = [
-            ("ca.crt", self.pem.clone(), PUBLIC),
-            ("tls.key", key.serialize_pem(), PRIVATE),
-            ("tls.crt", certificate.pem(), PUBLIC),
+            ("ca.crt", self.pem.clone(), PUBLIC_FILE_MODE),
+            ("tls.key", key.serialize_pem(), PRIVATE_FILE_MODE),
+            ("tls.crt", certificate.pem(), PUBLIC_FILE_MODE),
         ];
-        write_files(home, &files)?;
-        Ok(home.join("tls.crt"))
+        write_files(certificate_dir, &files)?;
+        Ok(certificate_dir.join("tls.crt"))
     }
 }
 
 /// The certificate parameters of a CA. The subject is derived from the key, so it can be
 /// recomputed, and differs between CAs.
 fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
-    let mut params = CertificateParams::new(Vec::new()).map_err(not_created)?;
+    let mut params = CertificateParams::new(Vec::new()).map_err(creation_failure)?;
     let id: String = params
         .key_identifier(key)
         .iter()
@@ -214,22 +216,23 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
 /// Generates a P-256 key pair. With rcgen's default, P-384, a TLS handshake takes several times as
 /// long.
 fn new_key() -> Result<KeyPair, Failure> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(not_created)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(creation_failure)
 }
 
 fn set_validity(params: &mut CertificateParams, expiry: u64) {
     let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + Duration::from_secs(now()).saturating_sub(CLOCK_DIFFERENCE);
+    params.not_before =
+        epoch + Duration::from_secs(unix_now_seconds()).saturating_sub(CLOCK_SKEW_MAX);
     params.not_after = epoch + Duration::from_secs(expiry);
 }
 
 /// The Unix time in seconds.
-fn now() -> u64 {
+fn unix_now_seconds() -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed();
     now.map_or(0, |now| now.as_secs())
 }
 
-fn not_created(error: rcgen::Error) -> Failure {
+fn creation_failure(error: rcgen::Error) -> Failure {
     Failure::new(
         Exit::Other,
         format!("cannot create the certificate: {error}"),
@@ -247,7 +250,7 @@ fn read_ca_file(file: &Path) -> Result<String, Failure> {
                 "`raft-cli certs ca` creates a CA; --dir names the directory that has it"
             })
         }
-        _ => show::unreadable(file, &error),
+        _ => show::read_failure(file, &error),
     })?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
@@ -257,17 +260,17 @@ fn read_ca_file(file: &Path) -> Result<String, Failure> {
 fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
     let write = || -> io::Result<()> {
         system::create_private_dir(dir)?;
-        let draft = |name: &str| dir.join(format!(".{name}.new"));
+        let temporary_path = |name: &str| dir.join(format!(".{name}.new"));
         for (name, text, mode) in files {
             // An interrupted command may have left its temporary file behind.
-            let _ = fs::remove_file(draft(name));
-            let mut file = system::create_file(&draft(name), *mode)?;
+            let _ = fs::remove_file(temporary_path(name));
+            let mut file = system::create_file(&temporary_path(name), *mode)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
         }
 
         for (name, _, _) in files {
-            fs::rename(draft(name), dir.join(name))?;
+            fs::rename(temporary_path(name), dir.join(name))?;
         }
         // Sync the directory, or the renames could get lost in a power failure.
         OsFiles.sync_dir(dir)

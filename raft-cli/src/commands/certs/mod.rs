@@ -18,9 +18,9 @@ use crate::failure::Outcome;
 use crate::output::Output;
 
 /// The default for how long a CA is valid, in days.
-const CA_DAYS: &str = "3650";
+const CA_DAYS_DEFAULT: &str = "3650";
 /// The default for how long the certificate of a node or a user is valid, in days.
-const DAYS: &str = "365";
+const CERTIFICATE_DAYS_DEFAULT: &str = "365";
 
 /// Create certificates for mutual TLS, and show when they expire
 ///
@@ -46,7 +46,7 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until it expires
-        #[arg(long, value_name = "N", default_value = CA_DAYS, value_parser = days_parser())]
+        #[arg(long, value_name = "N", default_value = CA_DAYS_DEFAULT, value_parser = days_parser())]
         days: u32,
     },
     /// Create or renew the certificates of nodes
@@ -62,23 +62,23 @@ pub(crate) enum CertsCommand {
         ///
         /// Nodes and raft-cli do not need a host name. The names localhost, 127.0.0.1 and ::1 are
         /// always included.
-        #[arg(long = "host", value_name = "NAME", value_parser = host)]
+        #[arg(long = "host", value_name = "NAME", value_parser = parse_host)]
         hosts: Vec<String>,
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days_parser())]
+        #[arg(long, value_name = "N", default_value = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
         days: u32,
     },
     /// Create or renew client certificates for users
     Client {
         /// Names of the users: letters from a to z, digits and hyphens
-        #[arg(value_name = "NAME", required = true, value_parser = user)]
+        #[arg(value_name = "NAME", required = true, value_parser = parse_user_name)]
         names: Vec<String>,
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days_parser())]
+        #[arg(long, value_name = "N", default_value = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
         days: u32,
     },
     /// List certificates with their owners and expiry dates
@@ -104,7 +104,7 @@ pub(crate) struct Directory {
 #[cfg(feature = "tls")]
 pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
     let created = match command {
-        CertsCommand::Ca { directory, days } => vec![create::ca(&directory.dir, days)?],
+        CertsCommand::Ca { directory, days } => vec![create::create_ca(&directory.dir, days)?],
         CertsCommand::Node {
             ids,
             hosts,
@@ -131,20 +131,20 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
             if paths.is_empty() {
                 paths.push(directory.dir);
             }
-            let found = show::find(&paths)?;
+            let certificates = show::find_certificates(&paths)?;
             // A closed output must not hide that a certificate expires.
-            let printed = show::print(&found, output);
-            return show::warn(&found).and(printed);
+            let printed = show::print_certificates(&certificates, output);
+            return show::check_renewal_due(&certificates).and(printed);
         }
     };
 
     // Read from the new files, so the output shows what they really contain.
-    show::print(&show::find(&created)?, output)
+    show::print_certificates(&show::find_certificates(&created)?, output)
 }
 
 #[cfg(not(feature = "tls"))]
 pub(crate) fn certs(_: CertsCommand, _: &mut Output) -> Outcome {
-    let failure = Failure::usage(raft_kv_api::release::NO_TLS);
+    let failure = Failure::usage(raft_kv_api::release::NO_TLS_MESSAGE);
     Err(failure.hint("cargo install --locked --path raft-cli"))
 }
 
@@ -173,7 +173,7 @@ fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
 
 /// Parses the name of a user. The name also becomes a directory, next to those of the CA and the
 /// nodes.
-fn user(name: &str) -> Result<String, &'static str> {
+fn parse_user_name(name: &str) -> Result<String, &'static str> {
     if !is_user_name(name) {
         return Err(
             "expected 1 to 63 letters from a to z, digits or hyphens; a user with another name needs `raft-cli user token`",
@@ -187,7 +187,7 @@ fn user(name: &str) -> Result<String, &'static str> {
 
 /// Parses a host name, which may start with `*.`, or an IP address. Rejects the reserved names that
 /// identify nodes and users, with which a node could impersonate a user.
-fn host(name: &str) -> Result<String, String> {
+fn parse_host(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Ok(name.to_owned());
     }
@@ -214,18 +214,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_users_and_hosts_are_checked() {
+    fn invalid_or_reserved_user_and_host_names_are_rejected() {
         let long = "a".repeat(64);
         for name in ["a", "web-2", &long[1..]] {
-            assert_eq!(user(name).as_deref(), Ok(name));
+            assert_eq!(parse_user_name(name).as_deref(), Ok(name));
         }
         for name in [
             "", "-a", "a-", "A", "a.b", "ü", "a/b", &long, "ca", "node-1",
         ] {
-            assert!(user(name).is_err(), "{name}");
+            assert!(parse_user_name(name).is_err(), "{name}");
         }
         for name in ["kv1", "*.kv.example", "10.0.0.1", "::1", "a_b.c"] {
-            assert_eq!(host(name).as_deref(), Ok(name));
+            assert_eq!(parse_host(name).as_deref(), Ok(name));
         }
         for name in [
             "",
@@ -241,7 +241,7 @@ mod tests {
             "2.node.RAFT-KV.internal",
             "*.raft-kv.internal",
         ] {
-            assert!(host(name).is_err(), "{name}");
+            assert!(parse_host(name).is_err(), "{name}");
         }
     }
 }

@@ -11,25 +11,25 @@ use raft_net_tcp::tls::CertificateInfo;
 use rcgen::date_time_ymd;
 use serde_json::{Value, json};
 
+use crate::arg_parsers::format_time;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Output, printable, table};
-use crate::values::format_time;
+use crate::output::{Output, format_table, replace_control_characters};
 
 /// The domain suffix of the names in users' certificates.
-const ANY_USER: &str = "user.raft-kv.internal";
+const USER_NAME_SUFFIX: &str = "user.raft-kv.internal";
 /// The most bytes that are read from a PEM file. A certificate has about 1 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A certificate, with the path of its file.
-pub(super) type Found = (PathBuf, CertificateInfo);
+pub(super) type CertificateFile = (PathBuf, CertificateInfo);
 
 /// Finds the certificates in files and directories. A CA that several files have is found once.
-pub(super) fn find(paths: &[PathBuf]) -> Result<Vec<Found>, Failure> {
-    let mut found: Vec<Found> = Vec::new();
+pub(super) fn find_certificates(paths: &[PathBuf]) -> Result<Vec<CertificateFile>, Failure> {
+    let mut found: Vec<CertificateFile> = Vec::new();
     for path in paths {
-        let files = files_of(path).map_err(|error| unreadable(path, &error))?;
+        let files = certificate_files(path).map_err(|error| read_failure(path, &error))?;
         for file in files {
-            for info in read(&file)? {
+            for info in read_certificates(&file)? {
                 if !(info.is_ca && found.iter().any(|(_, other)| *other == info)) {
                     found.push((file.clone(), info));
                 }
@@ -38,14 +38,14 @@ pub(super) fn find(paths: &[PathBuf]) -> Result<Vec<Found>, Failure> {
     }
 
     if found.is_empty() {
-        let message = format!("there are no certificates in {}", join(paths));
+        let message = format!("there are no certificates in {}", join_paths(paths));
         return Err(Failure::new(Exit::NotFound, message)
             .hint("`raft-cli certs --help` explains how to create some"));
     }
     Ok(found)
 }
 
-fn join(paths: &[PathBuf]) -> String {
+fn join_paths(paths: &[PathBuf]) -> String {
     let paths: Vec<String> = paths
         .iter()
         .map(|path| path.display().to_string())
@@ -55,7 +55,7 @@ fn join(paths: &[PathBuf]) -> String {
 
 /// Lists the certificate files at `path`: the file itself, those in the directory or, if it has
 /// none, those in its subdirectories.
-fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn certificate_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.metadata()?.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -79,8 +79,8 @@ fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Reads the certificates in a file.
-pub(super) fn read(file: &Path) -> Result<Vec<CertificateInfo>, Failure> {
-    let pem = read_file(file).map_err(|error| unreadable(file, &error))?;
+pub(super) fn read_certificates(file: &Path) -> Result<Vec<CertificateInfo>, Failure> {
+    let pem = read_file(file).map_err(|error| read_failure(file, &error))?;
     CertificateInfo::from_pem(&pem).ok_or_else(|| {
         let message = format!("{} has no valid certificate in PEM format", file.display());
         Failure::new(Exit::Other, message)
@@ -95,7 +95,7 @@ pub(super) fn read_file(file: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-pub(super) fn unreadable(path: &Path, error: &io::Error) -> Failure {
+pub(super) fn read_failure(path: &Path, error: &io::Error) -> Failure {
     let exit = match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
         _ => Exit::Other,
@@ -104,7 +104,7 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Prints the certificates as a table, or as JSON.
-pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
+pub(super) fn print_certificates(found: &[CertificateFile], output: &mut Output) -> Outcome {
     if output.is_json() {
         let certificates: Vec<Value> = found
             .iter()
@@ -112,18 +112,18 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
                 json!({
                     "file": file.to_string_lossy(),
                     "for": owner(info),
-                    "expires": time(info.expiry),
+                    "expires": format_unix_time(info.expiry),
                     "days": days_until(info.expiry),
                     "hosts": hosts(info),
                 })
             })
             .collect();
-        output.json(&json!({ "certificates": certificates }))?;
+        output.write_json(&json!({ "certificates": certificates }))?;
     } else {
         let rows: Vec<Vec<String>> = found
             .iter()
             .map(|(file, info)| {
-                let date = time(info.expiry)
+                let date = format_unix_time(info.expiry)
                     .chars()
                     .take_while(|c| *c != 'T')
                     .collect();
@@ -131,17 +131,19 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
                 let file = file.display().to_string();
                 let cells = [file, owner(info), date, days, hosts(info).join(" ")];
                 // A certificate can contain any text, also escape sequences for the terminal.
-                cells.map(|cell: String| printable(&cell)).to_vec()
+                cells
+                    .map(|cell: String| replace_control_characters(&cell))
+                    .to_vec()
             })
             .collect();
         let heading = ["FILE", "FOR", "EXPIRES", "DAYS", "HOSTS"];
-        output.text(table(&heading, &["DAYS"], &rows))?;
+        output.write_text(format_table(&heading, &["DAYS"], &rows))?;
     }
     Ok(output.flush()?)
 }
 
 /// Fails if a certificate is due for renewal.
-pub(super) fn warn(found: &[Found]) -> Outcome {
+pub(super) fn check_renewal_due(found: &[CertificateFile]) -> Outcome {
     let expiring: Vec<String> = found
         .iter()
         .filter(|(_, info)| days_until(info.renewal_deadline()) == 0)
@@ -152,7 +154,7 @@ pub(super) fn warn(found: &[Found]) -> Outcome {
         return Ok(());
     }
 
-    let failure = Failure::new(Exit::Unhealthy, expiring.join("; ")).answered();
+    let failure = Failure::new(Exit::Unhealthy, expiring.join("; ")).without_json_error();
     Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Rotate the CA\" in docs/operations/tls.md"))
 }
 
@@ -162,7 +164,7 @@ fn owner(info: &CertificateInfo) -> String {
         let mut names = info.names.iter();
         names.find_map(|name| name.strip_suffix(parent)?.strip_suffix('.'))
     };
-    match (find(ANY_NODE), find(ANY_USER)) {
+    match (find(ANY_NODE), find(USER_NAME_SUFFIX)) {
         _ if info.is_ca => "CA".to_owned(),
         (Some("*"), _) => "any node".to_owned(),
         (Some(node), _) => format!("node {node}"),
@@ -179,6 +181,6 @@ pub(super) fn hosts(info: &CertificateInfo) -> Vec<String> {
 }
 
 /// Formats a Unix time, such as `2027-12-20T14:31:00Z`.
-fn time(seconds: u64) -> String {
+fn format_unix_time(seconds: u64) -> String {
     format_time(date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds))
 }

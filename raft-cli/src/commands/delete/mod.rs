@@ -9,15 +9,15 @@ use clap::Args;
 use raft_kv_api::{KeyRange, KeyValue, Revision, counted};
 use serde_json::json;
 
-use self::preview::Preview;
-use super::past::undo::{Capacity, history_bytes};
-use super::range::{ListOptions, list};
+use self::preview::DeletionPreview;
+use super::history::undo_capacity::{UndoCapacity, history_bytes};
+use super::range::{ListOptions, list_keys};
+use crate::arg_parsers::{LockCondition, print_no_match_hint};
+use crate::batching::RangePages;
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
-use crate::failure::{Conditions, Failure, Outcome};
-use crate::many_keys::Pages;
-use crate::output::{DisplayKey, add, kv_json, note};
-use crate::values::{LockCondition, note_no_match};
+use crate::failure::{Failure, Outcome, WriteConditions};
+use crate::output::{DisplayKey, add_json_field, kv_json, print_note};
 
 /// Delete keys, and print how many were deleted
 ///
@@ -61,11 +61,11 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
-    fn conditions(&self) -> Conditions {
-        Conditions {
+    fn conditions(&self) -> WriteConditions {
+        WriteConditions {
             revision: self.if_rev,
             lock: self.lock.if_lock.clone(),
-            ..Conditions::default()
+            ..WriteConditions::default()
         }
     }
 
@@ -100,7 +100,7 @@ impl DeleteArgs {
 
 /// The result of one deletion, or the sum of several.
 #[derive(Default)]
-struct Deleted {
+struct DeletionResult {
     count: u64,
     revision: Revision,
     previous: Vec<KeyValue>,
@@ -109,7 +109,7 @@ struct Deleted {
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     let keys = args.keys()?;
     let is_undoable = match keys {
-        KeyRange::Prefix(_) => fits_or_warn(context, &keys).await?,
+        KeyRange::Prefix(_) => fits_history_or_warn(context, &keys).await?,
         _ => false,
     };
     if args.dry_run {
@@ -120,7 +120,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     if let KeyRange::Prefix(prefix) = &keys
         && can_ask()
     {
-        preview = Preview::read(context, &keys, is_undoable).await?;
+        preview = DeletionPreview::read(context, &keys, is_undoable).await?;
         if preview.is_none() && !args.yes {
             let question = format!("Delete all keys that start with {}?", DisplayKey(prefix));
             confirm(context, &question)?;
@@ -130,33 +130,33 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     context.restart_deadline();
     let deleted = match &preview {
         Some(preview) if !args.yes => {
-            preview.ask(context)?;
+            preview.ask_for_confirmation(context)?;
             preview.delete(context, &args).await?
         }
-        _ => send(context, &keys, &args).await?,
+        _ => send_deletion(context, &keys, &args).await?,
     };
 
     print_deleted(context, &deleted, args.prev)?;
 
     context.output.flush()?;
     if deleted.count == 0 {
-        note_no_match(&keys);
+        print_no_match_hint(&keys);
     }
     if let Some(preview) = preview {
-        preview.note_undo(context, &deleted).await;
+        preview.print_undo_hint(context, &deleted).await;
     }
     Ok(())
 }
 
 /// Returns whether the deleted keys are known to fit into the history, so that `revert` can restore
 /// them. Otherwise prints a warning.
-async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
-    let capacity = Capacity::read(context).await?;
-    if capacity.upper_bound(u64::MAX) <= capacity.bytes {
+async fn fits_history_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
+    let capacity = UndoCapacity::read(context).await?;
+    if capacity.history_bytes_upper_bound(u64::MAX) <= capacity.bytes {
         return Ok(true);
     }
 
-    let bytes = measure(context, keys, &capacity);
+    let bytes = estimate_history_bytes(context, keys, &capacity);
     Ok(capacity
         .measure_or_warn(context.global.timeout, bytes)
         .await)
@@ -164,14 +164,18 @@ async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Fa
 
 /// Estimates the bytes that deleting `keys` would add to the history, just precisely enough for a
 /// comparison with `capacity`.
-async fn measure(context: &Context, keys: &KeyRange, capacity: &Capacity) -> Result<u64, Failure> {
-    let range = || context.patient_client().range(keys.clone());
-    let bound = capacity.upper_bound(range().count_only().await?.count);
+async fn estimate_history_bytes(
+    context: &Context,
+    keys: &KeyRange,
+    capacity: &UndoCapacity,
+) -> Result<u64, Failure> {
+    let range = || context.client_without_deadline().range(keys.clone());
+    let bound = capacity.history_bytes_upper_bound(range().count_only().await?.count);
     if bound <= capacity.bytes {
         return Ok(bound);
     }
 
-    let mut pages = Pages::new(range());
+    let mut pages = RangePages::new(range());
     let mut bytes = 0;
     while bytes <= capacity.bytes
         && let Some(page) = pages.next().await?
@@ -187,16 +191,20 @@ async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Ou
     let options = if with_values {
         ListOptions::default()
     } else {
-        ListOptions::keys()
+        ListOptions::without_values()
     };
-    let count = list(context, keys, &options).await?;
+    let count = list_keys(context, keys, &options).await?;
 
     context.output.flush()?;
-    note(format_args!("{} would be deleted", counted(count, "key")));
+    print_note(format_args!("{} would be deleted", counted(count, "key")));
     Ok(())
 }
 
-async fn send(context: &Context, keys: &KeyRange, args: &DeleteArgs) -> Result<Deleted, Failure> {
+async fn send_deletion(
+    context: &Context,
+    keys: &KeyRange,
+    args: &DeleteArgs,
+) -> Result<DeletionResult, Failure> {
     let key = args.key.clone().unwrap_or_default().into_encoded_bytes();
     let conditions = args.conditions();
     let client = context.client();
@@ -218,26 +226,26 @@ async fn send(context: &Context, keys: &KeyRange, args: &DeleteArgs) -> Result<D
     };
 
     let deleted = deleted.map_err(|error| conditions.failure(&key, error))?;
-    Ok(Deleted {
+    Ok(DeletionResult {
         count: deleted.count,
         revision: deleted.revision,
         previous: deleted.previous,
     })
 }
 
-fn print_deleted(context: &mut Context, deleted: &Deleted, with_previous: bool) -> Outcome {
+fn print_deleted(context: &mut Context, deleted: &DeletionResult, with_previous: bool) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
-        let mut answer = json!({ "deleted": deleted.count, "revision": deleted.revision });
+        let mut object = json!({ "deleted": deleted.count, "revision": deleted.revision });
         if with_previous {
             let previous = deleted.previous.iter().map(kv_json).collect();
-            add(&mut answer, "previous", previous);
+            add_json_field(&mut object, "previous", previous);
         }
-        output.json(&answer)?;
+        output.write_json(&object)?;
     } else {
-        output.line(deleted.count)?;
+        output.write_line(deleted.count)?;
         for kv in &deleted.previous {
-            output.fields(&[&kv.key, &kv.value])?;
+            output.write_fields(&[&kv.key, &kv.value])?;
         }
     }
     Ok(())

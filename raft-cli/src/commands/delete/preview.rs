@@ -9,59 +9,59 @@ use raft_kv_api::{
 };
 use raft_kv_client::{ReadError, WriteError};
 
-use super::{DeleteArgs, Deleted};
-use crate::commands::past::undo::{is_compacted, revert_command};
-use crate::commands::past::writer::Writer;
+use super::{DeleteArgs, DeletionResult};
+use crate::batching::RangePages;
+use crate::commands::history::guarded_writer::GuardedWriter;
+use crate::commands::history::undo_capacity::{is_compacted, revert_command};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::many_keys::Pages;
-use crate::output::note;
+use crate::output::print_note;
 use crate::progress;
 
 /// How many keys are shown before the confirmation prompt.
-const SHOWN_MAX: usize = 5;
+const SHOWN_KEYS_MAX: usize = 5;
 
 /// The keys of a prefix at one revision.
-pub(super) struct Preview {
+pub(super) struct DeletionPreview {
     keys: KeyRange,
     revision: Revision,
     count: u64,
     /// The number of keys with a lease. `revert` does not bring them back.
-    leased: u64,
-    shown: Vec<Bytes>,
+    leased_count: u64,
+    shown_keys: Vec<Bytes>,
     /// The keys that divide the prefix into chunks that one command can delete.
-    boundaries: Vec<Bytes>,
+    chunk_boundaries: Vec<Bytes>,
     is_undoable: bool,
 }
 
-impl Preview {
+impl DeletionPreview {
     /// Lists the keys for a preview. None if the user lacks permission to read them, and so may
     /// only be able to delete them.
     pub(super) async fn read(
         context: &Context,
         keys: &KeyRange,
         is_undoable: bool,
-    ) -> Result<Option<Preview>, Failure> {
-        let client = context.patient_client();
+    ) -> Result<Option<DeletionPreview>, Failure> {
+        let client = context.client_without_deadline();
         let (revision, count) = match client.range(keys.clone()).count_only().await {
             Ok(listed) => (listed.header.revision, listed.count),
-            Err(ReadError::Refused(_)) => return Ok(None),
+            Err(ReadError::Rejected(_)) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
 
-        let mut preview = Preview {
+        let mut preview = DeletionPreview {
             keys: keys.clone(),
             revision,
             count: 0,
-            leased: 0,
-            shown: Vec::new(),
-            boundaries: Vec::new(),
+            leased_count: 0,
+            shown_keys: Vec::new(),
+            chunk_boundaries: Vec::new(),
             is_undoable,
         };
 
-        let bar = progress::keys("listing", count);
-        let mut pages = Pages::new(client.range(keys.clone()).at(revision).keys_only());
+        let bar = progress::bar_for_keys("listing", count);
+        let mut pages = RangePages::new(client.range(keys.clone()).at(revision).keys_only());
         while let Some(page) = pages.next().await? {
             for kv in page.kvs {
                 preview.add(kv);
@@ -73,25 +73,25 @@ impl Preview {
     }
 
     fn add(&mut self, kv: KeyValue) {
-        if self.shown.len() < SHOWN_MAX {
-            self.shown.push(kv.key);
+        if self.shown_keys.len() < SHOWN_KEYS_MAX {
+            self.shown_keys.push(kv.key);
         } else if self.count.is_multiple_of(DELETED_MAX as u64) {
-            self.boundaries.push(kv.key);
+            self.chunk_boundaries.push(kv.key);
         }
         self.count += 1;
-        self.leased += u64::from(kv.lease != 0);
+        self.leased_count += u64::from(kv.lease != 0);
     }
 
     /// Shows the first keys, and fails unless the user agrees to delete all of them.
-    pub(super) fn ask(&self, context: &mut Context) -> Outcome {
+    pub(super) fn ask_for_confirmation(&self, context: &mut Context) -> Outcome {
         if self.count == 0 {
             return Ok(());
         }
 
-        for key in &self.shown {
+        for key in &self.shown_keys {
             writeln!(io::stderr(), "  {}", escape(key))?;
         }
-        let others = self.count - self.shown.len() as u64;
+        let others = self.count - self.shown_keys.len() as u64;
         if others > 0 {
             writeln!(io::stderr(), "  and {others} more")?;
         }
@@ -103,36 +103,46 @@ impl Preview {
         &self,
         context: &Context,
         args: &DeleteArgs,
-    ) -> Result<Deleted, Failure> {
-        let mut deleted = Deleted {
+    ) -> Result<DeletionResult, Failure> {
+        let mut deleted = DeletionResult {
             revision: self.revision,
-            ..Deleted::default()
+            ..DeletionResult::default()
         };
         if self.count == 0 {
             return Ok(deleted);
         }
 
         // Each chunk's range begins at the prefix, because the earlier chunks are deleted by then.
-        let mut parts = Vec::new();
+        let mut chunks = Vec::new();
         if !args.is_atomic() {
             let up_to = |end: &Bytes| KeyRange::Range(self.keys.start().clone(), Some(end.clone()));
-            parts.extend(self.boundaries.iter().map(up_to));
+            chunks.extend(self.chunk_boundaries.iter().map(up_to));
         }
-        parts.push(self.keys.clone());
+        chunks.push(self.keys.clone());
 
-        let mut writer = Writer::new(context.patient_client(), self.keys.clone(), self.revision);
+        let mut writer = GuardedWriter::new(
+            context.client_without_deadline(),
+            self.keys.clone(),
+            self.revision,
+        );
 
-        for part in parts {
+        for chunk in chunks {
             let count = deleted.count;
-            let result = delete_part(&mut writer, part, args).await;
-            deleted = result.map_err(|failure| self.stopped(context, failure, count))?;
+            let result = delete_chunk(&mut writer, chunk, args).await;
+            deleted =
+                result.map_err(|failure| self.partial_deletion_failure(context, failure, count))?;
             deleted.count += count;
         }
         Ok(deleted)
     }
 
     /// Adds to a failure how many keys were deleted before it, and prints how to restore them.
-    fn stopped(&self, context: &Context, mut failure: Failure, deleted: u64) -> Failure {
+    fn partial_deletion_failure(
+        &self,
+        context: &Context,
+        mut failure: Failure,
+        deleted: u64,
+    ) -> Failure {
         let state = if deleted == 0 && failure.exit != Exit::Unknown {
             "nothing was deleted".to_owned()
         } else {
@@ -149,21 +159,21 @@ impl Preview {
             *hint += ", or with --yes to delete whatever is there";
         }
         if deleted > 0 && self.is_undoable {
-            note(format!(
+            print_note(format!(
                 "to go back: {}",
                 revert_command(context, &self.keys, self.revision)
             ));
         }
-        failure.after_writing(deleted)
+        failure.with_keys_written(deleted)
     }
 
     /// Prints the `revert` command that undoes the deletion, if there is one.
-    pub(super) async fn note_undo(&self, context: &Context, deleted: &Deleted) {
+    pub(super) async fn print_undo_hint(&self, context: &Context, deleted: &DeletionResult) {
         // With --yes, other keys may have been deleted than those that were measured.
-        if !self.is_undoable || deleted.count != self.count || self.leased == self.count {
+        if !self.is_undoable || deleted.count != self.count || self.leased_count == self.count {
             return;
         }
-        let before = if self.boundaries.is_empty() {
+        let before = if self.chunk_boundaries.is_empty() {
             deleted.revision - 1
         } else {
             self.revision
@@ -172,21 +182,21 @@ impl Preview {
             return;
         }
 
-        let which = if self.leased > 0 {
+        let qualifier = if self.leased_count > 0 {
             " without a lease"
         } else {
             ""
         };
         let revert = revert_command(context, &self.keys, before);
-        note(format_args!("to bring the keys{which} back: {revert}"));
+        print_note(format_args!("to bring the keys{qualifier} back: {revert}"));
     }
 }
 
-async fn delete_part(
-    writer: &mut Writer,
+async fn delete_chunk(
+    writer: &mut GuardedWriter,
     keys: KeyRange,
     args: &DeleteArgs,
-) -> Result<Deleted, Failure> {
+) -> Result<DeletionResult, Failure> {
     let conditions = args.conditions();
     let if_locked = Step::Transaction(Transaction {
         conditions: conditions.lock().into_iter().collect(),
@@ -202,7 +212,7 @@ async fn delete_part(
     if let Some(StepReply::Transaction { mut steps, .. }) = replies.pop()
         && let Some(StepReply::Deleted { count, previous }) = steps.pop()
     {
-        return Ok(Deleted {
+        return Ok(DeletionResult {
             count,
             revision,
             previous,

@@ -6,37 +6,37 @@ use raft_kv_client::api::{
 };
 use raft_kv_client::{Client, ReadError};
 
+use crate::batching::nest_in_transactions;
 use crate::failure::{Exit, Failure};
-use crate::many_keys::grouped;
 
-/// The maximum number of keys in a batch. With this many, [`compare`] stays within a node's limits
+/// The maximum number of keys in a batch. With this many, [`compare_with_cluster`] stays within a node's limits
 /// on the parts of a transaction, and on the large values that it compares.
-const KEYS_MAX: usize = 6 * STEPS_MAX;
+const BATCH_KEYS_MAX: usize = 6 * STEPS_MAX;
 /// The most bytes of keys and values in a request, unless it has only one key.
-const BYTES_MAX: usize = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// A key, and the value to import for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Pair {
+pub(super) struct KeyValuePair {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
 }
 
-impl Pair {
-    /// The most bytes that this pair adds to a request. [`compare`] names the key three times.
+impl KeyValuePair {
+    /// The most bytes that this pair adds to a request. [`compare_with_cluster`] names the key three times.
     pub(super) fn request_bytes(&self) -> usize {
         3 * self.key.len() + self.value.len()
     }
 }
 
-/// Whether a batch may have this number of keys and of [bytes](Pair::request_bytes).
-pub(super) fn fits(keys: usize, bytes: usize) -> bool {
-    keys == 1 || keys <= KEYS_MAX && bytes <= BYTES_MAX
+/// Whether a batch may have this number of keys and of [bytes](KeyValuePair::request_bytes).
+pub(super) fn fits_in_request(keys: usize, bytes: usize) -> bool {
+    keys == 1 || keys <= BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX
 }
 
 /// How a key in the cluster compares with the value to import.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum KeyState {
     Missing,
     Same,
     /// The key has another value, or a lease that will delete it.
@@ -45,13 +45,16 @@ pub(super) enum State {
 
 /// Compares each pair with the key in the cluster. Sends the values as conditions, because the
 /// stored values may be too large for one reply.
-pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State>, Failure> {
+pub(super) async fn compare_with_cluster(
+    client: &Client,
+    pairs: &[KeyValuePair],
+) -> Result<Vec<KeyState>, Failure> {
     // Usually none of the keys exists, and one count costs far less than a step for each key.
     if is_range_empty(client, pairs).await? {
-        return Ok(vec![State::Missing; pairs.len()]);
+        return Ok(vec![KeyState::Missing; pairs.len()]);
     }
 
-    let step = |pair: &Pair| {
+    let step = |pair: &KeyValuePair| {
         let is_missing = Transaction {
             conditions: vec![Condition::absent(pair.key.clone())],
             ..Transaction::default()
@@ -65,18 +68,20 @@ pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State
             otherwise: vec![Step::Transaction(is_missing)],
         })
     };
-    let replies = send(client, pairs.iter().map(step).collect()).await?;
+    let replies = execute_steps(client, pairs.iter().map(step).collect()).await?;
 
     let state = |reply: &StepReply| match reply {
-        reply if has_succeeded(reply) => State::Same,
-        StepReply::Transaction { steps, .. } if steps.iter().any(has_succeeded) => State::Missing,
-        _ => State::Different,
+        reply if has_succeeded(reply) => KeyState::Same,
+        StepReply::Transaction { steps, .. } if steps.iter().any(has_succeeded) => {
+            KeyState::Missing
+        }
+        _ => KeyState::Different,
     };
     Ok(replies.iter().map(state).collect())
 }
 
 /// Whether the cluster is known to have no key from the lowest of the pairs to the highest.
-async fn is_range_empty(client: &Client, pairs: &[Pair]) -> Result<bool, Failure> {
+async fn is_range_empty(client: &Client, pairs: &[KeyValuePair]) -> Result<bool, Failure> {
     let keys = || pairs.iter().map(|pair| &pair.key);
     let (Some(lowest), Some(highest)) = (keys().min(), keys().max()) else {
         return Ok(true);
@@ -87,21 +92,24 @@ async fn is_range_empty(client: &Client, pairs: &[Pair]) -> Result<bool, Failure
     match range.count_only().await {
         Ok(listed) => Ok(listed.count == 0),
         // The user may have no permission to read the keys in between.
-        Err(ReadError::Refused(_)) => Ok(false),
+        Err(ReadError::Rejected(_)) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Writes the keys that do not exist. Returns the pairs whose keys already exist.
-pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>, Failure> {
-    let step = |pair: &Pair| {
+pub(super) async fn put_if_absent(
+    client: &Client,
+    pairs: &[KeyValuePair],
+) -> Result<Vec<KeyValuePair>, Failure> {
+    let step = |pair: &KeyValuePair| {
         Step::Transaction(Transaction {
             conditions: vec![Condition::absent(pair.key.clone())],
             then: vec![put_step(pair.clone())],
             otherwise: Vec::new(),
         })
     };
-    let replies = send(client, pairs.iter().map(step).collect()).await?;
+    let replies = execute_steps(client, pairs.iter().map(step).collect()).await?;
 
     Ok(pairs
         .iter()
@@ -112,20 +120,23 @@ pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>,
 }
 
 /// Puts all pairs in one transaction. Returns its revision, or None if there are no pairs.
-pub(super) async fn put(client: &Client, pairs: Vec<Pair>) -> Result<Option<Revision>, Failure> {
+pub(super) async fn put(
+    client: &Client,
+    pairs: Vec<KeyValuePair>,
+) -> Result<Option<Revision>, Failure> {
     if pairs.is_empty() {
         return Ok(None);
     }
 
     let steps: Vec<Step> = pairs.into_iter().map(put_step).collect();
     let mut transaction = client.transaction();
-    for group in grouped(&steps) {
+    for group in nest_in_transactions(&steps) {
         transaction = transaction.then(group);
     }
     Ok(Some(transaction.await?.revision))
 }
 
-fn put_step(pair: Pair) -> Step {
+fn put_step(pair: KeyValuePair) -> Step {
     Step::Put(Put::new(pair.key, pair.value))
 }
 
@@ -134,13 +145,13 @@ fn has_succeeded(reply: &StepReply) -> bool {
 }
 
 /// Executes steps in one transaction. Returns one reply for each.
-async fn send(client: &Client, steps: Vec<Step>) -> Result<Vec<StepReply>, Failure> {
+async fn execute_steps(client: &Client, steps: Vec<Step>) -> Result<Vec<StepReply>, Failure> {
     if steps.is_empty() {
         return Ok(Vec::new());
     }
 
     let mut transaction = client.transaction();
-    for group in grouped(&steps) {
+    for group in nest_in_transactions(&steps) {
         transaction = transaction.then(group);
     }
 

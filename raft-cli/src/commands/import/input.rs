@@ -7,15 +7,15 @@ use std::hash::{BuildHasher, RandomState};
 use bytes::Bytes;
 use raft_kv_client::api::Put;
 
-use super::batch::{self, Pair};
-use crate::commands::past::undo::history_bytes;
+use super::batch::{self, KeyValuePair};
+use crate::commands::history::undo_capacity::history_bytes;
 use crate::failure::{Failure, Outcome};
 use crate::spool::{Spool, SpoolReader};
 
 /// About how much memory the search for repeated keys may take.
-const SET_BYTES_MAX: u64 = 32 << 20;
+const SEEN_KEYS_BYTES_MAX: u64 = 32 << 20;
 /// About how much memory a key takes in a set, besides its bytes.
-const SET_BYTES_PER_KEY: u64 = 128;
+const SEEN_KEY_OVERHEAD_BYTES: u64 = 128;
 
 /// Builds an [`Input`] from the keys and values of an import.
 pub(super) struct InputBuilder {
@@ -87,23 +87,23 @@ impl Input {
         self.puts.rewind()?;
         Ok(Batches {
             puts: &mut self.puts,
-            left_over: None,
+            pending_pair: None,
         })
     }
 
     /// Finds a key that occurs more than once.
-    pub(super) fn repeated_key(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(super) fn find_duplicate_key(&mut self) -> Result<Option<Bytes>, Failure> {
         if self.keys.is_ascending {
             return Ok(None);
         }
 
-        let set_bytes = self.keys.bytes + self.keys.count * SET_BYTES_PER_KEY;
-        self.repeated_key_in(set_bytes.div_ceil(SET_BYTES_MAX))
+        let set_bytes = self.keys.bytes + self.keys.count * SEEN_KEY_OVERHEAD_BYTES;
+        self.find_duplicate_key_in_passes(set_bytes.div_ceil(SEEN_KEYS_BYTES_MAX))
     }
 
     /// Finds a duplicate key in `passes` passes over the input. To bound memory, each pass
     /// remembers only the keys that hash to it.
-    fn repeated_key_in(&mut self, passes: u64) -> Result<Option<Bytes>, Failure> {
+    fn find_duplicate_key_in_passes(&mut self, passes: u64) -> Result<Option<Bytes>, Failure> {
         let hasher = RandomState::new();
         for pass in 0..passes {
             let mut seen = HashSet::new();
@@ -127,33 +127,33 @@ const GROUP_BATCHES_MAX: usize = 32;
 pub(super) struct Batches<'a> {
     puts: &'a mut SpoolReader<Put>,
     /// The pair that did not fit into the last batch.
-    left_over: Option<Pair>,
+    pending_pair: Option<KeyValuePair>,
 }
 
 impl Batches<'_> {
     /// Reads the next batches that may be sent concurrently. Together, they have about as many
     /// bytes as the largest batch, so they are as quick on a slow link.
-    pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<Pair>>>, Failure> {
+    pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<KeyValuePair>>>, Failure> {
         let mut group = Vec::new();
         let mut bytes = 0;
         while bytes < GROUP_BYTES
             && group.len() < GROUP_BATCHES_MAX
             && let Some(pairs) = self.next_batch()?
         {
-            bytes += pairs.iter().map(Pair::request_bytes).sum::<usize>();
+            bytes += pairs.iter().map(KeyValuePair::request_bytes).sum::<usize>();
             group.push(pairs);
         }
 
         Ok((!group.is_empty()).then_some(group))
     }
 
-    pub(super) fn next_batch(&mut self) -> Result<Option<Vec<Pair>>, Failure> {
+    pub(super) fn next_batch(&mut self) -> Result<Option<Vec<KeyValuePair>>, Failure> {
         let mut pairs = Vec::new();
         let mut bytes = 0;
         while let Some(pair) = self.next_pair()? {
             bytes += pair.request_bytes();
-            if !batch::fits(pairs.len() + 1, bytes) {
-                self.left_over = Some(pair);
+            if !batch::fits_in_request(pairs.len() + 1, bytes) {
+                self.pending_pair = Some(pair);
                 break;
             }
             pairs.push(pair);
@@ -162,13 +162,13 @@ impl Batches<'_> {
         Ok((!pairs.is_empty()).then_some(pairs))
     }
 
-    fn next_pair(&mut self) -> Result<Option<Pair>, Failure> {
-        if let Some(pair) = self.left_over.take() {
+    fn next_pair(&mut self) -> Result<Option<KeyValuePair>, Failure> {
+        if let Some(pair) = self.pending_pair.take() {
             return Ok(Some(pair));
         }
 
         let put = self.puts.read()?;
-        Ok(put.map(|Put { key, value, .. }| Pair { key, value }))
+        Ok(put.map(|Put { key, value, .. }| KeyValuePair { key, value }))
     }
 }
 
@@ -205,10 +205,16 @@ mod tests {
     fn a_repeated_key_is_found_with_any_number_of_passes() {
         for passes in 1..20 {
             let mut distinct = input((0..50).rev(), &Bytes::new());
-            assert_eq!(distinct.repeated_key_in(passes).unwrap(), None);
+            assert_eq!(distinct.find_duplicate_key_in_passes(passes).unwrap(), None);
 
             let mut repeated = input((0..50).chain([17]), &Bytes::new());
-            assert_eq!(repeated.repeated_key_in(passes).unwrap().unwrap(), "0017");
+            assert_eq!(
+                repeated
+                    .find_duplicate_key_in_passes(passes)
+                    .unwrap()
+                    .unwrap(),
+                "0017"
+            );
         }
     }
 }

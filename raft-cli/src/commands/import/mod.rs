@@ -22,20 +22,20 @@ use raft_kv_api::{KeyRange, Revision, counted};
 use raft_kv_client::Client;
 use serde_json::{Value, json};
 
-use self::batch::{Pair, State};
+use self::batch::{KeyState, KeyValuePair};
 use self::input::{Input, InputBuilder};
-use super::past::sync::{SyncRequest, sync};
-use super::past::undo::{Capacity, history_bytes, is_compacted};
+use super::history::sync::{SyncRequest, sync};
+use super::history::undo_capacity::{UndoCapacity, history_bytes, is_compacted};
+use crate::arg_parsers::{optional_prefix_parser, parse_revision, print_no_match_hint};
 use crate::context::Context;
+use crate::export_format;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::key_file;
-use crate::key_source;
-use crate::output::{DisplayKey, note};
+use crate::import_source;
+use crate::output::{DisplayKey, print_note};
 use crate::progress;
-use crate::values::{note_no_match, optional_prefix, revision};
 
 /// The maximum number of old values that are read at the same time.
-const READS_MAX: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
 /// Import keys from a file or a directory, or make a prefix equal to it
@@ -67,7 +67,7 @@ pub(crate) struct ImportArgs {
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Import only keys that start with PREFIX; for a directory, put PREFIX before each path
-    #[arg(long, value_name = "PREFIX", value_parser = optional_prefix())]
+    #[arg(long, value_name = "PREFIX", value_parser = optional_prefix_parser())]
     prefix: Option<OsString>,
     /// Replace keys that exist with another value or with a lease
     #[arg(long)]
@@ -88,7 +88,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
     keys_only: bool,
     /// With --sync: fail if the prefix has changed after this revision, such as that of a dry run
-    #[arg(long, value_name = "REVISION", value_parser = revision, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
+    #[arg(long, value_name = "REVISION", value_parser = parse_revision, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
     if_unchanged_since: Option<Revision>,
 }
 
@@ -133,27 +133,27 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
         return sync(context, request).await;
     }
 
-    let outcome = add_keys(context, &args).await;
+    let outcome = import_keys(context, &args).await;
     if args.dry_run || args.prefix.is_none() {
         return outcome;
     }
-    outcome.map_err(|failure| failure.needs_read_and_write(&KeyRange::Prefix(args.prefix())))
+    outcome.map_err(|failure| failure.with_read_write_grant_hint(&KeyRange::Prefix(args.prefix())))
 }
 
-async fn add_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
+async fn import_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
     let (mut input, leased) = read_input(context, args)?;
-    let client = context.patient_client();
+    let client = context.client_without_deadline();
     let on_conflict = args.on_conflict();
 
     let previewed = if args.dry_run || on_conflict == OnConflict::Fail {
-        Some(preview(&client, &mut input, on_conflict).await?)
+        Some(count_changes(&client, &mut input, on_conflict).await?)
     } else {
         None
     };
     let mut is_undoable = false;
     if args.overwrite {
-        let capacity = Capacity::read(context).await?;
-        let bytes = measure(&client, &mut input, &capacity);
+        let capacity = UndoCapacity::read(context).await?;
+        let bytes = estimate_history_bytes(&client, &mut input, &capacity);
         is_undoable = capacity
             .measure_or_warn(context.global.timeout, bytes)
             .await;
@@ -161,12 +161,12 @@ async fn add_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
 
     let counts = match previewed {
         Some(counts) if args.dry_run || counts.unchanged == counts.total() => counts,
-        _ => write(context, &mut input, on_conflict, is_undoable).await?,
+        _ => write_records(context, &mut input, on_conflict, is_undoable).await?,
     };
 
     let text = counts.text(leased, args.dry_run);
     let json = counts.json(leased, args.dry_run);
-    Ok(context.output.result(text, &json)?)
+    Ok(context.output.write_result(text, &json)?)
 }
 
 /// Reads and checks the whole input. Also returns how many keys were skipped because they had a
@@ -177,7 +177,7 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
     let mut leased = 0;
     let mut first_leased = None;
 
-    key_source::read(context, &args.file, &prefix, |record| {
+    import_source::read(context, &args.file, &prefix, |record| {
         if !record.key.starts_with(&prefix) {
             return Ok(());
         }
@@ -191,40 +191,45 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
 
     let mut input = builder.finish()?;
     if !prefix.is_empty() && input.count() + leased == 0 {
-        note(format!(
+        print_note(format!(
             "no key of the input starts with {}",
             DisplayKey(&prefix)
         ));
-        note_no_match(&KeyRange::Prefix(prefix));
+        print_no_match_hint(&KeyRange::Prefix(prefix));
     }
 
-    if let Some(key) = input.repeated_key()? {
-        return Err(key_file::repeated(&key));
+    if let Some(key) = input.find_duplicate_key()? {
+        return Err(export_format::duplicate_key_failure(&key));
     }
     if let Some(key) = first_leased {
         let key = DisplayKey(&key);
-        note(format!("keys that had a lease are skipped, such as {key}"));
+        print_note(format!("keys that had a lease are skipped, such as {key}"));
     }
     Ok((input, leased))
 }
 
 /// Counts the keys that an import would create, change or keep. Fails on a conflict that would stop
 /// the import.
-async fn preview(
+async fn count_changes(
     client: &Client,
     input: &mut Input,
     on_conflict: OnConflict,
-) -> Result<Counts, Failure> {
-    let bar = progress::keys("comparing", input.count());
-    let mut counts = Counts::default();
+) -> Result<ImportCounts, Failure> {
+    let bar = progress::bar_for_keys("comparing", input.count());
+    let mut counts = ImportCounts::default();
     let mut first_conflict = None;
 
     let mut batches = input.batches()?;
     while let Some(group) = batches.next_group()? {
-        let states = try_join_all(group.iter().map(|pairs| batch::compare(client, pairs))).await?;
+        let states = try_join_all(
+            group
+                .iter()
+                .map(|pairs| batch::compare_with_cluster(client, pairs)),
+        )
+        .await?;
         for (pair, state) in group.iter().flatten().zip(states.concat()) {
             counts.add(state, on_conflict);
-            if state == State::Different {
+            if state == KeyState::Different {
                 first_conflict.get_or_insert_with(|| pair.key.clone());
             }
         }
@@ -232,15 +237,19 @@ async fn preview(
     }
 
     match first_conflict {
-        Some(key) if on_conflict == OnConflict::Fail => Err(conflicts(&key, counts.kept)),
+        Some(key) if on_conflict == OnConflict::Fail => Err(conflict_failure(&key, counts.kept)),
         _ => Ok(counts),
     }
 }
 
 /// Estimates the bytes that --overwrite would add to the history, just precisely enough for a
 /// comparison with `capacity`.
-async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Result<u64, Failure> {
-    let bound = input.history_bytes() + capacity.upper_bound(input.count());
+async fn estimate_history_bytes(
+    client: &Client,
+    input: &mut Input,
+    capacity: &UndoCapacity,
+) -> Result<u64, Failure> {
+    let bound = input.history_bytes() + capacity.history_bytes_upper_bound(input.count());
     if bound <= capacity.bytes {
         return Ok(bound);
     }
@@ -250,25 +259,30 @@ async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Res
     while bytes <= capacity.bytes
         && let Some(group) = batches.next_group()?
     {
-        let states = try_join_all(group.iter().map(|pairs| batch::compare(client, pairs))).await?;
+        let states = try_join_all(
+            group
+                .iter()
+                .map(|pairs| batch::compare_with_cluster(client, pairs)),
+        )
+        .await?;
         let mut reads = Vec::new();
         for (pair, state) in group.iter().flatten().zip(states.concat()) {
-            if state != State::Same {
+            if state != KeyState::Same {
                 bytes += history_bytes(pair.key.len(), pair.value.len());
             }
-            if state == State::Different {
+            if state == KeyState::Different {
                 reads.push(client.get(pair.key.clone()).send());
             }
         }
 
-        let mut replaced = stream::iter(reads).buffer_unordered(READS_MAX);
-        while let Some(found) = replaced.next().await {
-            bytes += match found {
-                Ok(found) => found
+        let mut replaced = stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
+        while let Some(reply) = replaced.next().await {
+            bytes += match reply {
+                Ok(reply) => reply
                     .kv
                     .map_or(0, |kv| history_bytes(kv.key.len(), kv.value.len())),
                 // The import may be meant to replace a corrupt value.
-                Err(_) => capacity.upper_bound(1),
+                Err(_) => capacity.history_bytes_upper_bound(1),
             };
         }
     }
@@ -276,7 +290,7 @@ async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Res
 }
 
 /// The failure of an import that has found `count` conflicts before it wrote anything.
-fn conflicts(first_key: &[u8], count: u64) -> Failure {
+fn conflict_failure(first_key: &[u8], count: u64) -> Failure {
     let key = DisplayKey(first_key);
     let keys = match count {
         1 => format!("key {key} exists"),
@@ -288,16 +302,16 @@ fn conflicts(first_key: &[u8], count: u64) -> Failure {
 }
 
 /// Writes all records. A failure says how far the import has come.
-async fn write(
+async fn write_records(
     context: &Context,
     input: &mut Input,
     on_conflict: OnConflict,
     is_undoable: bool,
-) -> Result<Counts, Failure> {
-    let client = context.patient_client();
+) -> Result<ImportCounts, Failure> {
+    let client = context.client_without_deadline();
     let total = input.count();
-    let bar = progress::keys("writing", total);
-    let mut counts = Counts::default();
+    let bar = progress::bar_for_keys("writing", total);
+    let mut counts = ImportCounts::default();
 
     let write_batches = async {
         // The first write runs alone, so that the revision before it has all old values.
@@ -316,7 +330,10 @@ async fn write(
         Ok(())
     };
 
-    let written = context.interrupt.or_stop(write_batches).await;
+    let written = context
+        .interrupt
+        .run_writes_until_interrupted(write_batches)
+        .await;
 
     if let Some(revision) = counts.revision_before
         && (!is_undoable || is_compacted(context, revision).await)
@@ -325,7 +342,7 @@ async fn write(
     }
     match written {
         Ok(()) => Ok(counts),
-        Err(failure) => Err(stopped(failure, &counts, total)),
+        Err(failure) => Err(partial_import_failure(failure, &counts, total)),
     }
 }
 
@@ -333,48 +350,52 @@ async fn write(
 /// fails.
 async fn write_group(
     client: &Client,
-    group: Vec<Vec<Pair>>,
+    group: Vec<Vec<KeyValuePair>>,
     on_conflict: OnConflict,
-    counts: &mut Counts,
+    counts: &mut ImportCounts,
 ) -> Outcome {
     let revision_before = counts.revision_before;
     let write = async |pairs| {
-        let mut of_batch = Counts {
+        let mut batch_counts = ImportCounts {
             revision_before,
-            ..Counts::default()
+            ..ImportCounts::default()
         };
-        let outcome = write_batch(client, pairs, on_conflict, &mut of_batch).await;
-        (of_batch, outcome)
+        let outcome = write_batch(client, pairs, on_conflict, &mut batch_counts).await;
+        (batch_counts, outcome)
     };
 
     let mut writes: FuturesUnordered<_> = group.into_iter().map(&write).collect();
     let mut outcome = Ok(());
-    while let Some((of_batch, ended)) = writes.next().await {
-        counts.add_all(&of_batch);
-        outcome = outcome.and(ended);
+    while let Some((batch_counts, batch_outcome)) = writes.next().await {
+        counts.merge(&batch_counts);
+        outcome = outcome.and(batch_outcome);
     }
     outcome
 }
 
 async fn write_batch(
     client: &Client,
-    pairs: Vec<Pair>,
+    pairs: Vec<KeyValuePair>,
     on_conflict: OnConflict,
-    counts: &mut Counts,
+    counts: &mut ImportCounts,
 ) -> Outcome {
     match on_conflict {
         OnConflict::Overwrite => overwrite_batch(client, pairs, counts).await,
-        _ => create(client, pairs, on_conflict, counts).await,
+        _ => create_missing_keys(client, pairs, on_conflict, counts).await,
     }
 }
 
 /// Writes the keys of a batch that are missing or different.
-async fn overwrite_batch(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Outcome {
-    let states = batch::compare(client, &pairs).await?;
-    let changes: Vec<Pair> = pairs
+async fn overwrite_batch(
+    client: &Client,
+    pairs: Vec<KeyValuePair>,
+    counts: &mut ImportCounts,
+) -> Outcome {
+    let states = batch::compare_with_cluster(client, &pairs).await?;
+    let changes: Vec<KeyValuePair> = pairs
         .into_iter()
         .zip(&states)
-        .filter(|(_, state)| **state != State::Same)
+        .filter(|(_, state)| **state != KeyState::Same)
         .map(|(pair, _)| pair)
         .collect();
 
@@ -397,18 +418,18 @@ async fn overwrite_batch(client: &Client, pairs: Vec<Pair>, counts: &mut Counts)
 }
 
 /// Writes the keys of a batch that are missing.
-async fn create(
+async fn create_missing_keys(
     client: &Client,
-    pairs: Vec<Pair>,
+    pairs: Vec<KeyValuePair>,
     on_conflict: OnConflict,
-    counts: &mut Counts,
+    counts: &mut ImportCounts,
 ) -> Outcome {
-    let existing = batch::create(client, &pairs).await?;
+    let existing = batch::put_if_absent(client, &pairs).await?;
     counts.created += (pairs.len() - existing.len()) as u64;
 
-    let states = batch::compare(client, &existing).await?;
+    let states = batch::compare_with_cluster(client, &existing).await?;
     for (pair, state) in existing.iter().zip(states) {
-        if state == State::Same {
+        if state == KeyState::Same {
             counts.unchanged += 1;
         } else if on_conflict == OnConflict::Skip {
             counts.kept += 1;
@@ -422,7 +443,7 @@ async fn create(
 }
 
 /// Adds to a failure how far the import of `total` keys has come.
-fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
+fn partial_import_failure(mut failure: Failure, counts: &ImportCounts, total: u64) -> Failure {
     failure.message = format!(
         "the import stopped after {} of {}: {}",
         counts.total(),
@@ -436,7 +457,7 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
         failure.message += &format!("; the values from before this run are at revision {revision}");
     }
 
-    let failure = failure.after_writing(counts.written());
+    let failure = failure.with_keys_written(counts.written());
     if failure.exit == Exit::Unknown {
         return failure.hint("run the same command again to continue");
     }
@@ -445,7 +466,7 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
 
 /// The number of imported keys, by outcome.
 #[derive(Default)]
-struct Counts {
+struct ImportCounts {
     created: u64,
     changed: u64,
     /// The number of keys that already had the value of the input.
@@ -456,17 +477,17 @@ struct Counts {
     revision_before: Option<Revision>,
 }
 
-impl Counts {
-    fn add(&mut self, state: State, on_conflict: OnConflict) {
+impl ImportCounts {
+    fn add(&mut self, state: KeyState, on_conflict: OnConflict) {
         match state {
-            State::Missing => self.created += 1,
-            State::Same => self.unchanged += 1,
-            State::Different if on_conflict == OnConflict::Overwrite => self.changed += 1,
-            State::Different => self.kept += 1,
+            KeyState::Missing => self.created += 1,
+            KeyState::Same => self.unchanged += 1,
+            KeyState::Different if on_conflict == OnConflict::Overwrite => self.changed += 1,
+            KeyState::Different => self.kept += 1,
         }
     }
 
-    fn add_all(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.created += other.created;
         self.changed += other.changed;
         self.unchanged += other.unchanged;
@@ -483,14 +504,14 @@ impl Counts {
 
     fn text(&self, leased: u64, is_dry_run: bool) -> String {
         let mut text = format!("{} created", counted(self.created, "key"));
-        for (count, what) in [
+        for (count, label) in [
             (self.changed, "changed"),
             (self.unchanged, "unchanged"),
             (self.kept, "kept with another value"),
             (leased, "skipped because of a lease"),
         ] {
             if count > 0 {
-                text += &format!(", {count} {what}");
+                text += &format!(", {count} {label}");
             }
         }
 
@@ -525,12 +546,12 @@ mod tests {
     #[test]
     fn an_import_that_has_written_keys_does_not_exit_as_unavailable() {
         let exit = |created| {
-            let counts = Counts {
+            let counts = ImportCounts {
                 created,
                 unchanged: 3,
-                ..Counts::default()
+                ..ImportCounts::default()
             };
-            stopped(Failure::new(Exit::Unavailable, ""), &counts, 9).exit
+            partial_import_failure(Failure::new(Exit::Unavailable, ""), &counts, 9).exit
         };
         assert_eq!(exit(0), Exit::Unavailable);
         assert_eq!(exit(1), Exit::Unknown);
@@ -538,12 +559,12 @@ mod tests {
 
     #[test]
     fn an_import_that_stops_names_the_revision_with_the_old_values() {
-        let counts = Counts {
+        let counts = ImportCounts {
             changed: 1,
             revision_before: Some(100),
-            ..Counts::default()
+            ..ImportCounts::default()
         };
-        let failure = stopped(Failure::new(Exit::Unknown, "no answer"), &counts, 9);
+        let failure = partial_import_failure(Failure::new(Exit::Unknown, "no answer"), &counts, 9);
         assert!(failure.message.ends_with("are at revision 100"));
     }
 }

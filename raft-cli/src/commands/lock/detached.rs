@@ -5,12 +5,12 @@ use raft_kv_client::api::LeaseId;
 use raft_kv_command_line::quoting::quote;
 use serde_json::json;
 
-use super::{ExitResult, LockRequest, Signals, cannot, end_at_signals};
+use super::{ExitResult, LockRequest, Signals, exit_on_next_signal, io_failure};
+use crate::arg_parsers::{args_end_with_double_hyphen, format_lease_id};
 use crate::commands::lease;
-use crate::context::{Context, status_of_signal};
+use crate::context::{Context, exit_status_of_signal};
 use crate::failure::{Exit, Failure};
-use crate::output::{bytes_json, note};
-use crate::values::{ends_with_separator, format_lease_id};
+use crate::output::{bytes_json, print_note};
 
 impl LockRequest {
     /// Waits for the lock, and prints its token. If a signal arrives first, leaves the queue.
@@ -19,40 +19,43 @@ impl LockRequest {
         context: &mut Context,
         lease: LeaseId,
     ) -> ExitResult {
-        if ends_with_separator() {
+        if args_end_with_double_hyphen() {
             return Err(Failure::usage("--lease takes no command"));
         }
 
-        let mut signals =
-            Signals::catch_terminating(false).map_err(|error| cannot("catch signals", error))?;
+        let mut signals = Signals::catch_terminating(false)
+            .map_err(|error| io_failure("catch signals", error))?;
         let mut interrupt = None;
         let interruption = async {
             interrupt = Some(signals.next().await);
             // Let a second signal end the process, without waiting until the lock's key is deleted.
-            end_at_signals(context);
+            exit_on_next_signal(context);
         };
         let acquire = self
-            .options(context)
+            .acquire_request(context)
             .detached_id(lease)
             .acquire_unless(interruption);
         let result = self.report_waiting(context, acquire).await;
 
         let interrupt = interrupt.or_else(|| signals.try_next());
-        end_at_signals(context);
+        exit_on_next_signal(context);
         match (result, interrupt) {
             (Ok(held), _) => {
-                let printed = self.print(&mut context.output, &held.key, held.token, lease);
-                printed
-                    .map_err(|error| Failure::from(error).if_output_closed("the lock is held"))?;
+                let printed = self.print_token(&mut context.output, &held.key, held.token, lease);
+                printed.map_err(|error| {
+                    Failure::from(error).broken_pipe_as_error("the lock is held")
+                })?;
 
                 // Exit with the signal's status, so that the calling script does not go on as if it
                 // had not been stopped.
                 if interrupt.is_some() {
-                    note("the signal came too late, so the lock is held; --release releases it");
+                    print_note(
+                        "the signal came too late, so the lock is held; --release releases it",
+                    );
                 }
-                Ok(interrupt.map_or(0, status_of_signal))
+                Ok(interrupt.map_or(0, exit_status_of_signal))
             }
-            (Err(LockError::GivenUp), Some(signal)) => Ok(status_of_signal(signal)),
+            (Err(LockError::GivenUp), Some(signal)) => Ok(exit_status_of_signal(signal)),
             (Err(error), _) => Err(self.detached_failure(error, lease)),
         }
     }
@@ -75,14 +78,14 @@ impl LockRequest {
             "lease": format_lease_id(lease),
             "released": released,
         });
-        context.output.result(text, &json)?;
+        context.output.write_result(text, &json)?;
         context.output.flush()?;
         Ok(0)
     }
 
     fn detached_failure(&self, error: LockError, lease: LeaseId) -> Failure {
         match error {
-            LockError::NoSuchLease => lease::not_found(lease)
+            LockError::NoSuchLease => lease::lease_not_found(lease)
                 .hint("it may have expired; `raft-cli lease grant 30m` creates one"),
             LockError::Unknown(_) => {
                 let name = quote(&self.name);
@@ -91,7 +94,7 @@ impl LockRequest {
                     "repeat this command, or run `raft-cli lock {name} --lease {lease} --release`"
                 ))
             }
-            error => self.failure(error),
+            error => self.lock_failure(error),
         }
     }
 }

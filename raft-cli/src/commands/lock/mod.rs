@@ -8,7 +8,7 @@
 #[cfg_attr(windows, path = "no_command.rs")]
 mod command;
 mod detached;
-mod waiting;
+mod wait_notices;
 
 use std::ffi::OsString;
 use std::io;
@@ -26,18 +26,19 @@ use tokio::time::{Instant, timeout};
 
 use self::command::Signals;
 pub(crate) use self::command::run_helper;
-use crate::context::{Context, status_of_signal};
-use crate::failure::{Exit, Failure, refused_write};
-use crate::output::{Output, add, bytes_json};
-use crate::system;
-use crate::values::{
-    duration, ends_with_separator, format_lease_id, format_time, lease_id, name, ttl,
+use crate::arg_parsers::{
+    args_end_with_double_hyphen, format_lease_id, format_time, non_empty_name_parser,
+    parse_nonzero_duration, parse_nonzero_lease_id, parse_ttl,
 };
+use crate::context::{Context, exit_status_of_signal};
+use crate::failure::{Exit, Failure, rejected_write_failure};
+use crate::output::{Output, add_json_field, bytes_json};
+use crate::system;
 
 /// The exit status if the lock for a command was not acquired. `timeout` uses the same status.
-const NOT_ACQUIRED: u8 = 124;
+const EXIT_NOT_ACQUIRED: u8 = 124;
 /// The exit status if raft-cli itself fails while it runs a command, as with `env` and `timeout`.
-const FAILED: u8 = 125;
+const EXIT_FAILED: u8 = 125;
 
 /// How long the process may take to revoke the lease of a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,13 +92,13 @@ Example:
   raft-cli lock deploy --ttl 30s --wait 5m -- sh -c 'raft-cli put version 7 --if-lock \"$RAFT_LOCK_KEY:$RAFT_LOCK_TOKEN\"'")]
 pub(crate) struct LockArgs {
     /// Name of the lock
-    #[arg(value_parser = name())]
+    #[arg(value_parser = non_empty_name_parser())]
     name: OsString,
     /// Let up to N clients hold the lock at the same time, as a semaphore (maximum 200)
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = limit_parser())]
     limit: usize,
     /// Keep the lock after exiting, for as long as this lease from `lease grant` lives
-    #[arg(long, value_name = "ID", value_parser = lease_id, conflicts_with_all = ["ttl", "command"])]
+    #[arg(long, value_name = "ID", value_parser = parse_nonzero_lease_id, conflicts_with_all = ["ttl", "command"])]
     lease: Option<LeaseId>,
     /// Release the lock of --lease, if that holds it or waits for it; the lease lives on
     #[arg(long, requires = "lease", conflicts_with_all = ["ttl", "command", "try_once", "wait"])]
@@ -114,13 +115,13 @@ fn limit_parser() -> RangedU64ValueParser<usize> {
 #[derive(Args, Debug)]
 pub(super) struct HoldArgs {
     /// Lease TTL: how long the lock outlives a dead holder (minimum 1s)
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Give up at once if another client holds the lock
     #[arg(long = "try", conflicts_with = "wait")]
     try_once: bool,
     /// Give up after waiting this long, such as 30s or 5m [default: wait forever]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     wait: Option<Duration>,
     /// Command to run, with its arguments
     #[arg(last = true)]
@@ -159,11 +160,11 @@ impl LockRequest {
     pub(super) async fn run(self, context: &mut Context) -> ExitResult {
         let has_command = !self.hold.command.is_empty();
         if has_command && let Err(failure) = command::check_supported() {
-            return report_failure(context, failure, FAILED);
+            return report_failure(context, failure, EXIT_FAILED);
         }
 
         // Without this check, a script whose variable is not set would hold the lock forever.
-        if !has_command && ends_with_separator() {
+        if !has_command && args_end_with_double_hyphen() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set; to hold the lock without a command, leave out `--`"));
         }
@@ -175,31 +176,31 @@ impl LockRequest {
                 let acquired = self.acquire(context, &mut signals).await;
                 acquired.map(|acquired| (acquired, signals))
             }
-            Err(error) => Err(cannot("catch signals", error)),
+            Err(error) => Err(io_failure("catch signals", error)),
         };
 
         match acquired {
-            Ok((Acquired::Interrupted(status), _)) => Ok(status),
-            Ok((Acquired::Lock(lock), signals)) if has_command => {
+            Ok((AcquireOutcome::Interrupted(status), _)) => Ok(status),
+            Ok((AcquireOutcome::Lock(lock), signals)) if has_command => {
                 match self.run_command(context, *lock, signals).await {
                     Ok(status) => Ok(status),
-                    Err(failure) => report_failure(context, failure, FAILED),
+                    Err(failure) => report_failure(context, failure, EXIT_FAILED),
                 }
             }
-            Ok((Acquired::Lock(lock), signals)) => {
+            Ok((AcquireOutcome::Lock(lock), signals)) => {
                 self.hold_until_signal(context, *lock, signals).await
             }
             // The exit status normally belongs to the command, so failures of `lock` use the
             // statuses that `timeout` reserves.
             Err(failure) if has_command => {
                 let status = match failure.exit {
-                    Exit::ConditionFailed | Exit::TimedOut => NOT_ACQUIRED,
-                    _ => FAILED,
+                    Exit::ConditionFailed | Exit::TimedOut => EXIT_NOT_ACQUIRED,
+                    _ => EXIT_FAILED,
                 };
                 report_failure(context, failure, status)
             }
             Err(failure) => {
-                end_at_signals(context);
+                exit_on_next_signal(context);
                 Err(failure)
             }
         }
@@ -210,14 +211,14 @@ impl LockRequest {
     }
 
     /// Builds the client library's request to acquire the lock.
-    fn options(&self, context: &Context) -> Acquire {
+    fn acquire_request(&self, context: &Context) -> Acquire {
         // Clients that find the lock taken show this value.
         let value = match &self.value {
             Some(value) => value.clone().into_encoded_bytes(),
             None => describe_holder().into_bytes(),
         };
         let mut acquire = context
-            .patient_client()
+            .client_without_deadline()
             .lock(self.name_bytes())
             .limit(self.limit)
             .ttl(self.hold.ttl)
@@ -232,51 +233,55 @@ impl LockRequest {
     }
 
     /// Waits for the lock. If a signal arrives first, leaves the queue.
-    async fn acquire(&self, context: &Context, signals: &mut Signals) -> Result<Acquired, Failure> {
+    async fn acquire(
+        &self,
+        context: &Context,
+        signals: &mut Signals,
+    ) -> Result<AcquireOutcome, Failure> {
         let mut interrupt = None;
         // A dropped future would leave the queue in a background task, which may not finish before
         // the process ends. `acquire_unless` waits for that.
         let interruption = async { interrupt = Some(signals.next().await) };
-        let acquire = self.options(context).acquire_unless(interruption);
+        let acquire = self.acquire_request(context).acquire_unless(interruption);
         let result = self.report_waiting(context, acquire).await;
         match (result, interrupt) {
-            (Ok(lock), _) => Ok(Acquired::Lock(Box::new(lock))),
+            (Ok(lock), _) => Ok(AcquireOutcome::Lock(Box::new(lock))),
             (Err(LockError::GivenUp), Some(signal)) => {
-                Ok(Acquired::Interrupted(status_of_signal(signal)))
+                Ok(AcquireOutcome::Interrupted(exit_status_of_signal(signal)))
             }
-            (Err(error), _) => Err(self.failure(error)),
+            (Err(error), _) => Err(self.lock_failure(error)),
         }
     }
 
     /// Explains why the lock was not acquired or released.
-    fn failure(&self, error: LockError) -> Failure {
+    fn lock_failure(&self, error: LockError) -> Failure {
         let message = error.to_string();
         match error {
             LockError::Taken { holder } => {
-                Failure::new(Exit::ConditionFailed, self.held_by(&holder))
+                Failure::new(Exit::ConditionFailed, self.held_by_message(&holder))
             }
-            LockError::OtherLimit { limit } => self.other_limit(limit),
+            LockError::OtherLimit { limit } => self.limit_mismatch_failure(limit),
             LockError::TimedOut => Failure::new(Exit::TimedOut, message),
             LockError::Blocked { .. } => Failure::new(Exit::Other, message)
                 .hint("choose a name that no other keys begin with, such as locks/NAME; or delete the key if nobody needs it"),
             // The denied key has a new lease in each attempt, so allowing it would not help.
-            LockError::Refused(refusal) => refused_write(&refusal)
-                .needs_read_and_write(&raw::lock_queue::keys(&self.name_bytes())),
+            LockError::Rejected(rejection) => rejected_write_failure(&rejection)
+                .with_read_write_grant_hint(&raw::lock_queue::queue_range(&self.name_bytes())),
             LockError::Unavailable(failure) => Failure::unavailable(&failure),
             _ => Failure::new(Exit::Other, message),
         }
     }
 
-    fn other_limit(&self, limit: usize) -> Failure {
-        let shown = format!("`raft-cli locks {}` shows them", quote(&self.name));
+    fn limit_mismatch_failure(&self, limit: usize) -> Failure {
+        let locks_hint = format!("`raft-cli locks {}` shows them", quote(&self.name));
         // The limit 1 may come from a single etcd client, queued behind many with the right limit.
         if limit == 1 {
             let message = format!(
                 "other clients hold or wait for this lock with the limit 1, not {}",
                 self.limit
             );
-            return Failure::new(Exit::Refused, message)
-                .hint(format!("try again when they are done; {shown}"));
+            return Failure::new(Exit::Rejected, message)
+                .hint(format!("try again when they are done; {locks_hint}"));
         }
 
         let message = format!(
@@ -287,19 +292,21 @@ impl LockRequest {
             Some(_) => "choose another name for the election".to_owned(),
             None => format!("use --limit {limit}, or wait until they are done"),
         };
-        Failure::new(Exit::Refused, message).hint(format!("{advice}; {shown}"))
+        Failure::new(Exit::Rejected, message).hint(format!("{advice}; {locks_hint}"))
     }
 
     /// Says who holds the lock, given the oldest key of its queue.
-    fn held_by(&self, holder: &KeyValue) -> String {
+    fn held_by_message(&self, holder: &KeyValue) -> String {
         let token = holder.create_revision;
-        let who = match str::from_utf8(&holder.value) {
-            Ok(who) if !who.is_empty() => who,
+        let holder_name = match str::from_utf8(&holder.value) {
+            Ok(holder_name) if !holder_name.is_empty() => holder_name,
             _ => "another client",
         };
         match self.limit {
-            1 => format!("the lock is held by {who}, with token {token}"),
-            limit => format!("all {limit} slots are held, the oldest by {who}, with token {token}"),
+            1 => format!("the lock is held by {holder_name}, with token {token}"),
+            limit => format!(
+                "all {limit} slots are held, the oldest by {holder_name}, with token {token}"
+            ),
         }
     }
 
@@ -312,29 +319,29 @@ impl LockRequest {
     ) -> ExitResult {
         // Without its token, the lock is of no use.
         let output = &mut context.output;
-        if let Err(error) = self.print(output, &lock.key(), lock.token(), lock.lease().id()) {
+        if let Err(error) = self.print_token(output, &lock.key(), lock.token(), lock.lease().id()) {
             lock.release().await?;
-            return Err(Failure::from(error).if_output_closed("the lock is released"));
+            return Err(Failure::from(error).broken_pipe_as_error("the lock is released"));
         }
         self.report_holding();
 
         tokio::select! {
-            loss = until_lost(&lock) => {
+            loss = wait_until_lost(&lock) => {
                 // After an expiry, the cluster is probably unreachable, and the exit must not wait.
-                if loss == Loss::Removed {
-                    abandon(lock).await;
+                if loss == LockLoss::Removed {
+                    abandon_lost_lock(lock).await;
                 }
-                Err(lost(context, "the lock was lost; another client may hold it now"))
+                Err(lost_lock_failure(context, "the lock was lost; another client may hold it now"))
             }
             _ = signals.next() => tokio::select! {
                 released = lock.release() => Ok(released.map(|_| 0)?),
                 // The user does not want to wait until the lock is released.
-                second = signals.next() => Ok(status_of_signal(second)),
+                second = signals.next() => Ok(exit_status_of_signal(second)),
             },
         }
     }
 
-    fn print(
+    fn print_token(
         &self,
         output: &mut Output,
         key: &[u8],
@@ -349,11 +356,11 @@ impl LockRequest {
                 "lease": format_lease_id(lease),
             });
             if let Some(value) = &self.value {
-                add(&mut held, "value", bytes_json(value.as_encoded_bytes()));
+                add_json_field(&mut held, "value", bytes_json(value.as_encoded_bytes()));
             }
-            output.json(&held)?;
+            output.write_json(&held)?;
         } else {
-            output.line(token)?;
+            output.write_line(token)?;
         }
         // A script may wait for the token, while this process continues to hold the lock.
         output.flush()
@@ -362,14 +369,14 @@ impl LockRequest {
 
 /// How a lock was lost.
 #[derive(PartialEq)]
-enum Loss {
+enum LockLoss {
     /// The lock's key was deleted, or its lease was revoked.
     Removed,
     /// The lock's lease has expired without a renewal.
     Expired,
 }
 
-async fn until_lost(lock: &Lock) -> Loss {
+async fn wait_until_lost(lock: &Lock) -> LockLoss {
     let mut expiry = Instant::now() + lock.remaining();
     while !lock.is_lost() {
         expiry = expiry.max(Instant::now() + lock.remaining());
@@ -377,28 +384,28 @@ async fn until_lost(lock: &Lock) -> Loss {
     }
 
     if Instant::now() < expiry {
-        Loss::Removed
+        LockLoss::Removed
     } else {
-        Loss::Expired
+        LockLoss::Expired
     }
 }
 
 /// Revokes the lease of a lost lock. If only the lock's key was deleted, the lease is still alive,
 /// and so are other keys that are bound to it. If the cluster does not respond soon, the lease
 /// expires.
-async fn abandon(lock: Lock) {
+async fn abandon_lost_lock(lock: Lock) {
     let _ = timeout(ABANDON_TIMEOUT, lock.release()).await;
 }
 
 /// Builds the failure for a lost lock, with the cause if this client knows it.
-fn lost(context: &Context, message: &str) -> Failure {
+fn lost_lock_failure(context: &Context, message: &str) -> Failure {
     let client = context.client();
-    if raw::is_unidentified(&client) {
-        let why = "the cluster no longer accepts the token or the certificate of this client";
-        return Failure::new(Exit::Refused, format!("{message}: {why}"));
+    if raw::are_credentials_rejected(&client) {
+        let reason = "the cluster no longer accepts the token or the certificate of this client";
+        return Failure::new(Exit::Rejected, format!("{message}: {reason}"));
     }
 
-    match client.reason_to_stop() {
+    match client.permanent_failure() {
         Some(cause) => {
             let mut failure = Failure::unavailable(&cause.into());
             failure.message = format!("{message}: {}", failure.message);
@@ -408,8 +415,8 @@ fn lost(context: &Context, message: &str) -> Failure {
     }
 }
 
-fn cannot(what: &str, error: io::Error) -> Failure {
-    Failure::new(Exit::Other, format!("cannot {what}: {error}"))
+fn io_failure(action: &str, error: io::Error) -> Failure {
+    Failure::new(Exit::Other, format!("cannot {action}: {error}"))
 }
 
 /// Builds the value of a lock's key, which tells other clients who asked for the lock, and when.
@@ -422,7 +429,7 @@ fn describe_holder() -> String {
 }
 
 /// The result of waiting for a lock.
-enum Acquired {
+enum AcquireOutcome {
     Lock(Box<Lock>),
     /// A signal arrived before the lock was acquired. The field is the exit status.
     Interrupted(u8),
@@ -430,14 +437,14 @@ enum Acquired {
 
 /// Lets signals end this process again. Nothing polls the caught signals any more, and writing the
 /// last error may block until somebody reads standard error.
-fn end_at_signals(context: &Context) {
+fn exit_on_next_signal(context: &Context) {
     // If the handlers cannot be installed, SIGKILL still works.
     let _ = context.interrupt.handle_signals();
 }
 
 /// Reports a failure only on standard error, because standard output belongs to the command.
 fn report_failure(context: &mut Context, failure: Failure, status: u8) -> ExitResult {
-    end_at_signals(context);
-    failure.answered().print(&mut context.output)?;
+    exit_on_next_signal(context);
+    failure.without_json_error().print(&mut context.output)?;
     Ok(status)
 }

@@ -16,10 +16,10 @@ use crate::failure::{Failure, Outcome};
 use crate::system::StopSignals;
 
 pub(super) fn check_supported() -> Outcome {
-    Err(unsupported())
+    Err(unsupported_guarantees())
 }
 
-fn unsupported() -> Failure {
+fn unsupported_guarantees() -> Failure {
     Failure::usage("on Windows, raft-cli cannot run a command under a lock, because it could not stop the command in time")
         .hint("leave out `-- COMMAND` to hold the lock until Ctrl-C, or use WSL")
 }
@@ -32,7 +32,7 @@ pub(crate) fn run_helper(_arguments: impl Iterator<Item = OsString>) -> Option<E
 impl LockRequest {
     pub(super) async fn run_command(&self, _: &mut Context, lock: Lock, _: Signals) -> ExitResult {
         lock.release().await?;
-        Err(unsupported())
+        Err(unsupported_guarantees())
     }
 }
 

@@ -13,8 +13,8 @@ use raft_kv_api::{
 use serde::Deserialize;
 
 use super::strict::{NonNullOption, StrictObject};
-use crate::key_file::JsonBytes;
-use crate::values::{key_range, parse_lease_id};
+use crate::arg_parsers::{key_range, parse_lease_id};
+use crate::export_format::JsonBytes;
 
 /// Parses a transaction. The error says what is wrong, and where.
 pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
@@ -25,15 +25,15 @@ pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
             // The error may quote the name of a field, which must not control the terminal.
             escape_json(error.to_string())
         } else {
-            not_json(error.inner())
+            invalid_json_message(error.inner())
         }
     })?;
 
-    json.end().map_err(|error| not_json(&error))?;
+    json.end().map_err(|error| invalid_json_message(&error))?;
     Ok(transaction)
 }
 
-fn not_json(error: &serde_json::Error) -> String {
+fn invalid_json_message(error: &serde_json::Error) -> String {
     format!("the transaction is not valid JSON: {error}")
 }
 
@@ -117,17 +117,17 @@ impl TryFrom<StrictObject<ConditionFields>> for JsonCondition {
         ];
         let compared: Vec<Field> = compared.into_iter().flatten().collect();
 
-        let is_plain = relation == Relation::Equal;
+        let is_equality = relation == Relation::Equal;
         match (fields.exists.take(), compared.as_slice()) {
-            (Some(true), []) if is_plain => Ok(Self(Condition::exists(key))),
-            (Some(false), []) if is_plain => Ok(Self(Condition::absent(key))),
+            (Some(true), []) if is_equality => Ok(Self(Condition::exists(key))),
+            (Some(false), []) if is_equality => Ok(Self(Condition::absent(key))),
             (None, [field]) => Ok(Self(Condition::new(key, relation, field.clone()))),
-            _ => Err(ONE_COMPARISON.into()),
+            _ => Err(ONE_COMPARISON_MESSAGE.into()),
         }
     }
 }
 
-const ONE_COMPARISON: &str = r#"give exactly one of "value", "create_revision", "mod_revision", "version", "lease" and "exists""#;
+const ONE_COMPARISON_MESSAGE: &str = r#"give exactly one of "value", "create_revision", "mod_revision", "version", "lease" and "exists""#;
 
 #[derive(Deserialize)]
 #[serde(try_from = "StrictObject<StepFields>")]
@@ -157,7 +157,7 @@ impl TryFrom<StrictObject<StepFields>> for JsonStep {
 
     fn try_from(StrictObject(mut fields): StrictObject<StepFields>) -> Result<Self, String> {
         let step = fields.take_step()?;
-        match fields.left_over() {
+        match fields.unused_field() {
             None => Ok(Self(step)),
             Some(name) => Err(format!("{name:?} is not allowed here")),
         }
@@ -214,7 +214,7 @@ impl StepFields {
 
     /// Names a field that is still set after `take_step`, because it belongs to another kind of
     /// step.
-    fn left_over(&self) -> Option<&'static str> {
+    fn unused_field(&self) -> Option<&'static str> {
         let fields = [
             ("delete", self.delete.is_some()),
             ("get", self.get.is_some()),
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_condition_and_step_is_parsed() {
-        let form = json!({
+        let document = json!({
             "if": [
                 { "key": "a", "value": "1" },
                 { "key": { "base64": "/w==" }, "mod_revision": 3, "is": "<" },
@@ -276,7 +276,7 @@ mod tests {
             ],
             "else": [{ "get": "a", "to": "c", "limit": 5, "keys_only": true }],
         });
-        let read = parse(form.to_string().as_bytes()).unwrap();
+        let read = parse(document.to_string().as_bytes()).unwrap();
         assert_eq!(
             read.conditions,
             [
@@ -326,13 +326,13 @@ mod tests {
             r#"{"then": [], "then": []}"#,
             r#"{"then": [{"put": "a", "put": "b"}]}"#,
         ] {
-            let refused = parse(twice.as_bytes()).unwrap_err();
-            assert!(refused.contains("duplicate field"), "{refused}");
+            let error = parse(twice.as_bytes()).unwrap_err();
+            assert!(error.contains("duplicate field"), "{error}");
         }
     }
 
     #[test]
-    fn an_error_in_a_nested_step_names_the_outer_one_too() {
+    fn error_in_a_nested_step_names_its_full_path() {
         for (step, message) in [
             (json!({ "put": "b" }), ": \"put\" needs"),
             (
@@ -342,9 +342,9 @@ mod tests {
             (json!({ "delete": "b", "to": null }), ".to: invalid type"),
             (json!(["b"]), ": invalid type"),
         ] {
-            let form = json!({ "then": [{ "get": "a" }, { "txn": { "then": [step] } }] });
+            let document = json!({ "then": [{ "get": "a" }, { "txn": { "then": [step] } }] });
 
-            let error = parse(form.to_string().as_bytes()).unwrap_err();
+            let error = parse(document.to_string().as_bytes()).unwrap_err();
 
             let expected = format!("then[1].txn.then[0]{message}");
             assert!(error.starts_with(&expected), "{error}");
@@ -352,14 +352,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_may_follow_the_transaction() {
+    fn trailing_input_after_the_transaction_is_rejected() {
         let error = parse(br#"{"then": [{"get": "a"}]} {}"#).unwrap_err();
         assert!(error.contains("not valid JSON"), "{error}");
     }
 
     #[test]
-    fn an_error_names_its_place() {
-        let wrong = [
+    fn parse_error_names_the_json_path() {
+        let cases = [
             (json!([]), "expected an object"),
             (
                 json!({ "then": [{ "get": "b", "to": "a" }] }),
@@ -430,9 +430,9 @@ mod tests {
                 "then[0]: \"prefix\" and \"to\" cannot be combined",
             ),
         ];
-        for (form, message) in wrong {
-            let error = parse(form.to_string().as_bytes()).unwrap_err();
-            assert!(error.contains(message), "{form}: {error}");
+        for (document, message) in cases {
+            let error = parse(document.to_string().as_bytes()).unwrap_err();
+            assert!(error.contains(message), "{document}: {error}");
         }
     }
 }

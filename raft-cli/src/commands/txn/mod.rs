@@ -12,11 +12,11 @@ use raft_kv_client::{Lease, Transacted};
 use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 
-use super::lease::{add_lease, grant_for_write, revoke_unused, write_failed};
+use super::lease::{add_lease_fields, clean_up_after_failed_write, grant_for_write, revoke_unused};
+use crate::arg_parsers::{format_lease_id, parse_ttl};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::kv_json;
-use crate::values::{format_lease_id, ttl};
 
 const AFTER_HELP: &str = r#"Format:
   {
@@ -60,7 +60,7 @@ pub(crate) struct TxnArgs {
     /// File with the transaction [default: standard input]
     file: Option<OsString>,
     /// Create a lease with this TTL, and use it for every put that names no lease
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Exit with status 4 instead of 0 if a condition does not hold
     #[arg(long)]
@@ -85,8 +85,8 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     let mut parsed = format::parse(&text)
         .map_err(|error| Failure::usage(error).hint("`txn --help` shows the format"))?;
 
-    let then_uses_lease = !unbound(&mut parsed.then).is_empty();
-    let else_uses_lease = !unbound(&mut parsed.otherwise).is_empty();
+    let then_uses_lease = !unset_put_leases(&mut parsed.then).is_empty();
+    let else_uses_lease = !unset_put_leases(&mut parsed.otherwise).is_empty();
     let lease = match args.ttl {
         Some(_) if !then_uses_lease && !else_uses_lease => {
             let message = "--ttl has no effect: no step puts a key without a lease of its own";
@@ -94,8 +94,11 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         }
         Some(ttl) => {
             let lease = grant_for_write(context, ttl).await?;
-            let all = [unbound(&mut parsed.then), unbound(&mut parsed.otherwise)];
-            for id in all.into_iter().flatten() {
+            let leases = [
+                unset_put_leases(&mut parsed.then),
+                unset_put_leases(&mut parsed.otherwise),
+            ];
+            for id in leases.into_iter().flatten() {
                 *id = lease.id();
             }
             Some(lease)
@@ -114,15 +117,15 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         transaction = transaction.otherwise(step);
     }
 
-    let done = match transaction.await {
-        Ok(done) => done,
+    let reply = match transaction.await {
+        Ok(reply) => reply,
         Err(error) => {
-            write_failed(context, lease, &error).await;
+            clean_up_after_failed_write(context, lease, &error).await;
             return Err(error.into());
         }
     };
 
-    let uses_lease = if done.succeeded {
+    let uses_lease = if reply.succeeded {
         then_uses_lease
     } else {
         else_uses_lease
@@ -131,62 +134,62 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         // Only the branch that did not run would have used the lease.
         Some(lease) if !uses_lease => {
             revoke_unused(context, lease).await;
-            print(context, &done, None)
+            print_transaction(context, &reply, None)
         }
-        lease => print(context, &done, lease),
+        lease => print_transaction(context, &reply, lease),
     };
 
     // Check the conditions before the result of printing, because a closed pipe would count as
     // success.
-    if args.exit_code && !done.succeeded {
+    if args.exit_code && !reply.succeeded {
         let message = "a condition does not hold, so the branch `else` ran";
-        return Err(Failure::new(Exit::ConditionFailed, message).answered());
+        return Err(Failure::new(Exit::ConditionFailed, message).without_json_error());
     }
     printed
 }
 
 /// Returns the `lease` fields of all puts that name no lease, including nested puts.
-fn unbound(steps: &mut [Step]) -> Vec<&mut LeaseId> {
-    let mut all = vec![];
+fn unset_put_leases(steps: &mut [Step]) -> Vec<&mut LeaseId> {
+    let mut leases = vec![];
     for step in steps {
         match step {
-            Step::Put(Put { lease, .. }) if *lease == 0 => all.push(lease),
+            Step::Put(Put { lease, .. }) if *lease == 0 => leases.push(lease),
             Step::Transaction(nested) => {
-                all.extend(unbound(&mut nested.then));
-                all.extend(unbound(&mut nested.otherwise));
+                leases.extend(unset_put_leases(&mut nested.then));
+                leases.extend(unset_put_leases(&mut nested.otherwise));
             }
             _ => {}
         }
     }
-    all
+    leases
 }
 
 /// Prints the reply of a transaction. `lease` is the new lease of `--ttl`.
-fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outcome {
+fn print_transaction(context: &mut Context, reply: &Transacted, lease: Option<Lease>) -> Outcome {
     // The lease must outlive this command, so it is not revoked here.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
 
     if context.output.is_json() {
-        let mut answer = done_json(done);
+        let mut object = transaction_json(reply);
         if let Some((ttl, id)) = lease {
-            add_lease(&mut answer, id, ttl);
+            add_lease_fields(&mut object, id, ttl);
         }
-        context.output.json(&answer)?;
+        context.output.write_json(&object)?;
         return Ok(());
     }
 
-    let of_lease = lease.map_or(String::new(), |(_, id)| {
+    let lease_suffix = lease.map_or(String::new(), |(_, id)| {
         format!(" lease {}", format_lease_id(id))
     });
-    context.output.line(format_args!(
-        "{} {}{of_lease}",
-        branch(done.succeeded),
-        done.revision
+    context.output.write_line(format_args!(
+        "{} {}{lease_suffix}",
+        branch_name(reply.succeeded),
+        reply.revision
     ))?;
-    print_steps(context, "", &done.steps)
+    print_steps(context, "", &reply.steps)
 }
 
-fn branch(succeeded: bool) -> &'static str {
+fn branch_name(succeeded: bool) -> &'static str {
     if succeeded { "then" } else { "else" }
 }
 
@@ -207,23 +210,25 @@ fn print_step(context: &mut Context, number: &str, step: &StepReply) -> Outcome 
         StepReply::Transaction { succeeded, steps } => {
             context
                 .output
-                .line(format_args!("{number} {}", branch(*succeeded)))?;
+                .write_line(format_args!("{number} {}", branch_name(*succeeded)))?;
             return print_steps(context, &format!("{number}."), steps);
         }
     };
 
-    context.output.line(format_args!("{number} {result}"))?;
+    context
+        .output
+        .write_line(format_args!("{number} {result}"))?;
     for kv in kvs {
-        context.output.fields(&[&kv.key, &kv.value])?;
+        context.output.write_fields(&[&kv.key, &kv.value])?;
     }
     Ok(())
 }
 
-fn done_json(done: &Transacted) -> Value {
+fn transaction_json(reply: &Transacted) -> Value {
     json!({
-        "branch": branch(done.succeeded),
-        "revision": done.revision,
-        "results": steps_json(&done.steps),
+        "branch": branch_name(reply.succeeded),
+        "revision": reply.revision,
+        "results": steps_json(&reply.steps),
     })
 }
 
@@ -240,7 +245,7 @@ fn steps_json(steps: &[StepReply]) -> Vec<Value> {
             json!({ "kvs": kvs(&reply.kvs), "count": reply.count, "more": reply.more })
         }
         StepReply::Transaction { succeeded, steps } => {
-            json!({ "branch": branch(*succeeded), "results": steps_json(steps) })
+            json!({ "branch": branch_name(*succeeded), "results": steps_json(steps) })
         }
     };
     steps.iter().map(step).collect()

@@ -111,13 +111,13 @@ async fn check_idle_costs(cluster: &Cluster, client: &Client) {
         let packets = (cluster.packets(host) - before) / begun.elapsed().as_secs();
 
         let threads = cluster.process_status(host, "Threads");
-        let peak_mib = cluster.process_status(host, "VmHWM").div_ceil(1024);
+        let peak_memory_mib = cluster.process_status(host, "VmHWM").div_ceil(1024);
         let status = client.status(NodeId(host)).await.unwrap();
         println!(
             "host {host}: {threads} threads, {peak_mib} MiB at most, {packets} idle packets a second, {status:?}"
         );
 
-        assert!(threads < 10 && peak_mib < 32 && packets < 100);
+        assert!(threads < 10 && peak_memory_mib < 32 && packets < 100);
         assert_eq!(status.replicas, GROUPS as usize);
         assert!(
             status.leaders >= GROUPS as usize / 4,

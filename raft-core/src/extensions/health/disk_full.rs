@@ -43,7 +43,7 @@ use crate::types::Index;
 /// These commands must leave space for votes in the reserve of the voter's log. If a write did not
 /// fit, the votes after it could not be stored either, and the voter could take part in no
 /// election.
-pub(crate) const COMMAND_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const RESERVE_COMMAND_BYTES_MAX: usize = 16 * 1024;
 
 /// Whether this node's disk is full, and whether the leader knows that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -78,13 +78,15 @@ impl Leadership {
     ) -> bool {
         // Fast path: usually no disk is full. Then silent voters are no reason to reject commands,
         // because they can store them when they return.
-        if !self.peers.values().any(|peer| peer.full) {
+        if !self.peers.values().any(|peer| peer.is_disk_full) {
             return true;
         }
 
         let has_space = |node| {
             let peer = self.peers.get(&node);
-            peer.is_none_or(|peer| !peer.full && now - peer.heard_at < u64::from(silence_ticks))
+            peer.is_none_or(|peer| {
+                !peer.is_disk_full && now - peer.last_response_at < u64::from(silence_ticks)
+            })
         };
         quorum::tally(membership, |node| Some(has_space(node))) == Tally::Won
     }
@@ -111,7 +113,7 @@ impl Raft {
     fn on_storage_full(&mut self, full: bool) {
         // The last snapshot may have failed because the disk was full.
         if self.disk_full.is_full && !full {
-            self.snapshots.retry_at_once();
+            self.snapshots.cancel_backoff();
         }
 
         // An earlier rejection does not tell the leader about the disk's new state.
@@ -134,7 +136,7 @@ impl Raft {
             && self.membership().is_voter(peer.member)
             && !leadership.majority_has_space(self.membership(), self.now, silence_ticks)
             // Only all missing commands together allow the next no-op to be committed.
-            && self.log.fits(peer.match_index.next(), COMMAND_BYTES_MAX)
+            && self.log.suffix_fits_in(peer.match_index.next(), RESERVE_COMMAND_BYTES_MAX)
     }
 
     /// On a full disk, keeps only the new entries before the first command. `id` identifies their

@@ -24,15 +24,15 @@ use crate::raft::Raft;
 use crate::replication::progress::Progress;
 
 /// A leader steps down if its stall is more than this many times as long as that of another voter.
-const LONGER_FACTOR: u64 = 2;
+const STEP_DOWN_STALL_RATIO: u64 = 2;
 
 /// For how many election timeouts a node reports a stall that has ended.
-const MEMORY_TIMEOUTS: u64 = 300;
+const STALL_MEMORY_TIMEOUTS: u64 = 300;
 
 /// The cap on a remembered stall, as a multiple of the stall limit. Without it, a long stall in the
 /// past would make a leader wait for as long. It also caps a stall that is taken as a sign of a
 /// shared fault.
-const REMEMBERED_LIMITS_MAX: u64 = 5;
+const REMEMBERED_STALL_FACTOR_MAX: u64 = 5;
 
 /// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -47,7 +47,7 @@ pub struct Stalls {
 }
 
 impl Stalls {
-    pub(crate) fn longest(self) -> u32 {
+    pub(crate) fn longest_ticks(self) -> u32 {
         self.log_ticks.max(self.driver_ticks)
     }
 }
@@ -57,11 +57,11 @@ impl Stalls {
 pub(crate) struct DiskStall {
     /// For how long a disk operation of the driver has blocked requests. See
     /// [`Raft::set_disk_wait`].
-    driver_wait: u64,
-    recent_log: RecentStall,
-    recent_driver: RecentStall,
+    driver_wait_ticks: u64,
+    recent_log_stall: RecentStall,
+    recent_driver_stall: RecentStall,
     /// The tick at which a stalled leader that has not stepped down reports its stall again.
-    report_at: u64,
+    next_report_at: u64,
 }
 
 /// The longest recent stall of one kind.
@@ -80,44 +80,44 @@ impl Raft {
     /// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
     /// transfer, and lets the other voters start an election first.
     pub fn set_disk_wait(&mut self, ticks: u32) {
-        self.disk_stall.driver_wait = ticks.into();
+        self.disk_stall.driver_wait_ticks = ticks.into();
     }
 
     /// Whether the disk has held up requests for
     /// [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), without any progress.
     #[must_use]
     pub fn is_disk_stalled(&self) -> bool {
-        self.disk_wait() >= self.stall_limit()
+        self.disk_wait_ticks() >= self.stall_limit_ticks()
     }
 
     /// Whether a disk operation of the driver has stalled. The node could then win an election, but
     /// not serve requests. With a stalled log, it cannot win, because its vote does not become
     /// durable.
     pub(crate) fn is_driver_stalled(&self) -> bool {
-        self.disk_stall.driver_wait >= self.stall_limit()
+        self.disk_stall.driver_wait_ticks >= self.stall_limit_ticks()
     }
 
-    fn stall_limit(&self) -> u64 {
+    fn stall_limit_ticks(&self) -> u64 {
         self.config.disk_stall_ticks.into()
     }
 
-    fn remembered_max(&self) -> u64 {
-        REMEMBERED_LIMITS_MAX * self.stall_limit()
+    fn remembered_stall_ticks_max(&self) -> u64 {
+        REMEMBERED_STALL_FACTOR_MAX * self.stall_limit_ticks()
     }
 
-    fn log_wait(&self) -> u64 {
+    fn log_wait_ticks(&self) -> u64 {
         let since = self.pending_writes.waiting_since();
         since.map_or(0, |since| self.now - since)
     }
 
-    fn disk_wait(&self) -> u64 {
-        self.log_wait().max(self.disk_stall.driver_wait)
+    fn disk_wait_ticks(&self) -> u64 {
+        self.log_wait_ticks().max(self.disk_stall.driver_wait_ticks)
     }
 
     /// Returns `wait` if it is long enough to count as a stall when nodes are compared, and 0
     /// otherwise.
-    fn stall_of(&self, wait: u64) -> u64 {
-        if wait * LONGER_FACTOR >= self.stall_limit() {
+    fn significant_stall_ticks(&self, wait: u64) -> u64 {
+        if wait * STEP_DOWN_STALL_RATIO >= self.stall_limit_ticks() {
             wait
         } else {
             0
@@ -126,13 +126,17 @@ impl Raft {
 
     pub(crate) fn remember_disk_stall(&mut self) {
         let stall = self.disk_stall;
-        self.disk_stall.recent_log = self.remember(stall.recent_log, self.log_wait());
-        self.disk_stall.recent_driver = self.remember(stall.recent_driver, stall.driver_wait);
+        self.disk_stall.recent_log_stall =
+            self.updated_recent_stall(stall.recent_log_stall, self.log_wait_ticks());
+        self.disk_stall.recent_driver_stall =
+            self.updated_recent_stall(stall.recent_driver_stall, stall.driver_wait_ticks);
     }
 
-    fn remember(&self, recent: RecentStall, wait: u64) -> RecentStall {
+    fn updated_recent_stall(&self, recent: RecentStall, wait: u64) -> RecentStall {
         // A shorter stall must not keep the memory of a longer one alive.
-        let ticks = self.stall_of(wait).min(self.remembered_max());
+        let ticks = self
+            .significant_stall_ticks(wait)
+            .min(self.remembered_stall_ticks_max());
         if ticks < recent.ticks && self.now < recent.forget_at {
             return recent;
         }
@@ -140,19 +144,22 @@ impl Raft {
             return RecentStall::default();
         }
 
-        let memory = MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let memory = STALL_MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         let forget_at = self.now + memory;
         RecentStall { ticks, forget_at }
     }
 
     /// This node's longest current or recent stalls, which it reports to the leader.
-    pub(crate) fn stalls(&self) -> Stalls {
+    pub(crate) fn own_stalls(&self) -> Stalls {
         let longest = |recent: RecentStall, wait| {
-            u32::try_from(self.stall_of(wait).max(recent.ticks)).unwrap_or(u32::MAX)
+            u32::try_from(self.significant_stall_ticks(wait).max(recent.ticks)).unwrap_or(u32::MAX)
         };
-        let driver_ticks = longest(self.disk_stall.recent_driver, self.disk_stall.driver_wait);
+        let driver_ticks = longest(
+            self.disk_stall.recent_driver_stall,
+            self.disk_stall.driver_wait_ticks,
+        );
         Stalls {
-            log_ticks: longest(self.disk_stall.recent_log, self.log_wait()),
+            log_ticks: longest(self.disk_stall.recent_log_stall, self.log_wait_ticks()),
             driver_ticks: driver_ticks.max(self.may_fail_to_replicate().into()),
         }
     }
@@ -161,8 +168,8 @@ impl Raft {
     /// Then the remaining voters may seem better only because they have not led yet.
     fn is_driver_stall_shared(&self) -> bool {
         let is_similar = |peer: &Progress| {
-            let ticks = u64::from(peer.stalls.driver_ticks).min(self.remembered_max());
-            ticks * LONGER_FACTOR >= self.disk_stall.driver_wait
+            let ticks = u64::from(peer.stalls.driver_ticks).min(self.remembered_stall_ticks_max());
+            ticks * STEP_DOWN_STALL_RATIO >= self.disk_stall.driver_wait_ticks
         };
         self.best_transfer_target_where(is_similar).is_some()
     }
@@ -172,16 +179,20 @@ impl Raft {
         if !self.is_disk_stalled() {
             return false;
         }
-        let Some(term_start) = self.leadership().map(|leadership| leadership.term_start) else {
+        let Some(term_start) = self
+            .leadership_mut()
+            .map(|leadership| leadership.term_start)
+        else {
             return false;
         };
 
         // Find out which of the two stalls justify stepping down.
-        let log_wait = self.log_wait();
-        let driver_wait = self.disk_stall.driver_wait;
-        let log_counts = log_wait >= self.stall_limit();
+        let log_wait = self.log_wait_ticks();
+        let driver_wait = self.disk_stall.driver_wait_ticks;
+        let log_counts = log_wait >= self.stall_limit_ticks();
         let driver_counts = self.is_driver_stalled() && !self.is_driver_stall_shared();
-        let is_much_longer = |wait: u64, stall: u32| u64::from(stall) * LONGER_FACTOR < wait;
+        let is_much_longer =
+            |wait: u64, stall: u32| u64::from(stall) * STEP_DOWN_STALL_RATIO < wait;
 
         // A voter that is behind cannot win, so this node would only be elected again.
         let needed = self.commit.max(term_start);
@@ -189,20 +200,20 @@ impl Raft {
             // A stalled log blocks all writes, so even a voter whose reads hang is a better leader.
             peer.match_index >= needed
                 && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
-                    || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest())))
+                    || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest_ticks())))
         };
         let stepped_down = self.best_transfer_target_where(is_better).is_some();
 
-        if stepped_down || self.now >= self.disk_stall.report_at {
-            self.disk_stall.report_at = self.now + self.stall_limit();
+        if stepped_down || self.now >= self.disk_stall.next_report_at {
+            self.disk_stall.next_report_at = self.now + self.stall_limit_ticks();
             self.outbox.push(Effect::Event(Event::DiskStalled {
-                ticks: self.disk_wait(),
+                ticks: self.disk_wait_ticks(),
                 stepped_down,
             }));
         }
 
         if stepped_down {
-            self.transfer_at_once(is_better);
+            self.transfer_without_catch_up(is_better);
             self.become_follower(self.term, None);
         }
         stepped_down

@@ -12,6 +12,6 @@ pub(crate) mod disk_full;
 pub(crate) mod disk_stall;
 mod impaired_leader;
 pub(crate) mod replication_stall;
+pub(crate) mod slow_leader_succession;
 pub(crate) mod slow_members;
-pub(crate) mod succession;
-pub(crate) mod unusable;
+pub(crate) mod unreachable_by_clients;

@@ -29,14 +29,14 @@ const ELECTION_DELAY_TIMEOUTS: u64 = 10;
 
 /// For how many election timeouts after its first step-down a node is avoided as the target of a
 /// leadership transfer.
-const UNFIT_TIMEOUTS: u64 = 300;
+const AVOID_AS_TARGET_TIMEOUTS: u64 = 300;
 
 /// How often the wait before a step-down, and the time as an avoided transfer target, can double.
-const DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// When the connection for a peer's entries broke, since the peer last acknowledged a new entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Interruptions {
+pub(crate) struct ConnectionLosses {
     first_at: u64,
     last_at: u64,
 }
@@ -61,8 +61,10 @@ impl Raft {
         let last = self.log.last().index;
         self.with_peer(peer, |peer| {
             if peer.match_index < last {
-                let first_at = peer.interruptions.map_or(now, |earlier| earlier.first_at);
-                peer.interruptions = Some(Interruptions {
+                let first_at = peer
+                    .connection_losses
+                    .map_or(now, |earlier| earlier.first_at);
+                peer.connection_losses = Some(ConnectionLosses {
                     first_at,
                     last_at: now,
                 });
@@ -75,7 +77,7 @@ impl Raft {
     #[must_use]
     pub fn is_replication_stalled(&self) -> bool {
         let timeout = u64::from(self.config.election_timeout_ticks);
-        self.is_commit_blocked(|broken| self.now - broken.first_at >= timeout)
+        self.is_commit_blocked(|losses| self.now - losses.first_at >= timeout)
     }
 
     /// Steps down if replication has stalled, and the others can do without this node. Returns
@@ -85,8 +87,8 @@ impl Raft {
         // each step-down only interrupts the reads too. Otherwise, waiting longer would prolong the
         // outage.
         let count = self.recent_step_downs();
-        let doublings = if self.has_stepped_down_within(UNFIT_TIMEOUTS) {
-            count.min(DOUBLINGS_MAX)
+        let doublings = if self.has_stepped_down_within(AVOID_AS_TARGET_TIMEOUTS) {
+            count.min(BACKOFF_DOUBLINGS_MAX)
         } else {
             0
         };
@@ -94,7 +96,7 @@ impl Raft {
         let limit = (timeout * 3 / 2) << doublings;
 
         let has_stalled =
-            self.is_commit_blocked(|broken| broken.last_at - broken.first_at >= limit);
+            self.is_commit_blocked(|losses| losses.last_at - losses.first_at >= limit);
         if !has_stalled || !self.is_quorum(|node| self.responding_peer(node).is_some()) {
             return false;
         }
@@ -118,21 +120,26 @@ impl Raft {
     /// Whether leadership should not return to this node yet. As a follower, it sends no large
     /// packets, and so seems healthy.
     pub(crate) fn may_fail_to_replicate(&self) -> bool {
-        self.has_stepped_down_within(self.unfit_timeouts())
+        self.has_stepped_down_within(self.avoid_as_target_timeouts())
     }
 
     /// The number of recent step-downs. It is remembered for longer than the node is avoided as a
     /// transfer target, so that the next failure doubles that time.
     fn recent_step_downs(&self) -> u32 {
-        if self.has_stepped_down_within(4 * self.unfit_timeouts()) {
+        if self.has_stepped_down_within(4 * self.avoid_as_target_timeouts()) {
             self.step_downs.count
         } else {
             0
         }
     }
 
-    fn unfit_timeouts(&self) -> u64 {
-        UNFIT_TIMEOUTS << self.step_downs.count.saturating_sub(1).min(DOUBLINGS_MAX)
+    fn avoid_as_target_timeouts(&self) -> u64 {
+        AVOID_AS_TARGET_TIMEOUTS
+            << self
+                .step_downs
+                .count
+                .saturating_sub(1)
+                .min(BACKOFF_DOUBLINGS_MAX)
     }
 
     fn has_stepped_down_within(&self, timeouts: u64) -> bool {
@@ -141,9 +148,9 @@ impl Raft {
     }
 
     /// Whether entries are pending, and each quorum of responding voters needs a stalled peer.
-    fn is_commit_blocked(&self, has_stalled: impl Fn(Interruptions) -> bool) -> bool {
+    fn is_commit_blocked(&self, has_stalled: impl Fn(ConnectionLosses) -> bool) -> bool {
         let me = self.me().node;
-        let receives = |peer: &Progress| !peer.interruptions.is_some_and(&has_stalled);
+        let receives = |peer: &Progress| !peer.connection_losses.is_some_and(&has_stalled);
 
         matches!(self.role, Role::Leader(_))
             && self.commit < self.log.last().index
@@ -160,6 +167,6 @@ impl Raft {
         leadership
             .peers
             .get(&node)
-            .filter(|peer| self.now - peer.heard_at < timeout)
+            .filter(|peer| self.now - peer.last_response_at < timeout)
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! - Members are compared with each other. If all are equally slow, none counts as slow.
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
-//! - Leadership stops moving if that does not help. See [`crate::extensions::health::succession`].
+//! - Leadership stops moving if that does not help. See [`crate::extensions::health::slow_leader_succession`].
 //!
 //! # Where it enters the protocol
 //!
@@ -31,11 +31,11 @@ use crate::role::Role;
 use crate::types::{Index, NodeId};
 
 /// For how many election timeouts a member must be slow before the leader reports it and acts.
-const CONFIRM_TIMEOUTS: u64 = 3;
+const SLOW_CONFIRMATION_TIMEOUTS: u64 = 3;
 
 /// The number of committed entries after which an fsync latency or a commit rate counts. Without
 /// writes, the latency is not measured again, and a rate says nothing.
-pub(crate) const ENTRIES_MIN: u64 = 10;
+pub(crate) const MEASURED_ENTRIES_MIN: u64 = 10;
 
 /// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -45,14 +45,15 @@ pub struct Delays {
     /// recently.
     pub sync_micros: Option<u32>,
     /// How much the process waits for a CPU.
-    pub processor: ProcessorWait,
+    #[cfg_attr(feature = "serde", serde(rename = "processor"))]
+    pub cpu: CpuWait,
 }
 
 /// How much a process has recently had to wait for a CPU, in long pauses or in many short ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename = "ProcessorWait"))]
-pub struct ProcessorWait {
+pub struct CpuWait {
     /// The percentage of time in which the process could not run. It grows with the load, so it
     /// cannot be compared between a leader and a follower.
     pub time_percent: u8,
@@ -61,7 +62,7 @@ pub struct ProcessorWait {
     pub slowdown_percent: u16,
 }
 
-impl ProcessorWait {
+impl CpuWait {
     /// Whether this process loses a third of its time, and gets at most two thirds of the other's
     /// speed.
     fn is_much_slower_than(self, other: Self) -> bool {
@@ -74,7 +75,7 @@ impl ProcessorWait {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Slowness {
     /// The member gets too little CPU time.
-    Processor {
+    Cpu {
         /// See [`CpuWait::time_percent`].
         time_percent: u8,
     },
@@ -115,13 +116,13 @@ impl SlowMembers {
 /// A member that has been much slower than a majority without a break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct SlowMember {
-    why: Slowness,
+    cause: Slowness,
     /// For how many ticks the member has been slow.
-    ticks: u64,
+    slow_ticks: u64,
     /// The commit index when the member became slow.
-    first_commit: Index,
+    commit_at_start: Index,
     /// Whether the member has been slow for long enough that the leader reports it and acts.
-    confirmed: bool,
+    is_confirmed: bool,
 }
 
 impl Raft {
@@ -147,11 +148,14 @@ impl Raft {
     /// The slow members. Only the leader knows them.
     pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Slowness)> {
         let all = match &self.role {
-            Role::Leader(leadership) => Some(&leadership.slow.by_node),
+            Role::Leader(leadership) => Some(&leadership.slow_members.by_node),
             _ => None,
         };
-        let confirmed = all.into_iter().flatten().filter(|(_, slow)| slow.confirmed);
-        confirmed.map(|(node, slow)| (*node, slow.why))
+        let confirmed = all
+            .into_iter()
+            .flatten()
+            .filter(|(_, slow)| slow.is_confirmed);
+        confirmed.map(|(node, slow)| (*node, slow.cause))
     }
 
     pub(crate) fn is_slow_leader(&self) -> bool {
@@ -164,13 +168,13 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };
-        let slow = leadership.slow.by_node.get(&self.me().node)?;
-        if !slow.confirmed {
+        let slow = leadership.slow_members.by_node.get(&self.me().node)?;
+        if !slow.is_confirmed {
             return None;
         }
 
-        let entries = self.commit.0.saturating_sub(slow.first_commit.0);
-        let timeouts = slow.ticks / u64::from(self.config.election_timeout_ticks);
+        let entries = self.commit.0.saturating_sub(slow.commit_at_start.0);
+        let timeouts = slow.slow_ticks / u64::from(self.config.election_timeout_ticks);
         Some(u32::try_from(entries / timeouts).unwrap_or(u32::MAX))
     }
 
@@ -179,9 +183,9 @@ impl Raft {
     pub(crate) fn count_slow_ticks(&mut self, elapsed_ticks: u32) {
         // A single pause is not enough, however long it is.
         let ticks = elapsed_ticks.min(self.config.election_timeout_ticks);
-        if let Some(leadership) = self.leadership() {
-            for slow in leadership.slow.by_node.values_mut() {
-                slow.ticks += u64::from(ticks);
+        if let Some(leadership) = self.leadership_mut() {
+            for slow in leadership.slow_members.by_node.values_mut() {
+                slow.slow_ticks += u64::from(ticks);
             }
         }
     }
@@ -190,77 +194,84 @@ impl Raft {
     pub(crate) fn find_slow_members(&mut self) {
         let members = self.membership().members();
         let slow_now: Vec<(NodeId, Slowness)> = members
-            .filter_map(|(member, _)| Some((member.node, self.compare_with_majority(member.node)?)))
+            .filter_map(|(member, _)| {
+                Some((member.node, self.slowness_against_quorum(member.node)?))
+            })
             .collect();
 
         let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
-        self.judge_succession(is_slow_now(self.me().node));
+        self.evaluate_takeover(is_slow_now(self.me().node));
 
-        let confirm_ticks = CONFIRM_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let confirm_ticks =
+            SLOW_CONFIRMATION_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
 
-        leadership.slow.by_node.retain(|&node, slow| {
-            if slow.confirmed && !is_slow_now(node) {
+        leadership.slow_members.by_node.retain(|&node, slow| {
+            if slow.is_confirmed && !is_slow_now(node) {
                 let event = Event::MemberNoLongerSlow { node };
                 self.outbox.push(Effect::Event(event));
             }
             is_slow_now(node)
         });
 
-        for &(node, why) in &slow_now {
-            let slow = leadership.slow.by_node.entry(node).or_insert(SlowMember {
-                why,
-                ticks: 0,
-                first_commit: self.commit,
-                confirmed: false,
-            });
-            slow.why = why;
+        for &(node, cause) in &slow_now {
+            let slow = leadership
+                .slow_members
+                .by_node
+                .entry(node)
+                .or_insert(SlowMember {
+                    cause,
+                    slow_ticks: 0,
+                    commit_at_start: self.commit,
+                    is_confirmed: false,
+                });
+            slow.cause = cause;
 
-            let is_current = matches!(why, Slowness::Processor { .. })
-                || self.commit >= slow.first_commit.plus(ENTRIES_MIN);
-            if !slow.confirmed && slow.ticks >= confirm_ticks && is_current {
-                slow.confirmed = true;
-                let event = Event::MemberSlow { node, why };
+            let is_current = matches!(cause, Slowness::Cpu { .. })
+                || self.commit >= slow.commit_at_start.plus(MEASURED_ENTRIES_MIN);
+            if !slow.is_confirmed && slow.slow_ticks >= confirm_ticks && is_current {
+                slow.is_confirmed = true;
+                let event = Event::MemberSlow { node, why: cause };
                 self.outbox.push(Effect::Event(event));
             }
         }
     }
 
     /// Why the node is much slower than a majority at the moment, if it is.
-    fn compare_with_majority(&self, node: NodeId) -> Option<Slowness> {
+    fn slowness_against_quorum(&self, node: NodeId) -> Option<Slowness> {
         let delays = self.delays_of(node)?;
 
         // Fast path: usually the node is not even much slower than a node without any delay.
         let ideal = Delays {
             sync_micros: Some(0),
-            processor: ProcessorWait::default(),
+            cpu: CpuWait::default(),
         };
-        self.compare(delays, ideal)?;
+        self.compare_delays(delays, ideal)?;
 
         // A slow predecessor counts as faster here, so that it cannot block a transfer from this
         // slow leader to a third voter.
         let excused = self.slow_predecessor().filter(|_| node == self.me().node);
-        let why_slower = |other| self.compare(delays, self.delays_of(other)?);
-        let is_faster = |other| Some(why_slower(other).is_some() || excused == Some(other));
+        let slowness_against = |other| self.compare_delays(delays, self.delays_of(other)?);
+        let is_faster = |other| Some(slowness_against(other).is_some() || excused == Some(other));
         if quorum::tally(self.membership(), is_faster) != Tally::Won {
             return None;
         }
 
         let mut members = self.membership().members();
-        members.find_map(|(other, _)| why_slower(other.node))
+        members.find_map(|(other, _)| slowness_against(other.node))
     }
 
     /// Why a node with the delays `own` is much slower than one with `other`, if it is.
-    pub(crate) fn compare(&self, own: Delays, other: Delays) -> Option<Slowness> {
+    pub(crate) fn compare_delays(&self, own: Delays, other: Delays) -> Option<Slowness> {
         // Compare the CPU first. A leader needs it for everything, and a process that lacks CPU
         // time also measures long fsyncs.
-        if own.processor.is_much_slower_than(other.processor) {
-            let time_percent = own.processor.time_percent;
-            return Some(Slowness::Processor { time_percent });
+        if own.cpu.is_much_slower_than(other.cpu) {
+            let time_percent = own.cpu.time_percent;
+            return Some(Slowness::Cpu { time_percent });
         }
-        if other.processor.is_much_slower_than(own.processor) {
+        if other.cpu.is_much_slower_than(own.cpu) {
             return None;
         }
 
@@ -286,8 +297,9 @@ impl Raft {
         match leadership.peers.get(&node) {
             Some(peer) => {
                 // Only heartbeat responses contain the delays.
-                let answers = peer.round > 0 && self.now - peer.heard_at < timeout;
-                answers.then_some(peer.delays)
+                let is_responding =
+                    peer.acknowledged_round > 0 && self.now - peer.last_response_at < timeout;
+                is_responding.then_some(peer.delays)
             }
             // The leader is not among its peers.
             None => Some(self.own_delays.latest),

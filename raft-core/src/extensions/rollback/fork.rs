@@ -104,12 +104,12 @@ impl core::error::Error for Fork {}
 /// Whether this node has proof of a fork (split brain), and whether it has stopped because of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ForkState {
-    phase: Phase,
+    phase: ForkPhase,
 }
 
 /// The phases of fork detection. The module's header lists their transitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-enum Phase {
+enum ForkPhase {
     #[default]
     Undisputed,
     /// Another committed history exists, but this node's history may still have a quorum.
@@ -128,7 +128,7 @@ impl ForkState {
     /// Whether this node has proof of another history, and still runs.
     #[inline]
     pub(crate) fn is_disputed(&self) -> bool {
-        matches!(self.phase, Phase::Disputed { .. })
+        matches!(self.phase, ForkPhase::Disputed { .. })
     }
 }
 
@@ -139,7 +139,7 @@ impl Raft {
     /// This affects only a node that is the sole voter in its membership. Such a node may have
     /// started from a copy of its disk from before the cluster grew, and then knows none of the
     /// current members. The driver must have authenticated the sender as a node.
-    pub fn overhear(&mut self, envelope: &Envelope) {
+    pub fn check_for_fork(&mut self, envelope: &Envelope) {
         self.step(|raft| {
             if raft.check_envelope(envelope).is_ok() {
                 raft.stop_if_superseded(envelope);
@@ -152,22 +152,22 @@ impl Raft {
     pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {
         let membership = self.membership();
         if membership.is_only_voter(self.me()) && self.is_superseded_by(envelope) {
-            self.stop_forked(self.fork_with(envelope));
+            self.stop_after_fork(self.fork_from_envelope(envelope));
         }
     }
 
     /// Whether the envelope proves a fork to this node, which must be the sole voter.
     fn is_superseded_by(&self, envelope: &Envelope) -> bool {
         let (entry, commit) = match &envelope.message {
-            Message::AppendRequest { prev, commit, .. } => (*prev, *commit),
-            Message::SnapshotRequest { snapshot, .. } => (snapshot.last, snapshot.last.index),
-            Message::HeartbeatRequest { commit, .. } => (LogId::ZERO, *commit),
+            Message::AppendEntries { prev, commit, .. } => (*prev, *commit),
+            Message::InstallSnapshot { snapshot, .. } => (snapshot.last, snapshot.last.index),
+            Message::Heartbeat { commit, .. } => (LogId::ZERO, *commit),
             _ => return false,
         };
 
         // A node that receives its log again passes through memberships that were replaced long
         // ago.
-        let has_whole_log = !self.claim.is_active() && self.survey.accepts(self.log.last());
+        let has_whole_log = !self.claim.is_active() && self.survey.allows_vote_for(self.log.last());
         let membership = self.membership();
         let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
         // If a removed node leads, then its history is the outdated one.
@@ -203,22 +203,22 @@ impl Raft {
     pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
         // A snapshot can tell a node of commits in a later term than its own. Then it may still
         // hear a former leader with other entries, but that leader has never committed them.
-        if matches!(envelope.message, Message::AppendRequest { commit, .. } if commit < index) {
+        if matches!(envelope.message, Message::AppendEntries { commit, .. } if commit < index) {
             return false;
         }
 
-        let fork = self.fork_with(envelope);
+        let fork = self.fork_from_envelope(envelope);
         let is_member = self.membership().contains(fork.leader);
         // No other membership has ever existed, so the leader has taken this history's quorum.
         let is_first = self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index;
         if is_member && is_first && !self.membership().is_only_voter(fork.leader) {
-            self.stop_forked(fork);
+            self.stop_after_fork(fork);
             return true;
         }
 
         // The leader repeats its `AppendEntries`, which must not restart the dispute and discard
         // the voters' reports.
-        if self.refuse_if_disputed(fork.leader, fork.term) {
+        if self.reject_if_disputed(fork.leader, fork.term) {
             return true;
         }
 
@@ -227,7 +227,7 @@ impl Raft {
         self.become_follower(self.limit_term_jump(fork.term), None);
         self.survey.forget_reported_logs();
 
-        self.fork_state.phase = Phase::Disputed {
+        self.fork_state.phase = ForkPhase::Disputed {
             fork,
             opponents: BTreeSet::from_iter(is_member.then_some(fork.leader.node)),
             not_ahead: BTreeSet::new(),
@@ -239,8 +239,8 @@ impl Raft {
     /// Returns whether `leader` is known to lead another history in `term`. If so, reports the
     /// contradiction, and asks the other members which history they have.
     #[inline]
-    pub(crate) fn refuse_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
-        let Phase::Disputed { fork, .. } = &self.fork_state.phase else {
+    pub(crate) fn reject_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
+        let ForkPhase::Disputed { fork, .. } = &self.fork_state.phase else {
             return false;
         };
         if (fork.leader, fork.term) != (leader, term) {
@@ -248,7 +248,7 @@ impl Raft {
         }
 
         self.report_contradiction(leader);
-        let number = self.next_number();
+        let number = self.next_sequence_number();
         let id = self.request_id(number);
         // Skip the leader: it would respond with another heartbeat, which would cause another
         // survey.
@@ -263,9 +263,9 @@ impl Raft {
     }
 
     /// During a dispute, records which history a member has according to its report.
-    pub(crate) fn compare_history(&mut self, member: MemberId, report: LogReport) {
+    pub(crate) fn record_member_history(&mut self, member: MemberId, report: LogReport) {
         let contradicts = self.contradicts_committed(report.committed);
-        let Phase::Disputed {
+        let ForkPhase::Disputed {
             fork,
             opponents,
             not_ahead,
@@ -288,22 +288,22 @@ impl Raft {
     /// Whether a node is known to have the other history of a fork.
     pub(crate) fn is_opponent(&self, node: NodeId) -> bool {
         match &self.fork_state.phase {
-            Phase::Disputed { opponents, .. } => opponents.contains(&node),
-            Phase::Undisputed | Phase::Forked => false,
+            ForkPhase::Disputed { opponents, .. } => opponents.contains(&node),
+            ForkPhase::Undisputed | ForkPhase::Forked => false,
         }
     }
 
     /// Stops this node if its history can no longer have a quorum.
     fn stop_if_outvoted(&mut self) {
-        let Phase::Disputed {
+        let ForkPhase::Disputed {
             fork, not_ahead, ..
         } = &self.fork_state.phase
         else {
             return;
         };
         let has_no_quorum_without = |is_missing: &dyn Fn(NodeId) -> bool| {
-            let refuses = |node| is_missing(node).then_some(false);
-            quorum::tally(self.membership(), refuses) == Tally::Lost
+            let vote_of = |node| is_missing(node).then_some(false);
+            quorum::tally(self.membership(), vote_of) == Tally::Lost
         };
 
         // One rolled-back node must not stop a healthy majority. If this membership has no quorum
@@ -314,7 +314,7 @@ impl Raft {
             && self.other_members().any(may_be_ahead);
 
         if has_no_quorum_without(&|node| self.is_opponent(node)) && !may_have_grown {
-            self.stop_forked(*fork);
+            self.stop_after_fork(*fork);
         }
     }
 
@@ -328,7 +328,7 @@ impl Raft {
             && entry.index >= self.commit
             && entry.term == self.last_committed().term
         {
-            self.fork_state.phase = Phase::Undisputed;
+            self.fork_state.phase = ForkPhase::Undisputed;
         }
     }
 
@@ -336,9 +336,9 @@ impl Raft {
     /// history. A commit in a later term ends the dispute, because it takes a quorum.
     pub(crate) fn may_replace_log(&self) -> bool {
         match &self.fork_state.phase {
-            Phase::Undisputed => true,
-            Phase::Disputed { fork, .. } => self.last_committed().term > fork.term,
-            Phase::Forked => false,
+            ForkPhase::Undisputed => true,
+            ForkPhase::Disputed { fork, .. } => self.last_committed().term > fork.term,
+            ForkPhase::Forked => false,
         }
     }
 
@@ -347,8 +347,8 @@ impl Raft {
     /// peer's committed entries.
     pub(crate) fn send_compacted_terms(&mut self, peer: MemberId) {
         for prev in self.log.compacted_term_bounds() {
-            let number = self.next_number();
-            let message = Message::AppendRequest {
+            let number = self.next_sequence_number();
+            let message = Message::AppendEntries {
                 id: self.request_id(number),
                 prev,
                 entries: Entries::NONE,
@@ -358,7 +358,7 @@ impl Raft {
         }
     }
 
-    fn fork_with(&self, envelope: &Envelope) -> Fork {
+    fn fork_from_envelope(&self, envelope: &Envelope) -> Fork {
         Fork {
             leader: envelope.from.member,
             term: envelope.term,
@@ -368,11 +368,11 @@ impl Raft {
 
     #[inline]
     pub(crate) fn is_forked(&self) -> bool {
-        matches!(self.fork_state.phase, Phase::Forked)
+        matches!(self.fork_state.phase, ForkPhase::Forked)
     }
 
-    fn stop_forked(&mut self, fork: Fork) {
-        self.fork_state.phase = Phase::Forked;
+    fn stop_after_fork(&mut self, fork: Fork) {
+        self.fork_state.phase = ForkPhase::Forked;
         self.become_follower(self.term, None);
         self.outbox.drop_held();
         self.outbox.push(Effect::Forked(fork));

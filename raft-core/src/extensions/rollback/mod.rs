@@ -4,6 +4,6 @@
 //! - `restart_survey.rs`: a restarted node asks the other voters what it may have forgotten.
 //! - `fork.rs`: a node stops when it has proof of split brain.
 
-pub(crate) mod claim;
 pub(crate) mod fork;
-pub(crate) mod survey;
+pub(crate) mod lost_entry_claim;
+pub(crate) mod restart_survey;

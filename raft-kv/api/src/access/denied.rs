@@ -67,7 +67,7 @@ impl fmt::Display for DeniedAction {
 
 /// Requests of a user that would have been denied if authentication were enabled.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WouldRefuse {
+pub struct WouldReject {
     /// The most recent request that would have been denied.
     pub last: Denied,
     /// The time since the request in `last`, in milliseconds.

@@ -24,7 +24,8 @@ pub const NAMES_MAX: usize = 10_000;
 pub struct Access {
     /// Whether authentication is enabled, so that users may do only what their grants allow.
     /// Otherwise every client has full access, except that only admins may change this document.
-    pub closed: bool,
+    #[serde(rename = "closed")]
+    pub auth_enabled: bool,
     /// The users by name. `admin` needs no entry, but may have tokens.
     pub users: BTreeMap<String, User>,
     /// The roles by name. Several users can share the grants of a role.
@@ -66,14 +67,15 @@ pub struct Role {
 #[doc(alias = "permission")]
 pub struct KeyGrant {
     /// Whether the grant allows reading, writing or both.
-    pub rights: Rights,
+    #[serde(rename = "rights")]
+    pub permissions: Permissions,
     /// The keys that the grant covers.
     pub keys: KeyRange,
 }
 
 /// The operations that a grant allows: read, write or both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Rights {
+pub enum Permissions {
     /// Reading, counting, comparing and watching keys.
     Read,
     /// Setting and deleting keys.
@@ -87,28 +89,28 @@ impl KeyGrant {
     /// range](KeyRange::parse).
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let (rights, keys) = match text {
-            [b'r', b'w', b':', keys @ ..] => (Rights::ReadWrite, keys),
-            [b'r', b':', keys @ ..] => (Rights::Read, keys),
-            [b'w', b':', keys @ ..] => (Rights::Write, keys),
+        let (permissions, keys) = match text {
+            [b'r', b'w', b':', keys @ ..] => (Permissions::ReadWrite, keys),
+            [b'r', b':', keys @ ..] => (Permissions::Read, keys),
+            [b'w', b':', keys @ ..] => (Permissions::Write, keys),
             _ => return None,
         };
         if keys.is_empty() {
             return None;
         }
         let keys = KeyRange::parse(keys);
-        Some(Self { rights, keys })
+        Some(Self { permissions, keys })
     }
 }
 
 impl fmt::Display for KeyGrant {
     /// Formats as text for [`parse`](KeyGrant::parse), such as `rw:/app/*`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.rights, self.keys)
+        write!(f, "{}:{}", self.permissions, self.keys)
     }
 }
 
-impl fmt::Display for Rights {
+impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Read => "r",
@@ -132,16 +134,16 @@ pub struct AccessToken {
     pub password_salt: Option<u128>,
 }
 
-impl Rights {
+impl Permissions {
     /// Whether reading is allowed.
     #[must_use]
-    pub fn read(self) -> bool {
+    pub fn allows_read(self) -> bool {
         matches!(self, Self::Read | Self::ReadWrite)
     }
 
     /// Whether writing is allowed.
     #[must_use]
-    pub fn write(self) -> bool {
+    pub fn allows_write(self) -> bool {
         matches!(self, Self::Write | Self::ReadWrite)
     }
 }
@@ -149,7 +151,7 @@ impl Rights {
 impl Access {
     /// Encodes the document. Equal documents have equal bytes.
     pub fn encode(&self) -> Bytes {
-        packed::pack_whole(self)
+        packed::pack_contiguous(self)
     }
 
     /// Decodes a document.
@@ -168,7 +170,7 @@ impl Access {
     /// Validates the names, roles, quotas and key ranges of the document. The store checks the
     /// rules that depend on the previous document.
     pub fn validate(&self) -> Result<(), RequestError> {
-        let invalid = |why: String| Err(RequestError::Invalid(why));
+        let invalid = |reason: String| Err(RequestError::Invalid(reason));
         let count = self.users.len() + self.roles.len();
         if count > NAMES_MAX {
             return invalid(format!(
@@ -187,8 +189,8 @@ impl Access {
         }
 
         for (name, user) in &self.users {
-            let is_plain = user.grants.is_empty() && user.roles.is_empty();
-            if name == ADMIN && !(is_plain && user.data_percent.is_none()) {
+            let has_no_grants_or_roles = user.grants.is_empty() && user.roles.is_empty();
+            if name == ADMIN && !(has_no_grants_or_roles && user.data_percent.is_none()) {
                 return invalid(format!(
                     "the user {ADMIN} has full access; it cannot have grants, roles or limits"
                 ));
@@ -237,13 +239,13 @@ impl Access {
 
     /// Finds a user of this document that the `next` document omits. Every name must stay, either
     /// as a user or as a removed user.
-    pub fn forgotten_by<'a>(&'a self, next: &Self) -> Option<&'a str> {
-        let dropped = |name: &&String| {
+    pub fn user_omitted_by<'a>(&'a self, next: &Self) -> Option<&'a str> {
+        let is_omitted = |name: &&String| {
             !next.users.contains_key(*name) && !next.removed.contains(*name) && *name != ADMIN
         };
         self.users
             .keys()
-            .find(dropped)
+            .find(is_omitted)
             .or_else(|| {
                 self.removed
                     .iter()

@@ -7,9 +7,9 @@
 mod denied;
 mod document;
 
-pub use denied::{Denied, DeniedAction, WouldRefuse};
+pub use denied::{Denied, DeniedAction, WouldReject};
 pub use document::{
-    ACCESS_BYTES_MAX, Access, AccessToken, KeyGrant, NAMES_MAX, Rights, Role, User,
+    ACCESS_BYTES_MAX, Access, AccessToken, KeyGrant, NAMES_MAX, Permissions, Role, User,
 };
 pub use raft_node_protocol::access::*;
 

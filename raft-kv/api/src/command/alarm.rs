@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
+use super::DescribeCommand;
 use crate::{Alarm, RequestError};
 
 /// Raises or disarms an alarm.
@@ -14,7 +14,7 @@ pub struct SetAlarm {
     pub is_raised: bool,
 }
 
-impl Describe for SetAlarm {
+impl DescribeCommand for SetAlarm {
     fn name(&self) -> &'static str {
         "set_alarm"
     }

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
+use super::DescribeCommand;
 use crate::RequestError;
-use crate::limits::invalid;
+use crate::limits::invalid_request;
 
 /// The newest cluster version of the store that this release supports. The release can apply all
 /// commands and read all snapshots of this version and of earlier ones.
@@ -21,14 +21,14 @@ pub struct SetClusterVersion {
     pub release: String,
 }
 
-impl Describe for SetClusterVersion {
+impl DescribeCommand for SetClusterVersion {
     fn name(&self) -> &'static str {
         "set_cluster_version"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
         // If clients could send this command, they could stop all nodes of an older release.
-        invalid(
+        invalid_request(
             "only the leader can raise the cluster version, when every member supports the next one",
         )
     }

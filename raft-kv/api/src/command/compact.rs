@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
-use crate::limits::invalid;
+use super::DescribeCommand;
+use crate::limits::invalid_request;
 use crate::{RequestError, Revision};
 
 /// Discards the history before a revision, with the values that this revision has overwritten or
@@ -23,14 +23,14 @@ pub struct CompactReply {
     pub compacted: bool,
 }
 
-impl Describe for Compact {
+impl DescribeCommand for Compact {
     fn name(&self) -> &'static str {
         "compact"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
         match self.revision {
-            0 => invalid("revisions start at 1"),
+            0 => invalid_request("revisions start at 1"),
             _ => Ok(()),
         }
     }

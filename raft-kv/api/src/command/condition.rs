@@ -5,9 +5,9 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{VALUE_BYTES_MAX, at_most, count_at_most, validate_range};
+use crate::limits::{VALUE_BYTES_MAX, validate_count, validate_range, validate_size};
 use crate::wire::packed;
-use crate::{Hidden, KeyRange, LeaseId, RequestError, Revision};
+use crate::{KeyRange, LeaseId, RedactedValue, RequestError, Revision};
 
 /// The maximum number of conditions in a command. Each nested transaction has the same limit.
 pub const CONDITIONS_MAX: usize = 256;
@@ -131,7 +131,9 @@ impl fmt::Debug for Field {
     /// Formats the field. Shows only the length of a value, to keep values out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, number) = match self {
-            Self::Value(value) => return f.debug_tuple("Value").field(&Hidden(value)).finish(),
+            Self::Value(value) => {
+                return f.debug_tuple("Value").field(&RedactedValue(value)).finish();
+            }
             Self::CreateRevision(revision) => ("CreateRevision", revision),
             Self::ModRevision(revision) => ("ModRevision", revision),
             Self::Version(version) => ("Version", version),
@@ -144,11 +146,13 @@ impl fmt::Debug for Field {
 
 /// Checks the number of conditions, and the lengths of their keys and values.
 pub(super) fn validate(conditions: &[Condition]) -> Result<(), RequestError> {
-    count_at_most("conditions", conditions.len(), CONDITIONS_MAX)?;
+    validate_count("conditions", conditions.len(), CONDITIONS_MAX)?;
     conditions.iter().try_for_each(|condition| {
         validate_range(&condition.keys)?;
         match &condition.field {
-            Field::Value(value) => at_most("a condition's value", value.len(), VALUE_BYTES_MAX),
+            Field::Value(value) => {
+                validate_size("a condition's value", value.len(), VALUE_BYTES_MAX)
+            }
             _ => Ok(()),
         }
     })

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
+use super::DescribeCommand;
 use crate::wire::packed;
 use crate::{KeyRange, KeyValue, RequestError, Revision, validate_range};
 
@@ -28,7 +28,7 @@ pub struct DeleteReply {
     pub previous: Vec<KeyValue>,
 }
 
-impl Describe for Delete {
+impl DescribeCommand for Delete {
     fn name(&self) -> &'static str {
         "delete"
     }

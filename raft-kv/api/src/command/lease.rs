@@ -4,8 +4,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
-use crate::limits::invalid;
+use super::DescribeCommand;
+use crate::limits::invalid_request;
 use crate::wire::packed;
 use crate::{LeaseId, RequestError, Revision};
 
@@ -69,7 +69,7 @@ pub struct Expire {
     pub leases: Vec<LeaseId>,
     /// The last log index at which the listed leases may have been granted. A lease that was
     /// granted later only reuses the id, and is skipped.
-    pub granted_until: u64,
+    pub granted_until_index: u64,
 }
 
 /// Records how much time leases have left, so that a new leader continues from there. Only a leader
@@ -82,57 +82,57 @@ pub struct LeaseCheckpoint {
     pub leases: Vec<(LeaseId, u64)>,
     /// The last log index at which the listed leases may have been granted. A lease that was
     /// granted later only reuses the id, and is skipped.
-    pub granted_until: u64,
+    pub granted_until_index: u64,
 }
 
-impl Describe for Grant {
+impl DescribeCommand for Grant {
     fn name(&self) -> &'static str {
         "grant"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
         if self.lease == 0 {
-            return invalid("a lease needs an id other than 0");
+            return invalid_request("a lease needs an id other than 0");
         }
 
         match self.ttl_ms {
             TTL_MS_MIN..=TTL_MS_MAX => Ok(()),
-            ttl_ms => invalid(&format!(
+            ttl_ms => invalid_request(&format!(
                 "a lease of {ttl_ms} ms; {TTL_MS_MIN} to {TTL_MS_MAX} ms are allowed"
             )),
         }
     }
 }
 
-impl Describe for Revoke {
+impl DescribeCommand for Revoke {
     fn name(&self) -> &'static str {
         "revoke"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
         match self.lease {
-            0 => invalid("there is no lease 0"),
+            0 => invalid_request("there is no lease 0"),
             _ => Ok(()),
         }
     }
 }
 
-impl Describe for Expire {
+impl DescribeCommand for Expire {
     fn name(&self) -> &'static str {
         "expire"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
-        invalid("only the leader can expire a lease; revoke it instead")
+        invalid_request("only the leader can expire a lease; revoke it instead")
     }
 }
 
-impl Describe for LeaseCheckpoint {
+impl DescribeCommand for LeaseCheckpoint {
     fn name(&self) -> &'static str {
         "lease_checkpoint"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
-        invalid("only the leader can record the remaining times of leases")
+        invalid_request("only the leader can record the remaining times of leases")
     }
 }

@@ -5,10 +5,10 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
-use crate::limits::{VALUE_BYTES_MAX, at_most, validate_key};
+use super::DescribeCommand;
+use crate::limits::{VALUE_BYTES_MAX, validate_key, validate_size};
 use crate::wire::packed;
-use crate::{Hidden, KeyRange, KeyValue, LeaseId, RequestError, Revision};
+use crate::{KeyRange, KeyValue, LeaseId, RedactedValue, RequestError, Revision};
 
 /// A command or transaction step that sets a key.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl fmt::Debug for Put {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Put")
             .field("key", &self.key)
-            .field("value", &Hidden(&self.value))
+            .field("value", &RedactedValue(&self.value))
             .field("lease", &self.lease)
             .field("keep_value", &self.keep_value)
             .field("keep_lease", &self.keep_lease)
@@ -64,12 +64,12 @@ impl Put {
     }
 
     /// Whether the put keeps the current value or lease of its key.
-    pub fn keeps(&self) -> bool {
+    pub fn keeps_value_or_lease(&self) -> bool {
         self.keep_value || self.keep_lease
     }
 }
 
-impl Describe for Put {
+impl DescribeCommand for Put {
     fn name(&self) -> &'static str {
         "put"
     }
@@ -80,7 +80,7 @@ impl Describe for Put {
 
     fn validate(&self) -> Result<(), RequestError> {
         validate_key(&self.key)?;
-        at_most("the value", self.value.len(), VALUE_BYTES_MAX)
+        validate_size("the value", self.value.len(), VALUE_BYTES_MAX)
     }
 
     fn bytes(&self) -> usize {

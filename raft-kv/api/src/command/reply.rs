@@ -14,7 +14,7 @@ pub enum CommandReply {
     /// The remaining times of leases are recorded.
     LeasesRecorded,
     /// The store has rejected the command in its current state. Nothing has changed.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// A condition is false. Nothing has changed.
     ConditionFailed {
         /// The current key-value of the first false condition, if its key exists.
@@ -48,7 +48,7 @@ pub enum CommandReply {
 /// Why the store rejected a valid command in its current state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum Rejection {
     /// The lease does not exist.
     #[error("there is no such lease")]
     NoSuchLease,
@@ -115,7 +115,7 @@ pub enum Refusal {
     UserNotRemoved(String),
 }
 
-impl From<Denied> for Refusal {
+impl From<Denied> for Rejection {
     /// Reports another user's lease as missing, and every other denial as forbidden.
     fn from(denied: Denied) -> Self {
         match denied.action {
@@ -134,12 +134,12 @@ impl CommandReply {
     }
 
     /// Whether an encoded reply is `Rejected` or `ConditionFailed`.
-    pub fn is_refusal(encoded: &Encoded) -> bool {
+    pub fn is_rejection(encoded: &Encoded) -> bool {
         /// The variant numbers of `Rejected` and `ConditionFailed`.
-        const REFUSALS: [u8; 2] = [1, 2];
+        const REJECTION_VARIANTS: [u8; 2] = [1, 2];
         // Read only the variant number in the first byte, which is faster than decoding the reply.
         let variant = encoded.chunks().next().and_then(|chunk| chunk.first());
-        variant.is_some_and(|variant| REFUSALS.contains(variant))
+        variant.is_some_and(|variant| REJECTION_VARIANTS.contains(variant))
     }
 
     /// Decodes a reply that the store has encoded.

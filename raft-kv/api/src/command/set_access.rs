@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Describe;
+use super::DescribeCommand;
 use crate::wire::{DecodeError, packed};
 use crate::{Access, RequestError};
 
@@ -39,7 +39,7 @@ impl SetAccess {
     }
 }
 
-impl Describe for SetAccess {
+impl DescribeCommand for SetAccess {
     fn name(&self) -> &'static str {
         "set_access"
     }

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, Delete, Describe, Put, condition};
-use crate::limits::{count_at_most, invalid, validate_query};
-use crate::wire::{LIST_MAX, packed};
+use super::{Condition, Delete, DescribeCommand, Put, condition};
+use crate::limits::{invalid_request, validate_count, validate_query};
+use crate::wire::{REQUEST_LIST_MAX, packed};
 use crate::{KeyValue, Query, QueryReply, RequestError, Revision};
 
 /// The maximum number of steps in each branch of a transaction.
@@ -108,10 +108,10 @@ impl Transaction {
     pub fn validate_read(&self) -> Result<(), RequestError> {
         self.validate()?;
         if !self.is_read_only() {
-            return invalid("a transaction that writes must be sent as a command");
+            return invalid_request("a transaction that writes must be sent as a command");
         }
         // The decoder accepts fewer list elements in a read than in a command.
-        count_at_most("conditions and steps", self.part_count(), LIST_MAX)
+        validate_count("conditions and steps", self.part_count(), REQUEST_LIST_MAX)
     }
 
     /// All queries, including those of nested transactions.
@@ -159,11 +159,11 @@ impl Transaction {
         self.conditions.len() + self.then.len() + self.otherwise.len() + nested.sum::<usize>()
     }
 
-    fn validate_at(&self, depth: usize) -> Result<(), RequestError> {
+    fn validate_at_depth(&self, depth: usize) -> Result<(), RequestError> {
         // Check the depth first, because that limit ends the recursion.
-        count_at_most("transactions in each other", depth, DEPTH_MAX)?;
+        validate_count("transactions in each other", depth, DEPTH_MAX)?;
         for branch in [&self.then, &self.otherwise] {
-            count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
+            validate_count("steps in a branch", branch.len(), STEPS_MAX)?;
         }
 
         condition::validate(&self.conditions)?;
@@ -171,23 +171,23 @@ impl Transaction {
             Step::Put(put) => put.validate(),
             Step::Delete(delete) => delete.validate(),
             Step::Get(query) if query.revision != 0 => {
-                invalid("a transaction cannot read older revisions")
+                invalid_request("a transaction cannot read older revisions")
             }
             Step::Get(query) => validate_query(query),
-            Step::Transaction(nested) => nested.validate_at(depth + 1),
+            Step::Transaction(nested) => nested.validate_at_depth(depth + 1),
         })
     }
 }
 
-impl Describe for Transaction {
+impl DescribeCommand for Transaction {
     fn name(&self) -> &'static str {
         "transaction"
     }
 
     fn validate(&self) -> Result<(), RequestError> {
-        self.validate_at(1)?;
+        self.validate_at_depth(1)?;
         // The decoder accepts at most `PARTS_MAX` list elements in one command.
-        count_at_most("conditions and steps", self.part_count(), PARTS_MAX)
+        validate_count("conditions and steps", self.part_count(), PARTS_MAX)
     }
 
     fn bytes(&self) -> usize {

@@ -1,6 +1,6 @@
 //! The encodings of this crate.
 
-mod other_protocol;
+mod protocol_mismatch;
 mod roundtrip;
 mod samples;
 

@@ -175,26 +175,26 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn commands(command in command()) {
+    fn commands_survive_a_round_trip(command in command()) {
         prop_assert_eq!(wire::decode_command(wire::encode_command(&command)), Ok(command));
     }
 
     #[test]
     fn a_write_request_contains_the_command_as_the_log_stores_it(command in command()) {
         let request = join(&wire::encode_request(&Request::Write(command.clone()), wire::ProtocolVersion::NEWEST));
-        prop_assert_eq!(wire::command_in(&request), wire::encode_command(&command));
+        prop_assert_eq!(wire::command_of_request(&request), wire::encode_command(&command));
         prop_assert_eq!(wire::decode_request(request), Ok(Request::Write(command)));
     }
 
     #[test]
-    fn reads(query in query(), freshness in freshness(), min_applied in any::<u64>()) {
+    fn read_requests_survive_a_round_trip(query in query(), freshness in freshness(), min_applied in any::<u64>()) {
         let request = Request::App(KvRequest::Read { query, freshness, min_applied });
         let decoded = wire::decode_request(join(&wire::encode_request(&request, wire::ProtocolVersion::NEWEST)));
         prop_assert_eq!(decoded, Ok(request));
     }
 
     #[test]
-    fn responses(
+    fn responses_survive_a_round_trip(
         cluster in any::<[u8; 16]>(),
         (node, revision, applied, term) in any::<(u64, u64, u64, u64)>(),
         reply in reply(),
@@ -207,11 +207,11 @@ proptest! {
 }
 
 /// Whether the inner bytes are a part of the outer ones in memory.
-fn shares(inner: &Bytes, outer: &Bytes) -> bool {
+fn points_into(inner: &Bytes, outer: &Bytes) -> bool {
     outer.as_ptr_range().contains(&inner.as_ptr())
 }
 
-fn put(value: &Bytes) -> Command {
+fn put_command(value: &Bytes) -> Command {
     Command {
         session: 1,
         sequence: 1,
@@ -222,13 +222,20 @@ fn put(value: &Bytes) -> Command {
 }
 
 #[test]
-fn large_values_are_shared_and_small_ones_copied() {
+fn encoder_shares_large_values_and_copies_small_values() {
     let large = Bytes::from(vec![7; 1024]);
     let small = Bytes::from(vec![8; 1023]);
-    let request = wire::encode_request(&Request::Write(put(&large)), wire::ProtocolVersion::NEWEST);
-    assert!(shares(&request[1], &large));
+    let request = wire::encode_request(
+        &Request::Write(put_command(&large)),
+        wire::ProtocolVersion::NEWEST,
+    );
+    assert!(points_into(&request[1], &large));
     assert_eq!(
-        wire::encode_request(&Request::Write(put(&small)), wire::ProtocolVersion::NEWEST).len(),
+        wire::encode_request(
+            &Request::Write(put_command(&small)),
+            wire::ProtocolVersion::NEWEST
+        )
+        .len(),
         1
     );
 }
@@ -237,10 +244,10 @@ fn large_values_are_shared_and_small_ones_copied() {
 fn received_payloads_share_the_memory_of_the_frame() {
     let value = Bytes::from(vec![7; 100]);
     let frame = join(&wire::encode_request(
-        &Request::Write(put(&value)),
+        &Request::Write(put_command(&value)),
         wire::ProtocolVersion::NEWEST,
     ));
-    let payload = wire::command_in(&frame);
+    let payload = wire::command_of_request(&frame);
     let Ok(Request::Write(command)) = wire::decode_request(frame.clone()) else {
         panic!("it is a write");
     };
@@ -250,13 +257,13 @@ fn received_payloads_share_the_memory_of_the_frame() {
     assert!(
         [&payload, &key, &value]
             .into_iter()
-            .all(|part| shares(part, &frame))
+            .all(|part| points_into(part, &frame))
     );
 }
 
 /// Nested transactions must not overflow the stack, and a long list must not use much memory.
 #[test]
-fn a_command_with_too_many_parts_is_refused() {
+fn decoder_rejects_too_deep_nesting_and_too_many_conditions() {
     let nested = |depth: usize| {
         let wrap = |inner, _| Transaction {
             then: vec![Step::Transaction(inner)],
@@ -265,7 +272,7 @@ fn a_command_with_too_many_parts_is_refused() {
         let all = (1..depth).fold(Transaction::default(), wrap);
         wire::encode_command(&Command {
             operation: Some(Operation::Transaction(all)),
-            ..put(&Bytes::new())
+            ..put_command(&Bytes::new())
         })
     };
     assert!(wire::decode_command(nested(8)).is_ok());
@@ -281,7 +288,7 @@ fn a_command_with_too_many_parts_is_refused() {
         let conditions = vec![Condition::absent("k"); count];
         wire::encode_command(&Command {
             operation: Some(Operation::Put(Put::new("k", ""), conditions)),
-            ..put(&Bytes::new())
+            ..put_command(&Bytes::new())
         })
     };
     assert!(wire::decode_command(many(PARTS_MAX)).is_ok());

@@ -80,8 +80,10 @@ impl Connection for Backend {
                     value: value.into(),
                     ..Default::default()
                 };
-                let response: PutResponse =
-                    client.call("KV/Put", request).await.map_err(unknown_outcome)?;
+                let response: PutResponse = client
+                    .call("KV/Put", request)
+                    .await
+                    .map_err(unknown_outcome)?;
                 Ok(revision(
                     response.header.map_or(0, |header| header.revision),
                 ))

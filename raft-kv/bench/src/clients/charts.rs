@@ -49,7 +49,10 @@ pub(super) fn costs(table: &Table) -> Option<Chart> {
         Put64, Txn64, Put1, Get64, Get1, Range, Watch, Renew, PutLarge,
     ] {
         let label = load.title();
-        let cells = vec![bars(table, &label, SERVER_CPU_TIME)?, bars(table, &label, P99)?];
+        let cells = vec![
+            bars(table, &label, SERVER_CPU_TIME)?,
+            bars(table, &label, P99)?,
+        ];
         rows.push(Row { label, cells });
     }
 

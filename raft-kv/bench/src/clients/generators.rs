@@ -140,7 +140,9 @@ fn busy_cores(readings: &[Reading], time: Duration) -> Option<f64> {
     let first = readings
         .iter()
         .find(|reading| end - reading.at < time - READING_INTERVAL)?;
-    let last = readings.iter().rfind(|reading| end - reading.at >= DELETION_MAX)?;
+    let last = readings
+        .iter()
+        .rfind(|reading| end - reading.at >= DELETION_MAX)?;
     (last.at > first.at).then(|| (last.used - first.used) / (last.at - first.at).as_secs_f64())
 }
 
@@ -148,7 +150,9 @@ fn busy_cores(readings: &[Reading], time: Duration) -> Option<f64> {
 pub(super) fn floor(run: &Run, operation: &str) -> Result<Sample> {
     let mut command = Command::new(run.tool(Tool::Floor));
     command.arg(operation).arg(run.data_dir());
-    parse(&run_for_stdout(command.arg(run.time.as_secs_f64().to_string()))?)
+    parse(&run_for_stdout(
+        command.arg(run.time.as_secs_f64().to_string()),
+    )?)
 }
 
 fn parse(line: &str) -> Result<Sample> {

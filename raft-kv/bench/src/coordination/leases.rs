@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{LEASE_OR_WATCH_COUNT, Measured, CpuMeter};
-use crate::load_matrix::connections;
+use super::{CpuMeter, LEASE_OR_WATCH_COUNT, Measured};
 use crate::cluster::Cluster;
 use crate::load::{Counts, RequestFailure};
+use crate::load_matrix::connections;
 use crate::run::Run;
 
 const TTL_SECONDS: u32 = 15;
@@ -67,7 +67,7 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
     }
     // The cluster may still have leases that are lost for their holders, but not the reverse.
     if listed_count < alive {
-        counts.add_wrong(format!(
+        counts.add_violation(format!(
             "{alive} leases are held, and the cluster has {listed_count}"
         ));
     }

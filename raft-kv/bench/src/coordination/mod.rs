@@ -13,9 +13,9 @@ use anyhow::Result;
 use xtask_process::usage;
 
 use self::watches::Watched;
-use crate::load_matrix::errors;
 use crate::cluster::{Cluster, Side};
 use crate::load::Counts;
+use crate::load_matrix::errors;
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
@@ -62,7 +62,7 @@ impl CpuMeter {
         Ok(CpuMeter {
             begun: Instant::now(),
             servers: cluster.cpu_seconds()?,
-            generator: usage::processor_time(std::process::id())?.as_secs_f64(),
+            generator: usage::cpu_time(std::process::id())?.as_secs_f64(),
         })
     }
 

@@ -12,11 +12,11 @@ use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{LEASE_OR_WATCH_COUNT, Measured, CpuMeter};
+use super::{CpuMeter, LEASE_OR_WATCH_COUNT, Measured};
 use crate::backend::{Backend, Watch};
-use crate::load_matrix::connections;
 use crate::cluster::Cluster;
 use crate::load::{Connection, Counts, Found, RequestFailure, latency_histogram, value};
+use crate::load_matrix::connections;
 use crate::run::Run;
 use crate::table::quantiles;
 
@@ -109,7 +109,9 @@ pub(super) async fn measure(
         }
     }
     let watchers_each = u64::from(LEASE_OR_WATCH_COUNT) / watched.keys();
-    let all_seen = shared.wait_until_all_seen(&acknowledged, watchers_each).await;
+    let all_seen = shared
+        .wait_until_all_seen(&acknowledged, watchers_each)
+        .await;
     let mut sample = meter.end(cluster, puts_in(run.time) as u64)?;
     watchers.shutdown().await;
     let mut delays = latency_histogram();
@@ -117,7 +119,7 @@ pub(super) async fn measure(
         delays.saturating_record(shared.puts[number].delay_us());
     }
     if let Some(wrong) = shared.wrong.get().cloned().or(all_seen.err()) {
-        counts.add_wrong(wrong);
+        counts.add_violation(wrong);
     }
     sample.extend(quantiles(&delays));
     Ok((sample, counts))
@@ -204,7 +206,11 @@ impl Shared {
     ///
     /// # Errors
     /// If an event is wrong, or is missing after [`EVENT_TIMEOUT`].
-    async fn wait_until_all_seen(&self, numbers: &[usize], watchers_each: u64) -> Result<(), String> {
+    async fn wait_until_all_seen(
+        &self,
+        numbers: &[usize],
+        watchers_each: u64,
+    ) -> Result<(), String> {
         let begun = Instant::now();
         for &number in numbers {
             let put = &self.puts[number];
@@ -256,7 +262,10 @@ mod tests {
         let mut last = 0;
         assert_eq!(shared.check_event(&mut last, &event(Some(0), 5)), None);
         assert!(shared.wait_until_all_seen(&[0], 1).await.is_ok());
-        assert!(shared.check_event(&mut last, &event(Some(0), 5)).is_some(), "again");
+        assert!(
+            shared.check_event(&mut last, &event(Some(0), 5)).is_some(),
+            "again"
+        );
         assert!(
             shared.check_event(&mut last, &event(Some(1), 4)).is_some(),
             "too late"

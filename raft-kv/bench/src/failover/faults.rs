@@ -106,7 +106,11 @@ impl Fault {
     }
 
     /// Injects the fault. A fault without an end lasts until the setup and the cluster are dropped.
-    pub(super) async fn inject(self, cluster: &mut Cluster<'_>, setup: &mut FaultSetup) -> Result<()> {
+    pub(super) async fn inject(
+        self,
+        cluster: &mut Cluster<'_>,
+        setup: &mut FaultSetup,
+    ) -> Result<()> {
         let leader = setup.leader;
         let first = setup.followers[0];
         let others = &setup.followers[1..];

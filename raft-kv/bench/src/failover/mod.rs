@@ -11,8 +11,8 @@ use tokio::time::sleep;
 
 pub(crate) use self::faults::Fault;
 use self::writers::Writers;
-use crate::load_matrix::Shape;
 use crate::cluster::Side;
+use crate::load_matrix::Shape;
 use crate::run::Run;
 use crate::table::Table;
 

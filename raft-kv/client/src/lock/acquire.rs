@@ -10,17 +10,17 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::contender::Contender;
 use super::detached::AcquireDetached;
-use super::shared_key::{SharedKey, fresh_key};
+use super::shared_lease_key::{SharedLeaseKey, unique_queue_key};
 use super::{Lock, LockError};
-use crate::lock_queue::{self, Entered, Entry, LIMIT_MAX, Position, Turn};
+use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest, LIMIT_MAX, LockStatus, Position};
 use crate::read::read;
 use crate::write::{WriteError, into_future, unexpected_reply, write};
 use crate::{Cause, Client, Failure, Lease};
 
 /// The default time to live of a lock's lease.
-const TTL: Duration = Duration::from_secs(10);
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// How long a client that has stopped waiting tries to delete its key from the queue.
-const GIVE_UP_MAX: Duration = Duration::from_secs(1);
+const LEAVE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request for a lock; `.await` acquires it. See [`Client::lock`].
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct Acquire {
     lease: Option<Lease>,
     value: Bytes,
     wait: Option<Duration>,
-    once: bool,
+    is_try_once: bool,
 }
 
 impl Acquire {
@@ -43,11 +43,11 @@ impl Acquire {
             client,
             name,
             limit: 1,
-            ttl: TTL,
+            ttl: DEFAULT_TTL,
             lease: None,
             value: Bytes::new(),
             wait: None,
-            once: false,
+            is_try_once: false,
         }
     }
 
@@ -82,7 +82,7 @@ impl Acquire {
     /// # }
     /// ```
     pub fn lease(mut self, lease: &Lease) -> Acquire {
-        self.lease = Some(lease.share());
+        self.lease = Some(lease.non_owning_handle());
         self
     }
 
@@ -162,7 +162,7 @@ impl Acquire {
     /// free.
     #[doc(alias = "try_lock")]
     pub fn try_once(mut self) -> Acquire {
-        self.once = true;
+        self.is_try_once = true;
         self
     }
 
@@ -177,7 +177,7 @@ impl Acquire {
         self.acquire_unless(pending()).await
     }
 
-    /// Acquires the lock, unless `given_up` is ready first. In that case, the error is
+    /// Acquires the lock, unless `given_up_at` is ready first. In that case, the error is
     /// [`LockError::GivenUp`], and the client has left the queue when this returns. Use this in a
     /// process that is about to exit, where cleanup in the background would not finish.
     ///
@@ -191,8 +191,11 @@ impl Acquire {
 
         let deadline = self.deadline();
         match &self.lease {
-            Some(lease) => self.with_shared_lease(lease, deadline, given_up).await,
-            None => self.with_own_lease(deadline, given_up).await,
+            Some(lease) => {
+                self.acquire_with_shared_lease(lease, deadline, given_up)
+                    .await
+            }
+            None => self.acquire_with_own_lease(deadline, given_up).await,
         }
     }
 
@@ -209,20 +212,20 @@ impl Acquire {
         self.wait.and_then(|wait| Instant::now().checked_add(wait))
     }
 
-    pub(super) fn entry(&self, key: Bytes, lease: LeaseId) -> Entry {
-        Entry {
-            name: self.name.clone(),
+    pub(super) fn enqueue_request(&self, key: Bytes, lease: LeaseId) -> EnqueueRequest {
+        EnqueueRequest {
+            lock_name: self.name.clone(),
             key,
             lease,
             value: self.value.clone(),
             // A condition cannot count keys. So to try a semaphore, a client must enter its queue.
-            only_if_free: self.once && self.limit == 1,
+            only_if_free: self.is_try_once && self.limit == 1,
             limit: Some(self.limit),
         }
     }
 
     /// Fails if a client that joins the queue now would have to wait.
-    async fn check_free(&self, client: &Client) -> Result<(), LockError> {
+    async fn check_lock_is_free(&self, client: &Client) -> Result<(), LockError> {
         let query = lock_queue::front_query(&self.name, 1);
         let (_, queue) = read(client, query, false).await?;
         let Some(holder) = queue.kvs.into_iter().next() else {
@@ -231,10 +234,10 @@ impl Acquire {
 
         let limit = lock_queue::limit(&self.name, &holder.key);
         if limit != self.limit {
-            return Err(other_limit(holder, limit));
+            return Err(other_limit_error(holder, limit));
         }
         if queue.count >= limit as u64 {
-            return Err(taken(holder));
+            return Err(taken_error(holder));
         }
         Ok(())
     }
@@ -247,21 +250,21 @@ impl Acquire {
             return Err(LockError::Blocked { key });
         }
 
-        if self.once {
+        if self.is_try_once {
             // Read the holder's key, because the position has no values, and may not include the
             // holder.
             let query = lock_queue::front_query(&self.name, 1);
             let (_, queue) = read(&self.client, query, false).await?;
             let holder = queue.kvs.into_iter().next().ok_or(LockError::Lost)?;
-            if holder.key != position.own().key {
-                return Err(taken(holder));
+            if holder.key != position.own_kv().key {
+                return Err(taken_error(holder));
             }
         }
         Ok(())
     }
 
     /// Waits until the client holds the lock.
-    async fn wait_for_turn(
+    async fn wait_until_holder(
         &self,
         client: &Client,
         position: Position,
@@ -271,10 +274,10 @@ impl Acquire {
         let mut contender = Contender::new(client.clone(), position);
         loop {
             let position = contender.position();
-            match position.turn(lease.remaining()) {
-                Turn::Acquired => return Ok(contender),
-                Turn::Lost => return Err(LockError::Lost),
-                Turn::Waiting => self.check_may_wait(position).await?,
+            match position.lock_status(lease.remaining()) {
+                LockStatus::Acquired => return Ok(contender),
+                LockStatus::Lost => return Err(LockError::Lost),
+                LockStatus::Waiting => self.check_may_wait(position).await?,
             }
 
             tokio::select! {
@@ -283,12 +286,12 @@ impl Acquire {
                 biased;
                 advanced = contender.advance() => advanced?,
                 () = lease.lost() => return Err(LockError::Lost),
-                () = until(deadline) => return Err(LockError::TimedOut),
+                () = sleep_until_deadline(deadline) => return Err(LockError::TimedOut),
             }
         }
     }
 
-    async fn with_shared_lease(
+    async fn acquire_with_shared_lease(
         &self,
         lease: &Lease,
         deadline: Option<Instant>,
@@ -298,47 +301,54 @@ impl Acquire {
             return Err(LockError::Lost);
         }
 
-        let client = self.client.lasting();
-        let key = fresh_key(&self.name, self.limit, lease.id());
-        let entry = self.entry(key, lease.id());
-        let (key, entered) = SharedKey::enter(&client, lease.share(), entry);
+        let client = self.client.without_deadline();
+        let key = unique_queue_key(&self.name, self.limit, lease.id());
+        let entry = self.enqueue_request(key, lease.id());
+        let (key, entered) = SharedLeaseKey::enqueue(&client, lease.non_owning_handle(), entry);
 
         let wait_for_lock = async {
             let request_deadline = self.client.deadline();
-            let enter_by =
+            let enqueue_deadline =
                 deadline.map_or(request_deadline, |deadline| deadline.min(request_deadline));
-            let position = match timeout_at(enter_by, entered).await {
-                Ok(Ok(entered)) => created(entered?)?,
+            let position = match timeout_at(enqueue_deadline, entered).await {
+                Ok(Ok(entered)) => created_position(entered?)?,
                 Ok(Err(_)) => return Err(LockError::Lost),
-                Err(_) => return Err(LockError::Unavailable(client.inner.timed_out())),
+                Err(_) => return Err(LockError::Unavailable(client.inner.deadline_failure())),
             };
-            self.wait_for_turn(&client, position, lease, deadline).await
+            self.wait_until_holder(&client, position, lease, deadline)
+                .await
         };
-        let reached = tokio::select! {
+        let wait_result = tokio::select! {
             biased;
-            reached = wait_for_lock => reached,
+            wait_result = wait_for_lock => wait_result,
             () = lease.lost() => Err(LockError::Lost),
             () = given_up => Err(LockError::GivenUp),
         };
 
-        let error = match reached {
+        let error = match wait_result {
             Ok(contender) => {
                 let name = self.name.clone();
-                return Ok(Lock::new(client, name, contender, lease.share(), Some(key)));
+                return Ok(Lock::new(
+                    client,
+                    name,
+                    contender,
+                    lease.non_owning_handle(),
+                    Some(key),
+                ));
             }
             Err(error) => error,
         };
-        let deleted = key.leave(&client.timeout(GIVE_UP_MAX)).await;
+        let deleted = key.leave_queue(&client.timeout(LEAVE_QUEUE_TIMEOUT)).await;
         match (error, deleted) {
             (LockError::TimedOut, Err(WriteError::Unknown(failure))) => {
-                Err(timed_out(Some(failure)))
+                Err(deadline_error(Some(failure)))
             }
             (error, _) => Err(error),
         }
     }
 
     /// Grants a lease and waits for the lock. After an outage, queues again with a new lease.
-    async fn with_own_lease(
+    async fn acquire_with_own_lease(
         &self,
         deadline: Option<Instant>,
         given_up: impl Future<Output = ()>,
@@ -347,20 +357,20 @@ impl Acquire {
 
         // The caller's deadline is for the first requests. It does not limit how long the client
         // waits for the lock, or holds it.
-        let lasting = self.client.lasting();
+        let client_without_deadline = self.client.without_deadline();
         let mut request_client = &self.client;
         let mut previous_lease = None;
 
         loop {
-            let in_time = match deadline {
+            let client_with_deadline = match deadline {
                 Some(deadline) => request_client.until(deadline.min(request_client.deadline())),
                 None => request_client.clone(),
             };
 
-            let attempt = Attempt {
+            let attempt = AcquireAttempt {
                 acquire: self,
-                request_client: &in_time,
-                client: &lasting,
+                request_client: &client_with_deadline,
+                client: &client_without_deadline,
                 deadline,
                 previous_lease,
             };
@@ -369,15 +379,15 @@ impl Acquire {
                 Err(error) => error,
             };
 
-            let late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            let is_past_deadline = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             match error {
                 // The caller has waited long enough, whatever the reason was.
-                AttemptError::Outage { unanswered, .. } if late => {
-                    return Err(timed_out(unanswered));
+                AttemptError::Outage { last_timeout, .. } if is_past_deadline => {
+                    return Err(deadline_error(last_timeout));
                 }
                 AttemptError::Outage { lease, .. } => {
                     // Queue again. The caller's deadline was only for the first requests.
-                    request_client = &lasting;
+                    request_client = &client_without_deadline;
                     previous_lease = Some(lease);
                 }
                 AttemptError::Failed(error) => return Err(error),
@@ -395,14 +405,14 @@ enum AttemptError {
         lease: LeaseId,
         /// The failure of the last request, if it got no response. `None` if the cluster responds
         /// again.
-        unanswered: Option<Failure>,
+        last_timeout: Option<Failure>,
     },
 }
 
 /// The error for an acquisition that has reached its deadline. If no node responded to the last
 /// request, the client does not know whether another client still holds the lock.
-fn timed_out(unanswered: Option<Failure>) -> LockError {
-    unanswered.map_or(LockError::TimedOut, LockError::Unavailable)
+fn deadline_error(last_timeout: Option<Failure>) -> LockError {
+    last_timeout.map_or(LockError::TimedOut, LockError::Unavailable)
 }
 
 /// Whether the error means that no node responded in time.
@@ -411,7 +421,7 @@ fn is_timeout(error: &LockError) -> bool {
 }
 
 /// One attempt to acquire a lock: it grants a lease, and queues a key that is bound to the lease.
-struct Attempt<'a> {
+struct AcquireAttempt<'a> {
     acquire: &'a Acquire,
     /// The client for the requests that grant the lease and enter the queue. It has their deadline.
     request_client: &'a Client,
@@ -422,38 +432,38 @@ struct Attempt<'a> {
     previous_lease: Option<LeaseId>,
 }
 
-impl Attempt<'_> {
+impl AcquireAttempt<'_> {
     async fn run(
         &self,
         mut given_up: Pin<&mut impl Future<Output = ()>>,
     ) -> Result<Lock, AttemptError> {
         let lease = tokio::select! {
-            granted = self.grant() => granted.map_err(|error| match (self.previous_lease, error) {
+            granted = self.grant_lease() => granted.map_err(|error| match (self.previous_lease, error) {
                 // The outage continues, so the client keeps trying.
                 (Some(lease), LockError::Unavailable(failure))
                     if failure.cause == Cause::Deadline =>
                 {
-                    let unanswered = Some(failure);
-                    AttemptError::Outage { lease, unanswered }
+                    let last_timeout = Some(failure);
+                    AttemptError::Outage { lease, last_timeout }
                 }
                 (_, error) => AttemptError::Failed(error),
             })?,
             () = &mut given_up => {
                 // The key of the previous attempt may still be in the queue.
                 if let Some(previous_lease) = self.previous_lease {
-                    let _ = self.client.timeout(GIVE_UP_MAX).revoke(previous_lease).await;
+                    let _ = self.client.timeout(LEAVE_QUEUE_TIMEOUT).revoke(previous_lease).await;
                 }
                 return Err(AttemptError::Failed(LockError::GivenUp));
             }
         };
 
-        let mut entered = false;
-        let reached = tokio::select! {
-            reached = self.wait_for_lock(&lease, &mut entered) => reached,
+        let mut has_entered = false;
+        let wait_result = tokio::select! {
+            wait_result = self.wait_for_lock(&lease, &mut has_entered) => wait_result,
             () = given_up => Err(LockError::GivenUp),
         };
 
-        let error = match reached {
+        let error = match wait_result {
             Ok(contender) => {
                 let name = self.acquire.name.clone();
                 return Ok(Lock::new(self.client.clone(), name, contender, lease, None));
@@ -463,47 +473,47 @@ impl Attempt<'_> {
 
         // Check for expiry now, because the next step ends the lease.
         let id = lease.id();
-        let expired = lease.is_expired();
+        let is_expired = lease.is_expired();
         // Ending the lease deletes the client's key, which removes it from the queue.
-        let unanswered = lease.give_up(GIVE_UP_MAX).await;
+        let last_timeout = lease.revoke_within(LEAVE_QUEUE_TIMEOUT).await;
 
         // A client that lost its position because it could not renew its lease queues again.
-        let lost_place = entered && expired;
-        let outage = match &error {
-            LockError::Lost => lost_place,
+        let has_lost_position = has_entered && is_expired;
+        let is_outage = match &error {
+            LockError::Lost => has_lost_position,
             // With a previous lease, this attempt was to queue again, and the outage continues.
-            error if is_timeout(error) => lost_place || self.previous_lease.is_some(),
+            error if is_timeout(error) => has_lost_position || self.previous_lease.is_some(),
             _ => false,
         };
 
         Err(match error {
             // With `try_once`, the caller does not want to queue again.
-            _ if outage && !self.acquire.once => AttemptError::Outage {
+            _ if is_outage && !self.acquire.is_try_once => AttemptError::Outage {
                 lease: id,
-                unanswered,
+                last_timeout,
             },
-            LockError::TimedOut => AttemptError::Failed(timed_out(unanswered)),
+            LockError::TimedOut => AttemptError::Failed(deadline_error(last_timeout)),
             error => AttemptError::Failed(error),
         })
     }
 
     /// Grants the lease of this attempt.
-    async fn grant(&self) -> Result<Lease, LockError> {
+    async fn grant_lease(&self) -> Result<Lease, LockError> {
         // With `try_once`, check the queue first, so that a failure costs one read and no write.
-        if self.acquire.once {
-            self.acquire.check_free(self.request_client).await?;
+        if self.acquire.is_try_once {
+            self.acquire.check_lock_is_free(self.request_client).await?;
         }
 
         let lease = self
             .client
-            .grant_by(self.acquire.ttl, self.request_client)
+            .grant_with_client(self.acquire.ttl, self.request_client)
             .await?;
 
         if let Some(previous_lease) = self.previous_lease {
             // Revoke the previous lease, or the client could wait for its own former key: a new
             // leader restarts the time to live of every lease.
             match self.request_client.revoke(previous_lease).await {
-                Ok(_) | Err(WriteError::Refused(_)) => {}
+                Ok(_) | Err(WriteError::Rejected(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -514,45 +524,48 @@ impl Attempt<'_> {
     async fn wait_for_lock(
         &self,
         lease: &Lease,
-        entered: &mut bool,
+        has_entered: &mut bool,
     ) -> Result<Contender, LockError> {
         let acquire = self.acquire;
         let key = lock_queue::key(&acquire.name, acquire.limit, lease.id());
-        let entry = acquire.entry(key, lease.id());
-        let position = created(enter(self.request_client, &entry, entry.transaction()).await?)?;
-        *entered = true;
+        let entry = acquire.enqueue_request(key, lease.id());
+        let position =
+            created_position(enqueue(self.request_client, &entry, entry.transaction()).await?)?;
+        *has_entered = true;
 
         acquire
-            .wait_for_turn(self.client, position, lease, self.deadline)
+            .wait_until_holder(self.client, position, lease, self.deadline)
             .await
     }
 }
 
 /// Puts a client's key into the queue, by sending `transaction`, which `entry` has built.
-pub(super) async fn enter(
+pub(super) async fn enqueue(
     client: &Client,
-    entry: &Entry,
+    entry: &EnqueueRequest,
     transaction: Transaction,
-) -> Result<Entered, WriteError> {
+) -> Result<EnqueueOutcome, WriteError> {
     match write(client, Operation::Transaction(transaction)).await? {
-        (_, CommandReply::Transaction(reply)) => entry.entered(&reply).ok_or_else(unexpected_reply),
+        (_, CommandReply::Transaction(reply)) => {
+            entry.parse_reply(&reply).ok_or_else(unexpected_reply)
+        }
         _ => Err(unexpected_reply()),
     }
 }
 
 /// Returns the position of the key if this acquisition has created it, or else the matching error.
-pub(super) fn created(entered: Entered) -> Result<Position, LockError> {
+pub(super) fn created_position(entered: EnqueueOutcome) -> Result<Position, LockError> {
     match entered {
-        Entered::Created(position) => Ok(position),
-        Entered::Taken { holder } => Err(taken(holder)),
-        Entered::OtherLimit { holder, limit } => Err(other_limit(holder, limit)),
+        EnqueueOutcome::Created(position) => Ok(position),
+        EnqueueOutcome::Taken { holder } => Err(taken_error(holder)),
+        EnqueueOutcome::OtherLimit { holder, limit } => Err(other_limit_error(holder, limit)),
         // Another client has put the key, and may rely on it.
-        Entered::Found { .. } => Err(LockError::Lost),
+        EnqueueOutcome::AlreadyQueued { .. } => Err(LockError::Lost),
     }
 }
 
 /// The error for a client that does not wait, if `holder` holds the lock.
-fn taken(holder: KeyValue) -> LockError {
+fn taken_error(holder: KeyValue) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },
         _ => LockError::Taken { holder },
@@ -560,14 +573,14 @@ fn taken(holder: KeyValue) -> LockError {
 }
 
 /// The error for a client whose semaphore limit differs from the limit of the queue.
-fn other_limit(holder: KeyValue, limit: usize) -> LockError {
+fn other_limit_error(holder: KeyValue, limit: usize) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },
         _ => LockError::OtherLimit { limit },
     }
 }
 
-pub(super) async fn until(deadline: Option<Instant>) {
+pub(super) async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,

@@ -17,7 +17,7 @@ use crate::{Cause, Client};
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a watch may be silent before the client reads its position again. A working watch
 /// reports progress more often, and a silent watch may be waiting for capacity.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const WATCH_SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A client that waits for a lock or holds it, and follows the queue.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Contender {
 struct QueueWatch {
     watch: Watch,
     /// When the watch was opened, or last delivered an update.
-    heard_at: Instant,
+    last_update_at: Instant,
 }
 
 impl Contender {
@@ -52,8 +52,8 @@ impl Contender {
     }
 
     /// Marks the position as unknown, so that the next [`advance`](Self::advance) reads it again.
-    pub fn forget(&mut self) {
-        self.position.on_gap();
+    pub fn invalidate_position(&mut self) {
+        self.position.on_watch_gap();
     }
 
     /// Updates the position with the next read or watch update, which may leave it unchanged. This
@@ -64,25 +64,25 @@ impl Contender {
     pub async fn advance(&mut self) -> Result<(), WatchError> {
         if let Some(query) = self.position.query() {
             self.watches.clear();
-            return self.read(query).await;
+            return self.read_position(query).await;
         }
 
         if self.watches.is_empty() {
             self.open_watches()?;
         }
-        let heard_at = self.watches.iter().map(|watch| watch.heard_at).min();
-        let silent_at = heard_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
+        let last_update_at = self.watches.iter().map(|watch| watch.last_update_at).min();
+        let silent_at = last_update_at.unwrap_or_else(Instant::now) + WATCH_SILENCE_MAX;
         let error = match timeout_at(silent_at, poll_fn(|cx| self.poll_watches(cx))).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => Some(error),
             Err(_) => None,
         };
 
-        self.forget();
+        self.invalidate_position();
         match error {
             None | Some(WatchError::Compacted { .. }) => {}
             // Until a watch is possible again, the client polls.
-            Some(WatchError::Refused(RequestError::App(KvError::TooManyWatches))) => {
+            Some(WatchError::Rejected(RequestError::App(KvError::TooManyWatches))) => {
                 sleep(RETRY_PAUSE).await;
             }
             Some(error) => return Err(error),
@@ -90,9 +90,9 @@ impl Contender {
         Ok(())
     }
 
-    async fn read(&mut self, query: Query) -> Result<(), WatchError> {
+    async fn read_position(&mut self, query: Query) -> Result<(), WatchError> {
         match read(&self.client, query, false).await {
-            Ok((header, found)) => self.position.on_read(&found, header.revision),
+            Ok((header, reply)) => self.position.on_read(&reply, header.revision),
             // Without a leader, the client keeps its position for as long as its lease lives.
             Err(ReadError::Unavailable(failure)) if failure.cause == Cause::Deadline => {}
             Err(error) => return Err(error.into()),
@@ -104,7 +104,7 @@ impl Contender {
         let open = |watch: api::Watch| {
             Ok(QueueWatch {
                 watch: open_watch(&self.client, watch.into())?,
-                heard_at: Instant::now(),
+                last_update_at: Instant::now(),
             })
         };
         let opened = self.position.watches().into_iter().map(open);
@@ -117,11 +117,15 @@ impl Contender {
     /// has arrived too.
     fn poll_watches(&mut self, context: &mut Context<'_>) -> Poll<Result<(), WatchError>> {
         let mut polled = Poll::Pending;
-        for QueueWatch { watch, heard_at } in &mut self.watches {
+        for QueueWatch {
+            watch,
+            last_update_at,
+        } in &mut self.watches
+        {
             while let Poll::Ready(update) = watch.poll_update(context)? {
                 self.position
                     .on_events(update.revision, &update.events, update.complete);
-                *heard_at = Instant::now();
+                *last_update_at = Instant::now();
                 polled = Poll::Ready(Ok(()));
             }
         }

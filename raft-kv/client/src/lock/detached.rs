@@ -16,10 +16,10 @@ use bytes::Bytes;
 use raft_kv_api::{Condition, LeaseId, Operation, Token};
 use tokio::time::sleep;
 
-use super::acquire::{created, enter, until};
+use super::acquire::{created_position, enqueue, sleep_until_deadline};
 use super::contender::{Contender, RETRY_PAUSE};
 use super::{Acquire, LockError};
-use crate::lock_queue::{self, Entered, Entry, Position};
+use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest, Position};
 use crate::write::{WriteError, into_future, write};
 use crate::{Cause, Client, LeaseError};
 
@@ -41,10 +41,10 @@ impl DetachedLock {
         Condition::create_revision(self.key.clone(), self.token)
     }
 
-    fn at(position: &Position) -> DetachedLock {
+    fn from_position(position: &Position) -> DetachedLock {
         DetachedLock {
-            key: position.own().key.clone(),
-            token: position.own().create_revision,
+            key: position.own_kv().key.clone(),
+            token: position.own_kv().create_revision,
         }
     }
 }
@@ -72,7 +72,7 @@ impl AcquireDetached {
         self.acquire_unless(pending()).await
     }
 
-    /// Acquires the lock, unless `given_up` is ready first. In that case, the client leaves the
+    /// Acquires the lock, unless `given_up_at` is ready first. In that case, the client leaves the
     /// queue, and the error is [`LockError::GivenUp`].
     ///
     /// # Errors
@@ -89,40 +89,40 @@ impl AcquireDetached {
         let ttl = tokio::select! {
             renewed = client.keep_alive(self.lease) => renewed?,
             // No node has responded, so it is unknown whether the lock is free.
-            () = until(deadline) => return Err(LockError::Unavailable(client.inner.timed_out())),
+            () = sleep_until_deadline(deadline) => return Err(LockError::Unavailable(client.inner.deadline_failure())),
             () = &mut given_up => return Err(LockError::GivenUp),
         };
         // Do not interrupt entering the queue, because only its reply tells which write to undo.
-        let position = match self.enter().await? {
+        let position = match self.enqueue().await? {
             // An earlier call has acquired the lock (rule 2).
-            Entered::Found { position, .. } if position.has_turn() => {
-                return Ok(DetachedLock::at(&position));
+            EnqueueOutcome::AlreadyQueued { position, .. } if position.holds_lock() => {
+                return Ok(DetachedLock::from_position(&position));
             }
-            Entered::Found { position, .. } => position,
-            entered => created(entered)?,
+            EnqueueOutcome::AlreadyQueued { position, .. } => position,
+            entered => created_position(entered)?,
         };
 
-        let client = client.lasting();
-        let leave = lock_queue::delete_unless_rewritten(position.own());
-        let has_waited = !position.has_turn();
+        let client = client.without_deadline();
+        let leave = lock_queue::delete_unless_rewritten(position.own_kv());
+        let has_waited = !position.holds_lock();
         let wait_for_lock = async {
-            let held = self.wait_for_turn(&client, position).await?;
+            let held = self.wait_until_holder(&client, position).await?;
             // Renew the lease, so that the new holder gets the whole time to live.
             if has_waited {
                 client.keep_alive(self.lease).await?;
             }
             Ok(held)
         };
-        let reached = tokio::select! {
+        let wait_result = tokio::select! {
             biased;
             () = given_up => Err(LockError::GivenUp),
-            reached = wait_for_lock => reached,
-            error = renew(&client, self.lease, ttl) => Err(error),
-            () = until(deadline) => Err(LockError::TimedOut),
+            wait_result = wait_for_lock => wait_result,
+            error = renew_until_error(&client, self.lease, ttl) => Err(error),
+            () = sleep_until_deadline(deadline) => Err(LockError::TimedOut),
         };
-        let acquired = match reached {
-            Ok(held) if has_waited => self.rewrite(&client, held).await,
-            reached => reached,
+        let acquired = match wait_result {
+            Ok(held) if has_waited => self.rewrite_key(&client, held).await,
+            wait_result => wait_result,
         };
         let Err(error) = acquired else {
             return acquired;
@@ -132,25 +132,25 @@ impl AcquireDetached {
         match (write(&client, leave).await, error) {
             (Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)), _)
             | (Err(_), LockError::Unavailable(failure)) => Err(LockError::Unknown(failure)),
-            (Err(WriteError::Refused(refusal)), _) => Err(LockError::Refused(refusal)),
+            (Err(WriteError::Rejected(rejection)), _) => Err(LockError::Rejected(rejection)),
             (Ok(_) | Err(WriteError::ConditionFailed { .. }), error) => Err(error),
         }
     }
 
     /// Puts the key into the queue, or rewrites it there (rule 1).
-    async fn enter(&self) -> Result<Entered, LockError> {
+    async fn enqueue(&self) -> Result<EnqueueOutcome, LockError> {
         let options = &self.options;
         let key = lock_queue::key(&options.name, options.limit, self.lease);
-        let entry = Entry {
+        let entry = EnqueueRequest {
             only_if_free: false,
-            ..options.entry(key, self.lease)
+            ..options.enqueue_request(key, self.lease)
         };
 
-        let entered = enter(&options.client, &entry, entry.rewriting_transaction()).await;
-        entered.map_err(write_failed)
+        let entered = enqueue(&options.client, &entry, entry.rewriting_transaction()).await;
+        entered.map_err(detached_write_error)
     }
 
-    async fn wait_for_turn(
+    async fn wait_until_holder(
         &self,
         client: &Client,
         position: Position,
@@ -161,8 +161,8 @@ impl AcquireDetached {
             if position.is_gone() {
                 return Err(LockError::Lost);
             }
-            if position.has_turn() {
-                return Ok(DetachedLock::at(position));
+            if position.holds_lock() {
+                return Ok(DetachedLock::from_position(position));
             }
 
             self.options.check_may_wait(position).await?;
@@ -171,12 +171,12 @@ impl AcquireDetached {
     }
 
     /// Writes a new holder's key again, to protect it from delayed deletions (rule 3).
-    async fn rewrite(
+    async fn rewrite_key(
         &self,
         client: &Client,
         held: DetachedLock,
     ) -> Result<DetachedLock, LockError> {
-        let rewrite = lock_queue::rewrite(&held.key, self.lease);
+        let rewrite = lock_queue::rewrite_put(&held.key, self.lease);
         write(client, Operation::Put(rewrite, vec![held.condition()])).await?;
         Ok(held)
     }
@@ -186,7 +186,7 @@ into_future!(AcquireDetached::acquire -> DetachedLock, LockError);
 
 /// Converts a write error, but preserves an unknown outcome: with a detached lock, the caller has
 /// to clean up after it.
-fn write_failed(error: WriteError) -> LockError {
+fn detached_write_error(error: WriteError) -> LockError {
     match error {
         WriteError::Unknown(failure) => LockError::Unknown(failure),
         error => error.into(),
@@ -194,7 +194,7 @@ fn write_failed(error: WriteError) -> LockError {
 }
 
 /// Renews a lease three times per time to live, until that fails for another reason than a timeout.
-async fn renew(client: &Client, lease: LeaseId, ttl: Duration) -> LockError {
+async fn renew_until_error(client: &Client, lease: LeaseId, ttl: Duration) -> LockError {
     let mut pause = ttl / 3;
     loop {
         sleep(pause).await;
@@ -214,7 +214,7 @@ impl Client {
     /// on, and repeating the call does no harm.
     ///
     /// # Errors
-    /// [`LockError::Refused`], [`LockError::Unavailable`] or [`LockError::Unknown`].
+    /// [`LockError::Rejected`], [`LockError::Unavailable`] or [`LockError::Unknown`].
     pub async fn release_detached(
         &self,
         name: impl AsRef<[u8]>,
@@ -225,7 +225,10 @@ impl Client {
             |key: &Bytes| *key == lock_queue::key(name, lock_queue::limit(name, key), lease);
 
         loop {
-            let queue = self.range(lock_queue::keys(name)).keys_only().await?;
+            let queue = self
+                .range(lock_queue::queue_range(name))
+                .keys_only()
+                .await?;
             let Some(own) = queue.kvs.iter().find(|kv| is_own(&kv.key)) else {
                 return Ok(false);
             };
@@ -234,7 +237,7 @@ impl Client {
                 Ok(_) => return Ok(true),
                 // Another call has written the key since the read.
                 Err(WriteError::ConditionFailed { .. }) => {}
-                Err(error) => return Err(write_failed(error)),
+                Err(error) => return Err(detached_write_error(error)),
             }
         }
     }

@@ -1,14 +1,14 @@
 //! `LockError`, and its conversions from the errors of other requests.
 
 use bytes::Bytes;
-use raft_kv_api::{KeyValue, Refusal, escape};
+use raft_kv_api::{KeyValue, Rejection, escape};
 
 #[cfg(doc)]
 use super::Acquire;
 use crate::lock_queue::LIMIT_MAX;
 use crate::read::ReadError;
 use crate::watch::WatchError;
-use crate::write::{WriteError, WriteRefusal};
+use crate::write::{WriteError, WriteRejection};
 use crate::{Cause, Failure, LeaseError};
 
 /// Why a lock was not acquired. The client's key is deleted by then. If that is not possible, the
@@ -56,7 +56,7 @@ pub enum LockError {
     },
     /// The request breaks a rule or a limit. Trying again does not help.
     #[error("{0}")]
-    Refused(WriteRefusal),
+    Rejected(WriteRejection),
     /// No node responded in time.
     #[error("{0}")]
     Unavailable(Failure),
@@ -69,10 +69,10 @@ pub enum LockError {
 impl From<WriteError> for LockError {
     fn from(error: WriteError) -> LockError {
         match error {
-            WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease)) => LockError::Lost,
+            WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease)) => LockError::Lost,
             // The only condition is that the lock is held.
             WriteError::ConditionFailed { .. } => LockError::Lost,
-            WriteError::Refused(refusal) => LockError::Refused(refusal),
+            WriteError::Rejected(rejection) => LockError::Rejected(rejection),
             WriteError::NotApplied(failure) | WriteError::Unknown(failure) => {
                 LockError::Unavailable(failure)
             }
@@ -83,8 +83,10 @@ impl From<WriteError> for LockError {
 impl From<ReadError> for LockError {
     fn from(error: ReadError) -> LockError {
         match error {
-            ReadError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
-            ReadError::Revision(error) => LockError::Refused(WriteRefusal::Request(error.into())),
+            ReadError::Rejected(error) => LockError::Rejected(WriteRejection::Request(error)),
+            ReadError::Revision(error) => {
+                LockError::Rejected(WriteRejection::Request(error.into()))
+            }
             ReadError::Unavailable(failure) => LockError::Unavailable(failure),
         }
     }
@@ -94,7 +96,7 @@ impl From<LeaseError> for LockError {
     fn from(error: LeaseError) -> LockError {
         match error {
             LeaseError::Ended => LockError::NoSuchLease,
-            LeaseError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
+            LeaseError::Rejected(error) => LockError::Rejected(WriteRejection::Request(error)),
             LeaseError::Unavailable(failure) => LockError::Unavailable(failure),
         }
     }
@@ -103,7 +105,7 @@ impl From<LeaseError> for LockError {
 impl From<WatchError> for LockError {
     fn from(error: WatchError) -> LockError {
         match error {
-            WatchError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
+            WatchError::Rejected(error) => LockError::Rejected(WriteRejection::Request(error)),
             WatchError::Unavailable(failure) => LockError::Unavailable(failure),
             // `Contender::advance` recovers from a compaction, so this error is unexpected here.
             WatchError::Compacted { .. } => LockError::Unavailable(Cause::Protocol.into()),

@@ -5,25 +5,25 @@ mod acquire;
 mod contender;
 mod detached;
 mod error;
-mod shared_key;
+mod shared_lease_key;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Condition, Refusal, Token};
+use raft_kv_api::{Condition, Rejection, Token};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::watch::WatchError;
-use crate::write::{WriteError, WriteRefusal};
+use crate::write::{WriteError, WriteRejection};
 use crate::{Cause, Client, Lease};
 pub use acquire::Acquire;
 pub use contender::Contender;
 use contender::RETRY_PAUSE;
 pub use detached::{AcquireDetached, DetachedLock};
 pub use error::LockError;
-use shared_key::SharedKey;
+use shared_lease_key::SharedLeaseKey;
 
 /// A distributed lock that this client holds, until it is [lost](Lock::is_lost), released or
 /// dropped. Dropping releases it in the background, and [`Client::close`] waits for that.
@@ -67,49 +67,49 @@ pub struct Lock {
     lease: Lease,
     /// The guard that deletes the lock's key, if the lease is shared. Otherwise, revoking the lease
     /// deletes the key.
-    shared_key: Option<SharedKey>,
-    loss: Loss,
+    shared_key: Option<SharedLeaseKey>,
+    key_loss: KeyLoss,
     /// The task that watches the key, and marks the lock as lost when the key is deleted.
-    guard: JoinSet<()>,
+    key_watcher: JoinSet<()>,
 }
 
 /// Records that a lock has lost its key.
 #[derive(Debug)]
-enum Loss {
+enum KeyLoss {
     /// The lock has its own lease, which is useless without the key. So the lease is marked as lost
     /// and revoked.
-    OfLease(Lease),
+    OwnLease(Lease),
     /// The lease is shared and lives on, so a flag records the loss of the key.
-    OfKey(watch::Sender<bool>),
+    SharedLease(watch::Sender<bool>),
 }
 
-impl Loss {
-    fn share(&self) -> Self {
+impl KeyLoss {
+    fn clone_handle(&self) -> Self {
         match self {
-            Self::OfLease(lease) => Self::OfLease(lease.share()),
-            Self::OfKey(is_lost) => Self::OfKey(is_lost.clone()),
+            Self::OwnLease(lease) => Self::OwnLease(lease.non_owning_handle()),
+            Self::SharedLease(is_lost) => Self::SharedLease(is_lost.clone()),
         }
     }
 
-    async fn report(&self) {
+    async fn mark_lost(&self) {
         match self {
-            Self::OfLease(lease) => lease.end_and_revoke().await,
-            Self::OfKey(is_lost) => {
+            Self::OwnLease(lease) => lease.mark_lost_and_revoke().await,
+            Self::SharedLease(is_lost) => {
                 is_lost.send_replace(true);
             }
         }
     }
 
     fn is_key_lost(&self) -> bool {
-        matches!(self, Self::OfKey(is_lost) if *is_lost.borrow())
+        matches!(self, Self::SharedLease(is_lost) if *is_lost.borrow())
     }
 
     /// Waits until the lock has lost its key, but not its lease.
     async fn key_lost(&self) {
         match self {
-            Self::OfLease(_) => std::future::pending().await,
+            Self::OwnLease(_) => std::future::pending().await,
             // Waiting cannot fail, because `self` keeps the sender alive.
-            Self::OfKey(is_lost) => {
+            Self::SharedLease(is_lost) => {
                 let _ = is_lost.subscribe().wait_for(|lost| *lost).await;
             }
         }
@@ -117,7 +117,7 @@ impl Loss {
 }
 
 /// Waits until the holder's key is deleted or gets another lease, or the holder cannot tell.
-async fn guard_key(mut holder: Contender) {
+async fn wait_until_key_lost(mut holder: Contender) {
     while !holder.position().is_gone() {
         match holder.advance().await {
             Ok(()) => {}
@@ -136,21 +136,21 @@ impl Lock {
         name: Bytes,
         holder: Contender,
         lease: Lease,
-        shared_key: Option<SharedKey>,
+        shared_key: Option<SharedLeaseKey>,
     ) -> Lock {
-        let own = holder.position().own();
+        let own = holder.position().own_kv();
         let key = own.key.clone();
         let token = own.create_revision;
-        let loss = match shared_key {
-            Some(_) => Loss::OfKey(watch::Sender::new(false)),
-            None => Loss::OfLease(lease.share()),
+        let key_loss = match shared_key {
+            Some(_) => KeyLoss::SharedLease(watch::Sender::new(false)),
+            None => KeyLoss::OwnLease(lease.non_owning_handle()),
         };
 
-        let mut guard = JoinSet::new();
-        let reporter = loss.share();
-        guard.spawn(async move {
-            guard_key(holder).await;
-            reporter.report().await;
+        let mut key_watcher = JoinSet::new();
+        let reporter = key_loss.clone_handle();
+        key_watcher.spawn(async move {
+            wait_until_key_lost(holder).await;
+            reporter.mark_lost().await;
         });
 
         Lock {
@@ -160,8 +160,8 @@ impl Lock {
             token,
             lease,
             shared_key,
-            loss,
-            guard,
+            key_loss,
+            key_watcher,
         }
     }
 
@@ -207,7 +207,7 @@ impl Lock {
     /// lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        if self.loss.is_key_lost() {
+        if self.key_loss.is_key_lost() {
             return Duration::ZERO;
         }
         self.lease.remaining()
@@ -217,7 +217,7 @@ impl Lock {
     pub async fn lost(&self) {
         tokio::select! {
             () = self.lease.lost() => {}
-            () = self.loss.key_lost() => {}
+            () = self.key_loss.key_lost() => {}
         }
     }
 
@@ -226,7 +226,7 @@ impl Lock {
     pub async fn renewed(&self) {
         tokio::select! {
             () = self.lease.renewed() => {}
-            () = self.loss.key_lost() => {}
+            () = self.key_loss.key_lost() => {}
         }
     }
 
@@ -245,17 +245,17 @@ impl Lock {
     #[doc(alias = "unlock", alias = "resign")]
     pub async fn release(self) -> Result<bool, WriteError> {
         // Check for a loss first, because the lease ends below.
-        let held = !self.is_lost();
+        let was_held = !self.is_lost();
         // Stop the key watcher, which would mistake the deletion below for a loss of the lock.
-        drop(self.guard);
+        drop(self.key_watcher);
 
         if let Some(key) = self.shared_key {
-            return Ok(key.leave(&self.client).await? && held);
+            return Ok(key.leave_queue(&self.client).await? && was_held);
         }
         match self.lease.revoke().await {
             // If the revocation deleted no key, another client had already deleted it.
-            Ok(revoked) => Ok(held && revoked.count > 0),
-            Err(WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease))) => Ok(false),
+            Ok(revoked) => Ok(was_held && revoked.count > 0),
+            Err(WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease))) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -268,7 +268,7 @@ impl Lock {
         let put = self.client.put(self.key(), value).lease(&self.lease);
         let changed = put.if_lock(self).await.map_err(LockError::from);
         if matches!(changed, Err(LockError::Lost)) {
-            self.loss.report().await;
+            self.key_loss.mark_lost().await;
         }
         changed.map(drop)
     }

@@ -12,34 +12,35 @@ use crate::data::{Catalog, DataConfig};
 use crate::{HoldsStore, StoreJob};
 
 /// The pause between two checkpoints that are taken only to remove garbage, in ticks.
-const COLLECT_TICKS: u64 = 1000;
+const GARBAGE_COLLECTION_INTERVAL_TICKS: u64 = 1000;
 /// The backoff after a checkpoint that has not replaced a corrupt data file, in election timeouts.
-const CHECKPOINT_AGAIN_TIMEOUTS: u64 = 30;
+const REPAIR_BACKOFF_TIMEOUTS: u64 = 30;
 
 /// Decides when the data files need an extra checkpoint. All times are in ticks since the start.
 #[derive(Debug, Default)]
-pub(super) struct Checkpoints {
+pub(super) struct CheckpointScheduler {
     pub(super) catalog: Catalog,
-    collect_at: u64,
+    collect_garbage_at: u64,
     /// The snapshot for which retired files were removed last.
-    removed_for: Index,
+    retired_removed_for: Index,
     /// The data files that were known to be corrupt when the last snapshot began.
-    tried_files: BTreeSet<PathBuf>,
+    attempted_repairs: BTreeSet<PathBuf>,
     /// When to request another checkpoint for the files in `attempted_repairs`.
-    try_again_at: u64,
+    retry_repair_at: u64,
 }
 
-impl Checkpoints {
+impl CheckpointScheduler {
     /// Records which corrupt data files the snapshot that is starting will try to replace.
     pub(super) fn on_snapshot_begun(&mut self, context: &Context<'_, impl HoldsStore>) {
-        let damaged = self.catalog.damaged_files();
-        self.tried_files = damaged.into_iter().map(|(path, _)| path).collect();
-        self.try_again_at = context.ticks() + context.timeouts(CHECKPOINT_AGAIN_TIMEOUTS);
+        let corrupt_files = self.catalog.corrupt_files();
+        self.attempted_repairs = corrupt_files.into_iter().map(|(path, _)| path).collect();
+        self.retry_repair_at =
+            context.ticks() + context.election_timeouts_to_ticks(REPAIR_BACKOFF_TIMEOUTS);
     }
 
     pub(super) fn on_snapshot_ended(&mut self) {
         // A checkpoint that replaces a corrupt file may end at the same entry as the last one.
-        self.removed_for = Index::ZERO;
+        self.retired_removed_for = Index::ZERO;
     }
 
     /// Requests a checkpoint if the files have much garbage. The next regular one may be far away:
@@ -50,10 +51,12 @@ impl Checkpoints {
         config: DataConfig,
         context: &mut Context<'_, impl HoldsStore>,
     ) {
-        if context.ticks() < self.collect_at || !self.catalog.has_excess_garbage(store, config) {
+        if context.ticks() < self.collect_garbage_at
+            || !self.catalog.has_excess_garbage(store, config)
+        {
             return;
         }
-        self.collect_at = context.ticks() + COLLECT_TICKS;
+        self.collect_garbage_at = context.ticks() + GARBAGE_COLLECTION_INTERVAL_TICKS;
 
         let Some(newest) = context.recorded_snapshot() else {
             return;
@@ -62,7 +65,7 @@ impl Checkpoints {
         if newest.index == applied && applied > Index::ZERO {
             // A follower may need the next snapshot of the leader before it can apply any entry. So
             // it takes the same one again.
-            context.snapshot_damaged(newest);
+            context.replace_corrupt_snapshot(newest);
         } else {
             context.request_snapshot();
         }
@@ -74,7 +77,7 @@ impl Checkpoints {
             return;
         };
 
-        let is_needed = context.receiving().is_some() || context.has_claim();
+        let is_needed = context.incoming_snapshot().is_some() || context.has_claim();
         if !is_needed && store.revision() >= staged {
             StoreJob::RemoveStaged.start(context);
         }
@@ -87,8 +90,8 @@ impl Checkpoints {
         recorded: Index,
         context: &mut Context<'_, impl HoldsStore>,
     ) {
-        if self.removed_for < recorded {
-            self.removed_for = recorded;
+        if self.retired_removed_for < recorded {
+            self.retired_removed_for = recorded;
             StoreJob::RemoveRetired { recorded }.start(context);
         }
     }
@@ -97,15 +100,15 @@ impl Checkpoints {
     /// the log.
     ///
     /// The node acts on new corruption at once. Known corruption is retried only after a backoff.
-    pub(super) fn replace_damaged(
+    pub(super) fn replace_corrupt_files(
         &self,
         recorded: LogId,
         context: &mut Context<'_, impl HoldsStore>,
     ) {
-        let damaged = self.catalog.damaged_files();
-        let is_new = |(path, _): &(PathBuf, String)| !self.tried_files.contains(path);
-        let is_due = context.ticks() >= self.try_again_at;
-        if damaged.is_empty() || !(is_due || damaged.iter().any(is_new)) {
+        let corrupt_files = self.catalog.corrupt_files();
+        let is_new = |(path, _): &(PathBuf, String)| !self.attempted_repairs.contains(path);
+        let is_due = context.ticks() >= self.retry_repair_at;
+        if corrupt_files.is_empty() || !(is_due || corrupt_files.iter().any(is_new)) {
             return;
         }
 
@@ -113,7 +116,7 @@ impl Checkpoints {
             context.request_snapshot();
         } else {
             // Unlike `request_snapshot`, retaking the recorded snapshot needs no new entry.
-            context.snapshot_damaged(recorded);
+            context.replace_corrupt_snapshot(recorded);
         }
     }
 }

@@ -4,10 +4,10 @@
 //! `evicted_values.rs` the values that are only on disk. `checkpoint_transfer.rs` fetches the items
 //! of another member's checkpoint.
 
+mod checkpoint_transfer;
 mod checkpoints;
-mod transfer;
+mod evicted_values;
 mod value_repair;
-mod values;
 
 use std::borrow::Borrow;
 use std::task::Poll;
@@ -17,36 +17,37 @@ use bytes::Bytes;
 use raft_core::{Entry, Index, LogId, Payload, Term};
 use raft_kv_api::Revision;
 use raft_kv_store::{Store, verified_backup};
-use raft_node_disk::is_full;
+use raft_node_disk::is_disk_full;
 use raft_node_machine::{EntryReply, Sessions, StateSnapshot, creation_time};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
-use raft_node_protocol::wire::operation_in;
+use raft_node_protocol::wire::peek_operation;
 use raft_node_replica::fetch::Download;
-use raft_node_replica::ticks::tick_times;
+use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::{
-    Applied, Backend, BackendReport, BackendStatus, Fatal, HashEvent, IncomingSnapshot, Lane,
-    Notice, ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
+    Applied, Backend, BackendReport, BackendStatus, DownloadPriority, Fatal, HashEvent,
+    IncomingSnapshot, Lane, Notice, ObjectToRead, SessionBackend, SnapshotRequest,
+    SnapshotStateStatus, apply_entry,
 };
 
 use crate::data::{Catalog, DataConfig};
-use crate::history::{Archive, HistoryConfig, HistoryResult, Keeper};
-use crate::objects::StoreObject;
-use crate::verify::found_damage;
+use crate::fetch_objects::StoreObject;
+use crate::history::{Archive, HistoryConfig, HistoryKeeper, HistoryResult};
+use crate::verify::corruption_reports;
 use crate::{HoldsStore, ItemsStored, StoreImage, StoreJob, StoreObjectToRead, StoreResult};
-use checkpoints::Checkpoints;
-use transfer::ItemTransfer;
-use values::Values;
+use checkpoint_transfer::ItemTransfer;
+use checkpoints::CheckpointScheduler;
+use evicted_values::EvictedValues;
 
 /// The number of entries whose keys are prefetched into the CPU caches together.
-const PREFETCHED: usize = 32;
+const PREFETCH_ENTRIES: usize = 32;
 /// The interval between two checks for data files to remove or replace, in ticks.
-const TIDY_TICKS: u64 = 10;
+const CLEANUP_INTERVAL_TICKS: u64 = 10;
 /// The limit on the entries that a node applies during a checkpoint, in multiples of a data file's
 /// size. Otherwise, new values could fill the memory faster than checkpoints evict them.
 const UNSAVED_FILES_MAX: u64 = 2;
 /// The snapshot interval is multiplied by the number of keys divided by this, rounded up.
-const KEYS_PER_INTERVAL: usize = 1 << 19;
+const KEYS_PER_SNAPSHOT_INTERVAL: usize = 1 << 19;
 
 type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
 
@@ -54,19 +55,19 @@ type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
 /// contains the store.
 pub struct StoreBackend<M = Sessions<Store>> {
     pub machine: M,
-    history: Keeper,
+    history: HistoryKeeper,
     history_config: HistoryConfig,
     pub(crate) data_config: DataConfig,
-    checkpoints: Checkpoints,
-    values: Values,
+    checkpoints: CheckpointScheduler,
+    evicted_values: EvictedValues,
     transfer: Option<ItemTransfer>,
     /// While a snapshot is taken: the size of the entries that were applied since.
     unsaved_bytes: Option<u64>,
-    waiting: Option<WaitingSnapshot>,
+    waiting_snapshot: Option<WaitingSnapshot>,
     /// The last entry whose keys were prefetched in this round.
-    prepared: Index,
+    prefetched_up_to: Index,
     /// When to check the data files for garbage and corruption again, in ticks since the start.
-    tidy_at: u64,
+    cleanup_at: u64,
     /// The number of received snapshots that had failed on a full disk, at the last poll of the
     /// history.
     failed_receives: u64,
@@ -85,19 +86,19 @@ impl<M: HoldsStore> StoreBackend<M> {
     #[must_use]
     pub fn new(mut machine: M, history: HistoryConfig, data: DataConfig) -> Self {
         // The store keeps its changes until they are in files.
-        machine.store_mut().keep_history();
+        machine.store_mut().retain_history();
         Self {
             machine,
-            history: Keeper::new(history),
+            history: HistoryKeeper::new(history),
             history_config: history,
             data_config: data,
-            checkpoints: Checkpoints::default(),
-            values: Values::default(),
+            checkpoints: CheckpointScheduler::default(),
+            evicted_values: EvictedValues::default(),
             transfer: None,
             unsaved_bytes: None,
-            waiting: None,
-            prepared: Index::ZERO,
-            tidy_at: 0,
+            waiting_snapshot: None,
+            prefetched_up_to: Index::ZERO,
+            cleanup_at: 0,
             failed_receives: 0,
         }
     }
@@ -109,12 +110,12 @@ impl<M: HoldsStore> StoreBackend<M> {
 
     /// The store and its history files, to serve a read. The store is mutable because a read may
     /// change state that is not replicated.
-    pub fn for_reading(&mut self) -> (&mut Store, &Archive) {
+    pub fn store_and_archive(&mut self) -> (&mut Store, &Archive) {
         (self.machine.store_mut(), self.history.archive())
     }
 
     /// The keeper of the history files.
-    pub fn history(&self) -> &Keeper {
+    pub fn history(&self) -> &HistoryKeeper {
         &self.history
     }
 
@@ -141,7 +142,7 @@ impl<M: HoldsStore> StoreBackend<M> {
     fn awaited_lanes(&self) -> Vec<Lane> {
         let mut lanes = Vec::new();
         if self.apply_waits_for_checkpoint() {
-            lanes.push(Lane::Take);
+            lanes.push(Lane::SnapshotTake);
         }
         // Many changes wait for the history writer, or old revisions cannot be read until it has
         // stored them.
@@ -156,24 +157,24 @@ impl<M: HoldsStore> StoreBackend<M> {
     fn apply_waits_for_checkpoint(&self) -> bool {
         let unsaved_max = UNSAVED_FILES_MAX * self.data_config.file_bytes;
         // A checkpoint may wait for the history for minutes, after many keys were deleted.
-        self.waiting.is_none()
-            && self.values.may_have_evicted
+        self.waiting_snapshot.is_none()
+            && self.evicted_values.may_have_evicted
             && self.unsaved_bytes.is_some_and(|bytes| bytes > unsaved_max)
     }
 
     /// Prefetches the keys of the next entries, and checks once for all of them whether values may
     /// be evicted.
-    fn prepare(&mut self, first: &Entry, following: &[Entry]) {
+    fn prefetch_entries(&mut self, first: &Entry, following: &[Entry]) {
         // Values can be evicted although the state fits into the memory, because the newest history
         // needs some of it.
-        self.values.may_have_evicted =
-            self.values.may_have_evicted || self.catalog().may_have_evicted();
+        self.evicted_values.may_have_evicted =
+            self.evicted_values.may_have_evicted || self.catalog().may_have_evicted();
 
-        let following = following.iter().take(PREFETCHED - 1);
-        self.prepared = first.id.index.plus(following.len() as u64);
+        let following = following.iter().take(PREFETCH_ENTRIES - 1);
+        self.prefetched_up_to = first.id.index.plus(following.len() as u64);
         let entries = iter::once(first).chain(following);
         let operations = entries.filter_map(|entry| match &entry.payload {
-            Payload::Command(command) => operation_in(command),
+            Payload::Command(command) => peek_operation(command),
             Payload::Noop | Payload::Membership(_) => None,
         });
         self.store().prefetch(operations);
@@ -189,8 +190,8 @@ impl<M: HoldsStore> StoreBackend<M> {
             | HistoryResult::Written(Err(error))
             | HistoryResult::Compacted(Err(error))
             | HistoryResult::Received(Err(error)) => {
-                let why = format!("cannot save the history: {error}");
-                context.notify(Notice::StateNotSaved { why });
+                let reason = format!("cannot save the history: {error}");
+                context.notify(Notice::StateNotSaved { reason });
             }
             HistoryResult::Received(Ok(None)) | HistoryResult::Removed => {}
         }
@@ -204,13 +205,13 @@ impl<M: HoldsStore> StoreBackend<M> {
         context: &mut Context<'_, M>,
     ) {
         if let Err(error) = &stored {
-            self.history.note_full(is_full(error));
-            if let Some(snapshot) = context.receiving()
-                && snapshot.transfer == number
+            self.history.record_full_disk(is_disk_full(error));
+            if let Some(snapshot) = context.incoming_snapshot()
+                && snapshot.transfer_id == number
             {
                 let last = snapshot.file.last;
-                let why = error.to_string();
-                context.notify(Notice::SnapshotNotStored { last, why });
+                let reason = error.to_string();
+                context.notify(Notice::SnapshotNotStored { last, reason });
             }
         }
 
@@ -223,36 +224,38 @@ impl<M: HoldsStore> StoreBackend<M> {
 
     /// Ends the transfer of items if the replica no longer fetches their snapshot.
     fn end_obsolete_transfer(&mut self, context: &mut Context<'_, M>) {
-        let current = context.receiving().map(|snapshot| snapshot.transfer);
+        let current = context
+            .incoming_snapshot()
+            .map(|snapshot| snapshot.transfer_id);
         if let Some(transfer) = &self.transfer
             && Some(transfer.number) != current
         {
             self.transfer = None;
-            StoreJob::SaveItems.start(context);
+            StoreJob::StageFetchedItems.start(context);
         }
     }
 
     /// Requests the checkpoints and removals that free space in the data files, or replace corrupt
     /// files.
-    fn tidy_data_files(&mut self, context: &mut Context<'_, M>) {
+    fn clean_up_data_files(&mut self, context: &mut Context<'_, M>) {
         let store = self.machine.store();
         if !context.is_taking_snapshot() {
             self.checkpoints
                 .collect_garbage(store, self.data_config, context);
         }
         self.checkpoints.remove_staged(store, context);
-        self.replace_files(context);
+        self.remove_retired_and_replace_corrupt(context);
     }
 
     /// Removes retired data files, and requests a checkpoint that replaces corrupt ones.
-    fn replace_files(&mut self, context: &mut Context<'_, M>) {
+    fn remove_retired_and_replace_corrupt(&mut self, context: &mut Context<'_, M>) {
         let retired_at = self.catalog().oldest_retirement();
-        let has_damage = self.catalog().damage().is_some();
+        let has_corruption = self.catalog().corruption().is_some();
         // A checkpoint has replaced the corrupt files, so their lost values are no longer needed.
-        if !has_damage {
-            self.values.forget_lost();
+        if !has_corruption {
+            self.evicted_values.forget_lost();
         }
-        if retired_at.is_none() && !has_damage {
+        if retired_at.is_none() && !has_corruption {
             return;
         }
 
@@ -263,20 +266,21 @@ impl<M: HoldsStore> StoreBackend<M> {
         if retired_at.is_some_and(|at| at <= recorded.index) {
             self.checkpoints.remove_retired(recorded.index, context);
         }
-        self.checkpoints.replace_damaged(recorded, context);
+        self.checkpoints.replace_corrupt_files(recorded, context);
     }
 
     fn poll_history(&mut self, context: &mut Context<'_, M>) {
         let space = context.disk_space();
         self.history.set_log_full(space.is_log_full);
         self.history
-            .note_full(space.failed_receives > self.failed_receives);
-        self.failed_receives = space.failed_receives;
+            .record_full_disk(space.failed_snapshot_receives > self.failed_receives);
+        self.failed_receives = space.failed_snapshot_receives;
 
         // Without a leader, this node may be partitioned. It must not conclude from requests
         // without a response that no member has a revision.
-        let sources = || context.sources_with_leader();
-        let now_ms = u64::try_from(tick_times(context.ticks()).as_millis()).unwrap_or(u64::MAX);
+        let sources = || context.fetch_sources_if_leader_known();
+        let now_ms =
+            u64::try_from(ticks_to_duration(context.ticks()).as_millis()).unwrap_or(u64::MAX);
         let store = self.machine.store_mut();
         for task in self.history.poll(store, context.cluster(), sources, now_ms) {
             StoreJob::History(task).start(context);
@@ -290,7 +294,7 @@ impl<M: HoldsStore> StoreBackend<M> {
     /// after a snapshot, so a crash could otherwise lose changes that are only in memory. But only
     /// a snapshot evicts new values, so it stops waiting when they fill the memory.
     fn poll_waiting_snapshot(&mut self, context: &mut Context<'_, M>) {
-        let Some(WaitingSnapshot { before, .. }) = self.waiting else {
+        let Some(WaitingSnapshot { before, .. }) = self.waiting_snapshot else {
             return;
         };
 
@@ -302,7 +306,7 @@ impl<M: HoldsStore> StoreBackend<M> {
     }
 
     fn write_waiting_snapshot(&mut self, context: &mut Context<'_, M>) {
-        if let Some(waiting) = self.waiting.take() {
+        if let Some(waiting) = self.waiting_snapshot.take() {
             context.write_snapshot(waiting.request, waiting.image);
         }
     }
@@ -331,11 +335,12 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     fn status(&self) -> BackendStatus {
         BackendStatus {
             versions: self.machine.format_versions(),
-            is_waiting: self.values.delays_apply() || self.apply_waits_for_checkpoint(),
+            is_waiting_for_job: self.evicted_values.delays_apply()
+                || self.apply_waits_for_checkpoint(),
             is_applying: false,
             applies_on_thread: false,
-            is_behind: self.history.is_behind(),
-            is_blocked: self.values.is_blocked(),
+            has_write_backlog: self.history.is_behind(),
+            is_blocked: self.evicted_values.is_blocked(),
             // A value that blocks this node is lost on the others too.
             is_unusable: false,
             reuses_state: true,
@@ -345,8 +350,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
     fn report(&self) -> BackendReport {
         let store = self.store();
-        let data = found_damage(FileKind::Data, self.catalog().unrepaired_files());
-        let history = found_damage(FileKind::History, self.history.damaged_files());
+        let data = corruption_reports(FileKind::Data, self.catalog().unrepaired_files());
+        let history = corruption_reports(FileKind::History, self.history.corrupt_files());
         let garbage_since = if self.history.has_freed_compacted(store.history()) {
             self.catalog().oldest_retirement()
         } else {
@@ -357,17 +362,17 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
         BackendReport {
             problems: self
-                .values
+                .evicted_values
                 .problem(store)
                 .into_iter()
-                .chain(self.history.missing_changes())
+                .chain(self.history.lost_history_problem())
                 .collect(),
-            damaged_files: data.chain(history).collect(),
-            knows_its_files: self.history.listed_files().is_some(),
+            corrupt_files: data.chain(history).collect(),
+            is_file_list_complete: self.history.listed_files().is_some(),
             awaited_lanes: self.awaited_lanes(),
             garbage_since,
             // A checkpoint is small, but visits all keys.
-            snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_INTERVAL) as u64,
+            snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_SNAPSHOT_INTERVAL) as u64,
             // Only the version in force decides what a command does, so all releases are compared.
             hash_format: 0,
             defers_snapshots: false,
@@ -379,7 +384,10 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     }
 
     fn check_command(&self, command: &Bytes) -> Result<(), String> {
-        match self.values.lost_for(command, self.store()) {
+        match self
+            .evicted_values
+            .lost_value_read_by(command, self.store())
+        {
             Some(lost) => Err(lost.to_string()),
             None => Ok(()),
         }
@@ -391,12 +399,12 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         following: &[Entry],
         context: &mut Context<'_, M>,
     ) -> Poll<Result<Applied<M::Output>, Fatal>> {
-        if entry.id.index > self.prepared {
-            self.prepare(entry, following);
+        if entry.id.index > self.prefetched_up_to {
+            self.prefetch_entries(entry, following);
         }
         let store = self.machine.store_mut();
         if !self
-            .values
+            .evicted_values
             .prepare_entry(entry, store, self.data_config, context)
         {
             return Poll::Pending;
@@ -404,12 +412,12 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
         store.set_proposer(context.has_proposed(entry.id));
         let output = apply_entry(&mut self.machine, entry)?;
-        let applied = Applied::hashed(output, &self.machine);
+        let applied = Applied::with_hash(output, &self.machine);
 
         if let Some(bytes) = &mut self.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
-        self.values.finish_entry();
+        self.evicted_values.finish_entry();
         Poll::Ready(Ok(applied))
     }
 
@@ -427,8 +435,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         if context.recorded_snapshot().is_none() {
             let store = self.machine.store_mut();
             let time = creation_time::of_cluster(&request.head.initial_membership);
-            store.skip_to(creation_time::to_revision(time, store.revision()));
-            store.keep_history();
+            store.skip_to_revision(creation_time::to_revision(time, store.revision()));
+            store.retain_history();
             return context.write_snapshot(request, self.machine.store_image());
         }
         let image = self.machine.store_image();
@@ -439,9 +447,9 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         self.checkpoints.on_snapshot_begun(context);
 
         // The snapshot lacks the older changes, and the log that has them is compacted after it.
-        let before = self.store().history().replicated();
-        assert!(self.waiting.is_none(), "snapshots do not overlap");
-        self.waiting = Some(WaitingSnapshot {
+        let before = self.store().history().first_replicated();
+        assert!(self.waiting_snapshot.is_none(), "snapshots do not overlap");
+        self.waiting_snapshot = Some(WaitingSnapshot {
             before,
             request,
             image,
@@ -452,10 +460,10 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         &mut self,
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_, M>,
-    ) -> StateOfSnapshot {
+    ) -> SnapshotStateStatus {
         // The snapshot of a small store contains its items.
         let Some(list) = &snapshot.parts else {
-            return StateOfSnapshot::Present;
+            return SnapshotStateStatus::Present;
         };
 
         self.end_obsolete_transfer(context);
@@ -470,15 +478,15 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     }
 
     fn install(&mut self, mut machine: M) -> M {
-        machine.store_mut().keep_history();
-        self.values.forget();
+        machine.store_mut().retain_history();
+        self.evicted_values.reset();
         mem::replace(&mut self.machine, machine)
     }
 
-    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<StoreObjectToRead>> {
-        let object = match StoreObject::with_name(name) {
-            Some(StoreObject::Items { in_memory_too }) => StoreObjectToRead::Items {
-                store: in_memory_too.then(|| Box::new(self.store().clone())),
+    fn object_to_read(&mut self, name: &[u8]) -> Option<ObjectToRead<StoreObjectToRead>> {
+        let object = match StoreObject::from_name(name) {
+            Some(StoreObject::Items { includes_memory }) => StoreObjectToRead::Items {
+                store: includes_memory.then(|| Box::new(self.store().clone())),
             },
             Some(StoreObject::History { compacted }) => StoreObjectToRead::History {
                 archive: self.history.listed_files()?.clone(),
@@ -489,10 +497,10 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         Some(ObjectToRead::Backend(object))
     }
 
-    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
+    fn downloads(&mut self, priority: DownloadPriority) -> impl Iterator<Item = &mut Download> {
         let (first, history) = match priority {
-            Priority::High => (self.values.download(), None),
-            Priority::Low => (
+            DownloadPriority::High => (self.evicted_values.download(), None),
+            DownloadPriority::Low => (
                 self.transfer.as_mut().and_then(ItemTransfer::download),
                 Some(self.history.downloads()),
             ),
@@ -504,16 +512,20 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         self.archive().clone()
     }
 
-    fn on_result(
+    fn on_job_result(
         &mut self,
         result: StoreResult,
         context: &mut Context<'_, M>,
     ) -> Option<HashEvent<Self::Job>> {
         match result {
             StoreResult::History(result) => self.on_history_result(result, context),
-            StoreResult::ValuesLoaded(loaded) => self.values.on_loaded(loaded, context),
-            StoreResult::LacksValues(lost) => self.values.fetch(lost.items, context),
-            StoreResult::Items(transfer, stored) => self.on_items_stored(transfer, stored, context),
+            StoreResult::ValuesLoaded(loaded) => self.evicted_values.on_loaded(loaded, context),
+            StoreResult::SnapshotLacksValues(lost) => {
+                self.evicted_values.start_repair(lost.items, context);
+            }
+            StoreResult::ItemsStored(transfer, stored) => {
+                self.on_items_stored(transfer, stored, context);
+            }
         }
         // The store needs no scans, and no job replaces it.
         None
@@ -521,23 +533,23 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
     fn poll(&mut self, context: &mut Context<'_, M>) {
         // Threads may evict values before the next round.
-        self.prepared = Index::ZERO;
+        self.prefetched_up_to = Index::ZERO;
         if !context.is_taking_snapshot() {
             self.on_snapshot_ended();
         }
         self.end_obsolete_transfer(context);
 
-        if context.ticks() >= self.tidy_at {
-            self.tidy_at = context.ticks() + TIDY_TICKS;
-            self.tidy_data_files(context);
+        if context.ticks() >= self.cleanup_at {
+            self.cleanup_at = context.ticks() + CLEANUP_INTERVAL_TICKS;
+            self.clean_up_data_files(context);
         }
         self.poll_history(context);
         self.poll_waiting_snapshot(context);
-        self.values.poll(context);
+        self.evicted_values.poll(context);
     }
 }
 
-impl<M> WithSessions for StoreBackend<M>
+impl<M> SessionBackend for StoreBackend<M>
 where
     M: HoldsStore<Output = EntryReply> + Borrow<Sessions<Store>>,
 {

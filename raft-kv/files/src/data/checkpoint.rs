@@ -11,16 +11,16 @@ use raft_kv_api::Revision;
 use raft_kv_store::large_value::ValueLocation;
 use raft_kv_store::{Item, ItemId, ItemIds, Store};
 use raft_log::Files;
-use raft_node_disk::is_full;
-use raft_node_replica::Garbage;
+use raft_node_disk::is_disk_full;
+use raft_node_replica::GarbagePolicy;
 
 use super::file::{DataFile, item_bytes};
-use super::{Catalog, DataConfig, DataFiles, RetiredFile, find_all, take};
-use crate::blocks::is_damage;
+use super::{Catalog, DataConfig, DataFiles, RetiredFile, for_each_with_id, take_from_budget};
+use crate::block_file::is_corruption;
 
 /// The limit on space amplification: the files may take this many times the size of the live items.
 /// With less, a checkpoint would have to copy more items to free the same space.
-const SPACE_FACTOR: u64 = 2;
+const SPACE_AMPLIFICATION_MAX: u64 = 2;
 /// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more
 /// new items, it may copy as much as these, or the garbage would grow faster than it is collected.
 const COPIED_FILES_MAX: u64 = 2;
@@ -39,32 +39,32 @@ pub(crate) enum SnapshotForm {
 
 /// The items that a checkpoint writes and evicts, and the files that it retires. A plan does not
 /// keep the store's map of keys in memory.
-pub(crate) struct Plan {
+pub(crate) struct CheckpointPlan {
     /// The ids of all live items.
     pub(crate) ids: ItemIds,
     /// The items that no file has, in the order of their ids.
-    new: Vec<Item>,
+    new_items: Vec<Item>,
     /// The live items of the retired files, in the order of their ids.
-    copied: Vec<Item>,
+    copied_items: Vec<Item>,
     /// The files that are no longer needed after the checkpoint.
-    retired: Vec<Usage>,
+    retired: Vec<FileUsage>,
     /// The items whose values exceed the memory for values.
     evicted: Vec<Item>,
 }
 
 /// An item that the checkpoint lists, and where it is stored.
-struct Current<'a> {
+struct LiveItem<'a> {
     id: ItemId,
     item: &'a Item,
     bytes: u64,
     location: Option<ValueLocation>,
     /// The position of the item's file among the files in use, newest first. None if no file has
     /// it.
-    file: Option<u32>,
+    file_position: Option<u32>,
 }
 
 /// A data file in use, and how much of it is live.
-struct Usage {
+struct FileUsage {
     file: Arc<DataFile>,
     /// The size of the live items in this file that no newer file has.
     needed_bytes: u64,
@@ -75,7 +75,7 @@ struct Usage {
 
 impl Catalog {
     /// Records a snapshot that was taken or restored.
-    pub(crate) fn note_snapshot(&self, at: Index, form: SnapshotForm) {
+    pub(crate) fn record_snapshot(&self, at: Index, form: SnapshotForm) {
         let newest = &mut self.lists().newest_snapshot;
         if newest.is_none_or(|(newest, _)| newest <= at) {
             *newest = Some((at, form));
@@ -93,10 +93,11 @@ impl Catalog {
     pub(crate) fn has_excess_garbage(&self, store: &Store, config: DataConfig) -> bool {
         let history = store.history();
         // Overestimate the needed space, so that a checkpoint can always get below the threshold.
-        let needed = store.state_bytes() + history.size(history.replicated(), Revision::MAX);
+        let needed =
+            store.state_bytes() + history.size_bytes(history.first_replicated(), Revision::MAX);
         let lists = self.lists();
         let bytes: u64 = lists.in_use.iter().map(|file| file.blocks.bytes).sum();
-        bytes > SPACE_FACTOR * needed + 2 * config.file_bytes
+        bytes > SPACE_AMPLIFICATION_MAX * needed + 2 * config.file_bytes
     }
 }
 
@@ -106,12 +107,12 @@ impl<F: Files> DataFiles<F> {
     ///
     /// # Errors
     /// Two items have the same id, which only a forged backup can cause.
-    pub(crate) fn plan(
+    pub(crate) fn plan_checkpoint(
         &self,
         store: &Store,
-        garbage: Garbage,
+        garbage: GarbagePolicy,
         form: Option<SnapshotForm>,
-    ) -> io::Result<Option<Plan>> {
+    ) -> io::Result<Option<CheckpointPlan>> {
         let files = self.catalog.in_use();
         let config = self.config;
         // Once there are files, only checkpoints can remove them.
@@ -120,16 +121,20 @@ impl<F: Files> DataFiles<F> {
             return Ok(None);
         }
 
-        let mut current = current_items(store);
-        if !current.is_sorted_by(|a, b| a.id < b.id) {
+        let mut live_items = collect_live_items(store);
+        if !live_items.is_sorted_by(|a, b| a.id < b.id) {
             return Err(io::Error::other("two keys have the same id"));
         }
 
-        let mut usages = assign_files(&mut current, files);
-        let new = || current.iter().filter(|live| live.file.is_none());
+        let mut usages = assign_files(&mut live_items, files);
+        let new = || {
+            live_items
+                .iter()
+                .filter(|live| live.file_position.is_none())
+        };
         let new_bytes: u64 = new().map(|live| live.bytes).sum();
         let copied_max = new_bytes.max(COPIED_FILES_MAX * config.file_bytes);
-        retire(
+        choose_files_to_retire(
             &mut usages,
             store.revision(),
             config.file_bytes,
@@ -142,21 +147,21 @@ impl<F: Files> DataFiles<F> {
                 .get(file as usize)
                 .is_some_and(|usage| usage.is_retired)
         };
-        let copied = current
+        let copied_items = live_items
             .iter()
-            .filter(|live| live.file.is_some_and(is_retired))
+            .filter(|live| live.file_position.is_some_and(is_retired))
             .map(|live| live.item.clone())
             .collect();
         usages.retain(|usage| usage.is_retired);
 
-        let evicted = beyond_memory(&current, config.value_memory);
+        let evicted = items_to_evict(&live_items, config.value_memory);
         // The node loop must know this before the first value is gone.
         self.catalog.lists().has_evicted |= !evicted.is_empty();
 
-        Ok(Some(Plan {
-            ids: current.iter().map(|live| live.id).collect(),
-            new: new().map(|live| live.item.clone()).collect(),
-            copied,
+        Ok(Some(CheckpointPlan {
+            ids: live_items.iter().map(|live| live.id).collect(),
+            new_items: new().map(|live| live.item.clone()).collect(),
+            copied_items,
             retired: usages,
             evicted,
         }))
@@ -167,17 +172,17 @@ impl<F: Files> DataFiles<F> {
     ///
     /// # Errors
     /// [`LostValues`](super::LostValues), or an error of the file system.
-    pub(crate) fn carry_out<T>(
+    pub(crate) fn execute_plan<T>(
         &self,
-        mut plan: Plan,
-        at: Index,
+        mut plan: CheckpointPlan,
+        retired_at: Index,
         finish: impl FnOnce() -> io::Result<T>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<T> {
         let save = |items: &[Item]| {
-            let written = self.write(items, is_cancelled);
+            let written = self.write_items(items, is_cancelled);
             written.map_err(|error| {
-                if is_damage(&error) {
+                if is_corruption(&error) {
                     self.on_lost_value(items, &error, is_cancelled)
                 } else {
                     error
@@ -186,8 +191,8 @@ impl<F: Files> DataFiles<F> {
         };
 
         // The copies come last, because the checkpoint needs its space more than they do.
-        let finished = save(&plan.new).and_then(|()| match save(&plan.copied) {
-            Err(error) if is_full(&error) => {
+        let finished = save(&plan.new_items).and_then(|()| match save(&plan.copied_items) {
+            Err(error) if is_disk_full(&error) => {
                 // Files without live items are still removed, which frees space for the next
                 // checkpoint.
                 plan.retired.retain(|usage| usage.needed_bytes == 0);
@@ -210,8 +215,8 @@ impl<F: Files> DataFiles<F> {
             // checkpoint.
             let retired = lists.in_use.extract_if(.., is_retired);
             lists.retired.extend(retired.map(|file| RetiredFile {
-                at,
-                was_damaged: file.is_damaged(),
+                retired_at,
+                was_corrupt: file.is_corrupt(),
                 file,
             }));
         }
@@ -232,44 +237,48 @@ impl<F: Files> DataFiles<F> {
         };
         let unsaved: Vec<Item> = items.iter().filter(is_unsaved).cloned().collect();
         // The next checkpoint tries again, and reports this error if it lasts.
-        let _ = self.write(&unsaved, is_cancelled);
+        let _ = self.write_items(&unsaved, is_cancelled);
         io::Error::other(self.lost_values(items, error))
     }
 }
 
 /// All items of a store, in the order of their ids.
-fn current_items(store: &Store) -> Vec<Current<'_>> {
+fn collect_live_items(store: &Store) -> Vec<LiveItem<'_>> {
     // The margin is for the items that only the history has.
     let mut all = Vec::with_capacity(store.key_count() + (1 << 16));
     // The items are all over the memory, so each is visited only once.
-    all.extend(store.checkpoint_items().map(|item| Current {
+    all.extend(store.checkpoint_items().map(|item| LiveItem {
         id: item.id(),
         item,
         bytes: item_bytes(item),
         location: item.value_location(),
-        file: None,
+        file_position: None,
     }));
     all.sort_unstable_by_key(|live| u128::from(live.id.revision) << 32 | u128::from(live.id.step));
     all
 }
 
 /// Finds the newest file for each item that is in one.
-fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<Usage> {
+fn assign_files(live_items: &mut [LiveItem<'_>], files: Vec<Arc<DataFile>>) -> Vec<FileUsage> {
     let usage = |(number, file): (u32, Arc<DataFile>)| {
         let mut needed_bytes = 0;
         let mut needed_items = 0;
-        let assign = |live: &mut Current<'_>| {
+        let assign = |live: &mut LiveItem<'_>| {
             // A large value must also know its address, or it could not be evicted. It does not if
             // the log was applied again after its file was written.
-            if live.file.is_none() && live.location.is_none_or(|location| location.is_in(&*file)) {
-                live.file = Some(number);
+            if live.file_position.is_none()
+                && live
+                    .location
+                    .is_none_or(|location| location.is_in_file(&*file))
+            {
+                live.file_position = Some(number);
                 needed_bytes += live.bytes;
                 needed_items += 1;
             }
         };
 
-        find_all(&file.ids, current, |live| live.id, assign);
-        Usage {
+        for_each_with_id(&file.ids, live_items, |live| live.id, assign);
+        FileUsage {
             file,
             needed_bytes,
             needed_items,
@@ -280,15 +289,16 @@ fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<U
 }
 
 /// Chooses the files to retire, those with the most garbage first.
-fn retire(
-    usages: &mut [Usage],
+fn choose_files_to_retire(
+    usages: &mut [FileUsage],
     revision: Revision,
     file_bytes: u64,
     mut copied_max: u64,
-    garbage: Garbage,
+    garbage: GarbagePolicy,
 ) {
-    let allowed =
-        SPACE_FACTOR * usages.iter().map(|usage| usage.needed_bytes).sum::<u64>() + file_bytes;
+    let allowed_bytes = SPACE_AMPLIFICATION_MAX
+        * usages.iter().map(|usage| usage.needed_bytes).sum::<u64>()
+        + file_bytes;
     // Newer items were received for a later checkpoint, which may be installed any moment.
     let has_newer = |file: &DataFile| file.ids.last().is_some_and(|id| id.revision > revision);
     let mut candidates: Vec<_> = usages
@@ -297,15 +307,19 @@ fn retire(
         .collect();
     candidates.sort_by_key(|usage| usage.needed_bytes * 1000 / usage.file.blocks.bytes.max(1));
 
-    let is_small = |usage: &Usage| usage.file.blocks.bytes < file_bytes / 4;
-    let merges = candidates.iter().filter(|usage| is_small(usage)).count() > SMALL_FILES_MAX;
+    let is_small = |usage: &FileUsage| usage.file.blocks.bytes < file_bytes / 4;
+    let merges_small_files =
+        candidates.iter().filter(|usage| is_small(usage)).count() > SMALL_FILES_MAX;
     let mut bytes: u64 = candidates.iter().map(|usage| usage.file.blocks.bytes).sum();
 
     for usage in candidates {
-        let is_wanted = usage.needed_bytes == 0 || bytes > allowed || merges && is_small(usage);
+        let is_wanted = usage.needed_bytes == 0
+            || bytes > allowed_bytes
+            || merges_small_files && is_small(usage);
         let has_garbage = usage.needed_items < usage.file.ids.len();
-        let must_go = usage.file.is_damaged() || garbage == Garbage::Remove && has_garbage;
-        if must_go || is_wanted && usage.needed_bytes <= copied_max {
+        let must_retire =
+            usage.file.is_corrupt() || garbage == GarbagePolicy::RemoveAll && has_garbage;
+        if must_retire || is_wanted && usage.needed_bytes <= copied_max {
             usage.is_retired = true;
             copied_max = copied_max.saturating_sub(usage.needed_bytes);
             bytes -= usage.file.blocks.bytes.saturating_sub(usage.needed_bytes);
@@ -315,12 +329,12 @@ fn retire(
 
 /// The items whose values to evict: the large values in memory, except for the newest ones that fit
 /// into `budget_bytes`.
-fn beyond_memory(current: &[Current<'_>], mut left: u64) -> Vec<Item> {
-    current
+fn items_to_evict(live_items: &[LiveItem<'_>], mut budget_bytes: u64) -> Vec<Item> {
+    live_items
         .iter()
         .rev()
         .filter(|live| live.location.is_some())
-        .skip_while(|live| take(&mut left, live.bytes))
+        .skip_while(|live| take_from_budget(&mut budget_bytes, live.bytes))
         .filter(|live| live.location.is_some_and(|location| location.is_in_memory))
         .map(|live| live.item.clone())
         .collect()

@@ -21,17 +21,17 @@ use raft_kv_store::large_value::{ValueAddress, ValueDigest, ValueFile};
 use raft_kv_store::{Item, ItemId, ItemIds, Metadata, STORE_SNAPSHOT_ITEM_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
-use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes};
+use crate::block_file::{BlockFile, BlockLocation, BlockWriter, serialize_as_bytes};
 
 /// An item, as it is encoded in a data file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record<'a> {
     /// Create revision, mod revision, version and lease.
-    numbers: [u64; 4],
+    metadata_numbers: [u64; 4],
     step: u32,
-    #[serde(serialize_with = "as_bytes")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     owner: &'a [u8],
-    #[serde(serialize_with = "as_bytes")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     key: &'a [u8],
     value: Value<'a>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Record<'a> {
 /// The value of a record: inline if it is small, or else in a block of its own.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Value<'a> {
-    Here(#[serde(serialize_with = "as_bytes")] &'a [u8]),
+    Inline(#[serde(serialize_with = "serialize_as_bytes")] &'a [u8]),
     /// The value is the content of the block at `offset`. `length` and `hash` are its
     /// [`ValueDigest`].
     InBlock {
@@ -52,10 +52,10 @@ pub(super) enum Value<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn of(item: &'a Item, value: Value<'a>) -> Self {
+    pub(super) fn from_item(item: &'a Item, value: Value<'a>) -> Self {
         let metadata = item.metadata();
         Self {
-            numbers: metadata.all(),
+            metadata_numbers: metadata.to_array(),
             step: metadata.step,
             owner: item.owner(),
             key: item.key(),
@@ -64,7 +64,7 @@ impl<'a> Record<'a> {
     }
 
     fn metadata(&self) -> Metadata {
-        Metadata::from_all(self.numbers, self.step)
+        Metadata::from_array(self.metadata_numbers, self.step)
     }
 
     pub(super) fn id(&self) -> ItemId {
@@ -74,17 +74,17 @@ impl<'a> Record<'a> {
     }
 
     /// The item, if the record contains its value.
-    pub(super) fn whole_item(&self) -> Option<Item> {
-        let Value::Here(value) = self.value else {
+    pub(super) fn to_inline_item(&self) -> Option<Item> {
+        let Value::Inline(value) = self.value else {
             return None;
         };
         Some(Item::new(self.key, value, self.owner, self.metadata()))
     }
 
     /// Converts a record of `file` into an item. A large value stays on disk, as an evicted value.
-    pub(super) fn item(&self, file: &Arc<DataFile>) -> Item {
+    pub(super) fn to_item(&self, file: &Arc<DataFile>) -> Item {
         match self.value {
-            Value::Here(value) => Item::new(self.key, value, self.owner, self.metadata()),
+            Value::Inline(value) => Item::new(self.key, value, self.owner, self.metadata()),
             Value::InBlock {
                 offset,
                 length,
@@ -102,7 +102,7 @@ impl<'a> Record<'a> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Table {
     /// The blocks of records, each with the number of records before it.
-    blocks: Vec<(Block, usize)>,
+    blocks: Vec<(BlockLocation, usize)>,
     /// The ids of all records, as [`ItemIds`].
     ids: Bytes,
 }
@@ -111,7 +111,7 @@ pub(super) struct Table {
 pub(super) struct DataFile {
     pub(super) blocks: BlockFile,
     /// The blocks of records, each with the number of records before it.
-    pub(super) record_blocks: Vec<(Block, usize)>,
+    pub(super) record_blocks: Vec<(BlockLocation, usize)>,
     /// The ids of the file's items, in ascending order.
     pub(super) ids: Vec<ItemId>,
 }
@@ -119,12 +119,12 @@ pub(super) struct DataFile {
 impl ValueFile for DataFile {
     fn read_value(&self, offset: u64, length: usize) -> io::Result<Bytes> {
         self.blocks
-            .read(Block::with_content(offset, length))
+            .read(BlockLocation::with_content(offset, length))
             .map(Bytes::from)
     }
 
-    fn reject_value(&self, why: &str) -> io::Error {
-        self.blocks.damaged(why)
+    fn mismatch_error(&self, why: &str) -> io::Error {
+        self.blocks.mark_corrupt(why)
     }
 }
 
@@ -133,7 +133,7 @@ impl DataFile {
     /// items.
     pub(super) fn open(blocks: BlockFile) -> Self {
         let table = blocks.read_table().and_then(|table: Table| {
-            let ids = ItemIds::decode(table.ids).map_err(|error| blocks.damaged(error))?;
+            let ids = ItemIds::decode(table.ids).map_err(|error| blocks.mark_corrupt(error))?;
             Ok((table.blocks, ids.iter().collect()))
         });
 
@@ -145,16 +145,16 @@ impl DataFile {
         match table {
             Ok(table) => (file.record_blocks, file.ids) = table,
             // Without the table, a scan can still find the items in intact groups.
-            Err(_) => file.find_groups(),
+            Err(_) => file.scan_for_groups(),
         }
         file.ids.shrink_to_fit();
         file
     }
 
     /// Rebuilds the table by scanning for the groups whose length block and records are intact.
-    fn find_groups(&mut self) {
+    fn scan_for_groups(&mut self) {
         let mut next = 0;
-        while let Some(block) = self.blocks.find_after_length(next) {
+        while let Some(block) = self.blocks.scan_for_next_block(next) {
             let mut ids = Vec::new();
             let Ok(end) = self.read_records(block, |record| ids.push(record.id())) else {
                 next = block.end();
@@ -167,24 +167,24 @@ impl DataFile {
         }
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.blocks.damage.get().is_some()
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.blocks.corruption.get().is_some()
     }
 
     /// The block with the record of an item, if the file has one.
-    pub(super) fn block_with(&self, id: ItemId) -> Option<Block> {
+    pub(super) fn block_with(&self, id: ItemId) -> Option<BlockLocation> {
         let nth = self.ids.binary_search(&id).ok()?;
-        let begun = self
+        let started_blocks = self
             .record_blocks
             .partition_point(|(_, before)| *before <= nth);
-        Some(self.record_blocks.get(begun.checked_sub(1)?)?.0)
+        Some(self.record_blocks.get(started_blocks.checked_sub(1)?)?.0)
     }
 
     /// Reads a block, and calls `each` for its records. Returns the offset at which their group
     /// ends.
     pub(super) fn read_records(
         &self,
-        block: Block,
+        block: BlockLocation,
         each: impl FnMut(Record<'_>),
     ) -> io::Result<u64> {
         self.decode_records(block, &self.blocks.read(block)?, each)
@@ -193,7 +193,7 @@ impl DataFile {
     /// Like [`read_records`](Self::read_records), but for a block whose content is already read.
     pub(super) fn decode_records(
         &self,
-        block: Block,
+        block: BlockLocation,
         content: &[u8],
         mut each: impl FnMut(Record<'_>),
     ) -> io::Result<u64> {
@@ -201,10 +201,10 @@ impl DataFile {
         for mut record in self.blocks.decode::<Record<'_>>(content)? {
             if let Value::InBlock { offset, length, .. } = &mut record.value {
                 if *length > STORE_SNAPSHOT_ITEM_BYTES_MAX {
-                    return Err(self.blocks.damaged("a value is longer than it can be"));
+                    return Err(self.blocks.mark_corrupt("a value is longer than it can be"));
                 }
                 *offset = end;
-                end = Block::with_content(end, *length).end();
+                end = BlockLocation::with_content(end, *length).end();
             }
             each(record);
         }
@@ -217,7 +217,7 @@ impl DataFile {
         for &(block, _) in &self.record_blocks {
             // Other blocks may be readable.
             let _ = self.read_records(block, |record| {
-                ids.extend(record.item(self).read_value().ok().map(|_| record.id()));
+                ids.extend(record.to_item(self).read_value().ok().map(|_| record.id()));
             });
         }
         ids
@@ -231,11 +231,11 @@ impl DataFile {
         let mut start = 0;
         for &(block, _) in &self.record_blocks {
             self.blocks
-                .read(Block::with_content(start, size_of::<u64>()))?;
+                .read(BlockLocation::with_content(start, size_of::<u64>()))?;
             let mut large = Vec::new();
             start = self.read_records(block, |record| {
                 if let Value::InBlock { .. } = record.value {
-                    large.push(record.item(self));
+                    large.push(record.to_item(self));
                 }
             })?;
 
@@ -281,17 +281,17 @@ pub(super) fn write<'a>(
             }
         } else {
             small = item.read_value()?;
-            Value::Here(&small)
+            Value::Inline(&small)
         };
 
-        postcard::to_io(&Record::of(item, value), &mut records).map_err(io::Error::other)?;
+        postcard::to_io(&Record::from_item(item, value), &mut records).map_err(io::Error::other)?;
         group_bytes += item_bytes(item);
 
         if records.len() >= block_bytes || group_bytes >= group_bytes_max || count == items.len() {
-            out.block(&(records.len() as u64).to_le_bytes())?;
-            blocks.push((out.block(&records)?, before));
+            out.write_block(&(records.len() as u64).to_le_bytes())?;
+            blocks.push((out.write_block(&records)?, before));
             for item in large.drain(..) {
-                offsets.push((item, out.block(&item.read_value()?)?.offset));
+                offsets.push((item, out.write_block(&item.read_value()?)?.offset));
             }
 
             before = count;
@@ -316,31 +316,31 @@ pub(super) fn item_bytes(item: &Item) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::blocks::tests::file_with_table;
+    use crate::block_file::tests::file_with_table;
 
     /// The store adds up the lengths of values without reading the values, so a forged length could
     /// overflow.
     #[test]
-    fn a_forged_length_of_a_value_is_damage() {
-        let item = Item::new(b"a", b"", b"", Metadata::from_all([2, 2, 1, 0], 0));
+    fn forged_value_length_is_reported_as_corruption() {
+        let item = Item::new(b"a", b"", b"", Metadata::from_array([2, 2, 1, 0], 0));
         let table = Table {
             blocks: Vec::new(),
             ids: Bytes::new(),
         };
 
-        for (length, is_damaged) in [(1000, false), (usize::MAX, true)] {
+        for (length, is_corrupt) in [(1000, false), (usize::MAX, true)] {
             let file = DataFile::open(file_with_table(&table));
             let value = Value::InBlock {
                 offset: 0,
                 length,
                 hash: 0,
             };
-            let content = postcard::to_stdvec(&Record::of(&item, value)).unwrap();
+            let content = postcard::to_stdvec(&Record::from_item(&item, value)).unwrap();
 
-            let decoded = file.decode_records(Block::with_content(0, 0), &content, |_| {});
+            let decoded = file.decode_records(BlockLocation::with_content(0, 0), &content, |_| {});
 
-            assert_eq!(decoded.is_err(), is_damaged);
-            assert_eq!(file.is_damaged(), is_damaged);
+            assert_eq!(decoded.is_err(), is_corrupt);
+            assert_eq!(file.is_corrupt(), is_corrupt);
         }
     }
 }

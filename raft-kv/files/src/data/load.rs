@@ -7,7 +7,7 @@ use raft_kv_store::{Item, ItemId, ItemIds};
 use raft_log::Files;
 
 use super::file::{DataFile, Record, item_bytes};
-use super::{DataFiles, count_before, take};
+use super::{DataFiles, galloping_partition_point, take_from_budget};
 
 /// The data files lack items of a checkpoint.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub struct MissingItems {
 
 impl MissingItems {
     /// Returns the `MissingItems` inside an I/O error, if that is its cause.
-    pub fn in_error(error: &io::Error) -> Option<&Self> {
+    pub fn from_io_error(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
 }
@@ -40,16 +40,16 @@ impl<F: Files> DataFiles<F> {
     pub(crate) fn lost_values(&self, items: &[Item], error: &io::Error) -> LostValues {
         // Limit the list, because fetched copies stay in memory until a checkpoint has written
         // them. Values that no node had have their own limit, or they could hide all later ones.
-        let mut left_of_new = 2 * self.config.file_bytes;
-        let mut left_of_known = left_of_new;
+        let mut new_bytes_left = 2 * self.config.file_bytes;
+        let mut known_bytes_left = new_bytes_left;
         let lost = items.iter().filter(|item| {
-            let left = match item.lost_value() {
-                Some(_) => &mut left_of_known,
-                None => &mut left_of_new,
+            let bytes_left = match item.lost_value() {
+                Some(_) => &mut known_bytes_left,
+                None => &mut new_bytes_left,
             };
-            let is_listed = *left > 0 && item.read_value().is_err();
+            let is_listed = *bytes_left > 0 && item.read_value().is_err();
             if is_listed {
-                *left = left.saturating_sub(item_bytes(item));
+                *bytes_left = bytes_left.saturating_sub(item_bytes(item));
             }
             is_listed
         });
@@ -69,24 +69,24 @@ impl<F: Files> DataFiles<F> {
     /// [`MissingItems`], or the work was cancelled.
     pub fn load(&self, ids: &ItemIds, is_cancelled: &dyn Fn() -> bool) -> io::Result<Vec<Item>> {
         let ids: Vec<ItemId> = ids.iter().collect();
-        let files = self.catalog.for_reading();
-        let count_damaged = || files.iter().filter(|file| file.is_damaged()).count();
+        let files = self.catalog.in_lookup_order();
+        let count_corrupt = || files.iter().filter(|file| file.is_corrupt()).count();
 
         loop {
-            let mut found = vec![None; ids.len()];
-            let damaged = count_damaged();
-            find(&files, &ids, &mut found, true, is_cancelled)?;
+            let mut slots = vec![None; ids.len()];
+            let corrupt_count = count_corrupt();
+            read_items_into_slots(&files, &ids, &mut slots, true, is_cancelled)?;
 
-            let marked = self.catalog.lists().marked.clone();
-            let mut damaged_files = files.clone();
-            damaged_files.retain(|file| file.is_damaged() && !marked.contains(&file.blocks.path));
-            find(&damaged_files, &ids, &mut found, false, is_cancelled)?;
+            let marked = self.catalog.lists().marked_corrupt.clone();
+            let mut corrupt_files = files.clone();
+            corrupt_files.retain(|file| file.is_corrupt() && !marked.contains(&file.blocks.path));
+            read_items_into_slots(&corrupt_files, &ids, &mut slots, false, is_cancelled)?;
 
-            let items = all_of(found, self.catalog.damage())?;
+            let items = require_all_items(slots, self.catalog.corruption())?;
             self.load_newest_values(&items, is_cancelled);
             // If another file has turned out to be corrupt, values were taken from it without a
             // check, so start again.
-            if count_damaged() == damaged {
+            if count_corrupt() == corrupt_count {
                 return Ok(items);
             }
         }
@@ -95,12 +95,12 @@ impl<F: Files> DataFiles<F> {
     /// Loads the newest large values until their memory budget is full. `items` are in the order of
     /// their ids.
     fn load_newest_values(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) {
-        let mut left = self.config.value_memory;
+        let mut bytes_left = self.config.value_memory;
         let large = items
             .iter()
             .rev()
             .filter(|item| item.value_digest().is_some());
-        let fits = |item: &&Item| take(&mut left, item_bytes(item));
+        let fits = |item: &&Item| take_from_budget(&mut bytes_left, item_bytes(item));
         let newest: Vec<&Item> = large.clone().take_while(fits).collect();
         self.catalog.lists().has_evicted |= newest.len() < large.count();
 
@@ -113,30 +113,33 @@ impl<F: Files> DataFiles<F> {
 }
 
 /// Reads items from `files` into the empty `slots`, of which there is one for each id.
-fn find(
+fn read_items_into_slots(
     files: &[Arc<DataFile>],
     ids: &[ItemId],
-    found: &mut [Option<Item>],
+    slots: &mut [Option<Item>],
     needs_values: bool,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     for file in files {
         // The records of a file are sorted by id, so the search continues from the last match.
-        let mut at = 0;
+        let mut position = 0;
         for &(block, _) in &file.record_blocks {
             if is_cancelled() {
                 return Err(io::Error::other("the node is stopping"));
             }
             let add = |record: Record<'_>| {
-                at += count_before(ids.get(at..).unwrap_or_default(), |id| *id < record.id());
-                if let Some(slot @ None) = found
-                    .get_mut(at)
-                    .filter(|_| ids.get(at) == Some(&record.id()))
+                position +=
+                    galloping_partition_point(ids.get(position..).unwrap_or_default(), |id| {
+                        *id < record.id()
+                    });
+                if let Some(slot @ None) = slots
+                    .get_mut(position)
+                    .filter(|_| ids.get(position) == Some(&record.id()))
                 {
                     let is_usable = |item: &Item| {
-                        !needs_values || !file.is_damaged() || item.read_value().is_ok()
+                        !needs_values || !file.is_corrupt() || item.read_value().is_ok()
                     };
-                    *slot = Some(record.item(file)).filter(is_usable);
+                    *slot = Some(record.to_item(file)).filter(is_usable);
                 }
             };
             // Nothing is lost if the block has only garbage, or other files have its items.
@@ -146,9 +149,12 @@ fn find(
     Ok(())
 }
 
-fn all_of(found: Vec<Option<Item>>, corruption: Option<String>) -> io::Result<Vec<Item>> {
-    match found.iter().filter(|item| item.is_none()).count() {
-        0 => Ok(found.into_iter().flatten().collect()),
+fn require_all_items(
+    slots: Vec<Option<Item>>,
+    corruption: Option<String>,
+) -> io::Result<Vec<Item>> {
+    match slots.iter().filter(|item| item.is_none()).count() {
+        0 => Ok(slots.into_iter().flatten().collect()),
         count => Err(io::Error::other(MissingItems { count, corruption })),
     }
 }

@@ -12,12 +12,12 @@
 //! One rule decides about garbage: an item is garbage if a checkpoint in the log has reached its
 //! revision and does not list it. No later checkpoint, of any node, can list it again.
 
-mod check;
 mod checkpoint;
 mod file;
-mod item_blocks;
+mod item_transfer;
 mod load;
 mod salvage;
+mod scrub;
 mod staging;
 
 use std::fmt;
@@ -30,11 +30,11 @@ use raft_kv_store::large_value::ValueAddress;
 use raft_kv_store::{Item, ItemId};
 use raft_log::{FileHandle, Files};
 
-use super::blocks::{self, BlockFile, BlockWriter};
+use super::block_file::{self, BlockFile, BlockWriter};
 pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
-pub use item_blocks::HeldFiles;
-pub(crate) use item_blocks::{ItemReader, decode_item};
+pub use item_transfer::HeldFiles;
+pub(crate) use item_transfer::{ItemReader, decode_item};
 pub use load::{LostValues, MissingItems};
 pub use salvage::SalvagedFile;
 pub(crate) use staging::ItemReceiver;
@@ -71,17 +71,17 @@ impl DataConfig {
 
 /// Whether a data file is in use, or staged for an incomplete transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Destination {
+enum FileState {
     InUse,
     Staged,
 }
 
 /// The list of a node's data files, which its threads share. No method blocks on disk I/O.
 #[derive(Clone, Default)]
-pub struct Catalog(Arc<Mutex<Lists>>);
+pub struct Catalog(Arc<Mutex<FileLists>>);
 
 #[derive(Default)]
-struct Lists {
+struct FileLists {
     /// Durable files, the newest last.
     in_use: Vec<Arc<DataFile>>,
     /// Files that only older checkpoints need, and that are not removed yet.
@@ -89,9 +89,9 @@ struct Lists {
     /// Files with the items of an incomplete transfer. See [`staging`].
     staged: Vec<Arc<DataFile>>,
     /// The files that were marked as corrupt before this start.
-    marked: Vec<PathBuf>,
+    marked_corrupt: Vec<PathBuf>,
     /// The highest sequence number in the name of a data file.
-    last_number: u64,
+    last_file_number: u64,
     /// Whether a checkpoint or a start has decided to keep a value out of memory.
     has_evicted: bool,
     /// The last entry and the form of the newest snapshot that was taken or restored.
@@ -102,18 +102,18 @@ struct Lists {
 #[derive(Clone)]
 struct RetiredFile {
     /// The index of the checkpoint that has retired the file.
-    at: Index,
+    retired_at: Index,
     file: Arc<DataFile>,
     /// Whether the file was corrupt when it was retired. Later, a scrub may mistake its removal for
     /// corruption.
-    was_damaged: bool,
+    was_corrupt: bool,
 }
 
-impl Lists {
-    fn of(&mut self, destination: Destination) -> &mut Vec<Arc<DataFile>> {
-        match destination {
-            Destination::InUse => &mut self.in_use,
-            Destination::Staged => &mut self.staged,
+impl FileLists {
+    fn files_in_state(&mut self, state: FileState) -> &mut Vec<Arc<DataFile>> {
+        match state {
+            FileState::InUse => &mut self.in_use,
+            FileState::Staged => &mut self.staged,
         }
     }
 }
@@ -126,7 +126,7 @@ impl fmt::Debug for Catalog {
 
 impl Catalog {
     /// Locks the lists. The lock is never poisoned, because no code panics while it holds it.
-    fn lists(&self) -> MutexGuard<'_, Lists> {
+    fn lists(&self) -> MutexGuard<'_, FileLists> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -136,26 +136,26 @@ impl Catalog {
 
     /// The files in use and the retired ones, in the order in which to look for an item: the newest
     /// first, corrupt ones last.
-    fn for_reading(&self) -> Vec<Arc<DataFile>> {
+    fn in_lookup_order(&self) -> Vec<Arc<DataFile>> {
         let lists = self.lists();
         let retired = lists.retired.iter().map(|retired| &retired.file);
         let all = lists.in_use.iter().rev().chain(retired).cloned();
-        let (mut sound, damaged): (Vec<_>, _) = all.partition(|file| !file.is_damaged());
-        sound.extend(damaged);
-        sound
+        let (mut intact, corrupt): (Vec<_>, _) = all.partition(|file| !file.is_corrupt());
+        intact.extend(corrupt);
+        intact
     }
 
     /// The number of all data files, and their total size in bytes.
-    pub fn size(&self) -> (usize, u64) {
-        let all = [self.for_reading(), self.staged()].concat();
+    pub fn count_and_bytes(&self) -> (usize, u64) {
+        let all = [self.in_lookup_order(), self.staged()].concat();
         (all.len(), all.iter().map(|file| file.blocks.bytes).sum())
     }
 
     /// Describes the corruption of the first corrupt file in use, if there is one.
-    pub fn damage(&self) -> Option<String> {
+    pub fn corruption(&self) -> Option<String> {
         self.lists().in_use.iter().find_map(|file| {
-            let why = file.blocks.damage.get()?;
-            Some(format!("{}: {why}", file.blocks.path.display()))
+            let reason = file.blocks.corruption.get()?;
+            Some(format!("{}: {reason}", file.blocks.path.display()))
         })
     }
 
@@ -163,12 +163,16 @@ impl Catalog {
     /// the state is.
     pub(crate) fn may_have_evicted(&self) -> bool {
         let lists = self.lists();
-        lists.has_evicted || lists.in_use.iter().any(|file| file.is_damaged())
+        lists.has_evicted || lists.in_use.iter().any(|file| file.is_corrupt())
     }
 
     /// The index of the oldest checkpoint whose retired files are not removed yet.
     pub fn oldest_retirement(&self) -> Option<Index> {
-        self.lists().retired.iter().map(|retired| retired.at).min()
+        self.lists()
+            .retired
+            .iter()
+            .map(|retired| retired.retired_at)
+            .min()
     }
 }
 
@@ -200,29 +204,29 @@ impl<F: Files> DataFiles<F> {
 
         let mut names = data.files.list(dir)?;
         names.sort();
-        for found in &names {
-            let (name, destination) = match found.strip_suffix(STAGED_SUFFIX) {
-                Some(name) => (name, Destination::Staged),
-                None => (found.as_str(), Destination::InUse),
+        for file_name in &names {
+            let (name, state) = match file_name.strip_suffix(STAGED_SUFFIX) {
+                Some(name) => (name, FileState::Staged),
+                None => (file_name.as_str(), FileState::InUse),
             };
             let number = name.strip_prefix(&data.prefix).map(str::parse);
             let Some(Ok(number)) = number else { continue };
 
-            let handle = data.files.open_read(&dir.join(found))?;
-            let file = data.file(name, destination, handle.len()?, handle);
+            let handle = data.files.open_read(&dir.join(file_name))?;
+            let file = data.open_data_file(name, state, handle.len()?, handle);
             let mut lists = data.catalog.lists();
             if names
                 .binary_search(&format!("{name}{CORRUPT_MARKER_SUFFIX}"))
                 .is_ok()
             {
-                lists.marked.push(file.blocks.path.clone());
+                lists.marked_corrupt.push(file.blocks.path.clone());
                 let _ = file
                     .blocks
-                    .damage
+                    .corruption
                     .set("it was found to be corrupt before this start".into());
             }
-            lists.of(destination).push(file);
-            lists.last_number = lists.last_number.max(number);
+            lists.files_in_state(state).push(file);
+            lists.last_file_number = lists.last_file_number.max(number);
         }
         Ok(data)
     }
@@ -237,8 +241,8 @@ impl<F: Files> DataFiles<F> {
         names.retain(|name| name.starts_with(&self.prefix));
         for name in &names {
             let marked = name.strip_suffix(CORRUPT_MARKER_SUFFIX);
-            let marks_nothing = marked.is_some_and(|file| names.iter().all(|name| name != file));
-            if name.ends_with(UNFINISHED_SUFFIX) || marks_nothing {
+            let is_stale_marker = marked.is_some_and(|file| names.iter().all(|name| name != file));
+            if name.ends_with(UNFINISHED_SUFFIX) || is_stale_marker {
                 self.files.remove(&self.dir.join(name))?;
             }
         }
@@ -253,17 +257,17 @@ impl<F: Files> DataFiles<F> {
 
     /// The path of a file in use or of a staged file. `name` is the name that it has when it is in
     /// use.
-    fn path(&self, name: &str, destination: Destination) -> PathBuf {
-        match destination {
-            Destination::InUse => self.dir.join(name),
-            Destination::Staged => self.dir.join(format!("{name}{STAGED_SUFFIX}")),
+    fn path(&self, name: &str, state: FileState) -> PathBuf {
+        match state {
+            FileState::InUse => self.dir.join(name),
+            FileState::Staged => self.dir.join(format!("{name}{STAGED_SUFFIX}")),
         }
     }
 
-    fn file(
+    fn open_data_file(
         &self,
         name: &str,
-        destination: Destination,
+        state: FileState,
         bytes: u64,
         handle: F::Handle,
     ) -> Arc<DataFile> {
@@ -271,7 +275,7 @@ impl<F: Files> DataFiles<F> {
         let handle: Arc<dyn FileHandle> = Arc::new(handle);
         let open = Arc::new(move |_: &Path| Ok(handle.clone()));
         Arc::new(DataFile::open(BlockFile::new(
-            self.path(name, destination),
+            self.path(name, state),
             name,
             bytes,
             open,
@@ -279,35 +283,35 @@ impl<F: Files> DataFiles<F> {
     }
 
     /// Writes items, whose ids must ascend, to new files. They are durable when this returns.
-    fn write(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
-        self.write_to(Destination::InUse, items, is_cancelled)
+    fn write_items(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+        self.write_items_as(FileState::InUse, items, is_cancelled)
     }
 
-    fn write_to(
+    fn write_items_as(
         &self,
-        destination: Destination,
+        state: FileState,
         mut items: &[Item],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         while !items.is_empty() {
-            let mut left = self.config.file_bytes;
+            let mut bytes_left = self.config.file_bytes;
             // The last item may exceed the limit, so that there is at least one.
-            let fit = items
+            let fitting = items
                 .iter()
-                .take_while(|item| take(&mut left, file::item_bytes(item)));
-            let (first, rest) = items.split_at(items.len().min(fit.count() + 1));
+                .take_while(|item| take_from_budget(&mut bytes_left, file::item_bytes(item)));
+            let (first, rest) = items.split_at(items.len().min(fitting.count() + 1));
 
             let name = {
                 let mut lists = self.catalog.lists();
-                lists.last_number += 1;
-                format!("{}{:010}", self.prefix, lists.last_number)
+                lists.last_file_number += 1;
+                format!("{}{:010}", self.prefix, lists.last_file_number)
             };
 
-            self.write_file(&name, destination, first, is_cancelled)
+            self.write_file(&name, state, first, is_cancelled)
                 .inspect_err(|_| {
                     // After a failed sync, the file is never used.
                     self.remove(&self.dir.join(format!("{name}{UNFINISHED_SUFFIX}")));
-                    self.remove(&self.path(&name, destination));
+                    self.remove(&self.path(&name, state));
                 })?;
             items = rest;
         }
@@ -317,7 +321,7 @@ impl<F: Files> DataFiles<F> {
     fn write_file(
         &self,
         name: &str,
-        destination: Destination,
+        state: FileState,
         items: &[Item],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
@@ -329,27 +333,26 @@ impl<F: Files> DataFiles<F> {
         let (bytes, offsets) = file::write(out, items, block_bytes)?;
 
         handle.sync_all()?;
-        self.files
-            .rename(&unfinished, &self.path(name, destination))?;
+        self.files.rename(&unfinished, &self.path(name, state))?;
         // Sync the directory before the checkpoint gets its name, because a start may use any
         // checkpoint that has one.
         self.files.sync_dir(&self.dir)?;
 
-        let file = self.file(name, destination, bytes, handle);
-        if let Some(why) = file.blocks.damage.get() {
+        let file = self.open_data_file(name, state, bytes, handle);
+        if let Some(reason) = file.blocks.corruption.get() {
             return Err(io::Error::other(format!(
-                "{name} cannot be read back: {why}"
+                "{name} cannot be read back: {reason}"
             )));
         }
 
         // The store must not rely on a staged file.
-        if destination == Destination::InUse {
+        if state == FileState::InUse {
             for (item, offset) in offsets {
                 let file = file.clone();
                 item.set_value_address(ValueAddress { file, offset });
             }
         }
-        self.catalog.lists().of(destination).push(file);
+        self.catalog.lists().files_in_state(state).push(file);
         Ok(())
     }
 
@@ -357,11 +360,11 @@ impl<F: Files> DataFiles<F> {
     /// checkpoint at `recorded`.
     pub fn remove_retired(&self, recorded: Index) {
         let mut garbage = self.catalog.lists().retired.clone();
-        garbage.retain(|retired| retired.at <= recorded);
+        garbage.retain(|retired| retired.retired_at <= recorded);
         for RetiredFile { file, .. } in &garbage {
             self.remove(&file.blocks.path);
-            if file.is_damaged() {
-                self.remove(&marker_of(file));
+            if file.is_corrupt() {
+                self.remove(&corruption_marker_path(file));
             }
         }
 
@@ -370,28 +373,28 @@ impl<F: Files> DataFiles<F> {
         self.catalog
             .lists()
             .retired
-            .retain(|retired| retired.at > recorded);
+            .retain(|retired| retired.retired_at > recorded);
     }
 
     fn remove(&self, path: &Path) {
-        blocks::remove(&self.files, path);
+        block_file::remove(&self.files, path);
     }
 
     /// Creates a marker file for each corrupt data file. The next start then checks their values,
     /// and does not use a checkpoint that lacks one.
-    pub(crate) fn mark_damaged(&self) -> io::Result<()> {
-        let files = self.catalog.for_reading();
-        for file in files.iter().filter(|file| file.is_damaged()) {
-            self.files.create(&marker_of(file))?;
+    pub(crate) fn write_corruption_markers(&self) -> io::Result<()> {
+        let files = self.catalog.in_lookup_order();
+        for file in files.iter().filter(|file| file.is_corrupt()) {
+            self.files.create(&corruption_marker_path(file))?;
         }
         Ok(())
     }
 
     /// Checks that the files in use still exist under their names. If not, they count as corrupt,
     /// and the next checkpoint copies their items from the open handles.
-    pub(crate) fn check_names(&self) {
+    pub(crate) fn check_files_exist(&self) {
         for file in self.catalog.in_use() {
-            file.blocks.check_name(&self.files);
+            file.blocks.check_file_exists(&self.files);
         }
     }
 
@@ -409,11 +412,14 @@ impl<F: Files> DataFiles<F> {
 }
 
 /// Subtracts `bytes` from a budget if enough is left, and returns whether it has done so.
-pub(crate) fn take(left: &mut u64, bytes: u64) -> bool {
-    left.checked_sub(bytes).map(|rest| *left = rest).is_some()
+pub(crate) fn take_from_budget(bytes_left: &mut u64, bytes: u64) -> bool {
+    bytes_left
+        .checked_sub(bytes)
+        .map(|rest| *bytes_left = rest)
+        .is_some()
 }
 
-fn marker_of(file: &DataFile) -> PathBuf {
+fn corruption_marker_path(file: &DataFile) -> PathBuf {
     let mut path = file.blocks.path.clone().into_os_string();
     path.push(CORRUPT_MARKER_SUFFIX);
     path.into()
@@ -421,18 +427,18 @@ fn marker_of(file: &DataFile) -> PathBuf {
 
 /// Calls `on_match` for each element of `list` whose id is in `ids`. Both must be in ascending
 /// order.
-fn find_all<T>(
+fn for_each_with_id<T>(
     ids: &[ItemId],
     list: &mut [T],
     id_of: impl Fn(&T) -> ItemId,
-    mut found: impl FnMut(&mut T),
+    mut on_match: impl FnMut(&mut T),
 ) {
     let mut rest = list;
     for &id in ids {
-        let before = count_before(rest, |element| id_of(element) < id);
+        let before = galloping_partition_point(rest, |element| id_of(element) < id);
         rest = rest.split_at_mut(before).1;
         match rest.first_mut() {
-            Some(element) if id_of(element) == id => found(element),
+            Some(element) if id_of(element) == id => on_match(element),
             Some(_) => {}
             None => return,
         }
@@ -440,10 +446,10 @@ fn find_all<T>(
 }
 
 /// Like `partition_point`, but with an exponential search, which is faster if the result is small.
-fn count_before<T>(list: &[T], is_before: impl Fn(&T) -> bool) -> usize {
-    let mut near = 1;
-    while list.get(near).is_some_and(&is_before) {
-        near *= 2;
+fn galloping_partition_point<T>(list: &[T], is_before: impl Fn(&T) -> bool) -> usize {
+    let mut bound = 1;
+    while list.get(bound).is_some_and(&is_before) {
+        bound *= 2;
     }
-    list.get(..near).unwrap_or(list).partition_point(is_before)
+    list.get(..bound).unwrap_or(list).partition_point(is_before)
 }

@@ -11,14 +11,14 @@ use raft_log::{FileHandle, Files};
 
 use super::STAGED_SUFFIX;
 use super::file::{DataFile, Record};
-use crate::blocks::BlockFile;
+use crate::block_file::BlockFile;
 
 /// A possibly corrupt data file, opened read-only to recover its items.
 pub struct SalvagedFile(Arc<DataFile>);
 
 impl SalvagedFile {
     /// The incarnation in the name of a complete data file. None for other names.
-    pub fn incarnation_in(name: &str) -> Option<Incarnation> {
+    pub fn incarnation_in_name(name: &str) -> Option<Incarnation> {
         let (incarnation, number) = final_name(name).strip_prefix("data-")?.split_once('-')?;
         number.parse::<u64>().ok()?;
         u64::from_str_radix(incarnation, 16).ok().map(Incarnation)
@@ -43,7 +43,7 @@ impl SalvagedFile {
                 // Other blocks may be intact.
                 let _ = self
                     .0
-                    .read_records(block, self.collect(is_wanted, &mut items));
+                    .read_records(block, self.item_collector(is_wanted, &mut items));
             }
         }
         items
@@ -55,25 +55,25 @@ impl SalvagedFile {
         &self,
         is_wanted: &dyn Fn(ItemId) -> bool,
     ) -> Vec<(FlippedBit, Vec<Item>)> {
-        let blocks = self.0.record_blocks.iter().filter(|_| self.0.is_damaged());
+        let blocks = self.0.record_blocks.iter().filter(|_| self.0.is_corrupt());
         let corrected = blocks.filter_map(|&(block, _)| {
             let (content, flipped) = self.0.blocks.read_corrected(block)?;
             let mut items = Vec::new();
-            let each = self.collect(is_wanted, &mut items);
+            let each = self.item_collector(is_wanted, &mut items);
             self.0.decode_records(block, &content, each).ok()?;
             Some((flipped, items))
         });
         corrected.collect()
     }
 
-    fn collect(
+    fn item_collector(
         &self,
         is_wanted: &dyn Fn(ItemId) -> bool,
         items: &mut Vec<Item>,
     ) -> impl FnMut(Record<'_>) {
         move |record| {
             if is_wanted(record.id()) {
-                items.push(record.item(&self.0));
+                items.push(record.to_item(&self.0));
             }
         }
     }

@@ -17,11 +17,11 @@ use raft_log::Files;
 use raft_node_replica::fetch::Block;
 
 use super::file::{DataFile, item_bytes};
-use super::item_blocks::{decode_item, items_in};
-use super::{Catalog, DataFiles, Destination, STAGED_SUFFIX, find_all};
+use super::item_transfer::{decode_item, find_items_in_store};
+use super::{Catalog, DataFiles, FileState, STAGED_SUFFIX, for_each_with_id};
 
 /// A staged file is rewritten if its garbage exceeds its size divided by this.
-const GARBAGE_MAX: u64 = 8;
+const GARBAGE_MAX_DIVISOR: u64 = 8;
 
 impl Catalog {
     pub(super) fn staged(&self) -> Vec<Arc<DataFile>> {
@@ -81,10 +81,10 @@ impl<F: Files> DataFiles<F> {
             .expect("the name of a staged file has the staged suffix");
 
         let handle = self.files.open_read(staged_path)?;
-        let renamed = self.file(name, Destination::InUse, file.blocks.bytes, handle);
-        if let Some(why) = renamed.blocks.damage.get() {
+        let renamed = self.open_data_file(name, FileState::InUse, file.blocks.bytes, handle);
+        if let Some(reason) = renamed.blocks.corruption.get() {
             // The next transfer replaces the corrupt file.
-            return Err(file.blocks.damaged(why));
+            return Err(file.blocks.mark_corrupt(reason));
         }
 
         self.files.rename(staged_path, &renamed.blocks.path)?;
@@ -96,7 +96,7 @@ impl<F: Files> DataFiles<F> {
 /// Receives the items of a checkpoint that no data file has.
 pub(crate) struct ItemReceiver {
     /// The number of items that have not arrived.
-    missing: usize,
+    missing_count: usize,
     /// The items for the next staged file. `unsaved_bytes` is their size.
     unsaved: Vec<Item>,
     unsaved_bytes: u64,
@@ -114,14 +114,14 @@ impl ItemReceiver {
         let mut missing: Vec<ItemId> = ids.iter().collect();
         let newest = missing.last().copied().unwrap_or_default();
         let mut receiver = Self {
-            missing: 0,
+            missing_count: 0,
             unsaved: Vec::new(),
             unsaved_bytes: 0,
         };
 
         // A checkpoint may retire one of these files meanwhile. It then copies the items that are
         // still needed.
-        remove_stored(&mut missing, &data.catalog.in_use());
+        remove_ids_in_files(&mut missing, &data.catalog.in_use());
 
         // Files without needed items go first, because the others may need their space.
         let mut staged = data.catalog.staged();
@@ -130,21 +130,21 @@ impl ItemReceiver {
         for file in staged {
             receiver.collect_garbage(file, is_needed, data, is_cancelled)?;
         }
-        remove_stored(&mut missing, &data.catalog.staged());
-        remove_items(&mut missing, &receiver.unsaved);
+        remove_ids_in_files(&mut missing, &data.catalog.staged());
+        remove_ids_of_items(&mut missing, &receiver.unsaved);
 
         // Items that the node has applied since its last checkpoint are only in its store.
-        let mut applied = items_in(store, &missing);
+        let mut applied = find_items_in_store(store, &missing);
         applied.retain(|item| {
             item.value_location()
                 .is_none_or(|location| location.is_in_memory)
         });
-        remove_items(&mut missing, &applied);
+        remove_ids_of_items(&mut missing, &applied);
         for item in applied {
-            receiver.keep(item, data, is_cancelled)?;
+            receiver.buffer_item(item, data, is_cancelled)?;
         }
 
-        receiver.missing = missing.len();
+        receiver.missing_count = missing.len();
         Ok((receiver, missing))
     }
 
@@ -164,7 +164,7 @@ impl ItemReceiver {
         for &(block, _) in &file.record_blocks {
             // The items of a corrupt block are fetched again.
             let _ = file.read_records(block, |record| {
-                let item = record.item(&file);
+                let item = record.to_item(&file);
                 if is_needed(&record.id()) {
                     needed.push(item);
                 } else {
@@ -172,26 +172,29 @@ impl ItemReceiver {
                 }
             });
         }
-        if !is_small && !file.is_damaged() && garbage_bytes <= file.blocks.bytes / GARBAGE_MAX {
+        if !is_small
+            && !file.is_corrupt()
+            && garbage_bytes <= file.blocks.bytes / GARBAGE_MAX_DIVISOR
+        {
             return Ok(());
         }
 
         // The file is gone before its copy is written, so a full disk does not stop this. A crash
         // only makes the node fetch the items again.
-        let needed: Vec<Item> = needed.iter().filter_map(in_memory).collect();
+        let needed: Vec<Item> = needed.iter().filter_map(copy_into_memory).collect();
         data.unstage(&file);
         data.remove(&file.blocks.path);
         drop(file);
 
         for item in needed {
-            self.keep(item, data, is_cancelled)?;
+            self.buffer_item(item, data, is_cancelled)?;
         }
         Ok(())
     }
 
     /// Stores fetched items, up to the first block with invalid content. Returns how many it has
     /// stored.
-    pub(crate) fn add<F: Files>(
+    pub(crate) fn add_fetched_blocks<F: Files>(
         &mut self,
         blocks: &[Block],
         data: &DataFiles<F>,
@@ -199,15 +202,15 @@ impl ItemReceiver {
     ) -> io::Result<usize> {
         let mut count = 0;
         for item in blocks.iter().map_while(decode_item) {
-            self.keep(item, data, is_cancelled)?;
+            self.buffer_item(item, data, is_cancelled)?;
             count += 1;
         }
 
-        self.missing -= count;
+        self.missing_count -= count;
         Ok(count)
     }
 
-    fn keep<F: Files>(
+    fn buffer_item<F: Files>(
         &mut self,
         item: Item,
         data: &DataFiles<F>,
@@ -217,13 +220,13 @@ impl ItemReceiver {
         self.unsaved.push(item);
 
         if self.unsaved_bytes >= data.config.file_bytes {
-            self.save(data, is_cancelled)?;
+            self.write_staged_file(data, is_cancelled)?;
         }
         Ok(())
     }
 
     /// Writes the items that are only in memory to a staged file.
-    pub(crate) fn save<F: Files>(
+    pub(crate) fn write_staged_file<F: Files>(
         &mut self,
         data: &DataFiles<F>,
         is_cancelled: &dyn Fn() -> bool,
@@ -233,12 +236,12 @@ impl ItemReceiver {
 
         items.sort_by_key(Item::id);
         items.dedup_by_key(|item| item.id());
-        data.write_to(Destination::Staged, &items, is_cancelled)
+        data.write_items_as(FileState::Staged, &items, is_cancelled)
     }
 
     /// Whether all items have arrived.
     pub(crate) fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.missing_count == 0
     }
 
     /// Makes all items durable, in data files.
@@ -247,24 +250,24 @@ impl ItemReceiver {
         data: &DataFiles<F>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        self.save(data, is_cancelled)?;
+        self.write_staged_file(data, is_cancelled)?;
         data.promote_staged()
     }
 }
 
 /// A copy of an item that does not keep its file open. None if its value cannot be read.
-fn in_memory(item: &Item) -> Option<Item> {
+fn copy_into_memory(item: &Item) -> Option<Item> {
     let value = item.read_value().ok()?;
     Some(Item::new(item.key(), &value, item.owner(), item.metadata()))
 }
 
 /// Removes the ids of the items that can be read from these files.
-fn remove_stored(ids: &mut Vec<ItemId>, files: &[Arc<DataFile>]) {
+fn remove_ids_in_files(ids: &mut Vec<ItemId>, files: &[Arc<DataFile>]) {
     let mut marked: Vec<(ItemId, bool)> = ids.iter().map(|&id| (id, false)).collect();
     for file in files {
-        let readable = file.is_damaged().then(|| file.readable_ids());
+        let readable = file.is_corrupt().then(|| file.readable_ids());
         let stored = readable.as_ref().unwrap_or(&file.ids);
-        find_all(
+        for_each_with_id(
             stored,
             &mut marked,
             |(id, _)| *id,
@@ -276,7 +279,7 @@ fn remove_stored(ids: &mut Vec<ItemId>, files: &[Arc<DataFile>]) {
     *ids = missing.map(|(id, _)| id).collect();
 }
 
-fn remove_items(ids: &mut Vec<ItemId>, items: &[Item]) {
+fn remove_ids_of_items(ids: &mut Vec<ItemId>, items: &[Item]) {
     let mut removed: Vec<ItemId> = items.iter().map(Item::id).collect();
     removed.sort_unstable();
     ids.retain(|id| removed.binary_search(id).is_err());

@@ -7,7 +7,7 @@ use raft_kv_api::{RequestError, Revision, RevisionError};
 use raft_kv_store::history::History;
 use raft_log::Files;
 
-use super::file::{HistoryFile, Span};
+use super::file::{HistoryFile, RevisionSpan};
 
 /// The history files of a node at one moment. Clones are cheap. The default has no files, and
 /// expects none.
@@ -18,13 +18,13 @@ pub struct Archive {
     files: Arc<Vec<Arc<HistoryFile>>>,
     /// Quarantined corrupt files, the newest first. They stay until other files have all their
     /// revisions, and only fetches read them.
-    damaged: Arc<Vec<Arc<HistoryFile>>>,
+    quarantined: Arc<Vec<Arc<HistoryFile>>>,
     /// The ranges of revisions that the usable files cover. Adjacent ranges are merged.
-    spans: Arc<Vec<Span>>,
+    spans: Arc<Vec<RevisionSpan>>,
     bytes: u64,
     /// The oldest revision that the node wants to have in files. The size limit has discarded older
     /// ones.
-    pub(super) wanted: Option<Revision>,
+    pub(super) wanted_from: Option<Revision>,
     /// No member had the changes before this revision.
     pub(super) missing_before: Revision,
 }
@@ -35,14 +35,14 @@ pub enum Unavailable {
     /// The revision was compacted or discarded, or no member has it.
     Gone { oldest: Revision },
     /// The node is still fetching the revision from other members.
-    NotYet,
+    StillFetching,
 }
 
 impl From<Unavailable> for RequestError {
-    fn from(why: Unavailable) -> Self {
-        match why {
+    fn from(reason: Unavailable) -> Self {
+        match reason {
             Unavailable::Gone { oldest } => RevisionError::Compacted { oldest }.into(),
-            Unavailable::NotYet => Self::ReadFailed,
+            Unavailable::StillFetching => Self::ReadFailed,
         }
     }
 }
@@ -58,36 +58,41 @@ impl Archive {
     }
 
     /// Checks that the files still exist under their names. If not, they count as corrupt.
-    pub fn check_names(&self, files: &impl Files) {
-        self.files.iter().for_each(|file| file.check_name(files));
+    pub fn check_files_exist(&self, files: &impl Files) {
+        self.files
+            .iter()
+            .for_each(|file| file.check_file_exists(files));
     }
 
     /// The oldest revision that can be read and watched, from these files and from memory.
-    pub fn oldest(&self, memory: &History) -> Revision {
-        let span = self.span_with(memory.first() - 1);
-        let oldest = span.map_or(memory.first(), |span| span.first);
-        oldest.max(memory.compacted())
+    pub fn oldest_revision(&self, memory: &History) -> Revision {
+        let span = self.span_with(memory.first_in_memory() - 1);
+        let oldest = span.map_or(memory.first_in_memory(), |span| span.first);
+        oldest.max(memory.compacted_revision())
     }
 
     /// The oldest revision that belongs in files.
     pub(super) fn oldest_wanted(&self, memory: &History) -> Revision {
-        self.wanted.unwrap_or(Revision::MAX).max(memory.compacted())
+        self.wanted_from
+            .unwrap_or(Revision::MAX)
+            .max(memory.compacted_revision())
     }
 
     /// The first revision in memory that still has to be written to a file.
     pub(super) fn first_unsaved(&self, memory: &History) -> Revision {
-        let first = memory.first().max(self.oldest_wanted(memory));
+        let first = memory.first_in_memory().max(self.oldest_wanted(memory));
         self.span_with(first).map_or(first, |span| span.last + 1)
     }
 
     /// Whether the node is still looking for older revisions at other members.
     pub fn is_fetching(&self, memory: &History) -> bool {
-        self.check(memory, self.oldest(memory) - 1) == Err(Unavailable::NotYet)
+        self.check_available(memory, self.oldest_revision(memory) - 1)
+            == Err(Unavailable::StillFetching)
     }
 
     /// Checks that a revision is still available in files or in memory.
-    pub fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
-        let oldest = self.oldest(memory);
+    pub fn check_available(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
+        let oldest = self.oldest_revision(memory);
         // Revisions that the node wants but lacks are being fetched, so the client should try
         // again. If no member had them, they count as gone instead.
         let expected = if oldest == self.missing_before {
@@ -98,12 +103,12 @@ impl Archive {
 
         match revision {
             _ if revision >= oldest => Ok(()),
-            _ if revision >= expected => Err(Unavailable::NotYet),
+            _ if revision >= expected => Err(Unavailable::StillFetching),
             _ => Err(Unavailable::Gone { oldest: expected }),
         }
     }
 
-    fn span_with(&self, revision: Revision) -> Option<Span> {
+    fn span_with(&self, revision: Revision) -> Option<RevisionSpan> {
         let before = self.spans.partition_point(|span| span.last < revision);
         let span = self.spans.get(before).copied();
         span.filter(|span| span.contains(revision))
@@ -111,7 +116,7 @@ impl Archive {
 
     /// The ranges of revisions that belong in files, but are in none: first the range before the
     /// oldest readable revision, then the ranges of older corrupt files.
-    pub(super) fn gaps(&self, memory: &History) -> Vec<Span> {
+    pub(super) fn gaps(&self, memory: &History) -> Vec<RevisionSpan> {
         let wanted = self.oldest_wanted(memory);
         let gap_up_to = |revision: Revision| {
             let last = self
@@ -119,12 +124,12 @@ impl Archive {
                 .map_or(revision, |span| span.first - 1);
             let older = self.spans.iter().rfind(|span| span.last < last);
             let first = older.map_or(0, |span| span.last + 1).max(wanted);
-            (first <= last).then_some(Span { first, last })
+            (first <= last).then_some(RevisionSpan { first, last })
         };
 
-        let newest = self.oldest(memory) - 1;
+        let newest = self.oldest_revision(memory) - 1;
         let older = self
-            .damaged
+            .quarantined
             .iter()
             .filter(|file| file.span.last < newest)
             .filter_map(|file| gap_up_to(file.span.last).filter(|gap| gap.last >= file.span.first));
@@ -132,37 +137,40 @@ impl Archive {
     }
 
     /// The files that may have changes of a revision: first the usable ones, then the corrupt ones.
-    pub(super) fn copies_of(&self, revision: Revision) -> impl Iterator<Item = &Arc<HistoryFile>> {
+    pub(super) fn files_with_copy_of(
+        &self,
+        revision: Revision,
+    ) -> impl Iterator<Item = &Arc<HistoryFile>> {
         let before = self.files.partition_point(|file| file.span.last < revision);
-        let sound = self
+        let intact = self
             .files
             .iter()
             .skip(before)
             .take_while(move |file| file.span.contains(revision));
-        let damaged = self.damaged.iter();
-        sound.chain(damaged.filter(move |file| file.span.contains(revision)))
+        let corrupt = self.quarantined.iter();
+        intact.chain(corrupt.filter(move |file| file.span.contains(revision)))
     }
 
     /// The corrupt files that are not replaced yet.
-    pub(super) fn damaged(&self) -> &[Arc<HistoryFile>] {
-        &self.damaged
+    pub(super) fn quarantined(&self) -> &[Arc<HistoryFile>] {
+        &self.quarantined
     }
 
     /// Stops using the files in which corruption was found. Their revisions become a gap, which the
     /// node fetches. The files stay until then, because they may have the only copy of some
     /// changes.
-    pub(super) fn set_damaged_aside(&mut self) {
-        let is_damaged = |file: &Arc<HistoryFile>| file.damage.get().is_some();
-        if self.files.iter().any(is_damaged) {
-            let damaged = self.remove(is_damaged);
-            self.add_damaged(damaged);
+    pub(super) fn quarantine_corrupt_files(&mut self) {
+        let is_corrupt = |file: &Arc<HistoryFile>| file.corruption.get().is_some();
+        if self.files.iter().any(is_corrupt) {
+            let corrupt = self.remove(is_corrupt);
+            self.add_quarantined(corrupt);
         }
     }
 
-    fn add_damaged(&mut self, files: Vec<Arc<HistoryFile>>) {
-        let damaged = Arc::make_mut(&mut self.damaged);
-        damaged.extend(files);
-        damaged.sort_by_key(|file| Reverse(file.span.last));
+    fn add_quarantined(&mut self, files: Vec<Arc<HistoryFile>>) {
+        let corrupt = Arc::make_mut(&mut self.quarantined);
+        corrupt.extend(files);
+        corrupt.sort_by_key(|file| Reverse(file.span.last));
     }
 
     /// Removes and returns the corrupt files whose revisions are in other files, or are no longer
@@ -170,13 +178,13 @@ impl Archive {
     pub(super) fn take_replaced(&mut self, memory: &History) -> Vec<Arc<HistoryFile>> {
         let is_replaced = |file: &Arc<HistoryFile>| {
             let first = file.span.first.max(self.oldest_wanted(memory));
-            let has_rest = |span: Span| span.last >= file.span.last;
+            let has_rest = |span: RevisionSpan| span.last >= file.span.last;
             first > file.span.last || self.span_with(first).is_some_and(has_rest)
         };
-        let (replaced, kept): (Vec<_>, _) = self.damaged.iter().cloned().partition(is_replaced);
+        let (replaced, kept): (Vec<_>, _) = self.quarantined.iter().cloned().partition(is_replaced);
 
         if !replaced.is_empty() {
-            self.damaged = Arc::new(kept);
+            self.quarantined = Arc::new(kept);
         }
         replaced
     }
@@ -190,12 +198,15 @@ impl Archive {
 
     /// The files that cover `span`, each with its part of the revisions. Stops at a gap, so call
     /// [`check_available`](Self::check_available) for the first revision beforehand.
-    pub(super) fn parts(&self, span: Span) -> impl Iterator<Item = (&HistoryFile, Span)> {
+    pub(super) fn files_covering(
+        &self,
+        span: RevisionSpan,
+    ) -> impl Iterator<Item = (&HistoryFile, RevisionSpan)> {
         let mut first = span.first;
         std::iter::from_fn(move || {
             let file = self.file_with(first).filter(|_| first <= span.last)?;
             let last = file.span.last.min(span.last);
-            let part = Span { first, last };
+            let part = RevisionSpan { first, last };
             first = last + 1;
             Some((&**file, part))
         })
@@ -204,12 +215,13 @@ impl Archive {
     /// Adds files. Returns those that are superfluous, because others contain their revisions.
     pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
         // A corrupt file makes no other file superfluous.
-        self.set_damaged_aside();
+        self.quarantine_corrupt_files();
         let new = new.into_iter().map(Arc::new);
-        let (damaged, sound): (Vec<_>, Vec<_>) = new.partition(|file| file.damage.get().is_some());
-        self.add_damaged(damaged);
+        let (corrupt, intact): (Vec<_>, Vec<_>) =
+            new.partition(|file| file.corruption.get().is_some());
+        self.add_quarantined(corrupt);
 
-        let mut all: Vec<_> = sound
+        let mut all: Vec<_> = intact
             .into_iter()
             .chain(self.files.iter().cloned())
             .collect();
@@ -226,7 +238,7 @@ impl Archive {
             is_needed
         });
 
-        self.set(needed);
+        self.set_files(needed);
         superfluous
     }
 
@@ -236,12 +248,12 @@ impl Archive {
         is_removed: impl FnMut(&Arc<HistoryFile>) -> bool,
     ) -> Vec<Arc<HistoryFile>> {
         let (removed, kept) = self.files.iter().cloned().partition(is_removed);
-        self.set(kept);
+        self.set_files(kept);
         removed
     }
 
-    fn set(&mut self, files: Vec<Arc<HistoryFile>>) {
-        let mut spans: Vec<Span> = Vec::new();
+    fn set_files(&mut self, files: Vec<Arc<HistoryFile>>) {
+        let mut spans: Vec<RevisionSpan> = Vec::new();
         for file in &files {
             match spans.last_mut() {
                 Some(span) if file.span.first <= span.last + 1 => span.last = file.span.last,

@@ -16,31 +16,31 @@ use std::time::Duration;
 
 use raft_core::{MemberId, NodeId};
 use raft_kv_api::Revision;
-use raft_node_replica::fetch::{Block, Download, NotFound};
+use raft_node_replica::fetch::{Block, BlockNotFound, Download};
 use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::wire::BlockId;
 use tracing::warn;
 
-use super::change_blocks::{FetchedChanges, extent_of};
-use super::file::{Extent, Span};
+use super::change_transfer::{FetchedChanges, decode_revision_size};
+use super::file::{RevisionSize, RevisionSpan};
 use super::{HistoryConfig, HistoryTask};
-use crate::objects::StoreObject;
+use crate::fetch_objects::StoreObject;
 
 /// How long a member may be silent before the node does without it.
 const SILENCE_TIMEOUT_TICKS: u64 = ticks_in(Duration::from_secs(12));
 /// The backoff after an error of the node's own disk, in milliseconds.
-const RETRY_MS: u64 = 3000;
+const DISK_RETRY_MS: u64 = 3000;
 /// The first backoff after no member has supplied a change, in milliseconds. It doubles each time.
-const PAUSE_MS_MIN: u64 = 5000;
-const PAUSE_MS_MAX: u64 = 3_600_000;
+const BACKOFF_MS_MIN: u64 = 5000;
+const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// The longest backoff while a member that does not respond may have the change.
-const SILENT_PAUSE_MS_MAX: u64 = 30_000;
+const SILENT_BACKOFF_MS_MAX: u64 = 30_000;
 
 /// The revisions that a node wants to fetch, and the members to ask.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted<'a> {
+pub(super) struct WantedHistory<'a> {
     /// The revisions that the node lacks, the most urgent first.
-    pub(super) gaps: &'a [Span],
+    pub(super) gaps: &'a [RevisionSpan],
     /// The revision that a client has compacted.
     pub(super) compacted: Revision,
     /// The members to ask. None while the node should not fetch.
@@ -48,40 +48,40 @@ pub(super) struct Wanted<'a> {
 }
 
 /// The missing revisions up to this one do not fit into the limit on all files.
-pub(super) struct TooLarge(pub(super) Revision);
+pub(super) struct ExceedsSizeLimit(pub(super) Revision);
 
 /// A revision that no member has supplied.
 #[derive(Debug, Default)]
-pub(super) struct Missing {
+pub(super) struct MissingRevision {
     /// The members that did not respond, and may have it.
-    pub(super) silent: Vec<NodeId>,
-    pause_ms: u64,
+    pub(super) silent_members: Vec<NodeId>,
+    backoff_ms: u64,
     retry_at_ms: u64,
 }
 
 /// The state of fetching missing history from other members.
 #[derive(Debug, Default)]
-pub(super) struct Fetch {
-    search: Option<Search>,
+pub(super) struct HistoryFetcher {
+    search: Option<GapSearch>,
     /// Whether a worker thread is writing fetched changes.
     is_writing: bool,
     /// After a failure of the disk: when to try again.
     retry_at_ms: u64,
     /// The revisions that no member has supplied. Each is the last revision of a gap.
-    missing: BTreeMap<Revision, Missing>,
+    missing: BTreeMap<Revision, MissingRevision>,
 }
 
 /// The download of one gap in the history, from its newest revision backwards.
 #[derive(Debug)]
-struct Search {
+struct GapSearch {
     /// The newest revision that is in no finished file.
     last: Revision,
     compacted: Revision,
     sources: Vec<MemberId>,
     /// The first change of each revision, the newest first.
-    firsts: Download,
+    first_changes: Download,
     /// The first change and the size of each revision for the next file, in ascending order.
-    revisions: VecDeque<(Block, Extent)>,
+    revisions: VecDeque<(Block, RevisionSize)>,
     bytes: u64,
     /// The file that is being fetched. It is set when `revisions` fill a file.
     file: Option<NextFile>,
@@ -89,24 +89,24 @@ struct Search {
 
 #[derive(Debug)]
 struct NextFile {
-    span: Span,
+    span: RevisionSpan,
     /// The changes after the first one of each revision, in ascending order.
-    others: Download,
-    is_begun: bool,
+    other_changes: Download,
+    is_started: bool,
     /// Whether the file's last changes were passed to the worker thread.
-    is_ended: bool,
+    is_complete: bool,
 }
 
-impl Fetch {
+impl HistoryFetcher {
     pub(super) fn downloads(&mut self) -> impl Iterator<Item = &mut Download> {
         self.search.iter_mut().flat_map(|search| {
-            let others = search.file.iter_mut().map(|file| &mut file.others);
-            others.chain([&mut search.firsts])
+            let others = search.file.iter_mut().map(|file| &mut file.other_changes);
+            others.chain([&mut search.first_changes])
         })
     }
 
     /// The revisions that no member has supplied.
-    pub(super) fn missing(&self) -> &BTreeMap<Revision, Missing> {
+    pub(super) fn missing(&self) -> &BTreeMap<Revision, MissingRevision> {
         &self.missing
     }
 
@@ -121,18 +121,18 @@ impl Fetch {
     /// The next file would exceed the limit on all files.
     pub(super) fn poll(
         &mut self,
-        wanted: Wanted<'_>,
+        wanted: WantedHistory<'_>,
         config: HistoryConfig,
         now_ms: u64,
         tasks: &mut Vec<HistoryTask>,
-    ) -> Result<(), TooLarge> {
+    ) -> Result<(), ExceedsSizeLimit> {
         if self.is_writing {
             return Ok(());
         }
 
         let ends_gap = |revision: Revision| wanted.gaps.iter().any(|gap| gap.last == revision);
         self.missing.retain(|revision, _| ends_gap(*revision));
-        let is_outdated = |search: &Search| {
+        let is_outdated = |search: &GapSearch| {
             wanted.sources.is_none()
                 || search.compacted != wanted.compacted
                 || !ends_gap(search.last)
@@ -152,7 +152,7 @@ impl Fetch {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) if search.bytes > config.bytes_max => {
                     self.end_search(tasks);
-                    return Err(TooLarge(last));
+                    return Err(ExceedsSizeLimit(last));
                 }
                 Ok(Some(changes)) => {
                     self.is_writing = true;
@@ -162,8 +162,11 @@ impl Fetch {
                 // The revisions after the missing one can still form a file.
                 Err(not_found) if not_found.block.major < last => {
                     let first = not_found.block.major + 1;
-                    let later =
-                        Search::new(Span { first, last }, search.compacted, &search.sources);
+                    let later = GapSearch::new(
+                        RevisionSpan { first, last },
+                        search.compacted,
+                        &search.sources,
+                    );
                     self.end_search(tasks);
                     self.search = Some(later);
                 }
@@ -176,8 +179,8 @@ impl Fetch {
     }
 
     /// Begins a search for the gap that has been due longest, unless one is in progress.
-    fn begin_search(&mut self, wanted: Wanted<'_>, now_ms: u64) {
-        let due_at_ms = |gap: &Span| {
+    fn begin_search(&mut self, wanted: WantedHistory<'_>, now_ms: u64) {
+        let due_at_ms = |gap: &RevisionSpan| {
             self.missing
                 .get(&gap.last)
                 .map_or(0, |missing| missing.retry_at_ms)
@@ -187,34 +190,41 @@ impl Fetch {
             && let Some(gap) = wanted.gaps.iter().copied().min_by_key(due_at_ms)
             && now_ms >= due_at_ms(&gap).max(self.retry_at_ms)
         {
-            self.search = Some(Search::new(gap, wanted.compacted, sources));
+            self.search = Some(GapSearch::new(gap, wanted.compacted, sources));
         }
     }
 
-    fn on_not_found(&mut self, NotFound { block, silent }: NotFound, now_ms: u64) {
+    fn on_not_found(
+        &mut self,
+        BlockNotFound {
+            block,
+            silent_sources,
+        }: BlockNotFound,
+        now_ms: u64,
+    ) {
         let missing = self.missing.entry(block.major).or_insert_with(|| {
             warn!(
                 oldest = block.major + 1,
                 "no member can supply older history; this node treats it as compacted"
             );
-            Missing::default()
+            MissingRevision::default()
         });
 
-        let pause_ms_max = if silent.is_empty() {
-            PAUSE_MS_MAX
+        let backoff_ms_max = if silent_sources.is_empty() {
+            BACKOFF_MS_MAX
         } else {
-            SILENT_PAUSE_MS_MAX
+            SILENT_BACKOFF_MS_MAX
         };
-        missing.pause_ms = (2 * missing.pause_ms).clamp(PAUSE_MS_MIN, pause_ms_max);
-        missing.retry_at_ms = now_ms + missing.pause_ms;
-        missing.silent = silent;
+        missing.backoff_ms = (2 * missing.backoff_ms).clamp(BACKOFF_MS_MIN, backoff_ms_max);
+        missing.retry_at_ms = now_ms + missing.backoff_ms;
+        missing.silent_members = silent_sources;
     }
 
     /// Ends the search, and removes its incomplete file.
     fn end_search(&mut self, tasks: &mut Vec<HistoryTask>) {
         let file = self.search.take().and_then(|search| search.file);
-        if file.is_some_and(|file| file.is_begun) {
-            tasks.push(HistoryTask::Abandon);
+        if file.is_some_and(|file| file.is_started) {
+            tasks.push(HistoryTask::AbandonReceived);
         }
     }
 
@@ -226,31 +236,36 @@ impl Fetch {
         // The fault is on this node, so the revisions must not count as compacted.
         if !is_ok {
             self.search = None;
-            self.retry_at_ms = now_ms + RETRY_MS;
+            self.retry_at_ms = now_ms + DISK_RETRY_MS;
         }
 
         let Some(search) = &mut self.search else {
             return;
         };
-        let Some(file) = search.file.take_if(|file| file.is_ended) else {
+        let Some(file) = search.file.take_if(|file| file.is_complete) else {
             return;
         };
         search.bytes = 0;
         search.last = file.span.first - 1;
         // The gap may be longer than this search.
-        self.search.take_if(|search| search.firsts.is_complete());
+        self.search
+            .take_if(|search| search.first_changes.is_complete());
     }
 }
 
-impl Search {
-    fn new(span: Span, compacted: Revision, sources: &[MemberId]) -> Self {
+impl GapSearch {
+    fn new(span: RevisionSpan, compacted: Revision, sources: &[MemberId]) -> Self {
         let revisions = (span.first..=span.last).rev();
         let blocks = revisions.map(|major| BlockId { major, minor: 0 });
         Self {
             last: span.last,
             compacted,
             sources: sources.to_vec(),
-            firsts: Download::new(StoreObject::History { compacted }.name(), blocks, sources),
+            first_changes: Download::new(
+                StoreObject::History { compacted }.name(),
+                blocks,
+                sources,
+            ),
             revisions: VecDeque::new(),
             bytes: 0,
             file: None,
@@ -261,7 +276,7 @@ impl Search {
     ///
     /// # Errors
     /// No member has supplied a change.
-    fn advance(&mut self, config: HistoryConfig) -> Result<Option<FetchedChanges>, NotFound> {
+    fn advance(&mut self, config: HistoryConfig) -> Result<Option<FetchedChanges>, BlockNotFound> {
         if self.file.is_none() && self.collect_revisions(config.file_bytes)? {
             self.file = self.next_file();
         }
@@ -269,30 +284,30 @@ impl Search {
             return Ok(None);
         };
 
-        let arrived = file.others.arrived().count();
-        let is_right = |block: &Block| extent_of(block).is_some();
-        let others: Vec<Block> = file.others.arrived().take_while(is_right).collect();
-        file.others.accept(others.len());
+        let arrived = file.other_changes.arrived().count();
+        let is_valid = |block: &Block| decode_revision_size(block).is_some();
+        let others: Vec<Block> = file.other_changes.arrived().take_while(is_valid).collect();
+        file.other_changes.accept(others.len());
         if others.len() < arrived {
-            file.others.reject();
+            file.other_changes.reject();
         }
 
-        file.is_ended = file.others.is_complete();
-        if others.is_empty() && !file.is_ended {
-            let not_found = file.others.not_found(SILENCE_TIMEOUT_TICKS);
+        file.is_complete = file.other_changes.is_complete();
+        if others.is_empty() && !file.is_complete {
+            let not_found = file.other_changes.missing_block(SILENCE_TIMEOUT_TICKS);
             return not_found.map_or(Ok(None), Err);
         }
 
         // The first change of a revision comes before its others.
         let mut blocks = Vec::new();
         for other in others {
-            let is_earlier = |(first, _): &mut (Block, Extent)| first.id < other.id;
+            let is_earlier = |(first, _): &mut (Block, RevisionSize)| first.id < other.id;
             while let Some((first, _)) = self.revisions.pop_front_if(is_earlier) {
                 blocks.push(first);
             }
             blocks.push(other);
         }
-        if file.is_ended {
+        if file.is_complete {
             blocks.extend(self.revisions.drain(..).map(|(first, _)| first));
         }
 
@@ -300,47 +315,51 @@ impl Search {
             span: file.span,
             file_bytes: config.file_bytes,
             blocks,
-            is_first: !std::mem::replace(&mut file.is_begun, true),
-            is_last: file.is_ended,
+            is_first: !std::mem::replace(&mut file.is_started, true),
+            is_last: file.is_complete,
         }))
     }
 
     /// Collects the first change of each revision as it arrives. Returns whether the next file has
     /// all its revisions.
-    fn collect_revisions(&mut self, file_bytes: u64) -> Result<bool, NotFound> {
+    fn collect_revisions(&mut self, file_bytes: u64) -> Result<bool, BlockNotFound> {
         loop {
-            let Some(block) = self.firsts.arrived().next() else {
+            let Some(block) = self.first_changes.arrived().next() else {
                 break;
             };
-            let Some(extent) = extent_of(&block) else {
-                self.firsts.reject();
+            let Some(revision_size) = decode_revision_size(&block) else {
+                self.first_changes.reject();
                 break;
             };
 
             // A larger revision has a file of its own.
-            let bytes = (self.bytes).saturating_add(extent.bytes.max(block.content.len() as u64));
+            let bytes =
+                (self.bytes).saturating_add(revision_size.bytes.max(block.content.len() as u64));
             if bytes > file_bytes && !self.revisions.is_empty() {
                 return Ok(true);
             }
             self.bytes = bytes;
-            self.revisions.push_front((block, extent));
-            self.firsts.accept(1);
+            self.revisions.push_front((block, revision_size));
+            self.first_changes.accept(1);
         }
 
-        match self.firsts.not_found(SILENCE_TIMEOUT_TICKS) {
+        match self.first_changes.missing_block(SILENCE_TIMEOUT_TICKS) {
             Some(not_found) if self.revisions.is_empty() => Err(not_found),
             Some(_) => Ok(true),
-            None => Ok(self.firsts.is_complete()),
+            None => Ok(self.first_changes.is_complete()),
         }
     }
 
     fn next_file(&self) -> Option<NextFile> {
-        let span = Span {
+        let span = RevisionSpan {
             first: self.revisions.front()?.0.id.major,
             last: self.revisions.back()?.0.id.major,
         };
 
-        let counts = self.revisions.iter().map(|(_, extent)| extent.changes);
+        let counts = self
+            .revisions
+            .iter()
+            .map(|(_, revision_size)| revision_size.change_count);
         let counts: Vec<u32> = counts.collect();
         let blocks = (span.first..=span.last)
             .zip(counts)
@@ -351,9 +370,9 @@ impl Search {
         };
         Some(NextFile {
             span,
-            others: Download::new(object.name(), blocks, &self.sources),
-            is_begun: false,
-            is_ended: false,
+            other_changes: Download::new(object.name(), blocks, &self.sources),
+            is_started: false,
+            is_complete: false,
         })
     }
 }

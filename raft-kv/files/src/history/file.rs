@@ -28,7 +28,9 @@ use raft_kv_store::{Item, ItemId, Metadata};
 use raft_log::FileHandle;
 use serde::{Deserialize, Serialize};
 
-use crate::blocks::{Block, BlockFile, BlockWriter, ELEMENTS_MAX, as_bytes, is_damage};
+use crate::block_file::{
+    BLOCK_ELEMENTS_MAX, BlockFile, BlockLocation, BlockWriter, is_corruption, serialize_as_bytes,
+};
 
 /// The prefix of the names of all history files, including incomplete ones.
 pub(super) const FILE_NAME_PREFIX: &str = "history-";
@@ -38,20 +40,20 @@ const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 /// An inclusive range of revisions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Span {
+pub(super) struct RevisionSpan {
     pub(super) first: Revision,
     /// The last revision in the range.
     pub(super) last: Revision,
 }
 
-impl Span {
+impl RevisionSpan {
     pub(super) fn contains(self, revision: Revision) -> bool {
         self.first <= revision && revision <= self.last
     }
 }
 
 /// The name of the history file with these revisions.
-pub(super) fn name(cluster: ClusterId, Span { first, last }: Span) -> String {
+pub(super) fn file_name(cluster: ClusterId, RevisionSpan { first, last }: RevisionSpan) -> String {
     let [a, b, c, d, ..] = cluster.0;
     let cluster = u32::from_be_bytes([a, b, c, d]);
     format!("{FILE_NAME_PREFIX}{cluster:08x}-{first:020}-{last:020}")
@@ -59,13 +61,15 @@ pub(super) fn name(cluster: ClusterId, Span { first, last }: Span) -> String {
 
 /// Parses the revisions from a file name. None unless it names a complete history file of this
 /// cluster.
-pub(super) fn span_of(cluster: ClusterId, found: &str) -> Option<Span> {
-    let mut numbers = found.rsplit('-').map(|number| number.parse::<i64>().ok());
+pub(super) fn parse_file_name(cluster: ClusterId, candidate: &str) -> Option<RevisionSpan> {
+    let mut numbers = candidate
+        .rsplit('-')
+        .map(|number| number.parse::<i64>().ok());
     let mut next = || u64::try_from(numbers.next()??).ok();
     let last = next()?;
     let first = next()?;
-    let span = Span { first, last };
-    (first <= last && name(cluster, span) == found).then_some(span)
+    let span = RevisionSpan { first, last };
+    (first <= last && file_name(cluster, span) == candidate).then_some(span)
 }
 
 /// The position of a change in the history. It is the same on all nodes.
@@ -73,23 +77,23 @@ pub(super) fn span_of(cluster: ClusterId, found: &str) -> Option<Span> {
 pub struct Position {
     pub revision: Revision,
     /// The number of earlier changes in this revision.
-    pub nth: usize,
+    pub change_index: usize,
 }
 
 /// The size of a revision. A node that fetches the revision learns from it what to ask for.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Extent {
-    pub(super) changes: u32,
+pub(super) struct RevisionSize {
+    pub(super) change_count: u32,
     /// The approximate size of all changes in the revision.
     pub(super) bytes: u64,
 }
 
-impl Extent {
-    fn of(changes: &[KeyChange]) -> Self {
+impl RevisionSize {
+    fn of_changes(changes: &[KeyChange]) -> Self {
         let items = changes.iter().flat_map(KeyChange::items);
         let bytes: usize = items.map(|item| item.key().len() + item.value_len()).sum();
         Self {
-            changes: changes.len() as u32,
+            change_count: changes.len() as u32,
             bytes: (bytes + changes.len() * CHANGE_OVERHEAD_BYTES) as u64,
         }
     }
@@ -100,8 +104,8 @@ impl Extent {
 pub(super) struct Record<'a> {
     pub(super) position: Position,
     /// The size of the whole revision, in its first change only. Later changes have zeros.
-    pub(super) extent: Extent,
-    #[serde(serialize_with = "as_bytes")]
+    pub(super) revision_size: RevisionSize,
+    #[serde(serialize_with = "serialize_as_bytes")]
     pub(super) key: &'a [u8],
     pub(super) before: Option<Value<'a>>,
     pub(super) after: Option<Value<'a>>,
@@ -111,16 +115,16 @@ impl Record<'_> {
     /// Whether a compaction has discarded the previous key-value.
     pub(super) fn lacks_previous(&self) -> bool {
         self.before
-            .is_some_and(|before| before.numbers == Value::COMPACTED.numbers)
+            .is_some_and(|before| before.metadata_numbers == Value::COMPACTED.metadata_numbers)
     }
 
     /// Drops the previous key-value, as a compaction at the record's revision does. The result is
     /// the same whether or not the writer knew of the compaction.
     pub(super) fn without_previous(self) -> Self {
         Self {
-            extent: Extent {
+            revision_size: RevisionSize {
                 bytes: 0,
-                ..self.extent
+                ..self.revision_size
             },
             before: self.before.map(|_| Value::COMPACTED),
             ..self
@@ -140,28 +144,28 @@ impl Record<'_> {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Value<'a> {
     /// Create revision, mod revision, version and lease.
-    numbers: [u64; 4],
+    metadata_numbers: [u64; 4],
     /// Completes the item's id, so that a lost item of a checkpoint can be recovered from the
     /// history.
     step: u32,
-    #[serde(serialize_with = "as_bytes")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     owner: &'a [u8],
-    #[serde(serialize_with = "as_bytes")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     pub(super) value: &'a [u8],
 }
 
 impl<'a> Value<'a> {
     /// The value of a [compacted](Item::compacted) item.
     const COMPACTED: Self = Self {
-        numbers: [0; 4],
+        metadata_numbers: [0; 4],
         step: 0,
         owner: &[],
         value: &[],
     };
 
-    fn of((item, value): (&'a Item, &'a [u8])) -> Self {
+    fn from_item((item, value): (&'a Item, &'a [u8])) -> Self {
         Self {
-            numbers: item.metadata().all(),
+            metadata_numbers: item.metadata().to_array(),
             step: item.metadata().step,
             owner: item.owner(),
             value,
@@ -173,13 +177,13 @@ impl<'a> Value<'a> {
     }
 
     pub(super) fn id(self) -> ItemId {
-        let [_, revision, ..] = self.numbers;
+        let [_, revision, ..] = self.metadata_numbers;
         let step = self.step;
         ItemId { revision, step }
     }
 
     pub(super) fn to_item(self, key: &[u8]) -> Item {
-        let numbers = Metadata::from_all(self.numbers, self.step);
+        let numbers = Metadata::from_array(self.metadata_numbers, self.step);
         Item::new(key, self.value, self.owner, numbers)
     }
 }
@@ -187,13 +191,13 @@ impl<'a> Value<'a> {
 /// An entry of a file's key index, which says in which block the record of a change is.
 #[derive(Serialize, Deserialize)]
 pub(super) struct IndexEntry<'a> {
-    #[serde(serialize_with = "as_bytes")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     pub(super) key: &'a [u8],
     pub(super) revision: Revision,
     /// The number of the block with the record, from 0.
     pub(super) block: usize,
     /// 1 if the change created the key, -1 if it deleted the key, and otherwise 0.
-    pub(super) added: i8,
+    pub(super) key_count_delta: i8,
 }
 
 /// The table at the end of a history file, which lists its blocks. It takes less than a hundredth
@@ -201,24 +205,24 @@ pub(super) struct IndexEntry<'a> {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Table {
     /// The blocks of records, each with its first change.
-    pub(super) records: Vec<(Block, Position)>,
+    pub(super) records: Vec<(BlockLocation, Position)>,
     pub(super) index: Vec<IndexBlock>,
 }
 
 /// A block of index entries.
 #[derive(Serialize, Deserialize)]
 pub(super) struct IndexBlock {
-    pub(super) block: Block,
+    pub(super) block: BlockLocation,
     pub(super) first_key: Bytes,
     pub(super) last_key: Bytes,
     /// The sum of `key_count_delta` over the block's entries, so that counting keys reads few
     /// blocks.
-    pub(super) added: i64,
+    pub(super) key_count_delta: i64,
 }
 
 impl Table {
     /// The blocks of the index that may have keys of a range.
-    pub(super) fn index_of(&self, keys: &KeyRange) -> &[IndexBlock] {
+    pub(super) fn index_blocks_for(&self, keys: &KeyRange) -> &[IndexBlock] {
         let Some((from, to)) = keys.bounds() else {
             return &[];
         };
@@ -244,7 +248,16 @@ pub(super) fn write<'a>(
 
     let changes = revisions.flat_map(|(revision, all)| {
         let numbered = all.iter().enumerate();
-        numbered.map(move |(nth, change)| (Position { revision, nth }, change, all))
+        numbered.map(move |(change_index, change)| {
+            (
+                Position {
+                    revision,
+                    change_index,
+                },
+                change,
+                all,
+            )
+        })
     });
     for (position, change, all) in Item::prefetching(changes, |(_, change, _)| change.items()) {
         let before = change.before.as_ref();
@@ -254,10 +267,14 @@ pub(super) fn write<'a>(
 
         let record = Record {
             position,
-            extent: Extent::of(if position.nth == 0 { all } else { &[] }),
+            revision_size: RevisionSize::of_changes(if position.change_index == 0 {
+                all
+            } else {
+                &[]
+            }),
             key: change.key().unwrap_or_default(),
-            before: before.zip(old.as_deref()).map(Value::of),
-            after: after.zip(new.as_deref()).map(Value::of),
+            before: before.zip(old.as_deref()).map(Value::from_item),
+            after: after.zip(new.as_deref()).map(Value::from_item),
         };
         writer.add(&mut out, &record)?;
     }
@@ -270,19 +287,19 @@ pub(super) struct RecordWriter {
     file_bytes: u64,
     table: Table,
     /// The first change in the unfinished block.
-    first: Option<Position>,
+    first_in_block: Option<Position>,
     /// The keys of all records, concatenated. Adjacent copies are sorted much faster than the keys
     /// in their items.
     keys: Vec<u8>,
-    indexed: Vec<Indexed>,
+    pending_index: Vec<PendingIndexEntry>,
 }
 
 /// An [`IndexEntry`] that is not written yet. Its key is in the writer's `keys`.
-struct Indexed {
+struct PendingIndexEntry {
     key_length: usize,
     revision: Revision,
     block: usize,
-    added: i8,
+    key_count_delta: i8,
 }
 
 impl RecordWriter {
@@ -291,22 +308,22 @@ impl RecordWriter {
         Self {
             file_bytes,
             table: Table::default(),
-            first: None,
+            first_in_block: None,
             keys: Vec::new(),
-            indexed: Vec::new(),
+            pending_index: Vec::new(),
         }
     }
 
     pub(super) fn add(&mut self, out: &mut BlockWriter<'_>, record: &Record<'_>) -> io::Result<()> {
-        out.add(record)?;
-        self.first.get_or_insert(record.position);
+        out.append_encoded(record)?;
+        self.first_in_block.get_or_insert(record.position);
 
         self.keys.extend_from_slice(record.key);
-        self.indexed.push(Indexed {
+        self.pending_index.push(PendingIndexEntry {
             key_length: record.key.len(),
             revision: record.position.revision,
             block: self.table.records.len(),
-            added: i8::from(record.after.is_some()) - i8::from(record.before.is_some()),
+            key_count_delta: i8::from(record.after.is_some()) - i8::from(record.before.is_some()),
         });
 
         // With files of 8 MiB, a block has 16 KiB of records.
@@ -318,7 +335,7 @@ impl RecordWriter {
 
     /// Ends the unfinished block of records, if there is one.
     pub(super) fn end_block(&mut self, out: &mut BlockWriter<'_>) -> io::Result<()> {
-        if let Some(first) = self.first.take() {
+        if let Some(first) = self.first_in_block.take() {
             self.table
                 .records
                 .push((out.end_compressed_block()?, first));
@@ -331,11 +348,11 @@ impl RecordWriter {
         self.end_block(&mut out)?;
 
         let mut keys = &self.keys[..];
-        let entries = self.indexed.iter().map(|pending| IndexEntry {
+        let entries = self.pending_index.iter().map(|pending| IndexEntry {
             key: keys.split_off(..pending.key_length).unwrap_or_default(),
             revision: pending.revision,
             block: pending.block,
-            added: pending.added,
+            key_count_delta: pending.key_count_delta,
         });
         let mut index: Vec<_> = entries.collect();
         // The sort is stable, so the changes of a key stay in their order.
@@ -343,26 +360,34 @@ impl RecordWriter {
 
         // With files of 8 MiB, a block has 128 index entries.
         for entries in index.chunks((self.file_bytes >> 16).max(4) as usize) {
-            self.table.index.push(index_block(&mut out, entries)?);
+            self.table.index.push(write_index_block(&mut out, entries)?);
         }
         out.finish(&self.table)
     }
 }
 
-fn index_block(out: &mut BlockWriter<'_>, entries: &[IndexEntry<'_>]) -> io::Result<IndexBlock> {
-    entries.iter().try_for_each(|entry| out.add(entry))?;
+fn write_index_block(
+    out: &mut BlockWriter<'_>,
+    entries: &[IndexEntry<'_>],
+) -> io::Result<IndexBlock> {
+    entries
+        .iter()
+        .try_for_each(|entry| out.append_encoded(entry))?;
     let key = |entry: &IndexEntry<'_>| Bytes::copy_from_slice(entry.key);
     Ok(IndexBlock {
         block: out.end_block()?,
         first_key: entries.first().map(key).unwrap_or_default(),
         last_key: entries.last().map(key).unwrap_or_default(),
-        added: entries.iter().map(|entry| i64::from(entry.added)).sum(),
+        key_count_delta: entries
+            .iter()
+            .map(|entry| i64::from(entry.key_count_delta))
+            .sum(),
     })
 }
 
 /// A complete history file. Its methods block on disk I/O.
 pub struct HistoryFile {
-    pub(super) span: Span,
+    pub(super) span: RevisionSpan,
     /// Whether the file is known to contain nothing that a compaction at its last revision
     /// discards.
     pub(super) is_compacted: bool,
@@ -370,7 +395,7 @@ pub struct HistoryFile {
     table: OnceLock<Table>,
     /// The intact blocks of records that a scan has found if the table is corrupt, each with its
     /// first change.
-    found_records: OnceLock<Vec<(Block, Position)>>,
+    scanned_blocks: OnceLock<Vec<(BlockLocation, Position)>>,
 }
 
 impl Deref for HistoryFile {
@@ -388,42 +413,46 @@ impl fmt::Debug for HistoryFile {
 }
 
 impl HistoryFile {
-    pub(super) fn new(span: Span, blocks: BlockFile) -> Self {
+    pub(super) fn new(span: RevisionSpan, blocks: BlockFile) -> Self {
         Self {
             span,
             is_compacted: false,
             blocks,
             table: OnceLock::new(),
-            found_records: OnceLock::new(),
+            scanned_blocks: OnceLock::new(),
         }
     }
 
     /// Reads the block of records with this number.
     pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<u8>> {
         let found = self.table()?.records.get(number);
-        self.read_compressed(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
+        self.read_compressed(
+            found
+                .ok_or_else(|| self.mark_corrupt("a block is missing"))?
+                .0,
+        )
     }
 
     /// The blocks of records, each with its first change. If the table is corrupt, only the intact
     /// blocks.
-    pub(super) fn record_blocks(&self) -> &[(Block, Position)] {
-        if let Some(found) = self.found_records.get() {
+    pub(super) fn record_blocks(&self) -> &[(BlockLocation, Position)] {
+        if let Some(found) = self.scanned_blocks.get() {
             return found;
         }
 
         match self.table() {
             Ok(table) => &table.records,
-            Err(error) if is_damage(&error) => {
-                self.found_records.get_or_init(|| self.find_records())
-            }
+            Err(error) if is_corruption(&error) => self
+                .scanned_blocks
+                .get_or_init(|| self.scan_for_record_blocks()),
             Err(_) => &[],
         }
     }
 
-    fn find_records(&self) -> Vec<(Block, Position)> {
+    fn scan_for_record_blocks(&self) -> Vec<(BlockLocation, Position)> {
         let mut found = Vec::new();
         let mut offset = 0;
-        while let Some(block) = self.find_after_length(offset) {
+        while let Some(block) = self.scan_for_next_block(offset) {
             let content = self.read_compressed(block).unwrap_or_default();
             if let Ok((first, _)) = postcard::take_from_bytes::<Record<'_>>(&content) {
                 found.push((block, first.position));
@@ -436,8 +465,8 @@ impl HistoryFile {
     /// Reads the block of records in which a change would be.
     pub(super) fn read_records_at(&self, position: Position) -> Option<Vec<u8>> {
         let blocks = self.record_blocks();
-        let begun = blocks.partition_point(|(_, first)| *first <= position);
-        let (block, _) = blocks.get(begun.checked_sub(1)?)?;
+        let started_blocks = blocks.partition_point(|(_, first)| *first <= position);
+        let (block, _) = blocks.get(started_blocks.checked_sub(1)?)?;
         self.read_compressed(*block).ok()
     }
 
@@ -476,9 +505,10 @@ impl HistoryFile {
         }
 
         let table: Table = self.read_table()?;
-        let is_possible = |index: &IndexBlock| index.added.unsigned_abs() <= ELEMENTS_MAX as u64;
+        let is_possible =
+            |index: &IndexBlock| index.key_count_delta.unsigned_abs() <= BLOCK_ELEMENTS_MAX as u64;
         if !table.index.iter().all(is_possible) {
-            return Err(self.damaged("its table counts more keys than a block can have"));
+            return Err(self.mark_corrupt("its table counts more keys than a block can have"));
         }
         Ok(self.table.get_or_init(|| table))
     }
@@ -500,24 +530,25 @@ impl HistoryFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::blocks::tests::file_with_table;
+    use crate::block_file::tests::file_with_table;
 
     /// Queries add up the key counts of index blocks, so a forged count could overflow.
     #[test]
-    fn a_forged_count_of_keys_is_damage() {
-        for (added, is_damaged) in [(-128, false), (i64::MIN, true), (i64::MAX, true)] {
+    fn forged_key_count_is_reported_as_corruption() {
+        for (key_count_delta, is_corrupt) in [(-128, false), (i64::MIN, true), (i64::MAX, true)] {
             let mut table = Table::default();
             table.index.push(IndexBlock {
-                block: Block::with_content(0, 0),
+                block: BlockLocation::with_content(0, 0),
                 first_key: "a".into(),
                 last_key: "z".into(),
-                added,
+                key_count_delta,
             });
-            let file = HistoryFile::new(Span { first: 1, last: 2 }, file_with_table(&table));
+            let file =
+                HistoryFile::new(RevisionSpan { first: 1, last: 2 }, file_with_table(&table));
 
             assert_eq!(
-                file.table().is_err_and(|error| is_damage(&error)),
-                is_damaged
+                file.table().is_err_and(|error| is_corruption(&error)),
+                is_corrupt
             );
         }
     }

@@ -10,12 +10,12 @@
 //! runs its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
 
 mod archive;
-mod change_blocks;
-mod check;
+mod change_transfer;
 mod fetch;
 mod file;
 mod query;
 mod salvage;
+mod scrub;
 mod watch;
 mod worker;
 
@@ -26,20 +26,20 @@ use raft_core::{ClusterId, MemberId};
 use raft_kv_api::Revision;
 use raft_kv_store::Store;
 use raft_kv_store::history::History;
-use raft_node_disk::is_full;
+use raft_node_disk::is_disk_full;
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use tracing::warn;
 
-use crate::blocks::is_damage;
+use crate::block_file::is_corruption;
 pub use archive::Archive;
 pub use archive::Unavailable;
-pub use change_blocks::{ChangeReader, FetchedChanges};
-use fetch::{Fetch, TooLarge, Wanted};
+pub use change_transfer::{ChangeReader, FetchedChanges};
+use fetch::{ExceedsSizeLimit, HistoryFetcher, WantedHistory};
 pub use file::{HistoryFile, Position};
 pub use query::read_with_evicted;
 pub use salvage::salvage_items;
-pub use watch::EVENT_BYTES;
+pub use watch::EVENT_OVERHEAD_BYTES;
 pub use watch::{WatchChunk, WatchRead};
 pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
 
@@ -47,12 +47,12 @@ pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
 pub const HISTORY_BYTES_MAX: u64 = 2 << 30;
 /// The backoff after a disk error, and the interval between checks for corrupt files, in
 /// milliseconds.
-const RETRY_MS: u64 = 1000;
+const DISK_RETRY_MS: u64 = 1000;
 /// How long a leader applies backpressure so that the history files can catch up, in milliseconds.
 /// With a slower disk, serving clients matters more than the history.
-const HOLD_MS_MAX: u64 = 1000;
+const BACKPRESSURE_MS_MAX: u64 = 1000;
 /// How long the limit stays lower after the disk was full, in milliseconds.
-const FULL_MS: u64 = 3_600_000;
+const LOWERED_LIMIT_MS: u64 = 3_600_000;
 
 /// The limits of the history on disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl HistoryConfig {
 
 /// The task whose result the keeper is waiting for.
 #[derive(Clone, Copy, Debug)]
-enum Pending {
+enum PendingTask {
     Open,
     Write { last: Revision },
     Compact,
@@ -93,24 +93,24 @@ enum Pending {
 
 /// Decides which history files a node writes, compacts, fetches and removes. It does no I/O.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct HistoryKeeper {
     config: HistoryConfig,
     archive: Archive,
     is_open: bool,
-    pending: Option<Pending>,
+    pending: Option<PendingTask>,
     /// After a failure of the disk: when to try again.
     retry_at_ms: Option<u64>,
     check_at_ms: u64,
     /// When to retry a failed compaction of a file.
     compact_at_ms: u64,
     /// The number of tasks that remove files, and have not ended.
-    removals: usize,
+    pending_removals: usize,
     /// Whether the disk is too full for the Raft log.
-    log_is_full: bool,
+    is_log_full: bool,
     /// Whether a write of another file has failed on a full disk since the last check.
-    file_was_full: bool,
+    had_full_disk_error: bool,
     /// A temporary size limit after the disk was full, in bytes, and when it ends, in milliseconds.
-    lowered: Option<(u64, u64)>,
+    lowered_limit: Option<(u64, u64)>,
     /// The share of the limit that the last warning was about, in percent.
     warned_percent: u64,
     warning: Option<Box<Problem>>,
@@ -120,17 +120,17 @@ pub struct Keeper {
     unreadable_before: Revision,
     /// The first revision that the watchers of this node are about to read from memory.
     watched_from: Revision,
-    fetch: Fetch,
+    fetch: HistoryFetcher,
     now_ms: u64,
     tasks: Vec<HistoryTask>,
 }
 
-impl Keeper {
-    /// Creates a keeper that knows no files yet. The store must [keep](Store::keep_history) its
+impl HistoryKeeper {
+    /// Creates a keeper that knows no files yet. The store must [keep](Store::retain_history) its
     /// changes until the keeper releases them.
     pub fn new(config: HistoryConfig) -> Self {
         let mut archive = Archive::default();
-        archive.wanted = Some(0);
+        archive.wanted_from = Some(0);
         Self {
             config,
             archive,
@@ -139,16 +139,16 @@ impl Keeper {
             retry_at_ms: None,
             check_at_ms: 0,
             compact_at_ms: 0,
-            removals: 0,
-            log_is_full: false,
-            file_was_full: false,
-            lowered: None,
+            pending_removals: 0,
+            is_log_full: false,
+            had_full_disk_error: false,
+            lowered_limit: None,
             warned_percent: 0,
             warning: None,
             behind_since_ms: None,
             unreadable_before: 0,
             watched_from: Revision::MAX,
-            fetch: Fetch::default(),
+            fetch: HistoryFetcher::default(),
             now_ms: 0,
             tasks: Vec::new(),
         }
@@ -173,7 +173,7 @@ impl Keeper {
     /// The current limit on the total size of the files. It is lower than configured after a full
     /// disk.
     pub fn bytes_max(&self) -> u64 {
-        let lowered = self.lowered.map_or(u64::MAX, |(bytes, _)| bytes);
+        let lowered = self.lowered_limit.map_or(u64::MAX, |(bytes, _)| bytes);
         self.config.bytes_max.min(lowered)
     }
 
@@ -184,14 +184,14 @@ impl Keeper {
 
         // A revision is discarded together with its own changes, and with the rest of its file.
         let newest = store.revision();
-        let own_bytes = store.history().size(newest, newest + 1);
+        let own_bytes = store.history().size_bytes(newest, newest + 1);
         let left = limit.saturating_sub(own_bytes.max(self.config.file_bytes));
         left - left % (1 << 20)
     }
 
     /// Whether a leader should apply backpressure and take no requests, so that the files catch up.
     pub fn is_behind(&self) -> bool {
-        let is_recent = |since_ms| self.now_ms < since_ms + HOLD_MS_MAX;
+        let is_recent = |since_ms| self.now_ms < since_ms + BACKPRESSURE_MS_MAX;
         self.retry_at_ms.is_none() && self.behind_since_ms.is_some_and(is_recent)
     }
 
@@ -205,40 +205,41 @@ impl Keeper {
     pub fn has_saved(&self, memory: &History, before: Revision) -> bool {
         self.archive.first_unsaved(memory) >= before
             || self.retry_at_ms.is_some()
-            || self.log_is_full
+            || self.is_log_full
     }
 
     /// Whether the disk has freed the space of the compacted changes. Only the oldest file may
     /// still begin with some.
     pub fn has_freed_compacted(&self, memory: &History) -> bool {
-        let compacted = memory.compacted();
+        let compacted = memory.compacted_revision();
         let is_busy = match self.pending {
-            Some(Pending::Write { last }) => last <= compacted,
-            Some(Pending::Open | Pending::Compact) => true,
+            Some(PendingTask::Write { last }) => last <= compacted,
+            Some(PendingTask::Open | PendingTask::Compact) => true,
             None => false,
         };
         let oldest = self.archive.files().first();
         let has_older = oldest.is_some_and(|file| file.span.last < compacted);
-        let has_damaged = (self.archive.damaged().iter()).any(|file| file.span.last < compacted);
+        let has_corrupt =
+            (self.archive.quarantined().iter()).any(|file| file.span.last < compacted);
 
         // Changes that are kept for watchers may keep removed data files open.
-        memory.first() >= compacted
+        memory.first_in_memory() >= compacted
             && !is_busy
             && !has_older
-            && !has_damaged
-            && self.removals == 0
+            && !has_corrupt
+            && self.pending_removals == 0
             && self.file_to_compact(memory).is_none()
     }
 
     /// Records whether the disk is too full for the Raft log. While it is, the history shrinks.
     pub fn set_log_full(&mut self, is_full: bool) {
-        self.log_is_full = is_full;
+        self.is_log_full = is_full;
     }
 
     /// Records whether a write has failed on a full disk. The history then shrinks: a follower may
     /// need the space for a snapshot, although its log does not grow.
-    pub(crate) fn note_full(&mut self, was_full: bool) {
-        self.file_was_full |= was_full;
+    pub(crate) fn record_full_disk(&mut self, was_full: bool) {
+        self.had_full_disk_error |= was_full;
     }
 
     /// Keeps the changes from this revision on in memory, even if they are compacted, up to
@@ -265,28 +266,28 @@ impl Keeper {
         let is_check_due = now_ms >= self.check_at_ms;
         // A file that is being compacted may be replaced already. Then it looks corrupt, and a
         // removal would delete its replacement.
-        if !matches!(self.pending, Some(Pending::Compact)) {
+        if !matches!(self.pending, Some(PendingTask::Compact)) {
             if is_check_due {
-                self.check_at_ms = now_ms + RETRY_MS;
-                self.archive.set_damaged_aside();
-                self.adapt_limit();
+                self.check_at_ms = now_ms + DISK_RETRY_MS;
+                self.archive.quarantine_corrupt_files();
+                self.adapt_limit_to_full_disk();
             }
-            self.remove_old(store.history());
+            self.remove_old_files(store.history());
         }
 
-        self.remove_replaced(store.history());
-        self.compact(store.history());
+        self.remove_replaced_files(store.history());
+        self.compact_oldest_file(store.history());
 
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
             if self.is_open {
-                self.write(store.history());
+                self.write_next_file(store.history());
             } else {
-                self.start(Pending::Open, HistoryTask::Open(cluster));
+                self.start_task(PendingTask::Open, HistoryTask::Open(cluster));
             }
         }
 
-        self.release(store);
+        self.release_memory(store);
         self.poll_fetch(store.history(), sources);
         std::mem::take(&mut self.tasks)
     }
@@ -299,7 +300,7 @@ impl Keeper {
 
     fn poll_fetch(&mut self, memory: &History, sources: impl FnOnce() -> Option<Vec<MemberId>>) {
         // A compaction and a fetch may write a file with the same name.
-        if matches!(self.pending, Some(Pending::Compact)) {
+        if matches!(self.pending, Some(PendingTask::Compact)) {
             return;
         }
 
@@ -310,12 +311,12 @@ impl Keeper {
             Vec::new()
         };
         // A fetched file would take space that the log needs.
-        let sources = (!gaps.is_empty() && !self.log_is_full)
+        let sources = (!gaps.is_empty() && !self.is_log_full)
             .then(sources)
             .flatten();
-        let wanted = Wanted {
+        let wanted = WantedHistory {
             gaps: &gaps,
-            compacted: memory.compacted(),
+            compacted: memory.compacted_revision(),
             sources: sources.as_deref(),
         };
         let config = HistoryConfig {
@@ -323,9 +324,9 @@ impl Keeper {
             ..self.config
         };
 
-        if let Err(TooLarge(last)) = self
-            .fetch
-            .poll(wanted, config, self.now_ms, &mut self.tasks)
+        if let Err(ExceedsSizeLimit(last)) =
+            self.fetch
+                .poll(wanted, config, self.now_ms, &mut self.tasks)
         {
             self.discard_before(last + 1);
         }
@@ -333,7 +334,7 @@ impl Keeper {
         self.archive.missing_before = newest_missing.map_or(0, |revision| revision + 1);
     }
 
-    fn start(&mut self, pending: Pending, task: HistoryTask) {
+    fn start_task(&mut self, pending: PendingTask, task: HistoryTask) {
         self.pending = Some(pending);
         self.tasks.push(task);
     }
@@ -342,23 +343,23 @@ impl Keeper {
     /// large deletion, it has all deleted values, and no later compaction may come to remove it.
     fn file_to_compact(&self, memory: &History) -> Option<&Arc<HistoryFile>> {
         let oldest = self.archive.files().first();
-        oldest.filter(|file| file.span.last == memory.compacted() && !file.is_compacted)
+        oldest.filter(|file| file.span.last == memory.compacted_revision() && !file.is_compacted)
     }
 
-    fn compact(&mut self, memory: &History) {
+    fn compact_oldest_file(&mut self, memory: &History) {
         if self.pending.is_none()
             && !self.fetch.is_writing()
             && self.now_ms >= self.compact_at_ms
             && let Some(file) = self.file_to_compact(memory)
             // A corrupt file is about to be quarantined. During a compaction, it would count as
             // repaired.
-            && file.damage.get().is_none()
+            && file.corruption.get().is_none()
         {
             let task = HistoryTask::Compact {
                 file: file.clone(),
                 file_bytes: self.config.file_bytes,
             };
-            self.start(Pending::Compact, task);
+            self.start_task(PendingTask::Compact, task);
         }
     }
 
@@ -370,37 +371,39 @@ impl Keeper {
                 let mut old = self.archive.remove(|old| old.span.last == new.span.last);
                 // The same revisions have the same name, so the new file has replaced that one.
                 old.retain(|old| old.span != new.span);
-                self.remove(old);
-                self.add(vec![new]);
+                self.remove_files(old);
+                self.add_files(vec![new]);
             }
             Err(error) => {
-                self.note_full(is_full(&error));
-                self.compact_at_ms = self.now_ms + RETRY_MS;
+                self.record_full_disk(is_disk_full(&error));
+                self.compact_at_ms = self.now_ms + DISK_RETRY_MS;
                 warn!(%error, "cannot compact a history file; trying again in a second");
             }
         }
     }
 
     /// Begins the next file if there are enough changes for it, or if a snapshot would lack some.
-    fn write(&mut self, memory: &History) {
+    fn write_next_file(&mut self, memory: &History) {
         let first = self.archive.first_unsaved(memory);
         let file_bytes = self.config.file_bytes;
-        if first >= memory.replicated() && memory.size(first, Revision::MAX) < file_bytes {
+        if first >= memory.first_replicated()
+            && memory.size_bytes(first, Revision::MAX) < file_bytes
+        {
             return;
         }
 
-        let fits = |last: &Revision| memory.size(first, last + 1) <= file_bytes;
-        let last = (first..=memory.newest())
+        let fits = |last: &Revision| memory.size_bytes(first, last + 1) <= file_bytes;
+        let last = (first..=memory.newest_revision())
             .take_while(fits)
             .last()
             .unwrap_or(first);
 
         // The limit would discard the file at once.
-        if memory.size(first, last + 1) > self.bytes_max() {
+        if memory.size_bytes(first, last + 1) > self.bytes_max() {
             self.retry_at_ms = None;
             return self.discard_before(last + 1);
         }
-        if self.log_is_full {
+        if self.is_log_full {
             return;
         }
 
@@ -409,23 +412,23 @@ impl Keeper {
             revisions: first..=last,
             file_bytes,
         };
-        self.start(Pending::Write { last }, task);
+        self.start_task(PendingTask::Write { last }, task);
     }
 
     /// Releases changes from memory that are saved in files, or that exceed the memory limit.
-    fn release(&mut self, store: &mut Store) {
+    fn release_memory(&mut self, store: &mut Store) {
         let memory = store.history();
         let unsaved = self.archive.first_unsaved(memory);
-        let mut before = unsaved.min(memory.replicated());
+        let mut before = unsaved.min(memory.first_replicated());
 
         // The file that is being written does not count as backlog. Otherwise, one large revision
         // could exceed the limit by itself.
         let waiting = match self.pending {
-            Some(Pending::Write { last }) => before.max(last + 1),
+            Some(PendingTask::Write { last }) => before.max(last + 1),
             _ => before,
         };
         // Deletions add nothing to the memory, so they may wait however many they are.
-        let waiting_bytes = memory.added(waiting, memory.replicated());
+        let waiting_bytes = memory.added_bytes(waiting, memory.first_replicated());
         self.behind_since_ms = if waiting_bytes > self.config.unsaved_bytes_max / 8 {
             self.behind_since_ms.or(Some(self.now_ms))
         } else {
@@ -433,15 +436,15 @@ impl Keeper {
         };
 
         // Only a compaction is so sudden that watchers need this protection.
-        if self.watched_from < memory.compacted()
-            && memory.added(self.watched_from, before) <= self.config.unsaved_bytes_max
+        if self.watched_from < memory.compacted_revision()
+            && memory.added_bytes(self.watched_from, before) <= self.config.unsaved_bytes_max
         {
             before = before.min(self.watched_from);
         }
 
         // Drop unsaved changes to bound the memory. The node fetches them from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
-            before = memory.replicated();
+            before = memory.first_replicated();
             warn!(
                 before,
                 "the disk does not keep up with the history; dropping changes"
@@ -450,21 +453,24 @@ impl Keeper {
 
         // Changes with unreadable values can never be saved. The node fetches them from another
         // member instead.
-        let unreadable_before = self.unreadable_before.min(memory.replicated());
+        let unreadable_before = self.unreadable_before.min(memory.first_replicated());
         before = before.max(unreadable_before);
 
         // Another thread frees the memory, which is not worth it for a few changes. But compacted
         // ones would keep removed data files open, and so keep their space.
-        if unreadable_before.max(memory.compacted()).min(before) > memory.first()
-            || memory.size(memory.first(), before) > self.config.file_bytes / 8
+        if unreadable_before
+            .max(memory.compacted_revision())
+            .min(before)
+            > memory.first_in_memory()
+            || memory.size_bytes(memory.first_in_memory(), before) > self.config.file_bytes / 8
         {
             let released = store.release_history(before);
-            self.tasks.push(HistoryTask::Free(released));
+            self.tasks.push(HistoryTask::FreeMemory(released));
         }
     }
 
     /// Removes the files that are compacted or exceed the limit.
-    fn remove_old(&mut self, memory: &History) {
+    fn remove_old_files(&mut self, memory: &History) {
         let wanted = self.archive.oldest_wanted(memory);
         let bytes_max = self.bytes_max();
         let mut bytes = self.archive.bytes();
@@ -484,7 +490,7 @@ impl Keeper {
                 bytes -= file.bytes;
                 true
             });
-            self.remove(removed);
+            self.remove_files(removed);
         }
 
         if let Some(last) = discarded {
@@ -496,7 +502,7 @@ impl Keeper {
                 "the history takes over 80 % of its limit ({bytes} of {bytes_max} bytes); at the \
                  limit, its oldest part is discarded; compact it, or raise the limit"
             ))));
-        } else if memory.compacted() >= wanted && bytes < bytes_max / 2 {
+        } else if memory.compacted_revision() >= wanted && bytes < bytes_max / 2 {
             // Warn again only after a compaction has freed much of the space, and not whenever the
             // size falls a little.
             self.warned_percent = 0;
@@ -505,7 +511,7 @@ impl Keeper {
 
     /// Discards the history before a revision, because of the size limit.
     fn discard_before(&mut self, revision: Revision) {
-        self.archive.wanted = self.archive.wanted.max(Some(revision));
+        self.archive.wanted_from = self.archive.wanted_from.max(Some(revision));
         let bytes_max = self.bytes_max();
         if std::mem::replace(&mut self.warned_percent, 100) < 100 && bytes_max > 0 {
             warn!(
@@ -516,9 +522,12 @@ impl Keeper {
     }
 
     /// Removes the corrupt files whose revisions are replaced or no longer wanted.
-    fn remove_replaced(&mut self, memory: &History) {
+    fn remove_replaced_files(&mut self, memory: &History) {
         // A file that is being written may get the name of a corrupt file.
-        if self.archive.damaged().is_empty() || self.pending.is_some() || self.fetch.is_writing() {
+        if self.archive.quarantined().is_empty()
+            || self.pending.is_some()
+            || self.fetch.is_writing()
+        {
             return;
         }
 
@@ -526,35 +535,35 @@ impl Keeper {
         // The same revisions have the same name, so a new file has overwritten that one.
         let files = self.archive.files();
         replaced.retain(|old| files.iter().all(|new| new.span != old.span));
-        self.remove(replaced);
+        self.remove_files(replaced);
     }
 
     /// Halves the history while the disk is full, because the log needs the space more. The limit
     /// stays low for a while, or the history would soon fill the disk again.
-    fn adapt_limit(&mut self) {
-        let is_full = std::mem::take(&mut self.file_was_full) || self.log_is_full;
+    fn adapt_limit_to_full_disk(&mut self) {
+        let is_full = std::mem::take(&mut self.had_full_disk_error) || self.is_log_full;
         let bytes_max = self.archive.bytes() / 2;
         if is_full && self.is_open && bytes_max < self.bytes_max() {
             warn!(
                 bytes_max,
                 "the disk is full; lowering the limit on the history for an hour"
             );
-            self.lowered = Some((bytes_max, self.now_ms + FULL_MS));
+            self.lowered_limit = Some((bytes_max, self.now_ms + LOWERED_LIMIT_MS));
         }
-        self.lowered
+        self.lowered_limit
             .take_if(|(_, until_ms)| self.now_ms >= *until_ms);
     }
 
-    fn remove(&mut self, files: Vec<Arc<HistoryFile>>) {
+    fn remove_files(&mut self, files: Vec<Arc<HistoryFile>>) {
         if !files.is_empty() {
-            self.removals += 1;
+            self.pending_removals += 1;
             self.tasks.push(HistoryTask::Remove(files));
         }
     }
 
-    fn add(&mut self, files: Vec<HistoryFile>) {
+    fn add_files(&mut self, files: Vec<HistoryFile>) {
         let superfluous = self.archive.add(files);
-        self.remove(superfluous);
+        self.remove_files(superfluous);
     }
 
     /// Handles the result of a [`HistoryTask`].
@@ -562,11 +571,11 @@ impl Keeper {
         match result {
             HistoryResult::Opened(files) => {
                 self.is_open = files.is_ok();
-                self.on_files(files);
+                self.on_opened_or_written(files);
             }
-            HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
+            HistoryResult::Written(file) => self.on_opened_or_written(file.map(|file| vec![file])),
             HistoryResult::Compacted(file) => self.on_compacted(file),
-            HistoryResult::Removed => self.removals -= 1,
+            HistoryResult::Removed => self.pending_removals -= 1,
             HistoryResult::Received(file) => self.on_received(file),
         }
     }
@@ -574,17 +583,17 @@ impl Keeper {
     fn on_received(&mut self, file: io::Result<Option<HistoryFile>>) {
         self.fetch.on_written(file.is_ok(), self.now_ms);
         match file {
-            Ok(file) => self.add(file.into_iter().collect()),
+            Ok(file) => self.add_files(file.into_iter().collect()),
             Err(error) => {
-                self.note_full(is_full(&error));
+                self.record_full_disk(is_disk_full(&error));
                 warn!(%error, "cannot store the history that this node has fetched");
             }
         }
     }
 
-    fn on_files(&mut self, files: io::Result<Vec<HistoryFile>>) {
-        if let (Some(Pending::Write { last }), Err(error)) = (self.pending.take(), &files)
-            && is_damage(error)
+    fn on_opened_or_written(&mut self, files: io::Result<Vec<HistoryFile>>) {
+        if let (Some(PendingTask::Write { last }), Err(error)) = (self.pending.take(), &files)
+            && is_corruption(error)
         {
             // A retry would fail on the same corrupt value, so `release_memory` drops these
             // changes.
@@ -594,11 +603,15 @@ impl Keeper {
         match files {
             Ok(files) => {
                 self.retry_at_ms = None;
-                self.add(files);
+                self.add_files(files);
             }
             Err(error) => {
-                self.note_full(is_full(&error));
-                if self.retry_at_ms.replace(self.now_ms + RETRY_MS).is_none() {
+                self.record_full_disk(is_disk_full(&error));
+                if self
+                    .retry_at_ms
+                    .replace(self.now_ms + DISK_RETRY_MS)
+                    .is_none()
+                {
                     warn!(%error, "cannot save the history; trying again every second");
                 }
             }

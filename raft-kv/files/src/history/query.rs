@@ -11,25 +11,25 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision};
-use raft_kv_store::large_value::{Fetch, with_evicted};
-use raft_kv_store::{Item, SORTED_MAX, Store, answer};
+use raft_kv_store::large_value::{FetchValue, with_evicted};
+use raft_kv_store::{Item, SORTED_KEYS_MAX, Store, build_query_reply};
 
 use super::Archive;
-use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, Span};
+use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, RevisionSpan};
 
 /// The maximum number of changed keys that a read has in memory at a time.
-const CHANGED_MAX: usize = 4096;
+const CHANGED_KEYS_MAX: usize = 4096;
 /// The number of changed keys in a read's first batch. A reply is full after few large values, and
 /// each key costs index entries.
-const CHANGED_FIRST: usize = 256;
+const CHANGED_KEYS_INITIAL: usize = 256;
 /// The most bytes of keys and values that a query may load from files to sort or filter them.
 const SORTED_BYTES_MAX: usize = 64 << 20;
 
 /// A history file, and the range of its revisions that a query uses.
-type Part<'a> = (&'a HistoryFile, Span);
+type FileSpan<'a> = (&'a HistoryFile, RevisionSpan);
 
 impl Archive {
-    /// Serves a query like [`Store::query_with`], but also at a revision that is only in files.
+    /// Serves a query like [`Store::query_with_fetch`], but also at a revision that is only in files.
     /// Such a query blocks on disk I/O.
     ///
     /// # Errors
@@ -39,45 +39,46 @@ impl Archive {
         store: &Store,
         query: &Query,
         reply_bytes_max: usize,
-        fetch: Fetch<'_>,
+        fetch: FetchValue<'_>,
     ) -> Result<QueryReply, RequestError> {
         let memory = store.history();
         // Revision 0 means the current state. The store serves it, and all revisions in memory,
         // without the files.
-        if query.revision == 0 || query.revision >= memory.oldest() {
-            return if store.sorts_too_many(query) {
-                Err(sorts_too_many())
+        if query.revision == 0 || query.revision >= memory.oldest_readable() {
+            return if store.sorts_too_many_keys(query) {
+                Err(sort_limit_error())
             } else {
-                Ok(store.query_with(query, reply_bytes_max, fetch)?)
+                Ok(store.query_with_fetch(query, reply_bytes_max, fetch)?)
             };
         }
 
-        self.check(memory, query.revision)?;
+        self.check_available(memory, query.revision)?;
         let first = query.revision + 1;
-        let last = memory.first() - 1;
-        let parts: Vec<Part<'_>> = self.parts(Span { first, last }).collect();
+        let last = memory.first_in_memory() - 1;
+        let file_spans: Vec<FileSpan<'_>> =
+            self.files_covering(RevisionSpan { first, last }).collect();
 
         // Start from the state after the last change in the files, and undo the changes back to the
         // revision of the query.
         let (count, later) = store.items_at(last, query);
-        let added = count_added(&parts, &query.keys).map_err(read_failed)?;
+        let added = net_keys_added(&file_spans, &query.keys).map_err(read_failed)?;
         let count = (count as u64).saturating_add_signed(-added);
-        if query.looks_at_all() && count > SORTED_MAX as u64 {
-            return Err(sorts_too_many());
+        if query.scans_whole_range() && count > SORTED_KEYS_MAX as u64 {
+            return Err(sort_limit_error());
         }
 
         let mut items = OldItems {
             query,
-            parts: &parts,
-            rest: Some(query.keys.clone()),
+            file_spans: &file_spans,
+            remaining_keys: Some(query.keys.clone()),
             changed: BTreeMap::new(),
             changed_max: match usize::try_from(query.limit) {
-                _ if query.looks_at_all() => CHANGED_MAX,
+                _ if query.scans_whole_range() => CHANGED_KEYS_MAX,
                 // One key beyond the limit tells whether the range has more.
-                Ok(limit @ 1..CHANGED_FIRST) => limit + 1,
-                _ => CHANGED_FIRST,
+                Ok(limit @ 1..CHANGED_KEYS_INITIAL) => limit + 1,
+                _ => CHANGED_KEYS_INITIAL,
             },
-            later: later.peekable(),
+            later_items: later.peekable(),
             loaded_bytes: 0,
         };
 
@@ -88,7 +89,7 @@ impl Archive {
             let next = items.next();
             next.map_err(|error| failure = Some(error)).ok().flatten()
         });
-        let reply = answer(query, items, count, reply_bytes_max, fetch);
+        let reply = build_query_reply(query, items, count, reply_bytes_max, fetch);
         failure.map_or(Ok(reply), Err)
     }
 }
@@ -98,7 +99,7 @@ impl Archive {
 /// # Errors
 /// The read fails, a value cannot be read, or the read sorts too many values.
 pub fn read_with_evicted<T>(
-    read: impl FnOnce(Fetch<'_>) -> Result<T, RequestError>,
+    read: impl FnOnce(FetchValue<'_>) -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
     let mut lost = None;
     let result = with_evicted(SORTED_BYTES_MAX, |fetch| {
@@ -108,16 +109,16 @@ pub fn read_with_evicted<T>(
         })
     });
     result.map_err(|error| match (error.kind(), lost) {
-        (io::ErrorKind::OutOfMemory, _) => sorts_too_many(),
+        (io::ErrorKind::OutOfMemory, _) => sort_limit_error(),
         (_, Some(lost)) => RequestError::Invalid(lost.to_string()),
         (_, None) => read_failed(error),
     })?
 }
 
-fn sorts_too_many() -> RequestError {
-    let why = "a query cannot sort or filter more than 100,000 keys, or 64 MiB of values from \
+fn sort_limit_error() -> RequestError {
+    let reason = "a query cannot sort or filter more than 100,000 keys, or 64 MiB of values from \
                the disk; choose a smaller range";
-    RequestError::Invalid(why.into())
+    RequestError::Invalid(reason.into())
 }
 
 /// Converts an I/O error into an error that the client retries. By then, the node is fetching the
@@ -128,18 +129,18 @@ fn read_failed(error: io::Error) -> RequestError {
 }
 
 /// The number of keys that were created in a range, minus the number of deleted ones.
-fn count_added(parts: &[Part<'_>], keys: &KeyRange) -> io::Result<i64> {
+fn net_keys_added(file_spans: &[FileSpan<'_>], keys: &KeyRange) -> io::Result<i64> {
     let mut added = 0;
-    for &(file, span) in parts {
-        for index in file.table()?.index_of(keys) {
+    for &(file, span) in file_spans {
+        for index in file.table()?.index_blocks_for(keys) {
             let is_inside = keys.contains(&index.first_key) && keys.contains(&index.last_key);
             if is_inside && span == file.span {
-                added += index.added;
+                added += index.key_count_delta;
                 continue;
             }
             for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
                 if span.contains(entry.revision) && keys.contains(entry.key) {
-                    added += i64::from(entry.added);
+                    added += i64::from(entry.key_count_delta);
                 }
             }
         }
@@ -159,15 +160,15 @@ struct FirstChange<'a> {
 /// The items of a range at an old revision, in the order in which the query needs them.
 struct OldItems<'a> {
     query: &'a Query,
-    parts: &'a [Part<'a>],
+    file_spans: &'a [FileSpan<'a>],
     /// The part of the range after the keys in `changed`, if there is one.
-    rest: Option<KeyRange>,
+    remaining_keys: Option<KeyRange>,
     /// The next keys that the files change.
     changed: BTreeMap<Bytes, FirstChange<'a>>,
     /// The limit on the size of `changed`. A query with a limit usually needs few keys.
     changed_max: usize,
     /// The items after all changes in the files.
-    later: Peekable<Box<dyn Iterator<Item = &'a Item> + 'a>>,
+    later_items: Peekable<Box<dyn Iterator<Item = &'a Item> + 'a>>,
     loaded_bytes: usize,
 }
 
@@ -176,7 +177,7 @@ impl<'a> OldItems<'a> {
         let reverse = self.query.is_key_order_reversed();
         loop {
             if self.changed.is_empty() {
-                self.find_changed().map_err(read_failed)?;
+                self.find_next_changed_keys().map_err(read_failed)?;
             }
 
             let next = if reverse {
@@ -187,28 +188,28 @@ impl<'a> OldItems<'a> {
             let Some(next) = next else {
                 // The files change none of the remaining keys, so the store's items are still
                 // right.
-                return Ok(self.later.next().cloned());
+                return Ok(self.later_items.next().cloned());
             };
 
             let unchanged = |item: &&Item| precedes(item.key(), next.key(), reverse);
-            if let Some(item) = self.later.next_if(unchanged) {
+            if let Some(item) = self.later_items.next_if(unchanged) {
                 return Ok(Some(item.clone()));
             }
 
             let (key, change) = next.remove_entry();
             // If the store has this key, its item is newer than the revision of the query.
-            self.later.next_if(|item| item.key() == key);
+            self.later_items.next_if(|item| item.key() == key);
             // The key did not exist yet at that revision.
             if change.is_creation {
                 continue;
             }
 
-            let item = load(&key, change).map_err(read_failed)?;
+            let item = read_replaced_item(&key, change).map_err(read_failed)?;
             self.loaded_bytes += key.len() + item.value_len();
             // A query that sorts or filters reads the whole range, so the size of the reply does
             // not bound its work.
-            return if self.query.looks_at_all() && self.loaded_bytes > SORTED_BYTES_MAX {
-                Err(sorts_too_many())
+            return if self.query.scans_whole_range() && self.loaded_bytes > SORTED_BYTES_MAX {
+                Err(sort_limit_error())
             } else {
                 Ok(Some(item))
             };
@@ -216,14 +217,14 @@ impl<'a> OldItems<'a> {
     }
 
     /// Finds the next keys that have changed.
-    fn find_changed(&mut self) -> io::Result<()> {
-        let Some(keys) = self.rest.take() else {
+    fn find_next_changed_keys(&mut self) -> io::Result<()> {
+        let Some(keys) = self.remaining_keys.take() else {
             return Ok(());
         };
         let reverse = self.query.is_key_order_reversed();
 
-        for &part in self.parts {
-            let mut blocks = part.0.table()?.index_of(&keys).iter();
+        for &file_span in self.file_spans {
+            let mut blocks = file_span.0.table()?.index_blocks_for(&keys).iter();
             while let Some(index) = if reverse {
                 blocks.next_back()
             } else {
@@ -237,23 +238,25 @@ impl<'a> OldItems<'a> {
                 // `changed` is full, and the index is sorted. This block and the remaining ones
                 // have only keys that would be dropped again.
                 if self
-                    .last_key()
+                    .last_key_if_full()
                     .is_some_and(|last| precedes(last, nearest, reverse))
                 {
                     break;
                 }
-                self.add_changed(part, index, &keys)?;
+                self.add_changed(file_span, index, &keys)?;
             }
         }
 
         // If `changed` is not full, it has all remaining keys, and the search is complete.
-        self.rest = self.last_key().map(|last| keys.after(last, reverse));
-        self.changed_max = CHANGED_MAX.min(2 * self.changed_max);
+        self.remaining_keys = self
+            .last_key_if_full()
+            .map(|last| keys.after(last, reverse));
+        self.changed_max = CHANGED_KEYS_MAX.min(2 * self.changed_max);
         Ok(())
     }
 
     /// The last key of `changed` in the order of the query, if `changed` is full.
-    fn last_key(&self) -> Option<&Bytes> {
+    fn last_key_if_full(&self) -> Option<&Bytes> {
         let mut keys = self.changed.keys();
         let last = if self.query.is_key_order_reversed() {
             keys.next()
@@ -266,27 +269,28 @@ impl<'a> OldItems<'a> {
     /// Adds the first change of each key in an index block to `changed`.
     fn add_changed(
         &mut self,
-        (file, span): Part<'a>,
+        (file, span): FileSpan<'a>,
         index: &IndexBlock,
         keys: &KeyRange,
     ) -> io::Result<()> {
         // A key that changes all the time fills whole blocks, which need not be read.
-        let known = self.changed.get(&index.first_key);
+        let earliest_change = self.changed.get(&index.first_key);
         if index.first_key == index.last_key
-            && known.is_some_and(|change| change.revision < span.first)
+            && earliest_change.is_some_and(|change| change.revision < span.first)
         {
             return Ok(());
         }
 
         for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
-            let known = self.changed.get(entry.key);
-            let is_first = known.is_none_or(|known| entry.revision < known.revision);
+            let earliest_change = self.changed.get(entry.key);
+            let is_first = earliest_change
+                .is_none_or(|earliest_change| entry.revision < earliest_change.revision);
             if is_first && span.contains(entry.revision) && keys.contains(entry.key) {
                 let change = FirstChange {
                     file,
                     revision: entry.revision,
                     block: entry.block,
-                    is_creation: entry.added > 0,
+                    is_creation: entry.key_count_delta > 0,
                 };
                 self.changed
                     .insert(Bytes::copy_from_slice(entry.key), change);
@@ -311,7 +315,7 @@ fn precedes(key: &[u8], other: &[u8], reverse: bool) -> bool {
 }
 
 /// Reads the item that a change has replaced.
-fn load(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
+fn read_replaced_item(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
     let file = change.file;
     let block = file.read_records(change.block)?;
     let before = file
@@ -319,7 +323,7 @@ fn load(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
         .into_iter()
         .find(|record| record.position.revision == change.revision && record.key == key)
         .and_then(|record| record.before)
-        .ok_or_else(|| file.damaged("its index names a change that it lacks"))?;
+        .ok_or_else(|| file.mark_corrupt("its index names a change that it lacks"))?;
 
     let item = before.to_item(key);
     // The file is from another member, or from before a restart.

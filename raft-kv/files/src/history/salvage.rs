@@ -9,7 +9,7 @@ use raft_kv_store::{Item, ItemId};
 use raft_log::{FileHandle, Files};
 
 use super::file::{self, HistoryFile, Record};
-use crate::blocks::BlockFile;
+use crate::block_file::BlockFile;
 
 /// Reads the wanted items from the intact blocks of a file, if it is a history file of this cluster
 /// that ends at `oldest` or later.
@@ -20,7 +20,7 @@ pub fn salvage_items(
     is_wanted: &dyn Fn(ItemId) -> bool,
 ) -> Option<Vec<Item>> {
     let name = path.file_name()?.to_str()?;
-    let span = file::span_of(cluster, name).filter(|span| span.last >= oldest)?;
+    let span = file::parse_file_name(cluster, name).filter(|span| span.last >= oldest)?;
     let handle: Arc<dyn FileHandle> = Arc::new(files.open_read(path).ok()?);
     let bytes = handle.len().ok()?;
     let open = Arc::new(move |_: &Path| Ok(handle.clone()));

@@ -8,15 +8,15 @@ use raft_kv_store::history::KeyChange;
 use raft_kv_store::large_value::without_evicted;
 
 use super::Archive;
-use super::file::{HistoryFile, IndexEntry, Position, Record, Span, Value};
+use super::file::{HistoryFile, IndexEntry, Position, Record, RevisionSpan, Value};
 
 /// The maximum number of index blocks that a read consults in a file. If more have watched keys, it
 /// is faster to read all records.
 const INDEX_BLOCKS_MAX: usize = 4;
 /// A read ends after this many blocks without a matching change, so that other watchers are served.
-const BLOCKS_MAX: usize = 256;
+const BLOCKS_PER_READ_MAX: usize = 256;
 /// About how much memory an event takes without its keys and values.
-pub const EVENT_BYTES: u64 = 256;
+pub const EVENT_OVERHEAD_BYTES: u64 = 256;
 
 /// A read of a watcher's next changes from the history files.
 #[derive(Debug)]
@@ -54,11 +54,11 @@ impl WatchRead {
 
         let first = self.from.revision;
         let last = self.last;
-        let mut read = 0;
-        for (file, span) in self.archive.parts(Span { first, last }) {
-            let blocks = self.blocks(file, chunk.next, &mut read)?;
-            self.read(file, span, blocks, &mut chunk)?;
-            if !chunk.changes.is_empty() || read >= BLOCKS_MAX {
+        let mut blocks_read = 0;
+        for (file, span) in self.archive.files_covering(RevisionSpan { first, last }) {
+            let blocks = self.candidate_blocks(file, chunk.next, &mut blocks_read)?;
+            self.read_blocks_into(file, span, blocks, &mut chunk)?;
+            if !chunk.changes.is_empty() || blocks_read >= BLOCKS_PER_READ_MAX {
                 break;
             }
         }
@@ -68,18 +68,18 @@ impl WatchRead {
 
     /// The numbers of the record blocks that may have changes for the watcher. Counts these blocks
     /// and the index blocks in `blocks_read`.
-    fn blocks(
+    fn candidate_blocks(
         &self,
         file: &HistoryFile,
         from: Position,
-        read: &mut usize,
+        blocks_read: &mut usize,
     ) -> io::Result<BTreeSet<usize>> {
         let table = file.table()?;
         // `from` may be inside the last block that starts at or before it.
-        let begun = table.records.partition_point(|(_, first)| *first <= from);
-        let all = begun.saturating_sub(1)..table.records.len();
+        let started_blocks = table.records.partition_point(|(_, first)| *first <= from);
+        let all = started_blocks.saturating_sub(1)..table.records.len();
 
-        let index = table.index_of(&self.keys);
+        let index = table.index_blocks_for(&self.keys);
         let mut blocks = BTreeSet::new();
         if index.len() > INDEX_BLOCKS_MAX {
             blocks.extend(all);
@@ -93,22 +93,25 @@ impl WatchRead {
             }
         }
 
-        *read += index.len() + blocks.len();
+        *blocks_read += index.len() + blocks.len();
         Ok(blocks)
     }
 
     /// Adds the changes in these blocks to the chunk, until it is full.
-    fn read(
+    fn read_blocks_into(
         &self,
         file: &HistoryFile,
-        span: Span,
+        span: RevisionSpan,
         blocks: BTreeSet<usize>,
         chunk: &mut WatchChunk,
     ) -> io::Result<()> {
         let mut bytes = 0;
         'blocks: for block in blocks {
             for record in file.decode::<Record<'_>>(&file.read_records(block)?)? {
-                let Position { revision, nth } = record.position;
+                let Position {
+                    revision,
+                    change_index,
+                } = record.position;
                 if revision > span.last {
                     break 'blocks;
                 }
@@ -116,22 +119,30 @@ impl WatchRead {
                     continue;
                 }
 
-                let open = chunk
+                let open_change = chunk
                     .changes
                     .last_mut()
                     .filter(|change| change.revision == revision);
                 // Only here is it known whether the last revision is complete. One revision may
                 // be larger than the memory.
                 if bytes > self.bytes_max {
-                    let nth = if open.is_some() { nth } else { 0 };
-                    chunk.next = Position { revision, nth };
+                    let change_index = if open_change.is_some() {
+                        change_index
+                    } else {
+                        0
+                    };
+                    chunk.next = Position {
+                        revision,
+                        change_index,
+                    };
                     return Ok(());
                 }
 
-                let change = self.change(&record, &mut bytes);
+                let change = self.to_key_change(&record, &mut bytes);
                 // The items are new, so none of their values is evicted.
-                let (event, _) = without_evicted(|fetch| change.event(self.want_previous, fetch));
-                match open {
+                let (event, _) =
+                    without_evicted(|fetch| change.to_event(self.want_previous, fetch));
+                match open_change {
                     Some(change) => change.events.extend(event),
                     None => chunk.changes.push(Change {
                         revision,
@@ -142,12 +153,15 @@ impl WatchRead {
         }
 
         let revision = span.last + 1;
-        chunk.next = Position { revision, nth: 0 };
+        chunk.next = Position {
+            revision,
+            change_index: 0,
+        };
         Ok(())
     }
 
     /// Copies what the watcher needs of a record, and adds its size to `bytes`.
-    fn change(&self, record: &Record<'_>, bytes: &mut u64) -> KeyChange {
+    fn to_key_change(&self, record: &Record<'_>, bytes: &mut u64) -> KeyChange {
         let before = if self.want_previous {
             record.before
         } else {
@@ -166,7 +180,7 @@ impl WatchRead {
         let sizes = change
             .items()
             .map(|item| item.key().len() + item.value_len());
-        *bytes += EVENT_BYTES + sizes.sum::<usize>() as u64;
+        *bytes += EVENT_OVERHEAD_BYTES + sizes.sum::<usize>() as u64;
         change
     }
 }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use raft_core::ClusterId;
 use raft_kv_api::Revision;
-use raft_kv_store::history::{History, KeyChange, Released};
+use raft_kv_store::history::{History, KeyChange, ReleasedChanges};
 use raft_log::{FileHandle, Files};
 
-use super::change_blocks::{FetchedChanges, record_of};
-use super::file::{self, FILE_NAME_PREFIX, HistoryFile, RecordWriter, Span};
-use crate::blocks::{self, BlockFile, BlockWriter, Open};
+use super::change_transfer::{FetchedChanges, decode_record};
+use super::file::{self, FILE_NAME_PREFIX, HistoryFile, RecordWriter, RevisionSpan};
+use crate::block_file::{self, BlockFile, BlockWriter, OpenFileFn};
 
 /// The temporary name of the history file that is being written from memory.
-const WRITTEN: &str = "history-written.part";
+const WRITTEN_TEMP_NAME: &str = "history-written.part";
 /// The temporary name of the history file that is being fetched from other members.
-const RECEIVED: &str = "history-received.part";
+const RECEIVED_TEMP_NAME: &str = "history-received.part";
 
 /// A task on history files, for a worker thread. Tasks that change files must run in order.
 #[derive(Debug)]
@@ -39,9 +39,9 @@ pub enum HistoryTask {
     /// Write the next changes of a file that this node fetches.
     Receive(FetchedChanges),
     /// Remove the file that was being received.
-    Abandon,
+    AbandonReceived,
     /// Drop released changes, so that the node loop does not spend time on freeing their memory.
-    Free(Released),
+    FreeMemory(ReleasedChanges),
 }
 
 /// The result of a [`HistoryTask`].
@@ -62,14 +62,14 @@ pub enum HistoryResult {
 pub struct HistoryWorker<F: Files> {
     files: F,
     dir: PathBuf,
-    open: Arc<Open>,
+    open: Arc<OpenFileFn>,
     /// The cluster id in the file names. It is known after [`HistoryTask::Open`].
     cluster: ClusterId,
-    received: Option<Unfinished<F>>,
+    received: Option<PartialFile<F>>,
 }
 
 /// The file that is being fetched.
-struct Unfinished<F: Files> {
+struct PartialFile<F: Files> {
     handle: F::Handle,
     bytes: u64,
     records: RecordWriter,
@@ -96,14 +96,16 @@ impl<F: Files> HistoryWorker<F> {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Option<HistoryResult> {
         match task {
-            HistoryTask::Open(cluster) => return Some(HistoryResult::Opened(self.list(cluster))),
+            HistoryTask::Open(cluster) => {
+                return Some(HistoryResult::Opened(self.list_files(cluster)));
+            }
             HistoryTask::Write {
                 history,
                 revisions,
                 file_bytes,
             } => {
                 let (first, last) = revisions.into_inner();
-                let span = Span { first, last };
+                let span = RevisionSpan { first, last };
                 let revisions = history
                     .iter_from(span.first)
                     .take_while(|(revision, _)| *revision <= span.last);
@@ -121,27 +123,27 @@ impl<F: Files> HistoryWorker<F> {
             HistoryTask::Receive(changes) => {
                 let received = self
                     .receive(&changes, is_cancelled)
-                    .inspect_err(|_| self.abandon());
+                    .inspect_err(|_| self.abandon_received());
                 return Some(HistoryResult::Received(received));
             }
-            HistoryTask::Abandon => self.abandon(),
-            HistoryTask::Free(released) => {
+            HistoryTask::AbandonReceived => self.abandon_received(),
+            HistoryTask::FreeMemory(released) => {
                 drop(released);
             }
         }
         None
     }
 
-    fn list(&mut self, cluster: ClusterId) -> io::Result<Vec<HistoryFile>> {
+    fn list_files(&mut self, cluster: ClusterId) -> io::Result<Vec<HistoryFile>> {
         self.cluster = cluster;
-        let mut found = Vec::new();
+        let mut history_files = Vec::new();
         for name in self.files.list(&self.dir)? {
             let path = self.dir.join(&name);
-            match file::span_of(cluster, &name) {
+            match file::parse_file_name(cluster, &name) {
                 Some(span) => {
                     let length = || self.files.open_read(&path)?.len();
                     match length().or_else(|_| length()) {
-                        Ok(bytes) => found.push(self.file(span, bytes)),
+                        Ok(bytes) => history_files.push(self.history_file(span, bytes)),
                         // The node fetches its revisions from another member.
                         Err(error) => {
                             tracing::warn!(file = %path.display(), %error, "cannot open a history file");
@@ -156,27 +158,27 @@ impl<F: Files> HistoryWorker<F> {
 
         // A file that contains another one may be corrupt, and the other one a part of its
         // replacement. The archive must know that, or it would keep only the larger one.
-        for file in &found {
+        for file in &history_files {
             let is_inside = |other: &HistoryFile| {
-                let Span { first, last } = other.span;
+                let RevisionSpan { first, last } = other.span;
                 other.span != file.span && file.span.contains(first) && file.span.contains(last)
             };
-            if found.iter().any(is_inside) {
+            if history_files.iter().any(is_inside) {
                 // A failed check marks the file as corrupt.
                 let _ = file.verify();
             }
         }
 
         // An earlier process may have been killed before the name of its last file was durable.
-        if !found.is_empty() {
+        if !history_files.is_empty() {
             self.files.sync_dir(&self.dir)?;
         }
-        Ok(found)
+        Ok(history_files)
     }
 
     /// Describes the file with these revisions, without opening it.
-    fn file(&self, span: Span, bytes: u64) -> HistoryFile {
-        let name = file::name(self.cluster, span);
+    fn history_file(&self, span: RevisionSpan, bytes: u64) -> HistoryFile {
+        let name = file::file_name(self.cluster, span);
         let blocks = BlockFile::new(self.dir.join(&name), &name, bytes, self.open.clone());
         HistoryFile::new(span, blocks)
     }
@@ -184,16 +186,17 @@ impl<F: Files> HistoryWorker<F> {
     fn write<'a>(
         &self,
         revisions: impl Iterator<Item = (Revision, &'a [KeyChange])>,
-        span: Span,
+        span: RevisionSpan,
         file_bytes: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<HistoryFile> {
-        let name = file::name(self.cluster, span);
-        let out = self.files.create(&self.dir.join(WRITTEN))?;
+        let name = file::file_name(self.cluster, span);
+        let out = self.files.create(&self.dir.join(WRITTEN_TEMP_NAME))?;
         let written = file::write(&out, &name, revisions, file_bytes, is_cancelled);
-        let finished = written.and_then(|bytes| self.finish(&out, WRITTEN, span, bytes));
+        let finished =
+            written.and_then(|bytes| self.sync_and_rename(&out, WRITTEN_TEMP_NAME, span, bytes));
         // An incomplete file would keep its space, and the disk may be full.
-        finished.inspect_err(|_| self.remove(&self.dir.join(WRITTEN)))
+        finished.inspect_err(|_| self.remove(&self.dir.join(WRITTEN_TEMP_NAME)))
     }
 
     fn compact(
@@ -204,7 +207,7 @@ impl<F: Files> HistoryWorker<F> {
     ) -> io::Result<HistoryFile> {
         let changes = old.read_compacted()?;
         let last = old.span.last;
-        let span = Span { first: last, last };
+        let span = RevisionSpan { first: last, last };
 
         let revisions = std::iter::once((last, &changes[..]));
         let mut new = self.write(revisions, span, file_bytes, is_cancelled)?;
@@ -219,23 +222,24 @@ impl<F: Files> HistoryWorker<F> {
     ) -> io::Result<Option<HistoryFile>> {
         let mut file = match self.received.take() {
             Some(file) if !changes.is_first => file,
-            _ => Unfinished {
-                handle: self.files.create(&self.dir.join(RECEIVED))?,
+            _ => PartialFile {
+                handle: self.files.create(&self.dir.join(RECEIVED_TEMP_NAME))?,
                 bytes: 0,
                 records: RecordWriter::new(changes.file_bytes),
             },
         };
 
-        let name = file::name(self.cluster, changes.span);
-        let mut out = BlockWriter::new(&file.handle, &name, is_cancelled).after(file.bytes);
+        let name = file::file_name(self.cluster, changes.span);
+        let mut out = BlockWriter::new(&file.handle, &name, is_cancelled).resume_at(file.bytes);
         // The block of a revision without changes has no record.
-        for record in changes.blocks.iter().filter_map(record_of) {
+        for record in changes.blocks.iter().filter_map(decode_record) {
             file.records.add(&mut out, &record)?;
         }
 
         if changes.is_last {
             let bytes = file.records.finish(out)?;
-            return (self.finish(&file.handle, RECEIVED, changes.span, bytes)).map(Some);
+            return (self.sync_and_rename(&file.handle, RECEIVED_TEMP_NAME, changes.span, bytes))
+                .map(Some);
         }
 
         file.records.end_block(&mut out)?;
@@ -244,31 +248,31 @@ impl<F: Files> HistoryWorker<F> {
         Ok(None)
     }
 
-    fn abandon(&mut self) {
+    fn abandon_received(&mut self) {
         self.received = None;
-        self.remove(&self.dir.join(RECEIVED));
+        self.remove(&self.dir.join(RECEIVED_TEMP_NAME));
     }
 
     /// Makes a file durable under its final name. After an error, the next attempt writes a new
     /// one.
-    fn finish(
+    fn sync_and_rename(
         &self,
         out: &F::Handle,
-        now: &str,
-        span: Span,
+        temp_name: &str,
+        span: RevisionSpan,
         bytes: u64,
     ) -> io::Result<HistoryFile> {
-        let file = self.file(span, bytes);
+        let file = self.history_file(span, bytes);
         // The content is synced first, so that a crash never leaves an incomplete file under the
         // final name.
         out.sync_all()?;
-        self.files.rename(&self.dir.join(now), &file.path)?;
+        self.files.rename(&self.dir.join(temp_name), &file.path)?;
         // If this sync fails, the file stays, because it may have replaced a corrupt file.
         self.files.sync_dir(&self.dir)?;
         Ok(file)
     }
 
     fn remove(&self, path: &Path) {
-        blocks::remove(&self.files, path);
+        block_file::remove(&self.files, path);
     }
 }

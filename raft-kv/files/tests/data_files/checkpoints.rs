@@ -8,13 +8,13 @@ fn results_do_not_depend_on_checkpoints_restarts_and_evictions() {
     for seed in xtask_testing::seeds(0..5) {
         let mut rng = Rng::with_seed(seed);
         let mut node = Node::new();
-        let mut expected = empty();
+        let mut expected = empty_store();
         for round in 0..40 {
             for _ in 0..rng.usize(0..20) {
                 let operation = random_operation(&mut rng);
                 let index = Index(node.applied + 1);
                 let command = command(operation.clone());
-                while let Some(item) = node.store.evicted_for(&command).first() {
+                while let Some(item) = node.store.evicted_items_read_by(&command).first() {
                     item.load_value().unwrap();
                 }
                 let reads = node.disk.reads();
@@ -42,9 +42,9 @@ fn results_do_not_depend_on_checkpoints_restarts_and_evictions() {
 fn a_checkpoint_survives_a_power_loss_at_every_operation() {
     for keep in [Keep::Nothing, Keep::All, Keep::Random(1), Keep::Random(2)] {
         for operation in 1.. {
-            let mut node = busy_node(&mut Rng::with_seed(3));
+            let mut node = node_with_garbage(&mut Rng::with_seed(3));
             let old = Node::start(node.copy_of_disk()).unwrap().store;
-            let new = copy_of(&node.store);
+            let new = in_memory_copy(&node.store);
             let files = node.data_files();
             let at = node.disk.operations() + operation;
             node.disk.fail(at, Fault::PowerLoss);
@@ -65,7 +65,7 @@ fn a_checkpoint_survives_a_power_loss_at_every_operation() {
 
 /// The log refers to the checksum of the corrupt file, and accepts no other one for that entry.
 #[test]
-fn a_snapshot_that_is_taken_again_keeps_its_form() {
+fn retaken_snapshot_has_the_same_form_and_checksum() {
     let small = DataConfig {
         value_memory: 0,
         ..CONFIG
@@ -81,27 +81,27 @@ fn a_snapshot_that_is_taken_again_keeps_its_form() {
     let disk = node.disk.clone();
     node.worker = Worker::new(snapshots, node.data.clone().into(), disk, dir());
 
-    let taken = node.run(WorkerJob::Take {
+    let taken = node.run(WorkerJob::TakeSnapshot {
         request: SnapshotRequest {
-            head: Box::new(head(node.applied)),
-            garbage: Garbage::Limit,
+            head: Box::new(snapshot_head(node.applied)),
+            garbage: GarbagePolicy::RemoveSome,
         },
         image: node.store.store_image(),
     });
-    let Some(WorkerResult::Taken { finished, .. }) = taken else {
+    let Some(WorkerResult::SnapshotTaken { finished, .. }) = taken else {
         panic!("no snapshot was taken");
     };
     assert_eq!(snapshot_file(finished.unwrap().id()), whole);
 }
 
 #[test]
-fn a_snapshot_that_a_newer_one_overtakes_is_no_failure() {
+fn snapshot_superseded_by_a_newer_one_is_not_reported_as_failed() {
     let mut node = Node::new();
     node.apply([put(0, 10)]);
-    let older = WorkerJob::Take {
+    let older = WorkerJob::TakeSnapshot {
         request: SnapshotRequest {
-            head: Box::new(head(node.applied)),
-            garbage: Garbage::Limit,
+            head: Box::new(snapshot_head(node.applied)),
+            garbage: GarbagePolicy::RemoveSome,
         },
         image: node.store.store_image(),
     };
@@ -110,12 +110,12 @@ fn a_snapshot_that_a_newer_one_overtakes_is_no_failure() {
 
     assert!(matches!(
         node.run(older),
-        Some(WorkerResult::Superseded { .. })
+        Some(WorkerResult::SnapshotSuperseded { .. })
     ));
 }
 
 #[test]
-fn a_data_file_has_these_bytes() {
+fn data_file_matches_its_golden_bytes() {
     let mut node = Node::new();
     node.apply([put(1, 2), put(2, LARGE_VALUE_BYTES)]);
     node.checkpoint().unwrap();

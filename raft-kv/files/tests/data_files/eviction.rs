@@ -4,12 +4,12 @@ use super::*;
 
 /// Otherwise, a command would wait for the disk once for each of a thousand values.
 #[test]
-fn the_values_of_all_conditions_are_found_at_once() {
+fn evicted_values_of_all_transaction_conditions_are_listed_at_once() {
     let mut node = Node::new();
     node.apply((0..50).map(|key| put(key, 700)));
     node.checkpoint().unwrap();
     let conditions = vec![Condition::new(
-        all().keys,
+        query_all_keys().keys,
         Relation::Greater,
         Field::Value("".into()),
     )];
@@ -19,7 +19,7 @@ fn the_values_of_all_conditions_are_found_at_once() {
     };
     assert_eq!(
         node.store
-            .evicted_for(&command(Operation::Transaction(transaction)))
+            .evicted_items_read_by(&command(Operation::Transaction(transaction)))
             .len(),
         50
     );
@@ -31,8 +31,10 @@ fn only_the_newest_large_values_stay_in_memory() {
     node.apply([put(1, 550), put(2, 10), put(3, 550), put(0, 550)]);
     node.checkpoint().unwrap();
     for _ in 0..2 {
-        let (_, evicted) =
-            without_evicted(|fetch| node.store.query_with(&all(), usize::MAX, fetch));
+        let (_, evicted) = without_evicted(|fetch| {
+            node.store
+                .query_with_fetch(&query_all_keys(), usize::MAX, fetch)
+        });
         let keys: Vec<_> = evicted.iter().map(Item::key).collect();
         assert_eq!(keys, [b"k0001", b"k0003"]);
         node = node.restart(Keep::Nothing).unwrap();

@@ -2,9 +2,9 @@
 //! everything in memory.
 
 mod checkpoints;
-mod damage;
+mod corruption;
 mod eviction;
-mod garbage;
+mod garbage_collection;
 mod transfers;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use raft_kv_api::{
     Transaction,
 };
 use raft_kv_files::data::{DataConfig, DataFiles};
-use raft_kv_files::objects::{StoreObject, item_block};
+use raft_kv_files::fetch_objects::{StoreObject, block_id_of_item};
 use raft_kv_files::{
     HoldsStore, ItemsStored, StoreBackend, StoreFiles, StoreJob, StoreObjectToRead, StoreResult,
 };
@@ -26,20 +26,20 @@ use raft_kv_store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv_store::{Item, Settings, Store};
 use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};
-use raft_node_disk::{LoadError, Worker, is_full, snapshot};
+use raft_node_disk::{LoadError, Worker, is_disk_full, snapshot};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
 use raft_node_replica::fetch::{Block, Download, FetchConfig, Requester};
-use raft_node_replica::objects::{Object, snapshot_blocks};
+use raft_node_replica::fetch_objects::{Object, snapshot_blocks};
 use raft_node_replica::wire::FetchResponse;
 use raft_node_replica::{
-    Garbage, Lane, ObjectToRead, SnapshotRequest, WorkerJob, WorkerResult, Written,
+    BlockWriteResult, GarbagePolicy, Lane, ObjectToRead, SnapshotRequest, WorkerJob, WorkerResult,
 };
 
 type Backend = StoreBackend<Store>;
 type OpenFiles = StoreFiles<SimDisk, Store>;
 
 /// The number of every transfer. Only a replica tells them apart.
-const TRANSFER: u64 = 1;
+const TRANSFER_NUMBER: u64 = 1;
 
 const CONFIG: DataConfig = DataConfig {
     file_bytes: 8_000,
@@ -55,14 +55,14 @@ fn dir() -> &'static Path {
     Path::new("data")
 }
 
-fn empty() -> Store {
+fn empty_store() -> Store {
     Store::new(Settings {
         history_revisions_max: 3,
         ..Settings::default()
     })
 }
 
-fn head(index: u64) -> SnapshotHead {
+fn snapshot_head(index: u64) -> SnapshotHead {
     let membership = Membership::of_voters([(MEMBER, "a:1".into())]).unwrap();
     SnapshotHead {
         cluster: cluster_id(&membership),
@@ -83,7 +83,7 @@ fn snapshot_file(id: SnapshotId) -> SnapshotFile {
     }
 }
 
-fn all() -> Query {
+fn query_all_keys() -> Query {
     Query::new(KeyRange::Prefix("".into()))
 }
 
@@ -176,7 +176,7 @@ impl Node {
         data.recover()?;
         let files = OpenFiles::from(data.clone());
 
-        let mut store = empty();
+        let mut store = empty_store();
         let file = log.snapshot().map(snapshot_file);
         if let Some(file) = file {
             snapshot::restore(&log.snapshots(), &files, file, &mut store, &|| false)?;
@@ -217,36 +217,36 @@ impl Node {
         self.worker.run(job, &|| false)
     }
 
-    fn run_in_store(&mut self, job: StoreJob) -> Option<WorkerResult<Backend>> {
+    fn run_store_job(&mut self, job: StoreJob) -> Option<WorkerResult<Backend>> {
         // One worker does the jobs of all lanes here.
-        let lane = Lane::Receive;
+        let lane = Lane::SnapshotReceive;
         self.run(WorkerJob::Backend { lane, job })
     }
 
     /// Takes a checkpoint, records it, and removes the garbage. None after a failure.
     fn checkpoint(&mut self) -> Option<SnapshotFile> {
-        self.checkpoint_with(Garbage::Limit)
+        self.checkpoint_with(GarbagePolicy::RemoveSome)
     }
 
-    fn checkpoint_with(&mut self, garbage: Garbage) -> Option<SnapshotFile> {
+    fn checkpoint_with(&mut self, garbage: GarbagePolicy) -> Option<SnapshotFile> {
         self.applied += 1;
-        let head = Box::new(head(self.applied));
+        let head = Box::new(snapshot_head(self.applied));
         let image = self.store.store_image();
-        match self.run(WorkerJob::Take {
+        match self.run(WorkerJob::TakeSnapshot {
             request: SnapshotRequest { head, garbage },
             image,
         })? {
-            WorkerResult::Taken { finished, .. } => self.record(&finished.ok()?),
+            WorkerResult::SnapshotTaken { finished, .. } => self.record_snapshot(&finished.ok()?),
             _ => None,
         }
     }
 
-    fn record(&mut self, finished: &FinishedSnapshot) -> Option<SnapshotFile> {
+    fn record_snapshot(&mut self, finished: &FinishedSnapshot) -> Option<SnapshotFile> {
         self.log
             .commit(Batch::new().install_snapshot(finished))
             .ok()?;
         let recorded = Index(finished.id().index);
-        self.run_in_store(StoreJob::RemoveRetired { recorded });
+        self.run_store_job(StoreJob::RemoveRetired { recorded });
         Some(snapshot_file(finished.id()))
     }
 
@@ -268,12 +268,12 @@ impl Node {
         let mut requester = Requester::new(config, Boot(1));
         let (to, request) = requester.next_request(download).unwrap();
 
-        let job = WorkerJob::Read {
+        let job = WorkerJob::ReadBlocks {
             to,
             request,
             object,
         };
-        let Some(WorkerResult::Read { id, blocks, .. }) = self.run(job) else {
+        let Some(WorkerResult::BlocksRead { id, blocks, .. }) = self.run(job) else {
             panic!("no response");
         };
         let response = FetchResponse {
@@ -289,25 +289,26 @@ impl Node {
     }
 
     /// Runs a job on the file of a snapshot. None if the disk is full.
-    fn write(&mut self, job: WorkerJob<Backend>) -> Option<Written> {
-        let Some(WorkerResult::Written { written, .. }) = self.run(job) else {
+    fn run_write_job(&mut self, job: WorkerJob<Backend>) -> Option<BlockWriteResult> {
+        let Some(WorkerResult::BlockWriteResult { written, .. }) = self.run(job) else {
             panic!("nothing was written");
         };
         match written {
-            Written::Failed { is_full: true, .. } => None,
-            Written::Failed { why, .. } => panic!("{why}"),
+            BlockWriteResult::Failed { is_full: true, .. } => None,
+            BlockWriteResult::Failed { reason, .. } => panic!("{reason}"),
             written => Some(written),
         }
     }
 
     /// Runs a job on the items of a checkpoint. None if the disk is full.
     fn store_items(&mut self, job: StoreJob) -> Option<ItemsStored> {
-        let Some(WorkerResult::Backend(StoreResult::Items(_, stored))) = self.run_in_store(job)
+        let Some(WorkerResult::Backend(StoreResult::ItemsStored(_, stored))) =
+            self.run_store_job(job)
         else {
             panic!("nothing was stored");
         };
         match stored {
-            Err(error) if is_full(&error) => None,
+            Err(error) if is_disk_full(&error) => None,
             stored => Some(stored.unwrap()),
         }
     }
@@ -317,45 +318,47 @@ impl Node {
         let blocks = snapshot_blocks(file);
         let mut download = Download::new(Object::snapshot(file).name(), blocks, &[MEMBER]);
         let log_end = None;
-        let written = self.write(WorkerJob::Write {
+        let written = self.run_write_job(WorkerJob::WriteBlocks {
             file,
-            transfer: TRANSFER,
-            cluster: head(1).cluster,
+            transfer_id: TRANSFER_NUMBER,
+            cluster: snapshot_head(1).cluster,
             blocks: from.respond(&mut download, ObjectToRead::Snapshot { file, log_end }),
         })?;
 
         match written {
-            Written::Complete { parts: None } => Some(ItemsStored::Durable),
-            Written::Complete { parts: Some(list) } => self.store_items(StoreJob::BeginItems {
-                transfer: TRANSFER,
-                list,
-                store: Box::new(self.store.clone()),
-            }),
+            BlockWriteResult::Complete { parts: None } => Some(ItemsStored::Durable),
+            BlockWriteResult::Complete { parts: Some(list) } => {
+                self.store_items(StoreJob::FindMissingItems {
+                    transfer: TRANSFER_NUMBER,
+                    list,
+                    store: Box::new(self.store.clone()),
+                })
+            }
             other => panic!("{other:?}"),
         }
     }
 
     /// Installs the checkpoint if all its items are stored, and returns whether it has.
     fn end_transfer(&mut self, file: SnapshotFile, stored: Option<&ItemsStored>) -> bool {
-        let finish = WorkerJob::Finish {
+        let finish = WorkerJob::FinishSnapshot {
             file,
-            transfer: TRANSFER,
+            transfer_id: TRANSFER_NUMBER,
         };
         if let Some(ItemsStored::Durable) = stored
-            && let Some(Written::Durable(_, finished)) = self.write(finish)
+            && let Some(BlockWriteResult::Durable(_, finished)) = self.run_write_job(finish)
         {
             self.install(&finished);
             return true;
         }
 
-        self.run(WorkerJob::Discard);
-        self.run_in_store(StoreJob::SaveItems);
+        self.run(WorkerJob::DiscardPartialSnapshot);
+        self.run_store_job(StoreJob::StageFetchedItems);
         false
     }
 
     fn install(&mut self, finished: &FinishedSnapshot) {
-        let file = self.record(finished).unwrap();
-        self.store = empty();
+        let file = self.record_snapshot(finished).unwrap();
+        self.store = empty_store();
         self.applied = file.last.index.0;
         snapshot::restore(
             &self.log.snapshots(),
@@ -369,14 +372,14 @@ impl Node {
 
     /// Fetches a checkpoint, with at most this number of responses with items. `meanwhile` runs
     /// before each. Returns the bytes of the items, and whether the checkpoint is installed.
-    fn fetch(
+    fn fetch_checkpoint(
         &mut self,
         from: &mut Node,
         file: SnapshotFile,
         responses: usize,
         mut meanwhile: impl FnMut(&mut Node, &mut Node),
     ) -> (usize, bool) {
-        from.run(WorkerJob::Hold { file });
+        from.run(WorkerJob::PinSnapshot { file });
         let mut stored = self.begin_transfer(from, file);
 
         let missing = match &stored {
@@ -384,9 +387,9 @@ impl Node {
             _ => Vec::new(),
         };
         let object = StoreObject::Items {
-            in_memory_too: false,
+            includes_memory: false,
         };
-        let blocks = missing.into_iter().map(item_block);
+        let blocks = missing.into_iter().map(block_id_of_item);
         let mut download = Download::new(object.name(), blocks, &[MEMBER]);
 
         let mut item_bytes = 0;
@@ -404,13 +407,13 @@ impl Node {
                 .iter()
                 .map(|block| block.content.len())
                 .sum::<usize>();
-            stored = self.store_items(StoreJob::AddItems {
-                transfer: TRANSFER,
+            stored = self.store_items(StoreJob::StoreFetchedItems {
+                transfer: TRANSFER_NUMBER,
                 blocks,
             });
         }
 
-        from.run(WorkerJob::Release { file });
+        from.run(WorkerJob::UnpinSnapshot { file });
         (item_bytes, self.end_transfer(file, stored.as_ref()))
     }
 
@@ -425,7 +428,10 @@ impl Node {
     fn assert_equals(&self, expected: &Store) {
         assert_eq!(self.store.state_hash(), expected.state_hash());
         for revision in expected.oldest_revision()..=expected.revision() {
-            let query = Query { revision, ..all() };
+            let query = Query {
+                revision,
+                ..query_all_keys()
+            };
             assert!(
                 self.store.query(&query, usize::MAX) == expected.query(&query, usize::MAX),
                 "revision {revision}"
@@ -435,14 +441,14 @@ impl Node {
 }
 
 /// A store with the same state, and all values in memory.
-fn copy_of(store: &Store) -> Store {
+fn in_memory_copy(store: &Store) -> Store {
     let mut bytes = Vec::new();
     store.write_to(&mut bytes).unwrap();
     Store::read_from(&mut &bytes[..]).unwrap()
 }
 
 /// A node with garbage in several files, and with changes that are in none.
-fn busy_node(rng: &mut Rng) -> Node {
+fn node_with_garbage(rng: &mut Rng) -> Node {
     let mut node = Node::new();
     for _ in 0..6 {
         node.apply((0..25).map(|_| random_operation(rng)));

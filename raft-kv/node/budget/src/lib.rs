@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_node_protocol::access::{has_limited_share, is_fair};
+use raft_node_protocol::access::{has_limited_share, is_within_fair_share};
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -24,7 +24,7 @@ use tracing::warn;
 pub const ALLOWANCE_BYTES: usize = 64 << 10;
 
 /// The pseudo-user that all unauthenticated clients share. No real user has this name.
-pub const STRANGERS: Bytes = Bytes::from_static(b"?");
+pub const UNAUTHENTICATED_USER: Bytes = Bytes::from_static(b"?");
 
 /// The minimum time between two warnings about one budget.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -79,40 +79,40 @@ pub struct BudgetMetrics {
 pub struct Budget {
     name: &'static str,
     size_bytes: usize,
-    state: Mutex<State>,
+    state: Mutex<BudgetState>,
 }
 
 impl Budget {
     /// Returns the amount that a request for `bytes` is charged: at most a third of the budget. No
     /// connection can hold half of a budget, so a larger charge could wait forever.
-    fn counted(&self, bytes: usize) -> usize {
+    fn charged_bytes(&self, bytes: usize) -> usize {
         bytes.min(self.size_bytes / 3)
     }
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BudgetState {
     used_bytes: usize,
     /// The bytes that each user with a limited share holds. Users that hold nothing have no entry.
-    by_user: BTreeMap<Bytes, usize>,
+    bytes_by_user: BTreeMap<Bytes, usize>,
     /// The requests that wait for memory, oldest first. Each connection has at most one here.
-    waiting: Vec<Waiter>,
+    waiters: Vec<Waiter>,
     shortages: u64,
-    logged_at: Option<Instant>,
+    last_warning_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Waiter {
     account: Account,
     bytes: usize,
-    granted: oneshot::Sender<Permit>,
+    permit_sender: oneshot::Sender<Permit>,
 }
 
 /// Tracks the memory that one connection holds of a budget. All clones refer to the same
 /// connection.
 #[derive(Clone, Debug)]
 pub struct Account {
-    connection: Arc<Connection>,
+    connection: Arc<ConnectionUsage>,
     /// The user whose share is charged too. `None` if the user has no limited share. The `Arc`
     /// keeps accounts small, because each request has some.
     user: Option<Arc<Bytes>>,
@@ -120,24 +120,24 @@ pub struct Account {
 
 /// The memory usage of one connection. The counters change only while the budget is locked.
 #[derive(Debug)]
-struct Connection {
+struct ConnectionUsage {
     budget: Arc<Budget>,
     allowance_used_bytes: AtomicUsize,
     /// The memory that the connection holds beyond its allowance.
     held_bytes: AtomicUsize,
     /// Locked by the connection's one request that is in the budget's queue of waiters.
-    waiting: tokio::sync::Mutex<()>,
+    waiter_lock: tokio::sync::Mutex<()>,
 }
 
 impl Account {
     /// Opens the account of a new connection, which belongs to no user.
     #[must_use]
     pub fn new(budget: &Arc<Budget>) -> Self {
-        let connection = Connection {
+        let connection = ConnectionUsage {
             budget: budget.clone(),
             allowance_used_bytes: AtomicUsize::new(0),
             held_bytes: AtomicUsize::new(0),
-            waiting: tokio::sync::Mutex::new(()),
+            waiter_lock: tokio::sync::Mutex::new(()),
         };
         Self {
             connection: Arc::new(connection),
@@ -148,7 +148,7 @@ impl Account {
     /// Returns an account of the same connection, whose requests also count towards the share of
     /// `user`.
     #[must_use]
-    pub fn of_user(&self, user: Bytes) -> Self {
+    pub fn for_user(&self, user: Bytes) -> Self {
         Self {
             connection: self.connection.clone(),
             user: has_limited_share(&user).then(|| Arc::new(user)),
@@ -175,34 +175,36 @@ impl Account {
             return permit;
         }
 
-        let _waiting = self.connection.waiting.lock().await;
-        let (granted, permit) = oneshot::channel();
+        let _waiter_guard = self.connection.waiter_lock.lock().await;
+        let (permit_sender, permit) = oneshot::channel();
         {
             let mut state = lock(&self.connection.budget.state);
             if let Some(permit) = state.grant(self, bytes) {
                 return permit;
             }
 
-            state.waiting.retain(|waiter| !waiter.granted.is_closed());
-            state.waiting.push(Waiter {
+            state
+                .waiters
+                .retain(|waiter| !waiter.permit_sender.is_closed());
+            state.waiters.push(Waiter {
                 account: self.clone(),
                 bytes,
-                granted,
+                permit_sender,
             });
         }
         permit.await.expect("a waiter stays until it is served")
     }
 
     /// Counts a memory shortage, and logs a warning at most once per [`LOG_INTERVAL`].
-    fn report_shortage(&self, mut state: MutexGuard<'_, State>) {
+    fn report_shortage(&self, mut state: MutexGuard<'_, BudgetState>) {
         state.shortages += 1;
         if state
-            .logged_at
+            .last_warning_at
             .is_some_and(|at| at.elapsed() < LOG_INTERVAL)
         {
             return;
         }
-        state.logged_at = Some(Instant::now());
+        state.last_warning_at = Some(Instant::now());
         let used_mib = state.used_bytes >> 20;
         drop(state);
 
@@ -225,48 +227,48 @@ impl Account {
     }
 }
 
-impl State {
+impl BudgetState {
     /// Reserves memory for an account, from its allowance if possible. Returns `None` if the
     /// account would exceed its fair share.
     fn grant(&mut self, account: &Account, bytes: usize) -> Option<Permit> {
         let Account { connection, user } = account;
         let size_bytes = connection.budget.size_bytes;
-        let bytes = connection.budget.counted(bytes);
+        let bytes = connection.budget.charged_bytes(bytes);
 
         let allowance_used = connection.allowance_used_bytes.load(Relaxed) + bytes;
-        let is_allowance = allowance_used <= ALLOWANCE_BYTES;
-        if is_allowance {
+        let is_from_allowance = allowance_used <= ALLOWANCE_BYTES;
+        if is_from_allowance {
             connection
                 .allowance_used_bytes
                 .store(allowance_used, Relaxed);
         } else {
-            let left = (size_bytes - self.used_bytes).checked_sub(bytes)?;
-            let of_connection = account.held_bytes() + bytes;
+            let free_bytes = (size_bytes - self.used_bytes).checked_sub(bytes)?;
+            let connection_bytes = account.held_bytes() + bytes;
             let is_beyond_share = |user: &Bytes| {
-                let of_user = self.by_user.get(user).copied().unwrap_or(0) + bytes;
-                !is_fair(user, of_user, left)
+                let user_bytes = self.bytes_by_user.get(user).copied().unwrap_or(0) + bytes;
+                !is_within_fair_share(user, user_bytes, free_bytes)
             };
-            if of_connection >= left || user.as_deref().is_some_and(is_beyond_share) {
+            if connection_bytes >= free_bytes || user.as_deref().is_some_and(is_beyond_share) {
                 return None;
             }
 
             self.used_bytes += bytes;
-            connection.held_bytes.store(of_connection, Relaxed);
+            connection.held_bytes.store(connection_bytes, Relaxed);
             if let Some(user) = user.as_deref() {
-                *self.by_user.entry(user.clone()).or_default() += bytes;
+                *self.bytes_by_user.entry(user.clone()).or_default() += bytes;
             }
         }
 
         Some(Permit {
             account: account.clone(),
             bytes,
-            is_allowance,
+            is_from_allowance,
         })
     }
 
     fn release(&mut self, permit: &Permit) {
         let Account { connection, user } = &permit.account;
-        if permit.is_allowance {
+        if permit.is_from_allowance {
             connection
                 .allowance_used_bytes
                 .fetch_sub(permit.bytes, Relaxed);
@@ -276,11 +278,11 @@ impl State {
         self.used_bytes -= permit.bytes;
         connection.held_bytes.fetch_sub(permit.bytes, Relaxed);
         if let Some(user) = user.as_deref()
-            && let Some(of_user) = self.by_user.get_mut(user)
+            && let Some(user_bytes) = self.bytes_by_user.get_mut(user)
         {
-            *of_user -= permit.bytes;
-            if *of_user == 0 {
-                self.by_user.remove(user);
+            *user_bytes -= permit.bytes;
+            if *user_bytes == 0 {
+                self.bytes_by_user.remove(user);
             }
         }
     }
@@ -288,15 +290,15 @@ impl State {
     /// Reserves memory for each waiter that fits now. Returns the permits, which the caller must
     /// send.
     fn grant_to_waiters(&mut self) -> Vec<(oneshot::Sender<Permit>, Permit)> {
-        let mut waiting = std::mem::take(&mut self.waiting);
-        waiting.retain(|waiter| !waiter.granted.is_closed());
-        waiting.sort_by_key(|waiter| waiter.account.held_bytes());
+        let mut waiters = std::mem::take(&mut self.waiters);
+        waiters.retain(|waiter| !waiter.permit_sender.is_closed());
+        waiters.sort_by_key(|waiter| waiter.account.held_bytes());
 
         let mut grants = Vec::new();
-        for waiter in waiting {
+        for waiter in waiters {
             match self.grant(&waiter.account, waiter.bytes) {
-                Some(permit) => grants.push((waiter.granted, permit)),
-                None => self.waiting.push(waiter),
+                Some(permit) => grants.push((waiter.permit_sender, permit)),
+                None => self.waiters.push(waiter),
             }
         }
         grants
@@ -309,7 +311,7 @@ impl State {
 pub struct Permit {
     account: Account,
     bytes: usize,
-    is_allowance: bool,
+    is_from_allowance: bool,
 }
 
 impl Permit {
@@ -322,7 +324,7 @@ impl Permit {
     /// Whether this permit is large enough for `bytes`.
     #[must_use]
     pub fn covers(&self, bytes: usize) -> bool {
-        self.bytes >= self.account.connection.budget.counted(bytes)
+        self.bytes >= self.account.connection.budget.charged_bytes(bytes)
     }
 }
 
@@ -333,7 +335,8 @@ impl Drop for Permit {
         state.release(self);
 
         // A released allowance can only help a waiter of the same connection.
-        if state.waiting.is_empty() || (self.is_allowance && connection.waiting.try_lock().is_ok())
+        if state.waiters.is_empty()
+            || (self.is_from_allowance && connection.waiter_lock.try_lock().is_ok())
         {
             return;
         }
@@ -342,8 +345,8 @@ impl Drop for Permit {
 
         // Send the permits after unlocking. If a waiter was just cancelled, its permit is dropped
         // here, which locks the budget again.
-        for (granted, permit) in grants {
-            let _ = granted.send(permit);
+        for (permit_sender, permit) in grants {
+            let _ = permit_sender.send(permit);
         }
     }
 }

@@ -6,26 +6,26 @@ use std::fmt;
 use std::time::Duration;
 
 use raft_node_protocol::{
-    Admin, AdminReply, AppError, FileCheck, Never, Protocol, Reply, RequestError,
+    Admin, AdminReply, AppError, Never, Protocol, Reply, RequestError, ScrubReport,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
-use super::machine::{Ask, End, Extension};
+use super::machine::{Extension, RequestOutcome, Submission};
 
 /// The timeout for the status of one node, while the client looks for the leader. It doubles after
 /// a round in which no node has responded in time, because the network latency may be high.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why an admin request failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError<E: AppError = Never> {
     /// The leader rejected the request. Nothing has changed.
     #[error("{0}")]
-    Refused(RequestError<E>),
+    Rejected(RequestError<E>),
     /// The request was not applied and never will be.
     #[error("{0}")]
     NotApplied(Failure<E>),
@@ -48,11 +48,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// # Errors
     /// See [`AdminError`].
     pub async fn admin(&self, admin: Admin) -> Result<AdminReply, AdminError<P::Error>> {
-        let ask = |address| Ask::Admin {
+        let make_submission = |address| Submission::Admin {
             address,
             admin: admin.clone(),
         };
-        match self.find_and_ask_leader(&ask).await? {
+        match self.find_leader_and_submit(&make_submission).await? {
             (_, Reply::Admin(reply)) => Ok(reply),
             _ => Err(AdminError::Unknown(Cause::Protocol.into())),
         }
@@ -64,22 +64,22 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// The state of the endpoint, if it rejected the request or did not respond.
-    pub async fn check_files(
+    pub async fn scrub(
         &self,
         address: &str,
         start: bool,
-    ) -> Result<Option<FileCheck>, EndpointState<P::Error>> {
-        let ask = Ask::Admin {
+    ) -> Result<Option<ScrubReport>, EndpointState<P::Error>> {
+        let submission = Submission::Admin {
             address: address.to_owned(),
-            admin: Admin::CheckFiles { start },
+            admin: Admin::Scrub { start },
         };
-        let cause = match self.ask(ask).await {
-            End::Replied {
-                reply: Reply::Admin(AdminReply::FileCheck(check)),
+        let cause = match self.submit(submission).await {
+            RequestOutcome::Replied {
+                reply: Reply::Admin(AdminReply::Scrub(report)),
                 ..
-            } => return Ok(check),
-            End::Replied { .. } => Cause::Protocol,
-            End::NotApplied(failure) | End::Unknown(failure) => failure.cause,
+            } => return Ok(report),
+            RequestOutcome::Replied { .. } => Cause::Protocol,
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => failure.cause,
         };
 
         match cause {
@@ -89,21 +89,21 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     /// Finds the leader and sends it a request. Returns the leader's address and its reply.
-    pub(super) async fn find_and_ask_leader(
+    pub(super) async fn find_leader_and_submit(
         &self,
-        ask: &(dyn Fn(String) -> Ask<P, X::Read> + Sync),
+        make_submission: &(dyn Fn(String) -> Submission<P, X::Read> + Sync),
     ) -> Result<(String, Reply<P>), AdminError<P::Error>> {
         let deadline = self.deadline();
         let mut reports: Vec<EndpointReport<P::Error>> = Vec::new();
-        let mut hint = None;
+        let mut leader_hint = None;
         let mut status_timeout = STATUS_TIMEOUT;
 
         while Instant::now() < deadline {
             // Ask the node from the last leader hint first.
-            let mut to_ask: VecDeque<String> = hint.take().into_iter().collect();
+            let mut to_ask: VecDeque<String> = leader_hint.take().into_iter().collect();
             to_ask.extend(self.known_addresses());
             let mut visited: Vec<String> = Vec::new();
-            let mut has_answer = false;
+            let mut has_response = false;
             let round_started = Instant::now();
 
             while let Some(address) = to_ask.pop_front() {
@@ -118,26 +118,30 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 let client = self.until(deadline.min(started + status_timeout));
                 let state = match client.status(&address).await {
                     Ok(status) if status.is_leader() => {
-                        has_answer = true;
+                        has_response = true;
                         // Only the leader gets the request, because the others would reject it.
-                        match self.attempt(deadline, ask(address.clone())).await? {
+                        match self
+                            .try_on_leader(deadline, make_submission(address.clone()))
+                            .await?
+                        {
                             Ok(reply) => return Ok((address, reply)),
                             Err(EndpointState::Error(error @ RequestError::NotNow(_))) => {
                                 // Do not start an attempt that the deadline would interrupt: its
                                 // outcome would be unknown.
-                                let next = Instant::now() + PAUSE + 2 * started.elapsed();
-                                if next >= deadline {
-                                    return Err(AdminError::Refused(error));
+                                let next_attempt_end =
+                                    Instant::now() + RETRY_DELAY + 2 * started.elapsed();
+                                if next_attempt_end >= deadline {
+                                    return Err(AdminError::Rejected(error));
                                 }
                                 // This node is the leader, so the next round asks it first.
-                                hint = Some(address);
+                                leader_hint = Some(address);
                                 break;
                             }
                             Err(state) => state,
                         }
                     }
                     Ok(status) => {
-                        has_answer = true;
+                        has_response = true;
                         (&status).into()
                     }
                     Err(state) => state,
@@ -147,41 +151,42 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     && !leader.address.is_empty()
                 {
                     to_ask.push_front(leader.address.clone());
-                    hint = Some(leader.address.clone());
+                    leader_hint = Some(leader.address.clone());
                 }
 
                 // After the deadline, keep a node's earlier report: it had no time to respond
                 // again.
-                let is_known = reports.iter().any(|report| report.address == address);
-                if !is_known || Instant::now() < deadline {
+                let has_report = reports.iter().any(|report| report.address == address);
+                if !has_report || Instant::now() < deadline {
                     reports.retain(|report| report.address != address);
                     reports.push(EndpointReport { address, state });
                 }
             }
 
             // The status timeout may be too short for all nodes, or only for the hinted leader.
-            if (!has_answer || hint.is_some()) && round_started.elapsed() >= status_timeout {
+            if (!has_response || leader_hint.is_some()) && round_started.elapsed() >= status_timeout
+            {
                 status_timeout *= 2;
                 // The hinted leader may have been replaced meanwhile.
-                hint = None;
+                leader_hint = None;
             }
 
             // Waiting does not help a user whom all nodes reject.
             if let Some(error) = denied_by_all(&reports) {
-                return Err(AdminError::Refused(error));
+                return Err(AdminError::Rejected(error));
             }
-            if self.reason_to_stop().is_some() {
+            if self.permanent_failure().is_some() {
                 break;
             }
 
             // The pause must not go beyond the deadline.
-            let _ = timeout_at(deadline, sleep(PAUSE)).await;
+            let _ = timeout_at(deadline, sleep(RETRY_DELAY)).await;
         }
 
-        if self.is_unidentified() {
-            return Err(AdminError::Refused(RequestError::Unauthenticated));
+        if self.are_credentials_rejected() {
+            return Err(AdminError::Rejected(RequestError::Unauthenticated));
         }
-        let cause = self.reason_to_stop().unwrap_or(Cause::Deadline);
+        let cause = self.permanent_failure().unwrap_or(Cause::Deadline);
         Err(AdminError::NotApplied(Failure {
             cause,
             endpoints: reports,
@@ -190,22 +195,22 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
     /// Sends a request once to the presumed leader. `Ok(Err(_))` means that another attempt may
     /// succeed.
-    async fn attempt(
+    async fn try_on_leader(
         &self,
         deadline: Instant,
-        ask: Ask<P, X::Read>,
+        submission: Submission<P, X::Read>,
     ) -> Result<Result<Reply<P>, EndpointState<P::Error>>, AdminError<P::Error>> {
-        match self.until(deadline).ask(ask).await {
-            End::Replied { reply, .. } => Ok(Ok(reply)),
-            End::Unknown(failure) => Err(AdminError::Unknown(failure)),
-            End::NotApplied(failure) => match failure.cause {
+        match self.until(deadline).submit(submission).await {
+            RequestOutcome::Replied { reply, .. } => Ok(Ok(reply)),
+            RequestOutcome::Unknown(failure) => Err(AdminError::Unknown(failure)),
+            RequestOutcome::NotApplied(failure) => match failure.cause {
                 // The node has lost its leadership since it sent its status.
                 Cause::Endpoint(EndpointState::Error(RequestError::NotLeader { leader })) => {
                     Ok(Err(EndpointState::Follows(leader)))
                 }
                 // Every other node would reject the request for the same reason.
-                Cause::Endpoint(EndpointState::Error(error)) if is_final(&error) => {
-                    Err(AdminError::Refused(error))
+                Cause::Endpoint(EndpointState::Error(error)) if is_final_error(&error) => {
+                    Err(AdminError::Rejected(error))
                 }
                 Cause::Endpoint(state) => Ok(Err(state)),
                 _ => Err(AdminError::NotApplied(failure)),
@@ -215,7 +220,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 }
 
 /// Whether a retry cannot help, because the request or its user is at fault, and not the node.
-fn is_final<E: AppError>(error: &RequestError<E>) -> bool {
+fn is_final_error<E: AppError>(error: &RequestError<E>) -> bool {
     error.is_denial()
         || matches!(
             error,

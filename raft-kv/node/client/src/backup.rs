@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 use super::Client;
 use super::admin::AdminError;
 use super::failure::{Cause, EndpointState, Failure};
-use super::machine::{Ask, End, Extension};
+use super::machine::{Extension, RequestOutcome, Submission};
 
 /// The pause before a chunk is requested again after an error.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why a backup failed. Nothing in the cluster has changed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,7 +28,7 @@ pub enum BackupFailure<E: AppError = Never> {
     NotBegun(AdminError<E>),
     /// The node cannot continue the backup.
     #[error("the backup was interrupted after {received} bytes: {address}: {why}")]
-    Refused {
+    Rejected {
         /// The address of the node.
         address: String,
         /// The number of bytes received before the failure.
@@ -64,15 +64,15 @@ impl<E: AppError> fmt::Debug for BackupFailure<E> {
 pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
     client: Client<P, X>,
     /// The timeout for each chunk.
-    silence: Duration,
+    chunk_timeout: Duration,
     address: String,
     id: u64,
     received: u64,
     /// The first chunk, which arrives with the reply that opens the stream.
-    first: Option<BackupChunk>,
-    ended: bool,
+    first_chunk: Option<BackupChunk>,
+    has_ended: bool,
     /// The pipelined requests for the next chunks, in order. Each returns its outcome and latency.
-    ahead: VecDeque<JoinHandle<(End<P>, Duration)>>,
+    prefetches: VecDeque<JoinHandle<(RequestOutcome<P>, Duration)>>,
     /// How many chunks to request ahead.
     window: usize,
 }
@@ -85,30 +85,35 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// # Errors
     /// [`BackupFailure::NotBegun`].
     pub async fn backup(&self) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
-        let ask = |address| Ask::Backup {
+        let make_submission = |address| Submission::Backup {
             address,
             id: 0,
             offset: 0,
-            here: false,
+            allow_follower: false,
         };
         // Each chunk gets this whole timeout, however long the whole backup takes.
         let deadline = self.deadline();
-        let silence = deadline.saturating_duration_since(Instant::now());
+        let chunk_timeout = deadline.saturating_duration_since(Instant::now());
 
-        let begun = loop {
-            match self.until(deadline).find_and_ask_leader(&ask).await {
+        let start_result = loop {
+            match self
+                .until(deadline)
+                .find_leader_and_submit(&make_submission)
+                .await
+            {
                 // The connection was lost. If the node has begun a backup, it discards it soon.
                 Err(AdminError::Unknown(failure))
-                    if failure.cause != Cause::Protocol && Instant::now() + PAUSE < deadline =>
+                    if failure.cause != Cause::Protocol
+                        && Instant::now() + RETRY_DELAY < deadline =>
                 {
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
-                begun => break begun,
+                start_result => break start_result,
             }
         };
 
-        let (address, reply) = begun.map_err(BackupFailure::NotBegun)?;
-        self.backup_stream(address, reply, silence)
+        let (address, reply) = start_result.map_err(BackupFailure::NotBegun)?;
+        self.backup_stream(address, reply, chunk_timeout)
     }
 
     /// Like [`backup`](Self::backup), but from the node at `address`, whether it leads or not. If
@@ -121,17 +126,19 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self,
         address: String,
     ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
-        let silence = self.deadline().saturating_duration_since(Instant::now());
-        let ask = Ask::Backup {
+        let chunk_timeout = self.deadline().saturating_duration_since(Instant::now());
+        let submission = Submission::Backup {
             address: address.clone(),
             id: 0,
             offset: 0,
-            here: true,
+            allow_follower: true,
         };
 
-        match self.ask(ask).await {
-            End::Replied { reply, .. } => self.backup_stream(address, reply, silence),
-            End::NotApplied(failure) | End::Unknown(failure) => {
+        match self.submit(submission).await {
+            RequestOutcome::Replied { reply, .. } => {
+                self.backup_stream(address, reply, chunk_timeout)
+            }
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => {
                 Err(BackupFailure::NotBegun(AdminError::NotApplied(failure)))
             }
         }
@@ -142,23 +149,23 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self,
         address: String,
         reply: Reply<P>,
-        silence: Duration,
+        chunk_timeout: Duration,
     ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
         match reply {
             Reply::Backup(chunk) if chunk.offset == 0 => Ok(BackupStream {
                 client: self.clone(),
-                silence,
+                chunk_timeout,
                 address,
                 id: chunk.id,
                 received: 0,
-                first: Some(chunk),
-                ended: false,
-                ahead: VecDeque::new(),
+                first_chunk: Some(chunk),
+                has_ended: false,
+                prefetches: VecDeque::new(),
                 window: 1,
             }),
             _ => {
-                let why = AdminError::Unknown(Cause::Protocol.into());
-                Err(BackupFailure::NotBegun(why))
+                let error = AdminError::Unknown(Cause::Protocol.into());
+                Err(BackupFailure::NotBegun(error))
             }
         }
     }
@@ -192,60 +199,61 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
     /// # Errors
     /// If the backup cannot continue. Start another one.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure<P::Error>> {
-        if self.ended {
+        if self.has_ended {
             return Ok(None);
         }
 
-        let mut chunk = match self.first.take() {
+        let mut chunk = match self.first_chunk.take() {
             Some(chunk) => chunk,
-            None => match self.requested_ahead().await {
+            None => match self.next_prefetched_chunk().await {
                 Some(chunk) => chunk,
-                None => self.fetch().await?,
+                None => self.fetch_next_chunk().await?,
             },
         };
         // The node is still encoding or verifying. It has held the request for a while.
         while chunk.is_pending() {
-            self.ahead.clear();
-            chunk = self.fetch().await?;
+            self.prefetches.clear();
+            chunk = self.fetch_next_chunk().await?;
         }
 
         self.received += chunk.bytes.len() as u64;
-        self.ended = chunk.end;
+        self.has_ended = chunk.end;
 
-        if !self.ended {
-            self.request_ahead(chunk.bytes.len() as u64);
+        if !self.has_ended {
+            self.prefetch_chunks(chunk.bytes.len() as u64);
         }
         Ok(Some(chunk.bytes))
     }
 
     /// Sends requests for the next chunks until the window is full. The end of the backup is not
     /// known yet, so some requests may go beyond it.
-    fn request_ahead(&mut self, chunk_bytes: u64) {
-        while self.ahead.len() < self.window {
-            let ask = self.ask(self.received + self.ahead.len() as u64 * chunk_bytes);
-            let begun = Instant::now();
-            let client = self.client.until(begun + self.silence);
-            let request = async move { (client.ask(ask).await, begun.elapsed()) };
-            self.ahead.push_back(tokio::spawn(request));
+    fn prefetch_chunks(&mut self, chunk_bytes: u64) {
+        while self.prefetches.len() < self.window {
+            let submission =
+                self.chunk_request(self.received + self.prefetches.len() as u64 * chunk_bytes);
+            let started_at = Instant::now();
+            let client = self.client.until(started_at + self.chunk_timeout);
+            let request = async move { (client.submit(submission).await, started_at.elapsed()) };
+            self.prefetches.push_back(tokio::spawn(request));
         }
     }
 
     /// The next chunk, if it was requested ahead and has arrived in time.
-    async fn requested_ahead(&mut self) -> Option<BackupChunk> {
-        let ended = self.ahead.front_mut()?.await;
-        self.ahead.pop_front();
+    async fn next_prefetched_chunk(&mut self) -> Option<BackupChunk> {
+        let joined = self.prefetches.front_mut()?.await;
+        self.prefetches.pop_front();
 
         if let Ok((
-            End::Replied {
+            RequestOutcome::Replied {
                 reply: Reply::Backup(chunk),
                 ..
             },
-            took,
-        )) = ended
+            latency,
+        )) = joined
             && (chunk.id, chunk.offset) == (self.id, self.received)
         {
             // On a slow link, a larger window would only bring the chunks near their timeout.
-            self.window = if took < self.silence / 4 {
+            self.window = if latency < self.chunk_timeout / 4 {
                 (self.window + 1).min(BACKUP_WINDOW)
             } else {
                 (self.window - 1).max(1)
@@ -253,58 +261,63 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
             return Some(chunk);
         }
 
-        self.ahead.clear();
+        self.prefetches.clear();
         self.window = 1;
         None
     }
 
     /// Builds the request for the chunk at `offset`. It always goes to the node that started the
     /// backup, because no other node has the backup.
-    fn ask(&self, offset: u64) -> Ask<P, X::Read> {
-        Ask::Backup {
+    fn chunk_request(&self, offset: u64) -> Submission<P, X::Read> {
+        Submission::Backup {
             address: self.address.clone(),
             id: self.id,
             offset,
-            here: false,
+            allow_follower: false,
         }
     }
 
     /// Fetches the next chunk, and retries if the connection is lost.
-    async fn fetch(&self) -> Result<BackupChunk, BackupFailure<P::Error>> {
-        let deadline = Instant::now() + self.silence;
+    async fn fetch_next_chunk(&self) -> Result<BackupChunk, BackupFailure<P::Error>> {
+        let deadline = Instant::now() + self.chunk_timeout;
         let address = self.address.clone();
         let received = self.received;
 
         loop {
-            let why = match self.client.until(deadline).ask(self.ask(received)).await {
-                End::Replied {
+            let why = match self
+                .client
+                .until(deadline)
+                .submit(self.chunk_request(received))
+                .await
+            {
+                RequestOutcome::Replied {
                     reply: Reply::Backup(chunk),
                     ..
                 } if (chunk.id, chunk.offset) == (self.id, received) => return Ok(chunk),
-                End::Replied { .. } => Cause::Protocol.into(),
+                RequestOutcome::Replied { .. } => Cause::Protocol.into(),
                 // Only a busy node can continue later. After any other error, it never will.
-                End::NotApplied(Failure {
+                RequestOutcome::NotApplied(Failure {
                     cause: Cause::Endpoint(EndpointState::Error(why)),
                     ..
                 }) if why != RequestError::Busy => {
-                    return Err(BackupFailure::Refused {
+                    return Err(BackupFailure::Rejected {
                         address,
                         received,
                         why,
                     });
                 }
-                End::NotApplied(failure) | End::Unknown(failure) => failure,
+                RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => failure,
             };
 
             // There is no time for another attempt, or it would end in the same way.
-            if Instant::now() + PAUSE >= deadline || why.cause == Cause::Protocol {
+            if Instant::now() + RETRY_DELAY >= deadline || why.cause == Cause::Protocol {
                 return Err(BackupFailure::Lost {
                     address,
                     received,
                     why,
                 });
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

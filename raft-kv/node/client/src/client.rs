@@ -20,10 +20,12 @@ use crate::connector::Connector;
 use crate::failure::{Cause, Failure};
 use crate::in_process::LocalNode;
 use crate::io::ClientIo;
-use crate::machine::{self, Ask, End, Extension, Machine, Message, ReadFrom, StreamKey};
+use crate::machine::{
+    self, Extension, Machine, Message, ReadFrom, RequestOutcome, StreamKey, Submission,
+};
 
 /// How often `Client::wait_for_permanent_failure` polls the machine.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const FAILURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest timeout: 30 years. `Instant` cannot represent arbitrarily distant times.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
@@ -154,20 +156,20 @@ fn load_tls_transport(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), Connect
         }
     })?;
 
-    let user = tls
-        .own_certificate()
-        .and_then(|own| match Caller::of_certificate(&own) {
+    let user = tls.own_certificate().and_then(|certificate| {
+        match Caller::from_certificate(&certificate) {
             Some((_, caller)) => Some(caller.user),
             // A node's certificate acts as `admin`, because nodes can write to the log anyway.
-            None => own.is_any_node().then(|| ADMIN.into()),
-        });
+            None => certificate.is_any_node().then(|| ADMIN.into()),
+        }
+    });
     Ok((Arc::new(tls), user.unwrap_or_default()))
 }
 
 #[cfg(not(feature = "tls"))]
 fn load_tls_transport(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     Err(ConnectError::Tls(
-        raft_node_protocol::release::NO_TLS.into(),
+        raft_node_protocol::release::NO_TLS_MESSAGE.into(),
     ))
 }
 
@@ -179,7 +181,7 @@ fn load_tls_transport(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectEr
 /// connections and the session.
 pub struct Client<P: Protocol, X: Extension<P> = ()> {
     inner: Arc<ClientInner<P, X>>,
-    limit: Limit,
+    time_limit: TimeLimit,
 }
 
 struct ClientInner<P: Protocol, X: Extension<P>> {
@@ -201,9 +203,9 @@ pub type OpenedStream<P, X> = (StreamKey, UnboundedReceiver<Message<P, X>>);
 
 /// How a client handle limits its requests: by a timeout for each, or by one shared deadline.
 #[derive(Clone, Copy)]
-enum Limit {
-    After(Duration),
-    At(Instant),
+enum TimeLimit {
+    Timeout(Duration),
+    Deadline(Instant),
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
@@ -233,10 +235,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         };
 
         // A token takes precedence over the certificate in naming the user.
-        let by_token = options.token.as_ref().map(Token::user);
+        let token_user = options.token.as_ref().map(Token::user);
         options.machine.user =
-            by_token.map_or(user, |user| Bytes::copy_from_slice(user.as_bytes()));
-        Self::over(transport, None, endpoints, options)
+            token_user.map_or(user, |user| Bytes::copy_from_slice(user.as_bytes()));
+        Self::with_transport(transport, None, endpoints, options)
     }
 
     /// Creates a client in the process of a node, with the node's transport. The node's certificate
@@ -254,12 +256,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut options = options.read_from(ReadFrom::FirstEndpoint);
         // The transport of the node already leads to every member that Raft reaches.
         options.machine.forwarding = false;
-        Self::over(transport, Some(node), endpoints, options)
+        Self::with_transport(transport, Some(node), endpoints, options)
     }
 
-    fn over<E>(
+    fn with_transport<E>(
         transport: Arc<dyn Transport>,
-        node: Option<Arc<dyn LocalNode<P>>>,
+        local_node: Option<Arc<dyn LocalNode<P>>>,
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Self, ConnectError>
@@ -271,7 +273,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             return Err(ConnectError::NoEndpoints);
         }
         let is_valid = if transport.uses_tcp() {
-            is_endpoint
+            is_valid_endpoint
         } else {
             Tunnels::is_address
         };
@@ -306,7 +308,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             timeout: options.connect_timeout,
             transport,
             hello,
-            node,
+            local_node,
         };
         let inner = ClientInner {
             io: ClientIo::start(machine, connector),
@@ -319,7 +321,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
         Ok(Client {
             inner: Arc::new(inner),
-            limit: Limit::After(options.timeout),
+            time_limit: TimeLimit::Timeout(options.timeout),
         })
     }
 
@@ -328,7 +330,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub fn timeout(&self, timeout: Duration) -> Self {
         Client {
             inner: self.inner.clone(),
-            limit: Limit::After(timeout),
+            time_limit: TimeLimit::Timeout(timeout),
         }
     }
 
@@ -337,16 +339,16 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub fn until(&self, deadline: Instant) -> Self {
         Client {
             inner: self.inner.clone(),
-            limit: Limit::At(deadline.min(self.inner.deadline_max)),
+            time_limit: TimeLimit::Deadline(deadline.min(self.inner.deadline_max)),
         }
     }
 
     /// Returns a client with a timeout for each request instead of a fixed deadline, for tasks that
     /// outlive this client's deadline.
-    pub fn lasting(&self) -> Self {
-        match self.limit {
-            Limit::After(_) => self.clone(),
-            Limit::At(_) => self.timeout(self.inner.timeout),
+    pub fn without_deadline(&self) -> Self {
+        match self.time_limit {
+            TimeLimit::Timeout(_) => self.clone(),
+            TimeLimit::Deadline(_) => self.timeout(self.inner.timeout),
         }
     }
 
@@ -357,25 +359,25 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
     /// The permanent failure that makes waiting for the cluster pointless: [`Cause::Refusing`],
     /// [`Cause::OtherCluster`] or [`Cause::Closed`]. None if waiting may help.
-    pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
-        self.inner.io.reason_to_stop()
+    pub fn permanent_failure(&self) -> Option<Cause<P::Error>> {
+        self.inner.io.permanent_failure()
     }
 
     /// Whether the client has no connection, because the nodes reject its credentials.
-    pub fn is_unidentified(&self) -> bool {
-        self.inner.io.is_unidentified()
+    pub fn are_credentials_rejected(&self) -> bool {
+        self.inner.io.are_credentials_rejected()
     }
 
     /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has
     /// stopped waiting.
-    pub fn timed_out(&self) -> Failure<P::Error> {
-        self.inner.io.timed_out()
+    pub fn deadline_failure(&self) -> Failure<P::Error> {
+        self.inner.io.deadline_failure()
     }
 
     /// Waits until there is a [`permanent_failure`](Client::permanent_failure).
-    pub async fn stopped(&self) {
-        while self.reason_to_stop().is_none() {
-            sleep(LOOK_EVERY).await;
+    pub async fn wait_for_permanent_failure(&self) {
+        while self.permanent_failure().is_none() {
+            sleep(FAILURE_POLL_INTERVAL).await;
         }
     }
 
@@ -390,7 +392,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// discards unused sessions after some time. Waits for at most the client's timeout.
     pub async fn close(&self) {
         // If the request fails, the session expires by itself.
-        let _ = self.ask(Ask::EndSession).await;
+        let _ = self.submit(Submission::EndSession).await;
     }
 
     /// Ends all requests of this client and its clones with [`Cause::Closed`], also later ones.
@@ -404,18 +406,18 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// If no leader confirmed in time, or the leader rejected this user.
-    pub async fn confirm(&self) -> Result<(), Failure<P::Error>> {
-        match self.ask(Ask::Confirm).await {
-            End::Replied { .. } => Ok(()),
-            End::NotApplied(failure) | End::Unknown(failure) => Err(failure),
+    pub async fn confirm_quorum(&self) -> Result<(), Failure<P::Error>> {
+        match self.submit(Submission::Confirm).await {
+            RequestOutcome::Replied { .. } => Ok(()),
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => Err(failure),
         }
     }
 
     /// Submits a request, and waits for its outcome.
-    pub async fn ask(&self, ask: Ask<P, X::Read>) -> End<P> {
+    pub async fn submit(&self, submission: Submission<P, X::Read>) -> RequestOutcome<P> {
         let deadline = self.deadline();
-        let is_urgent = ask.is_urgent();
-        let not_sent = |cause: Cause<P::Error>| End::NotApplied(cause.into());
+        let is_urgent = submission.is_urgent();
+        let not_sent = |cause: Cause<P::Error>| RequestOutcome::NotApplied(cause.into());
 
         // Usually there is a permit, and no timer is necessary.
         let permit = match self.inner.permits.try_acquire() {
@@ -429,16 +431,16 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         };
 
         let submit =
-            |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, ask, deadline);
-        let Ok(end) = self.inner.io.request(submit, deadline) else {
+            |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, submission, deadline);
+        let Ok(outcome) = self.inner.io.submit_with(submit, deadline) else {
             return not_sent(Cause::Closed);
         };
 
-        let end = end.await;
+        let outcome = outcome.await;
         // The permit is held until here, so that the machine never has more requests than permits.
         drop(permit);
         // The I/O layer sends a result for each request, unless it has panicked.
-        end.unwrap_or_else(|_| End::Unknown(Cause::Closed.into()))
+        outcome.unwrap_or_else(|_| RequestOutcome::Unknown(Cause::Closed.into()))
     }
 
     /// Opens a stream. The machine limits how many bytes the channel buffers, so the caller must
@@ -452,8 +454,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     /// Reports that the caller has consumed this many bytes of a stream.
-    pub fn taken(&self, key: StreamKey, bytes: usize) {
-        self.inner.io.taken(key, bytes);
+    pub fn report_consumed(&self, key: StreamKey, bytes: usize) {
+        self.inner.io.report_consumed(key, bytes);
     }
 
     /// Sends a request to the node that serves a stream. See [`Machine::send_on_stream`].
@@ -474,9 +476,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
     /// The deadline of a request that starts now.
     pub fn deadline(&self) -> Instant {
-        match self.limit {
-            Limit::After(timeout) => deadline_after(timeout),
-            Limit::At(deadline) => deadline,
+        match self.time_limit {
+            TimeLimit::Timeout(timeout) => deadline_after(timeout),
+            TimeLimit::Deadline(deadline) => deadline,
         }
     }
 }
@@ -485,7 +487,7 @@ impl<P: Protocol, X: Extension<P>> Clone for Client<P, X> {
     fn clone(&self) -> Self {
         Client {
             inner: self.inner.clone(),
-            limit: self.limit,
+            time_limit: self.time_limit,
         }
     }
 }
@@ -499,18 +501,18 @@ impl<P: Protocol, X: Extension<P>> fmt::Debug for Client<P, X> {
 }
 
 /// Whether the text has the form `host:port`. Does not resolve the host name.
-fn is_endpoint(text: &str) -> bool {
+fn is_valid_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
 
     // An IPv6 address contains colons, so the port is only clear after brackets.
-    let bracketed = host.starts_with('[') && host.ends_with(']');
-    let host_fits = !host.is_empty()
-        && (bracketed || !host.contains([':', '/', '[', ']']))
+    let is_bracketed = host.starts_with('[') && host.ends_with(']');
+    let is_host_valid = !host.is_empty()
+        && (is_bracketed || !host.contains([':', '/', '[', ']']))
         && !host.contains(' ');
     // Port 0 means any free port, so no node is there.
-    host_fits && port.parse::<u16>().is_ok_and(|port| port != 0)
+    is_host_valid && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
 #[cfg(test)]
@@ -523,11 +525,11 @@ mod tests {
     type Client = super::Client<raft_node_protocol::Opaque>;
 
     #[test]
-    fn endpoints_are_host_and_port() {
-        for good in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:65535"] {
-            assert!(is_endpoint(good), "{good}");
+    fn only_host_and_port_is_a_valid_endpoint() {
+        for valid in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:65535"] {
+            assert!(is_valid_endpoint(valid), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "",
             "127.0.0.1",
             ":7101",
@@ -538,7 +540,7 @@ mod tests {
             "::1:7101",
             "a b:1",
         ] {
-            assert!(!is_endpoint(bad), "{bad}");
+            assert!(!is_valid_endpoint(invalid), "{invalid}");
         }
     }
 
@@ -555,8 +557,8 @@ mod tests {
             ..Options::default()
         };
         options.machine.user = "web".into();
-        let client = Client::over(Arc::new(Plain), None, [address], options).unwrap();
-        let confirm = tokio::spawn(async move { client.confirm().await });
+        let client = Client::with_transport(Arc::new(Plain), None, [address], options).unwrap();
+        let confirm = tokio::spawn(async move { client.confirm_quorum().await });
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut sent = Vec::new();
         let _ = socket.read_to_end(&mut sent).await;
@@ -566,12 +568,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_needs_a_valid_endpoint() {
+    async fn connect_rejects_missing_or_invalid_endpoints() {
         let none = Client::connect(Vec::<String>::new(), Options::default()).unwrap_err();
         assert_eq!(none, ConnectError::NoEndpoints);
-        let bad = Client::connect(["a:1", "b"], Options::default()).unwrap_err();
+        let invalid = Client::connect(["a:1", "b"], Options::default()).unwrap_err();
         assert_eq!(
-            bad,
+            invalid,
             ConnectError::BadEndpoint {
                 endpoint: "b".to_owned()
             }

@@ -15,11 +15,11 @@ use tokio::time::timeout;
 
 use crate::failure::EndpointState;
 use crate::in_process::LocalNode;
-use crate::machine::WAIT_MAX;
+use crate::machine::DURATION_MAX;
 
 /// The number of attempts on one address before the client gives up. A load balancer may choose a
 /// node that is down or partitioned.
-pub(super) const BALANCER_ATTEMPTS: usize = 3;
+pub(super) const LOAD_BALANCER_ATTEMPTS: usize = 3;
 
 /// Opens the client's connections, with its transport, credentials and timeout.
 pub(super) struct Connector<P: Protocol> {
@@ -29,12 +29,12 @@ pub(super) struct Connector<P: Protocol> {
     /// The application data of the handshake, with the client's user and token.
     pub(super) hello: Bytes,
     /// The node that runs in this process, if there is one.
-    pub(super) node: Option<Arc<dyn LocalNode<P>>>,
+    pub(super) local_node: Option<Arc<dyn LocalNode<P>>>,
 }
 
 /// The node to connect to.
 #[derive(Clone)]
-pub(super) struct Target {
+pub(super) struct ConnectTarget {
     pub(super) address: String,
     /// The expected cluster id; zeros to accept any.
     pub(super) cluster: [u8; 16],
@@ -43,7 +43,7 @@ pub(super) struct Target {
 }
 
 /// A connection that has completed its handshake.
-pub(super) struct Opened {
+pub(super) struct OpenedConnection {
     pub(super) link: Link,
     pub(super) protocol: ProtocolVersion,
     pub(super) is_forwarded: bool,
@@ -51,21 +51,21 @@ pub(super) struct Opened {
 
 /// Sets how soon a client notices that its connection is dead. A firewall may forget a connection
 /// to a leader that still works. With a ping each second, that takes a few seconds.
-pub fn detect_silence(config: &mut NetworkConfig) {
+pub fn set_silence_timeouts(config: &mut NetworkConfig) {
     config.client.silence_timeout = Duration::from_secs(3);
     config.client.ping_interval = Duration::from_secs(1);
 }
 
 impl<P: Protocol> Connector<P> {
     /// Connects to a node at its own address.
-    pub(super) fn direct(
+    pub(super) fn connect_directly(
         &self,
-        target: Target,
-    ) -> impl Future<Output = Result<Opened, ConnectError>> + use<P> {
-        let dial = self.dial(&target, self.hello.clone());
+        target: ConnectTarget,
+    ) -> impl Future<Output = Result<OpenedConnection, ConnectError>> + use<P> {
+        let dial = self.build_dial(&target, self.hello.clone());
         async move {
             let link = dial.connect(&target.address).await?;
-            Ok(Opened {
+            Ok(OpenedConnection {
                 protocol: ProtocolVersion::negotiated(link.version),
                 link,
                 is_forwarded: false,
@@ -75,20 +75,20 @@ impl<P: Protocol> Connector<P> {
 
     /// Connects to a node through the node at `via`. A failure returns no error, because the direct
     /// attempt's error is more informative.
-    pub(super) fn forwarded(
+    pub(super) fn connect_forwarded(
         &self,
-        target: Target,
-        via: Target,
-    ) -> impl Future<Output = Option<Opened>> + use<P> {
-        let limit = self.time_limit(&target);
+        target: ConnectTarget,
+        via: ConnectTarget,
+    ) -> impl Future<Output = Option<OpenedConnection>> + use<P> {
+        let limit = self.connect_timeout(&target);
         let request = ForwardRequest {
             address: target.address,
             hello: self.hello.clone(),
         };
-        let dial = self.dial(&via, request.encode());
+        let dial = self.build_dial(&via, request.encode());
 
         async move {
-            for _ in 0..BALANCER_ATTEMPTS {
+            for _ in 0..LOAD_BALANCER_ATTEMPTS {
                 if let Some(opened) = try_forwarding(&dial, &via.address, limit).await {
                     return Some(opened);
                 }
@@ -97,16 +97,16 @@ impl<P: Protocol> Connector<P> {
         }
     }
 
-    fn time_limit(&self, target: &Target) -> Duration {
+    fn connect_timeout(&self, target: &ConnectTarget) -> Duration {
         let limit = self.timeout.saturating_mul(target.timeout_factor);
-        limit.min(WAIT_MAX)
+        limit.min(DURATION_MAX)
     }
 
-    fn dial(&self, target: &Target, hello: Bytes) -> Dial {
+    fn build_dial(&self, target: &ConnectTarget, hello: Bytes) -> Dial {
         let mut config = NetworkConfig::default();
-        config.connect_timeout = self.time_limit(target);
+        config.connect_timeout = self.connect_timeout(target);
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
-        detect_silence(&mut config);
+        set_silence_timeouts(&mut config);
 
         // With the cluster id in the handshake, a node of another cluster refuses the connection.
         let identity = ProcessIdentity {
@@ -115,7 +115,7 @@ impl<P: Protocol> Connector<P> {
         };
         let local = move || Local {
             application: hello.clone(),
-            ..Local::new(wire::PROTOCOL, identity)
+            ..Local::new(wire::PROTOCOL_VERSIONS, identity)
         };
         Dial::new(config, Role::Client, local).transport(self.transport.clone())
     }
@@ -123,16 +123,16 @@ impl<P: Protocol> Connector<P> {
 
 /// Makes one attempt to open a forwarded connection. `limit` is the time that the node at `via` has
 /// to reach the member.
-async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<Opened> {
+async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<OpenedConnection> {
     let mut link = dial.connect(via).await.ok()?;
     // A load balancer may have chosen a node of 0.1.0, which cannot forward.
     if ProtocolVersion::negotiated(link.version) < ProtocolVersion::V3 {
         return None;
     }
 
-    let first = timeout(limit, link.receiver.recv()).await.ok()?.ok()?;
-    Some(Opened {
-        protocol: decode_confirmation(&first)?,
+    let confirmation = timeout(limit, link.receiver.recv()).await.ok()?.ok()?;
+    Some(OpenedConnection {
+        protocol: decode_confirmation(&confirmation)?,
         link,
         is_forwarded: true,
     })
@@ -140,7 +140,7 @@ async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<Opene
 
 /// Converts a connect error to the endpoint state that the client reports.
 pub(super) fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState<E> {
-    let answer = match error {
+    let make_state = match error {
         ConnectError::Silent { .. } => return EndpointState::Silent,
         ConnectError::Handshake { reason, .. } => match reason {
             CloseReason::Tls(_) | CloseReason::Remote(Refusal::TlsOnly | Refusal::NoTls) => {
@@ -155,5 +155,5 @@ pub(super) fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState
         },
         _ => EndpointState::Unreachable,
     };
-    answer(error.reason())
+    make_state(error.reason())
 }

@@ -44,7 +44,7 @@ pub enum Cause<E: AppError = Never> {
     Busy,
     /// A node rejected the request. A retry does not help.
     #[error("{0}")]
-    Refused(RequestError<E>),
+    Rejected(RequestError<E>),
     /// The session ended while the outcome of the request was unknown.
     #[error("the session ended before the answer came")]
     SessionExpired,
@@ -117,7 +117,7 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
         if status.is_leader() {
             Self::Leads
         } else if status.is_forming() {
-            Self::Error(RequestError::NotFormed(Box::new(why_not_formed(
+            Self::Error(RequestError::NotFormed(Box::new(not_formed_problem(
                 status.clone(),
             ))))
         } else {
@@ -128,7 +128,7 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
 
 /// Merges the problems of a node that has no cluster yet into one. The first of them says what the
 /// node waits for.
-fn why_not_formed(mut status: NodeStatus) -> Problem {
+fn not_formed_problem(mut status: NodeStatus) -> Problem {
     let mut kind = ProblemKind::default();
     if let Some(first) = status.problems.first_mut() {
         kind = first.kind.clone();
@@ -143,10 +143,10 @@ impl<E: AppError> fmt::Display for EndpointState<E> {
         match self {
             EndpointState::NotAsked => f.write_str("not asked"),
             EndpointState::Connecting => f.write_str("no answer yet"),
-            EndpointState::Unreachable(why)
-            | EndpointState::TlsMismatch(why)
-            | EndpointState::Unidentified(why) => f.write_str(why),
-            EndpointState::Lost(why) => write!(f, "connection lost: {why}"),
+            EndpointState::Unreachable(reason)
+            | EndpointState::TlsMismatch(reason)
+            | EndpointState::Unidentified(reason) => f.write_str(reason),
+            EndpointState::Lost(reason) => write!(f, "connection lost: {reason}"),
             EndpointState::Silent => f.write_str("connection accepted, but no answer"),
             EndpointState::Follows(None) => f.write_str("knows no leader"),
             EndpointState::Follows(Some(leader)) => {
@@ -169,7 +169,7 @@ impl<E: AppError> fmt::Display for Failure<E> {
         // For these causes, the state of the endpoints does not matter.
         if matches!(
             self.cause,
-            Cause::Refused(_) | Cause::Endpoint(_) | Cause::Busy | Cause::Closed
+            Cause::Rejected(_) | Cause::Endpoint(_) | Cause::Busy | Cause::Closed
         ) {
             return Ok(());
         }
@@ -193,13 +193,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_a_cluster_leaves_the_advice_to_the_caller() {
+    fn not_formed_problem_omits_the_advice_of_the_node() {
         let problem = ProblemKind::InitialMembersDiffer.with_text("the lists differ");
         let mut advised = problem.clone();
         advised.advice = Some("compare them".into());
         let mut status = NodeStatus::default();
         status.problems.push(advised);
 
-        assert_eq!(why_not_formed(status), problem);
+        assert_eq!(not_formed_problem(status), problem);
     }
 }

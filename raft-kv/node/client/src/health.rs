@@ -9,8 +9,8 @@ use raft_node_protocol::{
 };
 
 use super::failure::EndpointState;
-use super::info::{MemberInfo, MemberKind, member_info};
-use super::status::{Member, Overview, are_rival_leaders, is_same};
+use super::overview::{Member, Overview, are_rival_leaders, is_same_incarnation};
+use super::status_info::{MemberInfo, MemberKind, member_info};
 
 /// The health of a cluster, derived from the statuses of its members.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -22,7 +22,7 @@ pub struct Health {
     pub voters: usize,
     /// The number of voters that respond to the leader, itself included. Without a leader, the
     /// number that responded to the client.
-    pub reached: usize,
+    pub voters_reached: usize,
     /// Why the cluster does not work. Empty if it does.
     pub failures: Vec<String>,
 }
@@ -30,14 +30,14 @@ pub struct Health {
 impl Health {
     /// Whether the cluster serves requests, and its members agree.
     #[must_use]
-    pub fn works(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.failures.is_empty()
     }
 
     /// Adds a failed linearizable read to the failures.
-    pub fn read_failed(&mut self, why: impl std::fmt::Display) {
+    pub fn add_read_failure(&mut self, reason: impl std::fmt::Display) {
         self.failures
-            .push(format!("a linearizable read failed: {why}"));
+            .push(format!("a linearizable read failed: {reason}"));
     }
 
     /// A one-line summary: who leads and how many voters respond, or why the cluster does not work.
@@ -46,12 +46,12 @@ impl Health {
         let Self {
             leader,
             voters,
-            reached,
+            voters_reached,
             failures,
         } = self;
         match leader {
             Some(leader) if failures.is_empty() => {
-                format!("node {leader} leads, {reached} of {voters} voters answer")
+                format!("node {leader} leads, {voters_reached} of {voters} voters answer")
             }
             _ => failures.join("; "),
         }
@@ -63,13 +63,13 @@ impl<E: AppError> Overview<E> {
     /// the cluster works, so a caller that needs certainty also tries one.
     pub fn health(&self) -> Health {
         let forming: Vec<String> = self
-            .forming()
+            .forming_nodes()
             .map(|status| format!("node {}: {}", status.id, status.problems_text()))
             .collect();
-        let Some((voters, reached)) = self.voters() else {
+        let Some((voters, voters_reached)) = self.voter_counts() else {
             // Nodes that still form their cluster say what they wait for.
             let failure = if forming.is_empty() {
-                self.no_answer()
+                self.no_response_message()
             } else {
                 format!("the cluster is not formed yet: {}", forming.join("; "))
             };
@@ -82,26 +82,29 @@ impl<E: AppError> Overview<E> {
         let leader = self.leader().map(|leader| leader.id);
         let mut failures = Vec::from_iter(self.split_brain());
         if leader.is_none() {
-            failures.push(self.no_leader());
+            failures.push(self.no_leader_message());
         }
-        if reached < voters / 2 + 1 {
+        if voters_reached < voters / 2 + 1 {
             failures.push(format!(
-                "only {reached} of {voters} voters answer, and a quorum is needed"
+                "only {voters_reached} of {voters} voters answer, and a quorum is needed"
             ));
         }
         let stall = self
             .leader()
             .and_then(|leader| leader.problem(&ProblemKind::ReplicationStalled));
         failures.extend(stall.map(Problem::to_string));
-        failures.extend(self.hanging_disks(voters, reached));
-        failures.extend(self.full_disks());
-        failures.extend(self.alarms());
-        failures.extend(self.different_data().map(|problem| problem.to_string()));
+        failures.extend(self.hanging_disk_failure(voters, voters_reached));
+        failures.extend(self.full_disk_failure());
+        failures.extend(self.alarm_failure());
+        failures.extend(
+            self.reported_divergence()
+                .map(|problem| problem.to_string()),
+        );
 
         Health {
             leader,
             voters,
-            reached,
+            voters_reached,
             failures,
         }
     }
@@ -157,7 +160,7 @@ impl<E: AppError> Overview<E> {
 
     /// Describes why writes are rejected, if the leader's store is full or an admin has raised an
     /// alarm.
-    fn alarms(&self) -> Option<String> {
+    fn alarm_failure(&self) -> Option<String> {
         let leader = self.leader()?;
         let raised = leader.alarms.iter().map(|alarm| alarm.kind).max();
         if let Some(kind) = raised {
@@ -177,10 +180,10 @@ impl<E: AppError> Overview<E> {
 
     /// Describes the failure if the `reached` voters form a quorum only with voters whose disks
     /// hang. Such voters still confirm reads, so a read would not show that writes may wait.
-    fn hanging_disks(&self, voters: usize, reached: usize) -> Option<String> {
-        let members = &self.best_informed()?.members;
+    fn hanging_disk_failure(&self, voters: usize, reached: usize) -> Option<String> {
+        let members = &self.best_informed_status()?.members;
         let hangs = |id: u64| {
-            self.answered()
+            self.statuses()
                 .any(|status| status.id == id && status.problem(&ProblemKind::DiskHangs).is_some())
         };
         let hanging: Vec<String> = members
@@ -199,28 +202,32 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Describes why writes are rejected, if the disk of the leader or of a majority is full.
-    fn full_disks(&self) -> Option<String> {
-        let members = &self.best_informed()?.members;
+    fn full_disk_failure(&self) -> Option<String> {
+        let members = &self.best_informed_status()?.members;
         // A commit does not need the learners.
         let voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
         let full_nodes: BTreeSet<u64> = self
-            .answered()
+            .statuses()
             .filter(|status| status.has_full_disk())
             .map(|status| status.id)
             .collect();
-        let full: Vec<u64> = voters.intersection(&full_nodes).copied().collect();
+        let full_voters: Vec<u64> = voters.intersection(&full_nodes).copied().collect();
 
         // With a full disk, a leader rejects all writes, even if the others have space.
-        let leads = self
+        let is_leader_full = self
             .leader()
-            .is_some_and(|leader| full.contains(&leader.id));
+            .is_some_and(|leader| full_voters.contains(&leader.id));
         // A majority can still store new entries.
-        if !leads && voters.len() - full.len() > voters.len() / 2 {
+        if !is_leader_full && voters.len() - full_voters.len() > voters.len() / 2 {
             return None;
         }
 
-        let ids: Vec<String> = full.iter().map(u64::to_string).collect();
-        let nodes = if full.len() == 1 { "node" } else { "nodes" };
+        let ids: Vec<String> = full_voters.iter().map(u64::to_string).collect();
+        let nodes = if full_voters.len() == 1 {
+            "node"
+        } else {
+            "nodes"
+        };
         Some(format!(
             "writes are refused: the disk is full on {nodes} {}",
             ids.join(", ")
@@ -231,7 +238,7 @@ impl<E: AppError> Overview<E> {
     /// leader, and has applied all entries up to `committed`. Under load, some entries are always
     /// on their way, so this should be the leader's commit index of a moment ago.
     pub fn member_problems(&self, committed: u64) -> Vec<Problem> {
-        self.best_informed()
+        self.best_informed_status()
             .into_iter()
             .flat_map(|status| &status.members)
             .filter_map(|member| self.member_problem(member, committed))
@@ -241,18 +248,21 @@ impl<E: AppError> Overview<E> {
     fn member_problem(&self, member: &MemberStatus, committed: u64) -> Option<Problem> {
         let id = member.id;
         let address = || member.address.clone();
-        let unwell = |text| Some(ProblemKind::MemberUnwell { address: address() }.with_text(text));
+        let unwell =
+            |text| Some(ProblemKind::MemberUnhealthy { address: address() }.with_text(text));
         if member.is_unstarted() {
-            let kind = self.unstarted(&member_info(member)).kind;
+            let kind = self.unstarted_problem(&member_info(member)).kind;
             return Some(kind.with_text(format!("node {id} has not started yet")));
         }
 
         let leader = self.leader();
-        let answers: Vec<&NodeStatus> = self.answered().filter(|status| status.id == id).collect();
-        let itself = answers.iter().find(|status| is_same(member, status));
+        let statuses: Vec<&NodeStatus> = self.statuses().filter(|status| status.id == id).collect();
+        let own_status = statuses
+            .iter()
+            .find(|status| is_same_incarnation(member, status));
         // If the leader hears the member, another node has responded with its id.
-        let runs = leader.is_some_and(|leader| leader.hears(member));
-        if answers.is_empty() || (itself.is_none() && runs) {
+        let is_running = leader.is_some_and(|leader| leader.is_responsive(member));
+        if statuses.is_empty() || (own_status.is_none() && is_running) {
             let row = self.members.iter().find(|row| row.id == Some(id));
             let kind = match row.map(|row| &row.status) {
                 Some(Err(EndpointState::Unreachable(_))) => ProblemKind::MemberDown {
@@ -261,13 +271,13 @@ impl<E: AppError> Overview<E> {
                     tls: self.uses_tls(),
                 },
                 // The connection did not fail outright, so the process is probably running.
-                _ => ProblemKind::MemberUnwell { address: address() },
+                _ => ProblemKind::MemberUnhealthy { address: address() },
             };
             return Some(kind.with_text(format!("node {id} does not answer")));
         }
         // The checks below need a leader. `health` reports a missing one.
         let leader = leader?;
-        let Some(status) = itself else {
+        let Some(status) = own_status else {
             let kind = ProblemKind::MemberReplaced {
                 node: id,
                 address: address(),
@@ -277,20 +287,20 @@ impl<E: AppError> Overview<E> {
                 "node {id} has a different data directory than before"
             )));
         };
-        let follows = status
+        let follows_leader = status
             .leader
             .as_ref()
             .is_some_and(|hint| hint.node == leader.id);
-        if id != leader.id && !follows {
+        if id != leader.id && !follows_leader {
             return unwell(format!("node {id} does not hear from the leader"));
         }
-        if !leader.hears(member) {
-            return unwell(format!("node {id}: {}", member.silence()));
+        if !leader.is_responsive(member) {
+            return unwell(format!("node {id}: {}", member.last_contact_text()));
         }
         // Report unused certificates and disk faults now. Operators might otherwise notice them
         // only when the old certificate expires, or when the log has filled the disk.
-        let unused = status.problem(&ProblemKind::CertificatesUnused);
-        if let Some(problem) = unused.or(status.disk_faults().next()) {
+        let unused_certificates = status.problem(&ProblemKind::CertificateReloadFailed);
+        if let Some(problem) = unused_certificates.or(status.disk_faults().next()) {
             return unwell(format!("node {id}: {problem}"));
         }
         match committed.saturating_sub(status.applied) {
@@ -304,14 +314,14 @@ impl<E: AppError> Overview<E> {
 
     /// Names the nodes whose disk hangs or whose background tasks fail, a line for each fault.
     pub fn disk_faults(&self) -> impl Iterator<Item = String> {
-        self.answered().flat_map(|status| {
+        self.statuses().flat_map(|status| {
             let faults = status.disk_faults();
             faults.map(|fault| format!("node {}: {fault}", status.id))
         })
     }
 
     /// Builds the problem for a member whose node has not started yet.
-    pub fn unstarted(&self, member: &MemberInfo<u64>) -> Problem {
+    pub fn unstarted_problem(&self, member: &MemberInfo<u64>) -> Problem {
         let promotable = member.kind == MemberKind::Promotable;
         let kind = ProblemKind::MemberUnstarted {
             node: member.id,
@@ -328,7 +338,7 @@ impl<E: AppError> Overview<E> {
 
     /// Names the nodes whose certificate expires within a week, and should have been renewed.
     pub fn expiring_certificates(&self) -> impl Iterator<Item = String> {
-        self.answered().filter_map(|status| {
+        self.statuses().filter_map(|status| {
             let days = status.certificate_days.filter(|days| *days <= 7)?;
             // Only the node knows the lifetime of its certificate, which may be less than a week.
             if days > 0 && status.problem(&ProblemKind::CertificateExpires).is_none() {
@@ -343,7 +353,7 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Builds the error message that no member responded, with the reason for each.
-    pub fn no_answer(&self) -> String {
+    pub fn no_response_message(&self) -> String {
         let reasons: Vec<String> = self
             .members
             .iter()
@@ -357,49 +367,53 @@ impl<E: AppError> Overview<E> {
 
     /// Builds the error message that no leader was found. The other nodes may know of a leader that
     /// does not respond to this client.
-    pub fn no_leader(&self) -> String {
+    pub fn no_leader_message(&self) -> String {
         // An older node may remember a leader that is gone.
-        let newest = self.answered().max_by_key(|status| status.term);
+        let newest = self.statuses().max_by_key(|status| status.term);
         match newest.and_then(|status| Some((status.id, status.leader.as_ref()?))) {
             Some((id, leader)) => format!(
                 "node {} at {} does not answer, but is the leader according to node {id}",
                 leader.node, leader.address
             ),
-            None if self.is_held_up_by_survey() => "there is no leader yet, because a restarted node waits for the other voters until its survey times out".to_owned(),
+            None if self.is_election_delayed_by_survey() => "there is no leader yet, because a restarted node waits for the other voters until its survey times out".to_owned(),
             None => "there is no leader".to_owned(),
         }
     }
 
     /// Whether a restarted node's survey delays the election, and will time out because another
     /// node is running.
-    fn is_held_up_by_survey(&self) -> bool {
-        let mut problems = self.answered().flat_map(|status| &status.problems);
-        self.answered().count() > 1
+    fn is_election_delayed_by_survey(&self) -> bool {
+        let mut problems = self.statuses().flat_map(|status| &status.problems);
+        self.statuses().count() > 1
             && problems.any(|problem| problem.kind == ProblemKind::AwaitsVoters)
     }
 
     /// Lists the problems of a member: first those that the leader and this client observe, then
     /// those that the member reports itself.
     pub fn problems(&self, member: &Member<E>) -> Vec<Problem> {
-        if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
-            return vec![self.unstarted(&member_info(seen))];
+        if let Some(seen) = member
+            .membership_entry
+            .as_ref()
+            .filter(|seen| seen.is_unstarted())
+        {
+            return vec![self.unstarted_problem(&member_info(seen))];
         }
 
-        let known = self.leader().and_then(|leader| {
+        let leader_view = self.leader().and_then(|leader| {
             let listed = leader
                 .members
                 .iter()
                 .find(|listed| Some(listed.id) == member.id)?;
-            Some((leader.hears(listed), listed.silence()))
+            Some((leader.is_responsive(listed), listed.last_contact_text()))
         });
         let status = match &member.status {
             // Without a response, report whether the leader hears the member. That distinguishes a
             // broken member from a broken network at the client.
-            Err(answer) => {
-                return vec![Problem::other(match known {
-                    Some((true, _)) => format!("{answer}; but it answers the leader"),
-                    Some((false, silence)) => format!("{answer}; {silence}"),
-                    None => answer.to_string(),
+            Err(state) => {
+                return vec![Problem::other(match leader_view {
+                    Some((true, _)) => format!("{state}; but it answers the leader"),
+                    Some((false, silence)) => format!("{state}; {silence}"),
+                    None => state.to_string(),
                 })];
             }
             // Ignore the node's own report, because it wrongly believes that it is the member.
@@ -412,7 +426,7 @@ impl<E: AppError> Overview<E> {
             Ok(status) => status,
         };
         let mut problems = status.problems.clone();
-        match (self.is_member(member), known) {
+        match (self.is_member(member), leader_view) {
             // If a non-member reports problems itself, those are more precise.
             (Some(false), _) if problems.is_empty() => {
                 let text = "not a member of the cluster; stop this node, or add it";
@@ -448,7 +462,7 @@ impl<E: AppError> Overview<E> {
         for member in &self.members {
             for problem in self.problems(member) {
                 let problem = advisor.advise(problem).to_string();
-                match problems.iter_mut().find(|(_, known)| *known == problem) {
+                match problems.iter_mut().find(|(_, listed)| *listed == problem) {
                     Some((members, _)) => members.push(member),
                     None => problems.push((vec![member], problem)),
                 }
@@ -457,33 +471,33 @@ impl<E: AppError> Overview<E> {
 
         let lines = problems
             .iter()
-            .map(|(members, problem)| format!("{}: {problem}", names(members)));
+            .map(|(members, problem)| format!("{}: {problem}", format_node_names(members)));
 
-        let in_force = self.leader().map_or(0, |leader| leader.cluster_version);
-        let held_back = self.held_back().map(|(newest, why)| {
-            if newest > in_force {
-                format!("cluster version {in_force} is in force, and not {newest}: {why}")
+        let active_version = self.leader().map_or(0, |leader| leader.cluster_version);
+        let held_back = self.blocked_upgrade().map(|(newest, reason)| {
+            if newest > active_version {
+                format!("cluster version {active_version} is in force, and not {newest}: {reason}")
             } else {
-                format!("the newest toolkit version is not in force: {why}")
+                format!("the newest toolkit version is not in force: {reason}")
             }
         });
 
         let access = match self.leader().and_then(|leader| leader.access) {
-            Some(AccessMode::Open) => Some(
+            Some(AccessMode::AuthDisabled) => Some(
                 "authentication is disabled (access is open): any certificate or token has full access",
             ),
-            Some(AccessMode::Closed) => {
+            Some(AccessMode::AuthEnabled) => {
                 Some("authentication is enabled (access is closed): permissions are enforced")
             }
             _ => None,
         };
 
-        let of_cluster = self.replacements();
+        let replacement_problems = self.standby_replacement_problems();
         lines
             .chain(self.split_brain())
-            .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
+            .chain(replacement_problems.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
-            .chain(self.mixed_releases())
+            .chain(self.mixed_releases_note())
             .chain(access.map(str::to_owned))
             .collect()
     }
@@ -491,7 +505,7 @@ impl<E: AppError> Overview<E> {
     /// Names the release of each member, if they differ. The store is exempt: its releases compute
     /// the same results in each cluster version, while an application's releases may have different
     /// engines.
-    fn mixed_releases(&self) -> Option<String> {
+    fn mixed_releases_note(&self) -> Option<String> {
         let mut releases: BTreeMap<&str, Vec<&Member<E>>> = BTreeMap::new();
         for member in &self.members {
             if let Ok(status) = &member.status
@@ -506,7 +520,7 @@ impl<E: AppError> Overview<E> {
 
         let listing = releases
             .iter()
-            .map(|(release, members)| format!("{release} on {}", names(members)))
+            .map(|(release, members)| format!("{release} on {}", format_node_names(members)))
             .collect::<Vec<_>>()
             .join("; ");
         Some(format!("the members run different releases: {listing}"))
@@ -514,14 +528,14 @@ impl<E: AppError> Overview<E> {
 
     /// Reports whether replacements by standbys are paused, and why silent voters are not replaced
     /// yet, a line each.
-    pub fn replacements(&self) -> impl Iterator<Item = Problem> {
+    pub fn standby_replacement_problems(&self) -> impl Iterator<Item = Problem> {
         let leader = self.leader().into_iter();
         leader.flat_map(|leader| leader.replacements.clone())
     }
 
     /// The newest cluster version that the members could use, and why that version or the newest
     /// toolkit version is not in force.
-    pub fn held_back(&self) -> Option<(u16, String)> {
+    pub fn blocked_upgrade(&self) -> Option<(u16, String)> {
         let leader = self.leader()?;
         if !leader.held_back.is_empty() {
             return Some((leader.cluster_version_max, leader.held_back.clone()));
@@ -540,11 +554,11 @@ impl<E: AppError> Overview<E> {
         let is_older = |member: &&Member<E>| supported(member).is_some_and(|max| max < newest);
         let older: Vec<&Member<E>> = members().filter(is_older).collect();
         let is_old = leader.cluster_version_max < newest;
-        is_old.then(|| (newest, format!("upgrade {}", names(&older))))
+        is_old.then(|| (newest, format!("upgrade {}", format_node_names(&older))))
     }
 }
 
-fn names<E: AppError>(members: &[&Member<E>]) -> String {
+fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
     let name = |member: &&Member<E>| match member.id {
         Some(id) => id.to_string(),
         None => member.address.clone(),
@@ -566,7 +580,7 @@ mod tests {
     type Overview = super::Overview;
 
     /// An overview of three members that all respond. Node 1 leads.
-    fn healthy() -> Overview {
+    fn healthy_overview() -> Overview {
         let members: Vec<MemberStatus> = (1..=3)
             .map(|id| {
                 let mut member = MemberStatus::default();
@@ -599,7 +613,7 @@ mod tests {
             Member {
                 address: seen.address.clone(),
                 id: Some(seen.id),
-                seen: Some(seen.clone()),
+                membership_entry: Some(seen.clone()),
                 status: Ok(status),
             }
         };
@@ -608,11 +622,11 @@ mod tests {
         }
     }
 
-    fn status(overview: &mut Overview, id: usize) -> &mut NodeStatus {
+    fn status_mut(overview: &mut Overview, id: usize) -> &mut NodeStatus {
         overview.members[id - 1].status.as_mut().unwrap()
     }
 
-    fn problems(overview: &Overview) -> Vec<(String, ProblemKind)> {
+    fn member_problem_pairs(overview: &Overview) -> Vec<(String, ProblemKind)> {
         let problems = overview.member_problems(90).into_iter();
         problems
             .map(|problem| (problem.text, problem.kind))
@@ -621,84 +635,93 @@ mod tests {
 
     #[test]
     fn a_healthy_cluster_has_no_problems() {
-        let overview = healthy();
+        let overview = healthy_overview();
         let health = overview.health();
-        assert!(health.works());
+        assert!(health.is_healthy());
         assert_eq!(health.summary(), "node 1 leads, 3 of 3 voters answer");
-        assert_eq!(problems(&overview), []);
+        assert_eq!(member_problem_pairs(&overview), []);
         assert_eq!(overview.notes(Advisor::default()), Vec::<String>::new());
     }
 
     #[test]
-    fn two_leaders_are_a_failure_unless_one_is_deposed() {
-        let mut overview = healthy();
-        status(&mut overview, 3).role = NodeRole::Leader;
+    fn two_leaders_are_a_split_brain_unless_one_is_deposed() {
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 3).role = NodeRole::Leader;
         let summary = overview.health().summary();
         assert_eq!(
             summary,
             "split brain: node 1 at n1:1 and node 3 at n3:1 both lead"
         );
 
-        status(&mut overview, 3).term = 3;
-        assert!(overview.health().works());
+        status_mut(&mut overview, 3).term = 3;
+        assert!(overview.health().is_healthy());
     }
 
     #[test]
-    fn a_survey_explains_why_there_is_no_leader() {
-        let mut overview = healthy();
+    fn no_leader_message_mentions_a_restarted_node_that_awaits_voters() {
+        let mut overview = healthy_overview();
         for id in 1..=3 {
-            status(&mut overview, id).leader = None;
+            status_mut(&mut overview, id).leader = None;
         }
-        assert_eq!(overview.no_leader(), "there is no leader");
+        assert_eq!(overview.no_leader_message(), "there is no leader");
 
-        status(&mut overview, 2).problems = vec![ProblemKind::AwaitsVoters.with_text("")];
-        assert!(overview.no_leader().contains("a restarted node waits"));
+        status_mut(&mut overview, 2).problems = vec![ProblemKind::AwaitsVoters.with_text("")];
+        assert!(
+            overview
+                .no_leader_message()
+                .contains("a restarted node waits")
+        );
     }
 
     #[test]
-    fn each_problem_of_a_member_has_its_kind() {
+    fn each_member_fault_is_reported_with_the_right_problem_kind() {
         let refused = || Err(EndpointState::Unreachable("refused".into()));
-        let case = |change: fn(&mut Overview), what: &str, kind: &ProblemKind| {
-            let mut overview = healthy();
+        let assert_problem = |change: fn(&mut Overview), text: &str, kind: &ProblemKind| {
+            let mut overview = healthy_overview();
             change(&mut overview);
-            assert_eq!(problems(&overview), [(what.to_owned(), kind.clone())]);
+            assert_eq!(
+                member_problem_pairs(&overview),
+                [(text.to_owned(), kind.clone())]
+            );
         };
         let down = |tls| ProblemKind::MemberDown {
             node: 3,
             address: "n3:1".into(),
             tls,
         };
-        let mut stopped = healthy();
+        let mut stopped = healthy_overview();
         stopped.members[2].status = refused();
         assert_eq!(
-            problems(&stopped),
+            member_problem_pairs(&stopped),
             [("node 3 does not answer".to_owned(), down(false))]
         );
-        status(&mut stopped, 1).certificate_days = Some(300);
-        assert_eq!(problems(&stopped)[0].1, down(true));
-        let unwell = &ProblemKind::MemberUnwell {
+        status_mut(&mut stopped, 1).certificate_days = Some(300);
+        assert_eq!(member_problem_pairs(&stopped)[0].1, down(true));
+        let unwell = &ProblemKind::MemberUnhealthy {
             address: "n3:1".into(),
         };
-        case(
-            |all| all.members[2].status = Err(EndpointState::Silent),
+        assert_problem(
+            |cluster| cluster.members[2].status = Err(EndpointState::Silent),
             "node 3 does not answer",
             unwell,
         );
         // The node runs, although it does not accept this client.
-        case(
-            |all| all.members[2].status = Err(EndpointState::TlsMismatch("TLS only".into())),
+        assert_problem(
+            |cluster| {
+                cluster.members[2].status = Err(EndpointState::TlsMismatch("TLS only".into()));
+            },
             "node 3 does not answer",
             unwell,
         );
-        case(
-            |all| status(all, 3).incarnation = 99,
+        assert_problem(
+            |cluster| status_mut(cluster, 3).incarnation = 99,
             "node 3 does not answer",
             unwell,
         );
-        case(
-            |all| {
-                status(all, 3).incarnation = 99;
-                status(all, 1).members[2].silent_ms = None;
+        assert_problem(
+            |cluster| {
+                status_mut(cluster, 3).incarnation = 99;
+                status_mut(cluster, 1).members[2].silent_ms = None;
             },
             "node 3 has a different data directory than before",
             &ProblemKind::MemberReplaced {
@@ -707,18 +730,18 @@ mod tests {
                 standby: false,
             },
         );
-        case(
-            |all| status(all, 3).leader = None,
+        assert_problem(
+            |cluster| status_mut(cluster, 3).leader = None,
             "node 3 does not hear from the leader",
             unwell,
         );
-        case(
-            |all| status(all, 1).members[2].silent_ms = Some(12_001),
+        assert_problem(
+            |cluster| status_mut(cluster, 1).members[2].silent_ms = Some(12_001),
             "node 3: the leader last heard from it 13 s ago",
             unwell,
         );
-        case(
-            |all| status(all, 3).applied = 88,
+        assert_problem(
+            |cluster| status_mut(cluster, 3).applied = 88,
             "node 3 is 2 entries behind",
             &ProblemKind::MemberBehind,
         );
@@ -726,9 +749,9 @@ mod tests {
 
     #[test]
     fn a_wiped_standby_is_reported_as_a_standby() {
-        let mut overview = healthy();
-        status(&mut overview, 3).incarnation = 99;
-        let seen = &mut status(&mut overview, 1).members[2];
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 3).incarnation = 99;
+        let seen = &mut status_mut(&mut overview, 1).members[2];
         seen.voter = false;
         seen.standby = true;
         seen.silent_ms = None;
@@ -737,76 +760,77 @@ mod tests {
             address: "n3:1".into(),
             standby: true,
         };
-        assert_eq!(problems(&overview)[0].1, kind);
+        assert_eq!(member_problem_pairs(&overview)[0].1, kind);
     }
 
     #[test]
-    fn a_renewal_that_failed_is_a_problem() {
-        let mut overview = healthy();
-        status(&mut overview, 3).problems =
-            vec![ProblemKind::CertificatesUnused.with_text("tls.key is old")];
-        let what = "node 3: tls.key is old";
-        assert_eq!(problems(&overview)[0].0, what);
+    fn failed_certificate_renewal_is_a_member_problem() {
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 3).problems =
+            vec![ProblemKind::CertificateReloadFailed.with_text("tls.key is old")];
+        let text = "node 3: tls.key is old";
+        assert_eq!(member_problem_pairs(&overview)[0].0, text);
     }
 
     #[test]
     fn hanging_disks_fail_the_cluster_only_if_a_quorum_needs_them() {
-        let mut overview = healthy();
-        status(&mut overview, 3).problems = vec![ProblemKind::DiskHangs.with_text("")];
-        assert!(overview.health().works());
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 3).problems = vec![ProblemKind::DiskHangs.with_text("")];
+        assert!(overview.health().is_healthy());
 
-        status(&mut overview, 2).problems = vec![ProblemKind::DiskHangs.with_text("")];
+        status_mut(&mut overview, 2).problems = vec![ProblemKind::DiskHangs.with_text("")];
         let failure = "writes may wait: the disk hangs on node 2 and node 3";
         assert_eq!(overview.health().failures, [failure]);
     }
 
     #[test]
-    fn a_fault_of_the_disk_is_a_problem() {
+    fn disk_fault_is_a_member_problem() {
         for kind in [ProblemKind::DiskHangs, ProblemKind::TaskFailed] {
-            let mut overview = healthy();
-            status(&mut overview, 3).problems =
+            let mut overview = healthy_overview();
+            status_mut(&mut overview, 3).problems =
                 vec![Problem::other("the disk hangs"), kind.with_text("why")];
-            let what = "node 3: why";
-            assert_eq!(problems(&overview)[0].0, what);
-            assert_eq!(overview.disk_faults().collect::<Vec<_>>(), [what]);
+            let text = "node 3: why";
+            assert_eq!(member_problem_pairs(&overview)[0].0, text);
+            assert_eq!(overview.disk_faults().collect::<Vec<_>>(), [text]);
         }
     }
 
     #[test]
     fn an_overdue_certificate_that_expires_within_a_week_is_a_problem() {
-        let mut overview = healthy();
+        let mut overview = healthy_overview();
         let overdue = ProblemKind::CertificateExpires.with_text("");
-        status(&mut overview, 1).certificate_days = Some(8);
-        status(&mut overview, 1).problems.push(overdue.clone());
-        status(&mut overview, 2).certificate_days = Some(7);
+        status_mut(&mut overview, 1).certificate_days = Some(8);
+        status_mut(&mut overview, 1).problems.push(overdue.clone());
+        status_mut(&mut overview, 2).certificate_days = Some(7);
         assert_eq!(overview.expiring_certificates().count(), 0);
 
-        status(&mut overview, 2).problems.push(overdue);
-        status(&mut overview, 3).certificate_days = Some(0);
-        let found: Vec<String> = overview.expiring_certificates().collect();
+        status_mut(&mut overview, 2).problems.push(overdue);
+        status_mut(&mut overview, 3).certificate_days = Some(0);
+        let warnings: Vec<String> = overview.expiring_certificates().collect();
         let expected = [
             "node 2: the certificate expires in 7 days",
             "node 3: the certificate has expired",
         ];
-        assert_eq!(found, expected);
+        assert_eq!(warnings, expected);
     }
 
     #[test]
-    fn a_cluster_that_refuses_writes_does_not_work() {
+    fn cluster_that_rejects_writes_is_unhealthy() {
         let full = |ids: &[usize]| {
-            let mut overview = healthy();
+            let mut overview = healthy_overview();
             for &id in ids {
-                status(&mut overview, id).problems = vec![ProblemKind::DiskFull.with_text("full")];
+                status_mut(&mut overview, id).problems =
+                    vec![ProblemKind::DiskFull.with_text("full")];
             }
             overview.health()
         };
-        assert!(full(&[2]).works(), "the others take writes");
+        assert!(full(&[2]).is_healthy(), "the others take writes");
         let refused = "writes are refused: the disk is full on";
         assert_eq!(full(&[1]).summary(), format!("{refused} node 1"));
         assert_eq!(full(&[2, 3]).summary(), format!("{refused} nodes 2, 3"));
 
-        let mut overview = healthy();
-        let leader = status(&mut overview, 1);
+        let mut overview = healthy_overview();
+        let leader = status_mut(&mut overview, 1);
         leader.state_bytes = 10;
         leader.state_max = 10;
         let advisor = Advisor::new(|_| Some("raise --state-max".into()));
@@ -816,18 +840,18 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_whose_leader_cannot_replicate_does_not_work() {
-        let mut overview = healthy();
-        status(&mut overview, 1).problems =
+    fn cluster_with_stalled_replication_is_unhealthy() {
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 1).problems =
             vec![ProblemKind::ReplicationStalled.with_text("stalled")];
         assert_eq!(overview.health().failures, ["stalled"]);
     }
 
     #[test]
-    fn the_nodes_that_hold_an_upgrade_back_are_named() {
-        let mut overview = healthy();
+    fn notes_name_the_nodes_that_block_a_version_upgrade() {
+        let mut overview = healthy_overview();
         for (id, newest) in [(1, 1), (2, 2), (3, 1)] {
-            let status = status(&mut overview, id);
+            let status = status_mut(&mut overview, id);
             status.cluster_version = 1;
             status.cluster_version_max = newest;
         }
@@ -839,28 +863,28 @@ mod tests {
         let note = "cluster version 1 is in force, and not 2: upgrade node 1";
         assert_eq!(one_is_down.notes(Advisor::default()).last().unwrap(), note);
 
-        status(&mut overview, 1).cluster_version_max = 2;
-        status(&mut overview, 1).held_back = "node 3 runs release 1".into();
+        status_mut(&mut overview, 1).cluster_version_max = 2;
+        status_mut(&mut overview, 1).held_back = "node 3 runs release 1".into();
         let note = "cluster version 1 is in force, and not 2: node 3 runs release 1";
         assert_eq!(overview.notes(Advisor::default()), [note]);
     }
 
     #[test]
-    fn without_a_leader_the_missing_members_are_named() {
-        let mut overview = healthy();
+    fn missing_members_are_reported_when_there_is_no_leader() {
+        let mut overview = healthy_overview();
         for id in [1, 2] {
             overview.members[id - 1].status = Err(EndpointState::Silent);
         }
-        status(&mut overview, 3).leader = None;
+        status_mut(&mut overview, 3).leader = None;
         let health = overview.health();
-        assert!(!health.works());
+        assert!(!health.is_healthy());
         assert_eq!(
             health.summary(),
             "there is no leader; only 1 of 3 voters answer, and a quorum is needed"
         );
-        let missing: Vec<String> = problems(&overview)
+        let missing: Vec<String> = member_problem_pairs(&overview)
             .into_iter()
-            .map(|(what, _)| what)
+            .map(|(text, _)| text)
             .collect();
         assert_eq!(
             missing,

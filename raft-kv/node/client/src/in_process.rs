@@ -6,20 +6,20 @@ use raft_node_protocol::{Protocol, Request, Response};
 use tokio::sync::mpsc;
 
 /// The callback that delivers responses to the client, each with the id of its request.
-pub type Respond<P> = dyn Fn(Vec<(u64, Response<P>)>) + Send + Sync;
+pub type ResponseCallback<P> = dyn Fn(Vec<(u64, Response<P>)>) + Send + Sync;
 
 /// A node that runs in this process. The node already knows the user of the client.
 #[async_trait]
 pub trait LocalNode<P: Protocol>: Send + Sync {
     /// The id of the node's cluster, if this is an address of the node. It is zeros if the node
     /// belongs to none yet.
-    fn cluster_at(&self, address: &str) -> Option<[u8; 16]>;
+    fn cluster_id_at(&self, address: &str) -> Option<[u8; 16]>;
 
     /// Serves a connection until either side ends it. Each request has an id. The client limits how
     /// many are open.
     async fn serve(
         &self,
         requests: mpsc::UnboundedReceiver<(u64, Request<P>)>,
-        respond: Box<Respond<P>>,
+        respond: Box<ResponseCallback<P>>,
     );
 }

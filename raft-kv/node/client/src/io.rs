@@ -20,22 +20,22 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::OpenedStream;
-use super::connector::{Connector, Opened, Target, endpoint_state};
+use super::connector::{ConnectTarget, Connector, OpenedConnection, endpoint_state};
 use super::failure::{Cause, Failure};
 use super::in_process::LocalNode;
 use super::machine::{
-    ConnectionId, End, Extension, Machine, Message, NotSent, Output, RequestKey, Stream, StreamKey,
-    Time,
+    ConnectionId, Extension, Machine, Message, Output, RequestKey, RequestOutcome, SendFailure,
+    Stream, StreamKey, Time,
 };
 
 /// The maximum number of responses that are passed to the machine at once. Their callers can then
 /// send the next requests before the rest is processed, so the node stays busy and the lock is free
 /// often.
-const RESPONSES_MAX: usize = 32;
+const RESPONSE_BATCH_MAX: usize = 32;
 /// The maximum multiplier for the connect timeout.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// How long a direct attempt to connect runs alone, before one through another node begins.
-const HEAD_START: Duration = Duration::from_millis(100);
+const DIRECT_CONNECT_HEAD_START: Duration = Duration::from_millis(100);
 
 /// The I/O layer: a request machine with its connections, which close when the layer is dropped.
 pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
@@ -46,56 +46,56 @@ pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
     runtime: Handle,
     /// Wakes the timer task before its deadline.
     wake_timer: Arc<Notify>,
-    this: Weak<ClientIo<P, X>>,
+    weak_self: Weak<ClientIo<P, X>>,
 }
 
 struct IoState<P: Protocol, X: Extension<P>> {
     machine: Machine<P, X>,
     connections: HashMap<ConnectionId, Connection<P>>,
-    replies: HashMap<RequestKey, oneshot::Sender<End<P>>>,
-    readers: HashMap<StreamKey, futures_channel::mpsc::UnboundedSender<Message<P, X>>>,
+    outcome_senders: HashMap<RequestKey, oneshot::Sender<RequestOutcome<P>>>,
+    stream_senders: HashMap<StreamKey, futures_channel::mpsc::UnboundedSender<Message<P, X>>>,
     /// The results of completed requests. Their callers are notified after the lock is released.
-    ended: Vec<(oneshot::Sender<End<P>>, End<P>)>,
+    completed: Vec<(oneshot::Sender<RequestOutcome<P>>, RequestOutcome<P>)>,
     /// When the timer task wakes up next, if it does.
     timer_at: Option<Time>,
     /// The multipliers for the connect timeout, for addresses at which an attempt has timed out.
     timeout_factors: HashMap<String, u32>,
     /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
-    closed: bool,
+    is_closed: bool,
 }
 
 /// A connection that is open or being opened. Dropping it closes the connection.
 struct Connection<P: Protocol> {
-    target: Target,
+    target: ConnectTarget,
     /// The sender for requests. None until the connection is open.
-    requests: Option<Requests<P>>,
+    request_sender: Option<RequestSender<P>>,
     /// The task of the direct attempt to connect, unless it has failed or lost the race. The first
     /// attempt to succeed goes on to receive the responses.
-    direct: Option<Task>,
+    direct_task: Option<AbortOnDrop>,
     /// Like `direct_task`, for the attempt through another node.
-    forwarded: Option<Task>,
+    forwarded_task: Option<AbortOnDrop>,
     /// Why the direct attempt has failed.
-    error: Option<ConnectError>,
+    direct_error: Option<ConnectError>,
     /// Ends the head start of the direct attempt.
     direct_failed: Arc<Notify>,
 }
 
 /// The handle of a task, which aborts the task when it is dropped.
-struct Task(AbortHandle);
+struct AbortOnDrop(AbortHandle);
 
 /// Sends the requests of an open connection, to a socket or to the node in this process.
-enum Requests<P: Protocol> {
+enum RequestSender<P: Protocol> {
     Socket(Sender, wire::ProtocolVersion),
-    Process(mpsc::UnboundedSender<(u64, Request<P>)>),
+    InProcess(mpsc::UnboundedSender<(u64, Request<P>)>),
 }
 
-impl<P: Protocol> Requests<P> {
-    fn send(&self, request_id: u64, request: Request<P>) -> Result<(), NotSent> {
+impl<P: Protocol> RequestSender<P> {
+    fn send(&self, request_id: u64, request: Request<P>) -> Result<(), SendFailure> {
         let (sender, protocol) = match self {
             Self::Socket(sender, protocol) => (sender, *protocol),
-            Self::Process(node) => {
+            Self::InProcess(node) => {
                 let sent = node.send((request_id, request));
-                return sent.map_err(|_| NotSent::Later);
+                return sent.map_err(|_| SendFailure::Retryable);
             }
         };
 
@@ -105,26 +105,26 @@ impl<P: Protocol> Requests<P> {
             wire::encode_request(&request, protocol),
         );
         sent.map_err(|error| match error {
-            SendError::TooLarge { body_bytes, max } => NotSent::TooLarge {
+            SendError::TooLarge { body_bytes, max } => SendFailure::TooLarge {
                 bytes: body_bytes as u64,
                 max: u64::from(max),
             },
             // The connection is closed, or its queue is full. Another attempt may succeed.
-            _ => NotSent::Later,
+            _ => SendFailure::Retryable,
         })
     }
 
     /// The ids of the requests that were certainly not sent, once the connection has ended.
-    fn unsent(&self) -> Vec<u64> {
+    fn unsent_request_ids(&self) -> Vec<u64> {
         match self {
             Self::Socket(sender, _) => sender.unsent(),
             // The node may have received every request.
-            Self::Process(_) => Vec::new(),
+            Self::InProcess(_) => Vec::new(),
         }
     }
 }
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -151,40 +151,40 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             state: Mutex::new(IoState {
                 machine,
                 connections: HashMap::new(),
-                replies: HashMap::new(),
-                readers: HashMap::new(),
-                ended: Vec::new(),
+                outcome_senders: HashMap::new(),
+                stream_senders: HashMap::new(),
+                completed: Vec::new(),
                 timer_at: None,
                 timeout_factors: HashMap::new(),
-                closed: false,
+                is_closed: false,
             }),
             start: Instant::now(),
             connector,
             runtime: Handle::current(),
             wake_timer: Arc::default(),
-            this: this.clone(),
+            weak_self: this.clone(),
         });
 
         let wake_timer = io.wake_timer.clone();
-        tokio::spawn(run_timer(CloseAtEnd(Arc::downgrade(&io)), wake_timer));
+        tokio::spawn(run_timer(CloseOnDrop(Arc::downgrade(&io)), wake_timer));
         io
     }
 
     /// Passes a request to the machine with `submit`, which gets the time and the deadline. The
     /// result arrives at `deadline` at the latest.
-    pub(super) fn request(
+    pub(super) fn submit_with(
         &self,
         submit: impl FnOnce(&mut Machine<P, X>, Time, Time) -> RequestKey,
         deadline: Instant,
-    ) -> Result<oneshot::Receiver<End<P>>, Closed> {
-        let (reply, end) = oneshot::channel();
+    ) -> Result<oneshot::Receiver<RequestOutcome<P>>, Closed> {
+        let (reply, outcome) = oneshot::channel();
         let deadline = deadline.saturating_duration_since(self.start);
         self.update(|state, now| {
             let key = submit(&mut state.machine, now, deadline);
             // Insert the sender before the outputs are carried out, because the request may end at
             // once.
-            state.replies.insert(key, reply);
-            end
+            state.outcome_senders.insert(key, reply);
+            outcome
         })
     }
 
@@ -193,7 +193,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         let (messages, receiver) = futures_channel::mpsc::unbounded();
         self.update(|state, now| {
             let key = state.machine.open_stream(now, cursor);
-            state.readers.insert(key, messages);
+            state.stream_senders.insert(key, messages);
             (key, receiver)
         })
     }
@@ -204,27 +204,27 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// Like [`Machine::permanent_failure`], but also reports that the client is closed.
-    pub(super) fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
+    pub(super) fn permanent_failure(&self) -> Option<Cause<P::Error>> {
         let state = self.state();
-        if state.closed {
+        if state.is_closed {
             return Some(Cause::Closed);
         }
-        state.machine.reason_to_stop()
+        state.machine.permanent_failure()
     }
 
     /// Whether the client has no connection, because the nodes reject its credentials.
-    pub(super) fn is_unidentified(&self) -> bool {
-        self.state().machine.is_unidentified()
+    pub(super) fn are_credentials_rejected(&self) -> bool {
+        self.state().machine.are_credentials_rejected()
     }
 
     /// Builds a [`Cause::Deadline`] failure with the state of all endpoints.
-    pub(super) fn timed_out(&self) -> Failure<P::Error> {
-        self.state().machine.timed_out()
+    pub(super) fn deadline_failure(&self) -> Failure<P::Error> {
+        self.state().machine.deadline_failure()
     }
 
     /// Reports that the caller has consumed this many bytes of a stream.
-    pub(super) fn taken(&self, key: StreamKey, bytes: usize) {
-        let _ = self.update(|state, now| state.machine.taken(now, key, bytes));
+    pub(super) fn report_consumed(&self, key: StreamKey, bytes: usize) {
+        let _ = self.update(|state, now| state.machine.report_consumed(now, key, bytes));
     }
 
     /// Sends a request to the node that serves a stream. See [`Machine::send_on_stream`].
@@ -235,7 +235,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     /// Ends a stream.
     pub(super) fn close_stream(&self, key: StreamKey) {
         let _ = self.update(|state, now| {
-            state.readers.remove(&key);
+            state.stream_senders.remove(&key);
             state.machine.close_stream(now, key);
         });
     }
@@ -245,10 +245,10 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             // The machine has panicked, so its state may be inconsistent. Dropping the senders
             // makes all waiting callers fail.
             let mut state = poisoned.into_inner();
-            state.closed = true;
-            state.ended.clear();
-            state.replies.clear();
-            state.readers.clear();
+            state.is_closed = true;
+            state.completed.clear();
+            state.outcome_senders.clear();
+            state.stream_senders.clear();
             state
         })
     }
@@ -256,15 +256,15 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     /// Calls an input of the machine, and carries out its outputs.
     fn update<T>(&self, input: impl FnOnce(&mut IoState<P, X>, Time) -> T) -> Result<T, Closed> {
         let mut state = self.state();
-        if state.closed {
+        if state.is_closed {
             return Err(Closed);
         }
 
         let now = self.start.elapsed();
         let result = input(&mut state, now);
-        self.carry_out(&mut state, now);
+        self.execute_outputs(&mut state, now);
 
-        let ended = std::mem::take(&mut state.ended);
+        let ended = std::mem::take(&mut state.completed);
         let next = state.machine.next_deadline();
         // Only an earlier deadline matters. The timer task finds a later one by itself.
         let is_sooner = next.is_some_and(|next| state.timer_at.is_none_or(|at| next < at));
@@ -276,9 +276,9 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         if is_sooner {
             self.wake_timer.notify_one();
         }
-        for (reply, end) in ended {
+        for (reply, outcome) in ended {
             // The caller may have stopped waiting.
-            let _ = reply.send(end);
+            let _ = reply.send(outcome);
         }
         Ok(result)
     }
@@ -291,7 +291,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         state.timer_at.map(|time| self.start + time)
     }
 
-    fn carry_out(&self, state: &mut IoState<P, X>, now: Time) {
+    fn execute_outputs(&self, state: &mut IoState<P, X>, now: Time) {
         while let Some(output) = state.machine.next_output() {
             match output {
                 Output::Connect {
@@ -307,9 +307,9 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                         continue;
                     };
                     let via = state.target(via, connecting.target.cluster);
-                    let task = self.forward(connection, connecting, via);
+                    let task = self.connect_forwarded(connection, connecting, via);
                     if let Some(connecting) = state.connections.get_mut(&connection) {
-                        connecting.forwarded = Some(task);
+                        connecting.forwarded_task = Some(task);
                     }
                 }
                 Output::Disconnect { connection } => {
@@ -322,18 +322,18 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     request,
                 } => state.send(now, connection, request_id, request),
                 Output::Streamed { key, message } => {
-                    let ended = X::Stream::is_end(&message);
-                    if let Some(reader) = state.readers.get(&key) {
+                    let is_last_message = X::Stream::is_end_message(&message);
+                    if let Some(reader) = state.stream_senders.get(&key) {
                         // The reader may have been dropped.
                         let _ = reader.unbounded_send(message);
                     }
-                    if ended {
-                        state.readers.remove(&key);
+                    if is_last_message {
+                        state.stream_senders.remove(&key);
                     }
                 }
-                Output::Complete { key, end } => {
-                    if let Some(reply) = state.replies.remove(&key) {
-                        state.ended.push((reply, end));
+                Output::Complete { key, outcome } => {
+                    if let Some(reply) = state.outcome_senders.remove(&key) {
+                        state.completed.push((reply, outcome));
                     }
                 }
             }
@@ -341,14 +341,14 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// Starts the direct attempt to connect.
-    fn connect(&self, connection: ConnectionId, target: Target) -> Connection<P> {
-        let io = self.this.clone();
-        let task = if let Some(node) = &self.connector.node
-            && let Some(cluster) = node.cluster_at(&target.address)
+    fn connect(&self, connection: ConnectionId, target: ConnectTarget) -> Connection<P> {
+        let io = self.weak_self.clone();
+        let task = if let Some(node) = &self.connector.local_node
+            && let Some(cluster) = node.cluster_id_at(&target.address)
         {
-            self.spawn(connect_here(connection, node.clone(), cluster, io))
+            self.spawn(connect_in_process(connection, node.clone(), cluster, io))
         } else {
-            let attempt = self.connector.direct(target.clone());
+            let attempt = self.connector.connect_directly(target.clone());
             self.spawn(async move {
                 match attempt.await {
                     Ok(opened) => serve(connection, opened, &io).await,
@@ -361,22 +361,29 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 
         Connection {
             target,
-            requests: None,
-            direct: Some(task),
-            forwarded: None,
-            error: None,
+            request_sender: None,
+            direct_task: Some(task),
+            forwarded_task: None,
+            direct_error: None,
             direct_failed: Arc::default(),
         }
     }
 
     /// Starts the attempt to connect through the node at `via`.
-    fn forward(&self, connection: ConnectionId, connecting: &Connection<P>, via: Target) -> Task {
-        let io = self.this.clone();
-        let attempt = self.connector.forwarded(connecting.target.clone(), via);
+    fn connect_forwarded(
+        &self,
+        connection: ConnectionId,
+        connecting: &Connection<P>,
+        via: ConnectTarget,
+    ) -> AbortOnDrop {
+        let io = self.weak_self.clone();
+        let attempt = self
+            .connector
+            .connect_forwarded(connecting.target.clone(), via);
         let direct_failed = connecting.direct_failed.clone();
 
         self.spawn(async move {
-            let _ = timeout(HEAD_START, direct_failed.notified()).await;
+            let _ = timeout(DIRECT_CONNECT_HEAD_START, direct_failed.notified()).await;
             match attempt.await {
                 Some(opened) => serve(connection, opened, &io).await,
                 None => update(&io, |state, now| {
@@ -386,20 +393,20 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         })
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(self.runtime.spawn(task).abort_handle())
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortOnDrop {
+        AbortOnDrop(self.runtime.spawn(task).abort_handle())
     }
 
     /// Passes received responses to the machine. Returns whether to keep the connection.
     fn on_frames(&self, connection: ConnectionId, frames: impl Iterator<Item = Frame>) -> bool {
-        let mut responses = Vec::with_capacity(RESPONSES_MAX);
-        let mut wrong = None;
+        let mut responses = Vec::with_capacity(RESPONSE_BATCH_MAX);
+        let mut decode_error = None;
         // Decode before locking the state, so that callers do not wait for the decoding.
         for frame in frames {
-            match response(frame) {
+            match decode_response_frame(frame) {
                 Ok(response) => responses.push(response),
                 Err(reason) => {
-                    wrong = Some(reason);
+                    decode_error = Some(reason);
                     break;
                 }
             }
@@ -409,20 +416,20 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             for (request_id, response) in responses {
                 state
                     .machine
-                    .received(now, connection, request_id, response);
+                    .on_response(now, connection, request_id, response);
             }
             // Close the connection last, because the responses before the invalid frame are valid.
-            if let Some(reason) = &wrong {
-                state.give_up(now, connection, reason);
+            if let Some(reason) = &decode_error {
+                state.close_invalid_connection(now, connection, reason);
             }
         });
-        updated.is_ok() && wrong.is_none()
+        updated.is_ok() && decode_error.is_none()
     }
 
     /// Ends all requests, streams and connections.
     pub(super) fn close(&self) {
         let _ = self.update(|state, _| {
-            state.closed = true;
+            state.is_closed = true;
             state.machine.close();
         });
         self.state().connections.clear();
@@ -430,8 +437,8 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 }
 
 impl<P: Protocol, X: Extension<P>> IoState<P, X> {
-    fn target(&self, address: String, cluster: [u8; 16]) -> Target {
-        Target {
+    fn target(&self, address: String, cluster: [u8; 16]) -> ConnectTarget {
+        ConnectTarget {
             timeout_factor: self.timeout_factors.get(&address).copied().unwrap_or(1),
             address,
             cluster,
@@ -439,31 +446,31 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     }
 
     /// Handles a successful attempt to connect. Returns whether its connection is used.
-    fn on_up(
+    fn on_connected(
         &mut self,
         now: Time,
         connection: ConnectionId,
-        requests: Requests<P>,
+        requests: RequestSender<P>,
         cluster: [u8; 16],
         is_forwarded: bool,
     ) -> bool {
         // The machine may have given up meanwhile, or the other attempt may have been faster.
         let connecting = self.connections.get_mut(&connection);
-        let Some(open) = connecting.filter(|pending| pending.requests.is_none()) else {
+        let Some(open) = connecting.filter(|pending| pending.request_sender.is_none()) else {
             return false;
         };
 
         if is_forwarded {
-            open.direct = None;
+            open.direct_task = None;
             self.machine.set_forwarded(connection);
         } else {
-            open.forwarded = None;
+            open.forwarded_task = None;
         }
-        if let Requests::Socket(_, protocol) = requests {
+        if let RequestSender::Socket(_, protocol) = requests {
             self.machine.set_protocol(connection, protocol);
         }
 
-        open.requests = Some(requests);
+        open.request_sender = Some(requests);
         self.machine.connected(now, connection, cluster);
         true
     }
@@ -475,37 +482,37 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 
         // The node may be so far away that connecting takes longer.
         if error.is_timeout() {
-            let Target {
+            let ConnectTarget {
                 address,
                 timeout_factor,
                 ..
             } = connecting.target.clone();
-            let known = self.machine.addresses();
+            let known_addresses = self.machine.addresses();
             self.timeout_factors
-                .retain(|address, _| known.contains(address));
-            let longer = (2 * timeout_factor).min(TIMEOUT_FACTOR_MAX);
-            self.timeout_factors.insert(address, longer);
+                .retain(|address, _| known_addresses.contains(address));
+            let doubled_factor = (2 * timeout_factor).min(TIMEOUT_FACTOR_MAX);
+            self.timeout_factors.insert(address, doubled_factor);
         }
 
-        connecting.direct = None;
-        connecting.error = Some(error);
+        connecting.direct_task = None;
+        connecting.direct_error = Some(error);
         connecting.direct_failed.notify_one();
-        self.fail_without_attempts(now, connection);
+        self.report_if_all_attempts_failed(now, connection);
     }
 
     fn on_forwarding_failure(&mut self, now: Time, connection: ConnectionId) {
         if let Some(connecting) = self.connections.get_mut(&connection) {
-            connecting.forwarded = None;
-            self.machine.not_forwarded(connection);
-            self.fail_without_attempts(now, connection);
+            connecting.forwarded_task = None;
+            self.machine.on_forwarding_failed(connection);
+            self.report_if_all_attempts_failed(now, connection);
         }
     }
 
     /// Tells the machine if all attempts to open a connection have failed.
-    fn fail_without_attempts(&mut self, now: Time, connection: ConnectionId) {
+    fn report_if_all_attempts_failed(&mut self, now: Time, connection: ConnectionId) {
         if let Some(connecting) = self.connections.get(&connection)
-            && connecting.forwarded.is_none()
-            && let Some(error) = &connecting.error
+            && connecting.forwarded_task.is_none()
+            && let Some(error) = &connecting.direct_error
         {
             let state = endpoint_state(error);
             self.connections.remove(&connection);
@@ -515,7 +522,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 
     /// Closes a connection after it has delivered an invalid frame. Queued requests are still sent,
     /// so they may be applied.
-    fn give_up(&mut self, now: Time, connection: ConnectionId, reason: &str) {
+    fn close_invalid_connection(&mut self, now: Time, connection: ConnectionId, reason: &str) {
         if self.connections.remove(&connection).is_some() {
             self.machine.disconnected(now, connection, reason);
         }
@@ -523,11 +530,15 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 
     /// Handles a closed connection. The requests that were still queued were certainly not sent.
     /// Tells the machine before it treats all others as possibly applied.
-    fn on_down(&mut self, now: Time, connection: ConnectionId, reason: &str) {
+    fn on_disconnected(&mut self, now: Time, connection: ConnectionId, reason: &str) {
         if let Some(open) = self.connections.remove(&connection) {
-            let requests = open.requests.as_ref();
-            for request_id in requests.map(Requests::unsent).unwrap_or_default() {
-                self.machine.not_sent(now, request_id, NotSent::Later);
+            let requests = open.request_sender.as_ref();
+            for request_id in requests
+                .map(RequestSender::unsent_request_ids)
+                .unwrap_or_default()
+            {
+                self.machine
+                    .not_sent(now, request_id, SendFailure::Retryable);
             }
             self.machine.disconnected(now, connection, reason);
         }
@@ -536,10 +547,12 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     fn send(&mut self, now: Time, connection: ConnectionId, request_id: u64, request: Request<P>) {
         let open = self.connections.get(&connection);
         // The connection may have closed while the machine decided to use it.
-        let requests = open.and_then(|open| open.requests.as_ref());
-        let sent = requests.map_or(Err(NotSent::Later), |to| to.send(request_id, request));
-        if let Err(why) = sent {
-            self.machine.not_sent(now, request_id, why);
+        let requests = open.and_then(|open| open.request_sender.as_ref());
+        let sent = requests.map_or(Err(SendFailure::Retryable), |sender| {
+            sender.send(request_id, request)
+        });
+        if let Err(failure) = sent {
+            self.machine.not_sent(now, request_id, failure);
         }
     }
 }
@@ -556,23 +569,25 @@ fn update<P: Protocol, X: Extension<P>, T: Default>(
 /// Reports an open connection, and passes on its responses until it ends.
 async fn serve<P: Protocol, X: Extension<P>>(
     connection: ConnectionId,
-    opened: Opened,
+    opened: OpenedConnection,
     io: &Weak<ClientIo<P, X>>,
 ) {
-    let requests = Requests::Socket(opened.link.sender.clone(), opened.protocol);
+    let requests = RequestSender::Socket(opened.link.sender.clone(), opened.protocol);
     let cluster = opened.link.hello.identity.cluster;
     let is_used = update(io, |state, now| {
-        state.on_up(now, connection, requests, cluster, opened.is_forwarded)
+        state.on_connected(now, connection, requests, cluster, opened.is_forwarded)
     });
 
     if is_used {
-        let reason = receive(connection, opened.link, io).await;
-        update(io, |state, now| state.on_down(now, connection, &reason));
+        let reason = receive_responses(connection, opened.link, io).await;
+        update(io, |state, now| {
+            state.on_disconnected(now, connection, &reason);
+        });
     }
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.
-async fn receive<P: Protocol, X: Extension<P>>(
+async fn receive_responses<P: Protocol, X: Extension<P>>(
     connection: ConnectionId,
     mut link: Link,
     io: &Weak<ClientIo<P, X>>,
@@ -582,11 +597,11 @@ async fn receive<P: Protocol, X: Extension<P>>(
             Ok(frames) => {
                 let mut frames = frames.into_iter();
                 while frames.len() > 0 {
-                    let responses = frames.by_ref().take(RESPONSES_MAX);
-                    let goes_on = io
+                    let responses = frames.by_ref().take(RESPONSE_BATCH_MAX);
+                    let keeps_connection = io
                         .upgrade()
                         .is_some_and(|io| io.on_frames(connection, responses));
-                    if !goes_on {
+                    if !keeps_connection {
                         // The machine already knows the reason.
                         return String::new();
                     }
@@ -602,7 +617,7 @@ async fn receive<P: Protocol, X: Extension<P>>(
 }
 
 /// Connects to the node in this process, until either side ends the connection.
-async fn connect_here<P: Protocol, X: Extension<P>>(
+async fn connect_in_process<P: Protocol, X: Extension<P>>(
     connection: ConnectionId,
     node: Arc<dyn LocalNode<P>>,
     cluster: [u8; 16],
@@ -610,26 +625,34 @@ async fn connect_here<P: Protocol, X: Extension<P>>(
 ) {
     let (sender, requests) = mpsc::unbounded_channel();
     update(&io, |state, now| {
-        state.on_up(now, connection, Requests::Process(sender), cluster, false)
+        state.on_connected(
+            now,
+            connection,
+            RequestSender::InProcess(sender),
+            cluster,
+            false,
+        )
     });
 
-    let to = io.clone();
+    let weak_io = io.clone();
     let respond = move |responses: Vec<(u64, Response<P>)>| {
-        update(&to, |state, now| {
+        update(&weak_io, |state, now| {
             for (request_id, response) in responses {
                 let machine = &mut state.machine;
-                machine.received(now, connection, request_id, response);
+                machine.on_response(now, connection, request_id, response);
             }
         });
     };
     node.serve(requests, Box::new(respond)).await;
 
-    let ended = "the node in this process has ended the connection";
-    update(&io, |state, now| state.on_down(now, connection, ended));
+    let reason = "the node in this process has ended the connection";
+    update(&io, |state, now| {
+        state.on_disconnected(now, connection, reason);
+    });
 }
 
 /// Decodes the response in a frame. Returns it with its request id, or an error message.
-fn response<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
+fn decode_response_frame<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
     if frame.kind != wire::kind::RESPONSE {
         return Err(format!(
             "it sent an unexpected frame of kind {}",
@@ -643,7 +666,7 @@ fn response<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
 }
 
 /// The timer task: ticks the machine at its deadlines, until the I/O layer is dropped.
-async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_timer: Arc<Notify>) {
+async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseOnDrop<P, X>, wake_timer: Arc<Notify>) {
     loop {
         // The I/O layer is released before the wait, so this task does not keep it alive.
         let Some(deadline) = io.0.upgrade().map(|io| io.tick()) else {
@@ -652,7 +675,7 @@ async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_time
 
         // After either event, `tick` works out what is due.
         tokio::select! {
-            () = wake(deadline) => {}
+            () = sleep_until_deadline(deadline) => {}
             () = wake_timer.notified() => {}
         }
     }
@@ -660,9 +683,9 @@ async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_time
 
 /// Closes the I/O layer when the timer task ends. While the I/O layer exists, that happens only
 /// when the runtime ends. Without a timer, requests would never end.
-struct CloseAtEnd<P: Protocol, X: Extension<P>>(Weak<ClientIo<P, X>>);
+struct CloseOnDrop<P: Protocol, X: Extension<P>>(Weak<ClientIo<P, X>>);
 
-impl<P: Protocol, X: Extension<P>> Drop for CloseAtEnd<P, X> {
+impl<P: Protocol, X: Extension<P>> Drop for CloseOnDrop<P, X> {
     fn drop(&mut self) {
         if let Some(io) = self.0.upgrade() {
             io.close();
@@ -670,7 +693,7 @@ impl<P: Protocol, X: Extension<P>> Drop for CloseAtEnd<P, X> {
     }
 }
 
-async fn wake(deadline: Option<Instant>) {
+async fn sleep_until_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -683,25 +706,27 @@ mod tests {
 
     use bytes::Bytes;
     use raft_net_tcp::{Hello, Listener, Local, NetworkConfig, Plain, ProcessIdentity};
-    use raft_node_protocol::{Custom, Header, NodeRole, NodeStatus, Opaque, Reply, SessionReply};
+    use raft_node_protocol::{
+        Header, NodeRole, NodeStatus, Opaque, OpaqueCommand, Reply, SessionReply,
+    };
     use tokio::time::sleep;
 
-    use super::super::machine::{self, Ask};
+    use super::super::machine::{self, Submission};
     use super::*;
 
     type Machine = machine::Machine<Opaque>;
 
     /// A fake leader that only counts applied writes and open connections.
     #[derive(Default)]
-    struct Leader {
+    struct FakeLeader {
         applied: AtomicU64,
         connections_open: AtomicU64,
     }
 
-    impl Leader {
+    impl FakeLeader {
         /// Starts the fake leader on a free port. Returns it and its address.
-        async fn start() -> (Arc<Leader>, String) {
-            let local = || Local::new(wire::PROTOCOL, ProcessIdentity::default());
+        async fn start() -> (Arc<FakeLeader>, String) {
+            let local = || Local::new(wire::PROTOCOL_VERSIONS, ProcessIdentity::default());
             let bound = Listener::bind(
                 "127.0.0.1:0",
                 NetworkConfig::default(),
@@ -711,7 +736,7 @@ mod tests {
             let mut listener = bound.await.unwrap();
             let address = listener.local_addr().to_string();
 
-            let leader = Arc::new(Leader::default());
+            let leader = Arc::new(FakeLeader::default());
             let serving = leader.clone();
             tokio::spawn(async move {
                 loop {
@@ -756,35 +781,38 @@ mod tests {
         }
     }
 
-    fn plain() -> Connector<Opaque> {
+    fn plain_connector() -> Connector<Opaque> {
         Connector {
             timeout: Duration::from_secs(5),
             transport: Arc::new(Plain),
             hello: Bytes::new(),
-            node: None,
+            local_node: None,
         }
     }
 
-    fn write(value: &'static str) -> impl FnOnce(&mut Machine, Time, Time) -> RequestKey {
-        let command = Custom {
+    fn submit_write(value: &'static str) -> impl FnOnce(&mut Machine, Time, Time) -> RequestKey {
+        let command = OpaqueCommand {
             version: 1,
             command: value.into(),
         };
-        move |machine, now, deadline| machine.submit(now, Ask::Write(command), deadline)
+        move |machine, now, deadline| machine.submit(now, Submission::Write(command), deadline)
     }
 
     /// With a single thread, requests are only sent while the test waits.
     #[tokio::test]
     async fn requests_queued_on_a_closing_connection_may_be_applied() {
-        let (leader, address) = Leader::start().await;
+        let (leader, address) = FakeLeader::start().await;
         let machine = Machine::new(machine::Config::default(), [address], 1);
-        let io = ClientIo::start(machine, plain());
+        let io = ClientIo::start(machine, plain_connector());
         let later = Duration::from_secs(60);
-        let receiver = io.request(write("first"), io.start + later).ok().unwrap();
+        let receiver = io
+            .submit_with(submit_write("first"), io.start + later)
+            .ok()
+            .unwrap();
         let first = receiver.await;
-        assert!(matches!(first, Ok(End::Replied { .. })));
+        assert!(matches!(first, Ok(RequestOutcome::Replied { .. })));
 
-        let _second = io.request(write("second"), io.start + later);
+        let _second = io.submit_with(submit_write("second"), io.start + later);
         let connection = *io.state().connections.keys().next().unwrap();
         let unreadable = Frame {
             kind: wire::kind::RESPONSE,
@@ -795,8 +823,11 @@ mod tests {
         {
             let mut state = io.state();
             state.machine.tick(later);
-            io.carry_out(&mut state, later);
-            assert!(matches!(state.ended.pop(), Some((_, End::Unknown(_)))));
+            io.execute_outputs(&mut state, later);
+            assert!(matches!(
+                state.completed.pop(),
+                Some((_, RequestOutcome::Unknown(_)))
+            ));
         }
         // Wait until the leader has applied the second write.
         while leader.applied.load(Ordering::Relaxed) < 2 {
@@ -806,50 +837,56 @@ mod tests {
 
     /// A client may exist longer than the runtime in which it was created.
     #[test]
-    fn requests_end_with_the_runtime() {
+    fn requests_fail_when_the_tokio_runtime_shuts_down() {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()
             .unwrap();
         let io = runtime.block_on(async {
-            let nowhere = ["127.0.0.1:1".to_owned()];
-            let machine = Machine::new(machine::Config::default(), nowhere, 1);
-            ClientIo::start(machine, plain())
+            let unreachable_endpoints = ["127.0.0.1:1".to_owned()];
+            let machine = Machine::new(machine::Config::default(), unreachable_endpoints, 1);
+            ClientIo::start(machine, plain_connector())
         });
         let later = io.start + Duration::from_secs(60);
-        let open = io.request(write("first"), later).ok().unwrap();
+        let open = io.submit_with(submit_write("first"), later).ok().unwrap();
         drop(runtime);
-        let end = open.blocking_recv();
-        assert!(matches!(end, Ok(End::NotApplied(why)) if why.cause == Cause::Closed));
-        assert!(io.request(write("second"), later).is_err());
+        let outcome = open.blocking_recv();
+        assert!(
+            matches!(outcome, Ok(RequestOutcome::NotApplied(failure)) if failure.cause == Cause::Closed)
+        );
+        assert!(io.submit_with(submit_write("second"), later).is_err());
     }
 
     /// Callers must not wait for a machine that has panicked.
     #[tokio::test]
-    async fn requests_end_with_a_panic() {
-        let nowhere = ["127.0.0.1:1".to_owned()];
-        let machine = Machine::new(machine::Config::default(), nowhere, 1);
-        let io = ClientIo::start(machine, plain());
+    async fn requests_fail_after_a_panic_of_the_machine() {
+        let unreachable_endpoints = ["127.0.0.1:1".to_owned()];
+        let machine = Machine::new(machine::Config::default(), unreachable_endpoints, 1);
+        let io = ClientIo::start(machine, plain_connector());
         let later = io.start + Duration::from_secs(60);
-        let open = io.request(write("first"), later).ok().unwrap();
+        let open = io.submit_with(submit_write("first"), later).ok().unwrap();
         let panics = || io.update(|_, _| panic!("as a bug of the machine would"));
         assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
-        assert!(io.request(write("second"), later).is_err());
+        assert!(io.submit_with(submit_write("second"), later).is_err());
         assert!(open.await.is_err());
     }
 
     #[tokio::test]
-    async fn dropping_the_driver_closes_its_connections() {
-        let (leader, address) = Leader::start().await;
+    async fn dropping_the_io_layer_closes_its_connections() {
+        let (leader, address) = FakeLeader::start().await;
         let machine = Machine::new(machine::Config::default(), [address], 1);
-        let io = ClientIo::start(machine, plain());
+        let io = ClientIo::start(machine, plain_connector());
         let later = io.start + Duration::from_secs(60);
-        let answered = io.request(write("first"), later).ok().unwrap().await;
-        assert!(matches!(answered, Ok(End::Replied { .. })));
+        let outcome = io
+            .submit_with(submit_write("first"), later)
+            .ok()
+            .unwrap()
+            .await;
+        assert!(matches!(outcome, Ok(RequestOutcome::Replied { .. })));
         assert_eq!(leader.connections_open.load(Ordering::Relaxed), 1);
-        let left = Arc::downgrade(&io);
+        let weak_io = Arc::downgrade(&io);
         drop(io);
-        assert!(left.upgrade().is_none());
+        assert!(weak_io.upgrade().is_none());
         while leader.connections_open.load(Ordering::Relaxed) > 0 {
             sleep(Duration::from_millis(2)).await;
         }

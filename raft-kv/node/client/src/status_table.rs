@@ -3,7 +3,7 @@
 use raft_node_protocol::{AppError, NodeStatus, bytes_text, counted};
 use serde::Serialize;
 
-use super::status::{Member, Overview};
+use super::overview::{Member, Overview};
 
 /// A member as `raft-cli -o json status` and a node's `/status.json` show it.
 #[derive(Debug, Serialize)]
@@ -47,8 +47,8 @@ pub fn member_row<'a, E: AppError>(
     error: Option<String>,
 ) -> MemberRow<'a> {
     let status = member.status.as_ref().ok();
-    let seen = member.seen.as_ref();
-    let number = |of: fn(&NodeStatus) -> u64| status.map(of);
+    let seen = member.membership_entry.as_ref();
+    let number = |from_status: fn(&NodeStatus) -> u64| status.map(from_status);
     let keys = status.and_then(|status| Some(status.store?.keys));
     // If the node does not respond, another node may still know its incarnation.
     let incarnation = status
@@ -81,7 +81,7 @@ pub fn member_row<'a, E: AppError>(
         silent_ms: seen.and_then(|seen| seen.silent_ms),
         answers_leader: overview
             .leader()
-            .and_then(|leader| Some(leader.hears(seen?))),
+            .and_then(|leader| Some(leader.is_responsive(seen?))),
         version: status.map(|s| s.version.as_str()),
         cluster_version: status.map(|s| s.cluster_version),
         cluster_version_max: status.map(|s| s.cluster_version_max),
@@ -166,26 +166,26 @@ pub fn member_cell<E: AppError>(
     column: Column,
 ) -> String {
     let status = member.status.as_ref().ok();
-    let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
+    let from_status = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
     match column {
         Column::Id => member
             .id
             .map_or_else(|| "?".to_owned(), |id| id.to_string()),
         Column::Address => member.address.clone(),
         Column::Role => member.role().to_owned(),
-        Column::Term => of(|s| s.term.to_string()),
-        Column::Commit => of(|s| s.commit.to_string()),
-        Column::Applied => of(|s| s.applied.to_string()),
-        Column::Log => of(log_text),
+        Column::Term => from_status(|s| s.term.to_string()),
+        Column::Commit => from_status(|s| s.commit.to_string()),
+        Column::Applied => from_status(|s| s.applied.to_string()),
+        Column::Log => from_status(log_text),
         Column::Lag => overview
             .lag(member)
             .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
-        Column::Disk => of(|s| match s.disk_bytes {
+        Column::Disk => from_status(|s| match s.disk_bytes {
             0 => "-".to_owned(),
             bytes => bytes_text(bytes),
         }),
-        Column::Version => of(|s| s.version.clone()),
-        Column::ClusterVersion => of(cluster_version_text),
+        Column::Version => from_status(|s| s.version.clone()),
+        Column::ClusterVersion => from_status(cluster_version_text),
         Column::Certificate => match status.and_then(|s| s.certificate_days) {
             Some(days) => counted(days, "day"),
             None => "-".to_owned(),

@@ -8,7 +8,7 @@ use raft_core::{ClusterId, Entry, Index, LogId, Payload};
 use raft_node_machine::{ApplyError, EntryReply};
 use raft_node_protocol::SessionReply;
 
-use crate::records::Ledger;
+use crate::records::NodeMetadata;
 
 /// The total size of outputs at which a batch ends early. All outputs stay in memory until the
 /// batch ends.
@@ -17,12 +17,12 @@ const OUTPUT_BYTES_MAX: usize = 16 << 20;
 /// The committed commands that a [`Database`](crate::Database) applies in one transaction. A batch
 /// may be empty.
 pub struct Batch<'a> {
-    pub(crate) ledger: &'a mut Ledger,
+    pub(crate) metadata: &'a mut NodeMetadata,
     pub(crate) cluster: ClusterId,
     pub(crate) entries: &'a mut dyn Iterator<Item = &'a Entry>,
     /// Whether the batch may end early at an entry that requests a divergence check.
-    pub(crate) may_compare: bool,
-    pub(crate) outcome: &'a mut Outcome,
+    pub(crate) may_check_divergence: bool,
+    pub(crate) outcome: &'a mut BatchOutcome,
 }
 
 /// A committed command.
@@ -50,15 +50,15 @@ pub struct Record {
 
 /// The replies and the progress of a batch, collected while it runs.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct BatchOutcome {
     /// Whether the batch has ended, and has handed its final metadata records to the database.
     pub(crate) is_complete: bool,
     /// The entry that the batch has processed most recently.
-    pub(crate) current: LogId,
+    pub(crate) current_entry: LogId,
     pub(crate) replies: Vec<BatchReply>,
     output_bytes: usize,
     /// Whether the batch has ended early at an entry that requests a divergence check.
-    pub(crate) compares: bool,
+    pub(crate) needs_divergence_check: bool,
     /// Why this release cannot apply the entry after the batch.
     pub(crate) unknown_command: Option<ApplyError>,
 }
@@ -128,26 +128,26 @@ impl Batch<'_> {
             return Vec::new();
         }
         let Self {
-            ledger, outcome, ..
+            metadata, outcome, ..
         } = self;
 
         for entry in &mut *self.entries {
-            outcome.current = entry.id;
+            outcome.current_entry = entry.id;
             let Payload::Command(payload) = &entry.payload else {
-                ledger.skip(entry.id);
+                metadata.skip(entry.id);
                 continue;
             };
 
             let mut has_run = false;
-            let mut ends_part = false;
+            let mut ends_transaction = false;
             let mut apply = |command: Command<'_>| {
                 let flow = apply(command)?;
                 has_run = true;
-                ends_part = flow.is_break();
+                ends_transaction = flow.is_break();
                 let (ControlFlow::Break(output) | ControlFlow::Continue(output)) = flow;
                 Some(output)
             };
-            let reply = match ledger.apply(entry.id, payload, &mut apply) {
+            let reply = match metadata.apply(entry.id, payload, &mut apply) {
                 Ok(Some(reply)) => reply,
                 Ok(None) => return Vec::new(),
                 // The entries before the unknown command are still applied, as on a node that has
@@ -161,23 +161,23 @@ impl Batch<'_> {
             if let EntryReply::Machine(output) = &reply {
                 outcome.output_bytes += output.byte_count();
             }
-            outcome.compares =
-                self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
+            outcome.needs_divergence_check =
+                self.may_check_divergence && reply == EntryReply::Session(SessionReply::Hashed);
             outcome.replies.push(BatchReply {
                 index: entry.id.index,
                 reply,
                 has_run,
             });
-            if outcome.compares || outcome.output_bytes >= OUTPUT_BYTES_MAX {
+            if outcome.needs_divergence_check || outcome.output_bytes >= OUTPUT_BYTES_MAX {
                 break;
             }
-            if ends_part {
-                return ledger.changed_records(self.cluster);
+            if ends_transaction {
+                return metadata.changed_records(self.cluster);
             }
         }
 
         outcome.is_complete = true;
-        ledger.changed_records(self.cluster)
+        metadata.changed_records(self.cluster)
     }
 }
 

@@ -57,14 +57,14 @@ pub trait Database: Send + 'static {
     /// time.
     ///
     /// # Errors
-    /// See [`Fault`]. Only [`Fault::Damaged`] has consequences for this node.
+    /// See [`Fault`]. Only [`Fault::Corrupt`] has consequences for this node.
     fn image(&mut self) -> Result<Image, Self::Error>;
 
     /// Begins a [`Scan`] of the current content, which a background thread completes. The node uses
     /// scans to detect corruption and replica divergence.
     ///
     /// # Errors
-    /// See [`Fault`]. Only [`Fault::Damaged`] has consequences for this node.
+    /// See [`Fault`]. Only [`Fault::Corrupt`] has consequences for this node.
     fn scan(&mut self) -> Result<Scan<Self::Error>, Self::Error>;
 
     /// Returns the handle for reads. Each read must see all transactions that were committed before
@@ -111,7 +111,7 @@ pub enum Fault {
     /// The database files are corrupt. The node replaces them with another member's files. Until a
     /// member can supply intact files, the node may keep serving reads. It may also keep applying
     /// commands, unless `apply` or `sync` reported the corruption.
-    Damaged,
+    Corrupt,
     /// Any failure other than a full disk or corruption. The node stops. After a restart, it
     /// resumes from the state in the database files.
     Other,
@@ -122,7 +122,7 @@ impl Fault {
     /// otherwise [`Other`](Self::Other).
     #[must_use]
     pub fn of_io(error: &io::Error) -> Self {
-        if raft_node_disk::is_full(error) {
+        if raft_node_disk::is_disk_full(error) {
             Self::Full
         } else {
             Self::Other

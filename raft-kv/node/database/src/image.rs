@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use raft_log::FileHandle;
 
-use crate::manifest::{FileEntry, check_files};
+use crate::manifest::{FileEntry, validate_file_list};
 
 /// A snapshot of a [`Database`](crate::Database), as a set of files. The node sends them to another
 /// member or writes them to a backup. The copy is opened with the same storage engine.
@@ -47,14 +47,14 @@ impl Image {
     }
 
     /// Returns the names and sizes of the files. Fails if they exceed the limits of an image.
-    pub(crate) fn entries(&self) -> io::Result<Vec<FileEntry>> {
+    pub(crate) fn file_list(&self) -> io::Result<Vec<FileEntry>> {
         let entries: Vec<FileEntry> = self.files.iter().map(|(entry, _)| entry.clone()).collect();
-        check_files(&entries)?;
+        validate_file_list(&entries)?;
         Ok(entries)
     }
 
     /// Fills `buffer` from `offset` in a file. `file` is an index into the [file
-    /// list](Self::entries).
+    /// list](Self::file_list).
     pub(crate) fn read(&self, file: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (_, handle) = self.files.get(file).ok_or(io::ErrorKind::NotFound)?;
         read_exact_at(&**handle, offset, buffer)

@@ -22,28 +22,28 @@
 //! | `manifest`, `image_transfer`, `backup` | | formats |
 
 mod backend;
-mod backup;
+mod backup_format;
 mod batch;
-mod damage;
+mod corruption;
 mod database;
-mod engine;
+mod database_host;
+mod erased_database;
 mod files;
-mod host;
 mod image;
-mod loan;
+mod image_transfer;
 mod manifest;
-mod objects;
 pub mod offline;
 mod read_access;
 mod records;
+mod revocable;
 #[cfg(test)]
 mod testing;
 
 pub use backend::{DatabaseBackend, Job, JobResult, Object};
 pub use batch::{Batch, Command, Record};
 pub use database::{Database, Fault, Scan};
+pub use database_host::DatabaseHost;
 pub use files::{DATABASE_DIR, DatabaseFiles, DatabaseWorker};
-pub use host::Host;
 pub use image::Image;
 pub use read_access::ReadAccess;
 

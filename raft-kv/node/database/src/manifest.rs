@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::Image;
-use crate::backup::{CHUNK_BYTES, closed};
-use crate::loan::Loan;
+use crate::backup_format::{CHUNK_BYTES, database_closed_error};
+use crate::revocable::Revocable;
 
 /// The smallest block size, which is the page size of most storage engines.
 const BLOCK_BYTES_MIN: u64 = 4096;
@@ -30,9 +30,9 @@ const IMAGE_BYTES_MAX: u64 = BLOCKS_MAX * CHUNK_BYTES;
 const FILES_MAX: usize = 1 << 16;
 const NAME_BYTES_MAX: usize = 255;
 
-pub(crate) const LIST_BYTES_MAX: usize = FILES_MAX * (NAME_BYTES_MAX + 16);
+pub(crate) const FILE_LIST_BYTES_MAX: usize = FILES_MAX * (NAME_BYTES_MAX + 16);
 pub(crate) const MANIFEST_BYTES_MAX: u64 =
-    LIST_BYTES_MAX as u64 + (BLOCKS_MAX + FILES_MAX as u64) * size_of::<Hash>() as u64;
+    FILE_LIST_BYTES_MAX as u64 + (BLOCKS_MAX + FILES_MAX as u64) * size_of::<Hash>() as u64;
 
 /// A truncated SHA-256, which identifies a block or a manifest by its content.
 pub(crate) type Hash = [u8; 16];
@@ -51,7 +51,7 @@ pub(crate) struct FileEntry {
 impl FileEntry {
     /// Splits the file into chunks of `size` bytes. Returns the offset and the length of each
     /// chunk.
-    pub(crate) fn pieces(&self, size: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
+    pub(crate) fn chunk_ranges(&self, size: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
         let bytes = self.bytes;
         let offsets = (0..bytes).step_by(size as usize);
         offsets.map(move |offset| (offset, size.min(bytes - offset) as usize))
@@ -60,7 +60,7 @@ impl FileEntry {
 
 /// Validates the file names and the size of an image. A name from a backup or a member must not
 /// escape the directory.
-pub(crate) fn check_files(files: &[FileEntry]) -> io::Result<()> {
+pub(crate) fn validate_file_list(files: &[FileEntry]) -> io::Result<()> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut names = BTreeSet::new();
     for FileEntry { name, .. } in files {
@@ -68,14 +68,14 @@ pub(crate) fn check_files(files: &[FileEntry]) -> io::Result<()> {
             && !name.starts_with('.')
             && name.bytes().all(is_plain);
         if !is_valid || !names.insert(name) {
-            return Err(invalid(format_args!(
+            return Err(invalid_data(format_args!(
                 "an image cannot have a file {name:?}, or has it twice"
             )));
         }
     }
 
     if files.is_empty() || files.len() > FILES_MAX || total_bytes(files) > IMAGE_BYTES_MAX {
-        return Err(invalid(
+        return Err(invalid_data(
             "an image must have 1 to 65,536 files, and at most 4 TiB",
         ));
     }
@@ -92,19 +92,19 @@ fn block_bytes_of(files: &[FileEntry]) -> u64 {
     least.next_power_of_two().max(BLOCK_BYTES_MIN)
 }
 
-pub(crate) fn is_block_size(bytes: u64) -> bool {
+pub(crate) fn is_valid_block_size(bytes: u64) -> bool {
     bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=CHUNK_BYTES).contains(&bytes)
 }
 
-pub(crate) fn invalid(why: impl fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+pub(crate) fn invalid_data(reason: impl fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
 /// The location of a block in the files of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct BlockLocation {
     /// The index of the block's file in the file list.
-    pub(crate) file: usize,
+    pub(crate) file_index: usize,
     pub(crate) offset: u64,
     pub(crate) length: usize,
 }
@@ -120,17 +120,23 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Computes the manifest of an image, by reading and hashing all its files.
-    pub(crate) fn of(image: &Loan<Image>, is_cancelled: &dyn Fn() -> bool) -> io::Result<Self> {
-        let files = image.with(Image::entries).ok_or_else(closed)??;
+    pub(crate) fn from_image(
+        image: &Revocable<Image>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<Self> {
+        let files = image
+            .with(Image::file_list)
+            .ok_or_else(database_closed_error)??;
         let block_bytes = block_bytes_of(&files) as usize;
         let mut encoded = postcard::to_allocvec(&files).map_err(io::Error::other)?;
 
         let mut chunk = Vec::new();
         for (file, entry) in files.iter().enumerate() {
-            for (offset, length) in entry.pieces(CHUNK_BYTES) {
+            for (offset, length) in entry.chunk_ranges(CHUNK_BYTES) {
                 chunk.resize(length, 0);
                 let read = image.with(|image| image.read(file, offset, &mut chunk));
-                read.filter(|_| !is_cancelled()).ok_or_else(closed)??;
+                read.filter(|_| !is_cancelled())
+                    .ok_or_else(database_closed_error)??;
                 encoded.extend(chunk.chunks(block_bytes).flat_map(hash));
             }
         }
@@ -139,8 +145,8 @@ impl Manifest {
 
     pub(crate) fn decode(encoded: Bytes) -> io::Result<Self> {
         let (files, hashes): (Vec<FileEntry>, _) =
-            postcard::take_from_bytes(&encoded).map_err(invalid)?;
-        check_files(&files)?;
+            postcard::take_from_bytes(&encoded).map_err(invalid_data)?;
+        validate_file_list(&files)?;
 
         let block_bytes = block_bytes_of(&files);
         let mut count = 0;
@@ -150,7 +156,9 @@ impl Manifest {
             count += file.bytes.div_ceil(block_bytes);
         }
         if hashes.len() as u64 != count * size_of::<Hash>() as u64 {
-            return Err(invalid("the manifest does not have a hash for each block"));
+            return Err(invalid_data(
+                "the manifest does not have a hash for each block",
+            ));
         }
 
         Ok(Self {
@@ -167,29 +175,31 @@ impl Manifest {
     }
 
     /// Returns the location and the hash of a block, or `None` if no block has this number.
-    pub(crate) fn block(&self, number: u64) -> Option<(Place, Hash)> {
+    pub(crate) fn block(&self, number: u64) -> Option<(BlockLocation, Hash)> {
         let (hashes, _) = self.hashes.as_chunks();
         let hash = *hashes.get(usize::try_from(number).ok()?)?;
 
         // An empty file has the same first block number as the next file, so take the last match.
-        let file = self.first_blocks.partition_point(|first| *first <= number) - 1;
-        let offset = (number - self.first_blocks.get(file)?) * self.block_bytes;
-        let length = self.block_bytes.min(self.files.get(file)?.bytes - offset) as usize;
-        let place = Place {
-            file,
+        let file_index = self.first_blocks.partition_point(|first| *first <= number) - 1;
+        let offset = (number - self.first_blocks.get(file_index)?) * self.block_bytes;
+        let length = self
+            .block_bytes
+            .min(self.files.get(file_index)?.bytes - offset) as usize;
+        let location = BlockLocation {
+            file_index,
             offset,
             length,
         };
-        Some((place, hash))
+        Some((location, hash))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{entry, hex, image_of, manifest_of};
+    use crate::testing::{file_entry, hex, image_of, manifest_of};
 
-    fn sample() -> Manifest {
+    fn sample_manifest() -> Manifest {
         manifest_of(&[("a", &[1; 4097]), ("empty", &[]), ("b", b"xyz")])
     }
 
@@ -198,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_manifest_do_not_change() {
+    fn manifest_matches_golden_bytes() {
         let golden = [
             "03",
             "0161 8120",
@@ -208,15 +218,18 @@ mod tests {
             "4bf5122f344554c53bde2ebb8cd2b7e3",
             "3608bca1e44ea6c4d268eb6db0226026",
         ];
-        assert_eq!(hex(&sample().encoded), golden.concat().replace(' ', ""));
+        assert_eq!(
+            hex(&sample_manifest().encoded),
+            golden.concat().replace(' ', "")
+        );
     }
 
     #[test]
-    fn blocks_are_numbered_through_all_files() {
-        let manifest = sample();
+    fn blocks_are_numbered_consecutively_across_files() {
+        let manifest = sample_manifest();
         let position = |number| {
-            let (place, _) = manifest.block(number)?;
-            Some((place.file, place.offset, place.length))
+            let (location, _) = manifest.block(number)?;
+            Some((location.file_index, location.offset, location.length))
         };
 
         assert_eq!(position(0), Some((0, 0, 4096)));
@@ -227,8 +240,8 @@ mod tests {
     }
 
     #[test]
-    fn blocks_grow_with_an_image_of_more_than_16_gib() {
-        let block_bytes = |bytes| block_bytes_of(&[entry("a", bytes)]);
+    fn block_size_grows_for_images_over_16_gib() {
+        let block_bytes = |bytes| block_bytes_of(&[file_entry("a", bytes)]);
         assert_eq!(block_bytes(0), 4096);
         assert_eq!(block_bytes(16 << 30), 4096);
         assert_eq!(block_bytes((16 << 30) + 1), 8192);
@@ -236,8 +249,8 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_of_another_length_is_refused() {
-        let encoded = sample().encoded;
+    fn truncated_or_padded_manifest_is_rejected() {
+        let encoded = sample_manifest().encoded;
         for length in 0..encoded.len() {
             assert!(
                 Manifest::decode(encoded.slice(..length)).is_err(),
@@ -248,27 +261,29 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_lead_out_of_the_directory() {
-        assert!(decode_list(&[entry("A-z_0.9", 0)]).is_ok());
+    fn unsafe_or_duplicate_file_names_are_rejected() {
+        assert!(decode_list(&[file_entry("A-z_0.9", 0)]).is_ok());
 
         let long = "a".repeat(256);
         for name in [
             "", ".", "..", "../a", "/a", "a/b", "a\\b", "a\0", "é", &long,
         ] {
-            assert!(decode_list(&[entry(name, 0)]).is_err(), "{name:?}");
+            assert!(decode_list(&[file_entry(name, 0)]).is_err(), "{name:?}");
         }
-        assert!(decode_list(&[entry("a", 0), entry("a", 0)]).is_err());
+        assert!(decode_list(&[file_entry("a", 0), file_entry("a", 0)]).is_err());
     }
 
     #[test]
-    fn numbers_beyond_the_limits_are_refused() {
-        assert!(check_files(&[]).is_err());
-        assert!(check_files(&[entry("a", 4 << 40)]).is_ok());
-        assert!(check_files(&[entry("a", 4 << 40), entry("b", 1)]).is_err());
-        assert!(check_files(&[entry("a", u64::MAX), entry("b", 1)]).is_err());
+    fn file_count_or_image_size_beyond_the_limits_is_rejected() {
+        assert!(validate_file_list(&[]).is_err());
+        assert!(validate_file_list(&[file_entry("a", 4 << 40)]).is_ok());
+        assert!(validate_file_list(&[file_entry("a", 4 << 40), file_entry("b", 1)]).is_err());
+        assert!(validate_file_list(&[file_entry("a", u64::MAX), file_entry("b", 1)]).is_err());
 
-        let many: Vec<_> = (0..=FILES_MAX).map(|n| entry(&n.to_string(), 0)).collect();
-        assert!(check_files(&many).is_err());
+        let many: Vec<_> = (0..=FILES_MAX)
+            .map(|n| file_entry(&n.to_string(), 0))
+            .collect();
+        assert!(validate_file_list(&many).is_err());
 
         // No memory is reserved for the files that a list only announces.
         let announced = postcard::to_allocvec(&(u64::MAX >> 1)).unwrap();
@@ -276,11 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_is_taken_back_has_no_manifest() {
-        let (lender, image) = image_of(&[("a", b"xyz")]);
-        assert!(Manifest::of(&image, &|| true).is_err());
+    fn computing_a_manifest_fails_if_cancelled_or_the_image_is_revoked() {
+        let (revoker, image) = image_of(&[("a", b"xyz")]);
+        assert!(Manifest::from_image(&image, &|| true).is_err());
 
-        drop(lender);
-        assert!(Manifest::of(&image, &|| false).is_err());
+        drop(revoker);
+        assert!(Manifest::from_image(&image, &|| false).is_err());
     }
 }

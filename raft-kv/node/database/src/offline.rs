@@ -10,14 +10,14 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::hash::hash_chunks;
 use raft_node_protocol::release::{FormatVersions, TOOLKIT_VERSION_MAX};
 
-use crate::backup::{CHUNK_BYTES, read_files, read_form_and_list, write_image};
-use crate::loan::Lender;
+use crate::backup_format::{CHUNK_BYTES, extract_files, read_form_and_list, write_backup_state};
 use crate::manifest::hash;
-use crate::records::Ledger;
+use crate::records::NodeMetadata;
+use crate::revocable::Revoker;
 use crate::{Fault, Image};
 
 /// A database image, encoded as the initial state of a cluster.
-pub struct Packed {
+pub struct PackedImage {
     /// Writes the image in the backup format.
     pub state: StateSnapshot,
     /// The total size of the image's files.
@@ -30,27 +30,27 @@ pub struct Packed {
 ///
 /// # Errors
 /// The files of the image cannot be read, or have invalid names.
-pub fn pack(image: Image, at: Index) -> io::Result<Packed> {
-    let entries = image.entries()?;
+pub fn pack(image: Image, at: Index) -> io::Result<PackedImage> {
+    let entries = image.file_list()?;
     let mut hashes = Vec::new();
     let mut chunk = Vec::new();
     for (file, entry) in entries.iter().enumerate() {
-        for (offset, length) in entry.pieces(CHUNK_BYTES) {
+        for (offset, length) in entry.chunk_ranges(CHUNK_BYTES) {
             chunk.resize(length, 0);
             image.read(file, offset, &mut chunk)?;
             hashes.push(hash(&chunk));
         }
     }
 
-    Ok(Packed {
+    Ok(PackedImage {
         bytes: entries.iter().map(|entry| entry.bytes).sum(),
         hash: hash_chunks([hashes.as_flattened()]),
         state: StateSnapshot::new(move |out| {
-            let mut lender = Lender::default();
-            write_image(
+            let mut revoker = Revoker::default();
+            write_backup_state(
                 at,
                 FormatVersions::FIRST.toolkit,
-                &lender.lend(image),
+                &revoker.make_revocable(image),
                 &hashes,
                 out,
             )
@@ -63,7 +63,7 @@ pub fn pack(image: Image, at: Index) -> io::Result<Packed> {
 /// # Errors
 /// The state is not a database image, or the files cannot be written.
 pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
-    read_files(read_form_and_list(state)?, state, &OsFiles, dir)
+    extract_files(read_form_and_list(state)?, state, &OsFiles, dir)
 }
 
 /// Returns the last entry that a database has applied, according to its metadata
@@ -80,9 +80,9 @@ pub fn last_applied(records: Vec<(u64, Vec<u8>)>) -> io::Result<Option<LogId>> {
         cluster: u16::MAX,
         toolkit: TOOLKIT_VERSION_MAX,
     };
-    match Ledger::load(records, supported) {
-        Ok(ledger) => Ok(Some(ledger.position().applied)),
-        Err(failure) if failure.fault == Fault::Damaged => Ok(None),
-        Err(failure) => Err(io::Error::new(io::ErrorKind::Unsupported, failure.why)),
+    match NodeMetadata::load(records, supported) {
+        Ok(metadata) => Ok(Some(metadata.position().applied)),
+        Err(failure) if failure.fault == Fault::Corrupt => Ok(None),
+        Err(failure) => Err(io::Error::new(io::ErrorKind::Unsupported, failure.reason)),
     }
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use raft_core::Index;
 
-use crate::damage::Usage;
-use crate::{Database, Fault, Host};
+use crate::corruption::UsageLevel;
+use crate::{Database, DatabaseHost, Fault};
 
 /// A handle for reading the database on another thread, at or after a given log index.
 #[derive(Debug)]
 pub struct ReadAccess {
-    pub(crate) host: Arc<Host>,
+    pub(crate) host: Arc<DatabaseHost>,
     /// The lowest applied index that the database must have for a read.
-    pub(crate) needed: Index,
+    pub(crate) needed_index: Index,
 }
 
 impl ReadAccess {
@@ -25,12 +25,13 @@ impl ReadAccess {
         &self,
         read: impl FnOnce(&D::Reader) -> Result<T, D::Error>,
     ) -> Option<Result<T, D::Error>> {
-        self.host.read(self.needed, |reader| {
+        self.host.read(self.needed_index, |reader| {
             let result = read(reader.downcast_ref().expect("the node runs a `D`"));
             if let Err(error) = &result
-                && D::fault(error) == Fault::Damaged
+                && D::fault(error) == Fault::Corrupt
             {
-                self.host.note_damage(&error.to_string(), Usage::Commands);
+                self.host
+                    .record_corruption(&error.to_string(), UsageLevel::Commands);
             }
             result
         })

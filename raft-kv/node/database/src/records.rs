@@ -24,20 +24,20 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes};
 use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_node_machine::{
-    ApplyError, EntryContent, EntryReply, SessionSettings, SessionTable, split_entry,
+    ApplyError, EntryContent, EntryReply, SessionSettings, SessionTable, decode_entry_content,
 };
 use raft_node_protocol::SessionId;
 use raft_node_protocol::release::FormatVersions;
-use raft_node_protocol::wire::own_command;
+use raft_node_protocol::wire::encode_leader_command;
 
-use crate::engine::Failure;
+use crate::erased_database::Failure;
 use crate::{Command, Record};
 
 const HEAD_KEY: u64 = 0;
 
 /// The last entry that a database has applied, with its cluster and format versions at that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Position {
+pub(crate) struct AppliedPosition {
     /// The cluster that the database belongs to. It is unknown in a new or restored database.
     pub(crate) cluster: ClusterId,
     pub(crate) applied: LogId,
@@ -50,34 +50,34 @@ pub(crate) struct Position {
 
 /// The in-memory copy of the node's metadata records. During a batch it is ahead of the database,
 /// so it must be reloaded if the batch fails.
-pub(crate) struct Ledger {
+pub(crate) struct NodeMetadata {
     cluster: ClusterId,
     applied: LogId,
     sessions: SessionTable,
     /// The cluster version: the version of commands that all members have agreed to use.
-    version: u16,
+    cluster_version: u16,
     /// The newest format versions that the application supports.
-    supported: FormatVersions,
+    supported_versions: FormatVersions,
     /// The sessions that have a record in the database.
-    stored: BTreeSet<SessionId>,
+    stored_sessions: BTreeSet<SessionId>,
     /// The applied index at which the session records were last written.
-    stored_at: Index,
+    stored_index: Index,
     /// The incarnation of the node that has applied the entries after `copied_at`.
     pub(crate) owner: Incarnation,
     copied_at: Index,
 }
 
-impl Ledger {
+impl NodeMetadata {
     /// Creates the metadata of a database that has applied nothing.
-    pub(crate) fn new(supported: FormatVersions) -> Self {
+    pub(crate) fn new(supported_versions: FormatVersions) -> Self {
         Self {
             cluster: ClusterId::UNKNOWN,
             applied: LogId::ZERO,
-            sessions: no_sessions(Index::ZERO),
-            version: 1,
-            supported,
-            stored: BTreeSet::new(),
-            stored_at: Index::ZERO,
+            sessions: empty_session_table(Index::ZERO),
+            cluster_version: 1,
+            supported_versions,
+            stored_sessions: BTreeSet::new(),
+            stored_index: Index::ZERO,
             owner: Incarnation(0),
             copied_at: Index::ZERO,
         }
@@ -98,43 +98,48 @@ impl Ledger {
         };
 
         if *first_key != HEAD_KEY {
-            return Err(Failure::damaged(
+            return Err(Failure::corrupt(
                 "the record of the last applied entry is missing",
             ));
         }
 
-        let mut ledger = Self::new(supported);
-        let mut pieces = ledger.decode_head(head)?.to_vec();
+        let mut metadata = Self::new(supported);
+        let mut encoded_sessions = metadata.decode_head(head)?.to_vec();
         for (id, session) in sessions {
-            pieces.extend_from_slice(session);
-            ledger.stored.insert(*id);
+            encoded_sessions.extend_from_slice(session);
+            metadata.stored_sessions.insert(*id);
         }
-        ledger.stored_at = ledger.applied.index;
+        metadata.stored_index = metadata.applied.index;
 
-        let restored = SessionTable::from_pieces(ledger.applied.index, supported.toolkit, &pieces);
-        ledger.sessions =
-            restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
+        let restored =
+            SessionTable::from_chunks(metadata.applied.index, supported.toolkit, &encoded_sessions);
+        metadata.sessions = restored
+            .map_err(|reason| Failure::corrupt(reason).context("the sessions are unreadable"))?;
 
         // A record under a wrong key would stay behind when its session changes or ends.
-        if !ledger.stored.iter().all(|id| ledger.sessions.contains(*id)) {
-            return Err(Failure::damaged(
+        if !metadata
+            .stored_sessions
+            .iter()
+            .all(|id| metadata.sessions.contains(*id))
+        {
+            return Err(Failure::corrupt(
                 "the record of a session has the wrong key",
             ));
         }
-        Ok(ledger)
+        Ok(metadata)
     }
 
     /// Decodes the head record into `self`. Returns its remaining bytes, which are the head of the
     /// session table.
     fn decode_head<'a>(&mut self, head: &'a [u8]) -> Result<&'a [u8], Failure> {
-        let damaged = || Failure::damaged("the record of the last applied entry is corrupt");
-        let (mut fields, checksum) = head.split_last_chunk().ok_or_else(damaged)?;
+        let corrupt_error = || Failure::corrupt("the record of the last applied entry is corrupt");
+        let (mut fields, checksum) = head.split_last_chunk().ok_or_else(corrupt_error)?;
         if crc32c::crc32c(fields) != u32::from_le_bytes(*checksum) {
-            return Err(damaged());
+            return Err(corrupt_error());
         }
 
-        let format = fields.try_get_u8().map_err(|_| damaged())?;
-        if format < 2 || format - 1 > self.supported.toolkit {
+        let format = fields.try_get_u8().map_err(|_| corrupt_error())?;
+        if format < 2 || format - 1 > self.supported_versions.toolkit {
             return Err(Failure::other(
                 "another release of the program has written it; start that release",
             ));
@@ -143,13 +148,13 @@ impl Ledger {
         let mut decode = || {
             fields.try_copy_to_slice(&mut self.cluster.0)?;
             self.applied = LogId::new(fields.try_get_u64_le()?, fields.try_get_u64_le()?);
-            self.version = fields.try_get_u16_le()?;
+            self.cluster_version = fields.try_get_u16_le()?;
             self.owner = Incarnation(fields.try_get_u64_le()?);
             fields.try_get_u64_le().map(Index)
         };
-        self.copied_at = decode().map_err(|_| damaged())?;
-        if self.version > self.supported.cluster {
-            return Err(Failure::other(NEWER_RELEASE));
+        self.copied_at = decode().map_err(|_| corrupt_error())?;
+        if self.cluster_version > self.supported_versions.cluster {
+            return Err(Failure::other(NEWER_RELEASE_MESSAGE));
         }
         Ok(fields)
     }
@@ -159,7 +164,7 @@ impl Ledger {
         head.put_slice(&self.cluster.0);
         head.put_u64_le(self.applied.index.0);
         head.put_u64_le(self.applied.term.0);
-        head.put_u16_le(self.version);
+        head.put_u16_le(self.cluster_version);
         head.put_u64_le(self.owner.0);
         head.put_u64_le(self.copied_at.0);
         self.sessions.encode_head(&mut head);
@@ -180,8 +185,8 @@ impl Ledger {
         self.owner = owner;
     }
 
-    pub(crate) fn position(&self) -> Position {
-        Position {
+    pub(crate) fn position(&self) -> AppliedPosition {
+        AppliedPosition {
             cluster: self.cluster,
             applied: self.applied,
             versions: self.versions(),
@@ -192,14 +197,15 @@ impl Ledger {
 
     fn versions(&self) -> FormatVersions {
         FormatVersions {
-            cluster: self.version,
+            cluster: self.cluster_version,
             toolkit: self.sessions.toolkit_version(),
         }
     }
 
     /// Returns a hash of the applied index, the sessions and the cluster version.
     pub(crate) fn hash(&self) -> u64 {
-        self.sessions.hash_without_replies(self.version.into())
+        self.sessions
+            .hash_without_replies(self.cluster_version.into())
     }
 
     /// Advances the applied index over an entry that contains no command.
@@ -219,18 +225,18 @@ impl Ledger {
         payload: &Bytes,
         apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
     ) -> Result<Option<EntryReply>, ApplyError> {
-        let (sender, bytes) = match split_entry(at, payload, self.versions())? {
+        let (sender, bytes) = match decode_entry_content(at, payload, self.versions())? {
             EntryContent::Operation(sender, bytes) => (sender, bytes),
             EntryContent::Session(sender) => {
                 self.applied = at;
-                let reply = self.sessions.manage(at.index, sender);
+                let reply = self.sessions.apply_session_command(at.index, sender);
                 return Ok(Some(EntryReply::Session(reply)));
             }
             EntryContent::ToolkitVersion(version) => {
-                let version_max = self.supported.toolkit;
+                let version_max = self.supported_versions.toolkit;
                 let reply = self
                     .sessions
-                    .raise_toolkit_version(at, version, version_max)?;
+                    .upgrade_toolkit_version(at, version, version_max)?;
                 self.applied = at;
                 return Ok(Some(reply));
             }
@@ -240,16 +246,17 @@ impl Ledger {
         let reply = self.sessions.apply_once(at.index, sender, || {
             // Only the node's own commands have neither a session nor a sequence number.
             if sender.numbers.session == 0 && sender.numbers.sequence == 0 {
-                self.version = self
-                    .version
-                    .max(raised_version(&bytes, self.supported.cluster)?);
+                self.cluster_version = self.cluster_version.max(decode_upgrade_version(
+                    &bytes,
+                    self.supported_versions.cluster,
+                )?);
                 return Ok(Bytes::new().into());
             }
 
             let output = apply(Command {
                 bytes: &bytes,
                 index: at.index.0,
-                version: self.version,
+                version: self.cluster_version,
             });
             has_failed = output.is_none();
             Ok(output.unwrap_or_default().into())
@@ -273,41 +280,48 @@ impl Ledger {
             value: Some(self.encode_head()),
         }];
 
-        for (key, session) in self.sessions.changed_after(self.stored_at) {
-            self.stored.insert(key);
+        for (key, session) in self
+            .sessions
+            .encode_sessions_changed_after(self.stored_index)
+        {
+            self.stored_sessions.insert(key);
             let value = Some(session);
             records.push(Record { key, value });
         }
-        self.stored_at = self.applied.index;
+        self.stored_index = self.applied.index;
 
         // Most batches end no session.
-        if self.stored.len() > self.sessions.session_count() {
+        if self.stored_sessions.len() > self.sessions.session_count() {
             let has_ended = |id: &SessionId| !self.sessions.contains(*id);
-            let ended = self.stored.extract_if(.., has_ended);
+            let ended = self.stored_sessions.extract_if(.., has_ended);
             records.extend(ended.map(|key| Record { key, value: None }));
         }
         records
     }
 }
 
-const NEWER_RELEASE: &str = "a newer release of the program has written it; start that release";
+const NEWER_RELEASE_MESSAGE: &str =
+    "a newer release of the program has written it; start that release";
 
 /// Returns an empty session table at the index `applied`.
-pub(crate) fn no_sessions(applied: Index) -> SessionTable {
+pub(crate) fn empty_session_table(applied: Index) -> SessionTable {
     SessionTable::new(SessionSettings::default(), applied)
 }
 
 /// Encodes the command with which a leader upgrades the cluster version. Its payload is the new
 /// version, little-endian.
-pub(crate) fn raise_command(in_force: u16, version: u16) -> Bytes {
-    own_command(in_force, &Bytes::copy_from_slice(&version.to_le_bytes()))
+pub(crate) fn upgrade_command(current_version: u16, version: u16) -> Bytes {
+    encode_leader_command(
+        current_version,
+        &Bytes::copy_from_slice(&version.to_le_bytes()),
+    )
 }
 
 /// Decodes the version in an `upgrade_command`. Fails if the application does not support it.
-fn raised_version(command: &[u8], version_max: u16) -> Result<u16, ApplyError> {
+fn decode_upgrade_version(command: &[u8], version_max: u16) -> Result<u16, ApplyError> {
     match command.try_into().map(u16::from_le_bytes) {
         Ok(version) if version <= version_max => Ok(version),
-        _ => Err(ApplyError(NEWER_RELEASE.into())),
+        _ => Err(ApplyError(NEWER_RELEASE_MESSAGE.into())),
     }
 }
 

@@ -4,21 +4,21 @@ use std::io::Write;
 use std::sync::Arc;
 
 use crate::Image;
-use crate::loan::{Lender, Loan};
 use crate::manifest::{FileEntry, Manifest};
+use crate::revocable::{Revocable, Revoker};
 
 /// Formats bytes as lower-case hexadecimal digits.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(crate) fn entry(name: &str, bytes: u64) -> FileEntry {
+pub(crate) fn file_entry(name: &str, bytes: u64) -> FileEntry {
     let name = name.to_owned();
     FileEntry { name, bytes }
 }
 
 /// Creates an image from file names and contents. It is usable until the revoker is dropped.
-pub(crate) fn image_of(files: &[(&str, &[u8])]) -> (Lender, Loan<Image>) {
+pub(crate) fn image_of(files: &[(&str, &[u8])]) -> (Revoker, Revocable<Image>) {
     let mut image = Image::new();
     for (name, content) in files {
         let mut file = tempfile::tempfile().unwrap();
@@ -26,12 +26,12 @@ pub(crate) fn image_of(files: &[(&str, &[u8])]) -> (Lender, Loan<Image>) {
         image = image.with_file(name, Arc::new(file), content.len() as u64);
     }
 
-    let mut lender = Lender::default();
-    let loan = lender.lend(image);
-    (lender, loan)
+    let mut revoker = Revoker::default();
+    let revocable = revoker.make_revocable(image);
+    (revoker, revocable)
 }
 
 pub(crate) fn manifest_of(files: &[(&str, &[u8])]) -> Manifest {
-    let (_lender, image) = image_of(files);
-    Manifest::of(&image, &|| false).unwrap()
+    let (_revoker, image) = image_of(files);
+    Manifest::from_image(&image, &|| false).unwrap()
 }

@@ -13,9 +13,9 @@ use raft_log::{Failure, Files, FinishedSnapshot, SnapshotReader, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::FetchRequest;
-use raft_node_replica::{Backend, Fatal, FormedDisk, FoundDamage, SnapshotRequest, WorkerResult};
+use raft_node_replica::{Backend, Corruption, Fatal, RecoveredDisk, SnapshotRequest, WorkerResult};
 
-use crate::{DirectoryError, Progress, WatchedFiles};
+use crate::{DirectoryError, ScrubProgress, WatchedFiles};
 
 /// The files that a [`Backend`] keeps in an open data directory, on the file system `F`. Clones
 /// refer to the same files.
@@ -50,12 +50,12 @@ pub trait BackendFiles<F: Files = WatchedFiles>: Clone + Send + 'static {
     fn attach(
         &self,
         backend: &mut Self::Backend,
-        log: Option<&FormedDisk>,
+        log: Option<&RecoveredDisk>,
     ) -> Result<(), DirectoryError>;
 
     /// Scrubs the backend's files on a running node. The next [report](Backend::report) lists the
     /// corrupt files.
-    fn check(&self, list: &<Self::Backend as Backend>::FileList, depth: CheckDepth<'_>);
+    fn scrub(&self, list: &<Self::Backend as Backend>::FileList, depth: ScrubDepth<'_>);
 
     /// Creates the worker for a thread.
     fn worker(&self) -> Self::Worker;
@@ -75,7 +75,7 @@ pub trait BackendWorker<B: Backend, F: Files>: Send + 'static {
         request: &SnapshotRequest,
         image: B::Image,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<FinishedSnapshot, TakeError<B::JobResult>>;
+    ) -> Result<FinishedSnapshot, TakeSnapshotError<B::JobResult>>;
 
     /// Keeps the parts that the given snapshots list readable until the next call, even if newer
     /// snapshots replace them.
@@ -130,20 +130,20 @@ pub struct MissingParts {
     /// A description of the missing parts, for the error message.
     pub why: String,
     /// The missing file, if no corrupt file explains the missing parts.
-    pub absent_file: Option<FoundDamage>,
+    pub absent_file: Option<Corruption>,
 }
 
 /// How thoroughly a scrub examines the files.
-pub enum CheckDepth<'a> {
+pub enum ScrubDepth<'a> {
     /// Only check that the files still exist under their names.
-    Names,
+    Existence,
     /// Read the whole content of the files, at the rate that the given progress tracker sets.
-    Content(&'a mut dyn Progress),
+    Content(&'a mut dyn ScrubProgress),
 }
 
 /// Why a snapshot was not taken.
 #[derive(Debug)]
-pub enum TakeError<R> {
+pub enum TakeSnapshotError<R> {
     /// The disk or the state machine has failed.
     Io(io::Error),
     /// The backend can remove the cause of the failure, when it receives this job result.

@@ -14,13 +14,13 @@ use raft_node_machine::creation_time::incarnation_at;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::wire::{self, DirectoryIdentity};
-use raft_node_replica::{Backend, FormedDisk, FoundDamage};
+use raft_node_replica::{Backend, Corruption, RecoveredDisk};
 use tracing::{info, warn};
 
-use crate::check::{check_members, damage_of_log};
-use crate::recovered::recovered;
-use crate::repair::{self, Found};
-use crate::space::space;
+use crate::disk_space::measure_disk_space;
+use crate::log_recovery::recover_raft_state;
+use crate::repair::{self, StartupCorruption};
+use crate::scrub::{log_corruption, verify_members_file};
 use crate::{
     BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, halt_file, members_file,
     outputs_file, restored_state, snapshot, system, verify,
@@ -31,19 +31,19 @@ pub struct Directory<D, F: Files> {
     pub log: Log<F>,
     pub reader: Reader<F>,
     /// The files of the backend.
-    pub data: D,
+    pub backend_files: D,
     pub member: MemberId,
     pub boot: Boot,
     /// Whether the directory was created from a backup.
-    pub restored: bool,
+    pub is_restored: bool,
     /// The recovered Raft state. `None` if the node has not joined a cluster yet.
-    pub disk: Option<FormedDisk>,
+    pub raft_state: Option<RecoveredDisk>,
     /// Whether corruption was repaired while the directory was opened.
-    pub repaired: bool,
+    pub was_repaired: bool,
     /// The corrupt files that were found at startup, apart from those that the backend lists.
-    pub damage: Vec<FoundDamage>,
+    pub corrupt_files: Vec<Corruption>,
     /// The incomplete write that was removed from the end of the log, if there was one.
-    pub trimmed: Option<TrimmedTail>,
+    pub trimmed_tail: Option<TrimmedTail>,
 }
 
 /// Opens the data directory of node `id`, or creates it, and loads its state into a new backend.
@@ -55,30 +55,30 @@ pub fn open<D: BackendFiles>(
     segment_bytes: u64,
     backend: &mut D::Backend,
 ) -> Result<(Directory<D, WatchedFiles>, Option<LoadedState>), DirectoryError> {
-    halt_file::check(dir)?;
+    halt_file::fail_if_halted(dir)?;
 
     // Check the superblock and the file `members` first, because startup rewrites them whether they
     // are corrupt or not.
     let superblock = raft_log::check_superblock(files, dir)
         .err()
         .filter(|error| matches!(error, OpenError::Corrupt { .. }));
-    let members = check_members(files, dir, false).and_then(Result::err);
+    let members = verify_members_file(files, dir, false).and_then(Result::err);
 
     let (mut directory, loaded) = load(
         files,
         dir,
         id,
         log_options(segment_bytes),
-        draw_incarnation(),
+        generate_incarnation(),
         backend,
     )?;
-    let superblock = superblock.as_ref().and_then(damage_of_log);
+    let superblock = superblock.as_ref().and_then(log_corruption);
     directory
-        .damage
+        .corrupt_files
         .extend(superblock.into_iter().chain(members));
 
     // The log cannot be compacted without space for a snapshot.
-    if let Some(free_bytes) = space(dir).free_bytes {
+    if let Some(free_bytes) = measure_disk_space(dir).free_bytes {
         let returned = directory.log.return_space(free_bytes);
         returned.map_err(|source| DirectoryError::Open {
             dir: dir.to_path_buf(),
@@ -104,14 +104,21 @@ pub fn load<D: BackendFiles<F>, F: Files>(
     // needs.
     options.defers_cleanup = true;
 
-    let draw = || incarnation;
+    let new_incarnation = || incarnation;
     let mut repairs = 0;
-    let mut damaged_files = Vec::new();
+    let mut corrupt_files = Vec::new();
     loop {
-        let opened = open_with::<D, F>(files.clone(), dir, id, options.clone(), backend, draw);
+        let opened = open_with::<D, F>(
+            files.clone(),
+            dir,
+            id,
+            options.clone(),
+            backend,
+            new_incarnation,
+        );
         let loaded = opened.and_then(|mut directory| {
-            directory.repaired = repairs > 0;
-            directory.damage.clone_from(&damaged_files);
+            directory.was_repaired = repairs > 0;
+            directory.corrupt_files.clone_from(&corrupt_files);
             let loaded = load_state(files, &directory, dir, backend)?;
 
             let cleaned = directory.log.clean_up();
@@ -125,23 +132,23 @@ pub fn load<D: BackendFiles<F>, F: Files>(
         let Err(error) = &loaded else {
             return loaded;
         };
-        let Some(damage) = Found::in_error(error) else {
+        let Some(corruption) = StartupCorruption::from_error(error) else {
             return loaded;
         };
         // A log repair does not look at the backend's files, which may need a second repair.
-        let repairs_max = if damage.is_in_backend { 2 } else { 1 };
+        let repairs_max = if corruption.is_in_backend { 2 } else { 1 };
         if repairs >= repairs_max {
             return loaded;
         }
 
-        damaged_files.extend(verify::damage_at_start(files, dir, error));
+        corrupt_files.extend(verify::corrupt_files_at_startup(files, dir, error));
         repair::repair(
             files.clone(),
             dir,
             NodeId(id),
             D::KIND,
             options.clone(),
-            &damage,
+            &corruption,
         )?;
         repairs += 1;
         // Reset the backend, because the repair may have discarded the snapshot.
@@ -159,22 +166,22 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
     backend: &D::Backend,
     incarnation: impl FnOnce() -> Incarnation,
 ) -> Result<Directory<D, F>, DirectoryError> {
-    let failed = |source| DirectoryError::Open {
+    let open_error = |source| DirectoryError::Open {
         dir: dir.to_path_buf(),
         source,
     };
 
     let given = NodeId(id);
-    let identity = match peek_identity_with(&files, dir).map_err(failed)? {
+    let identity = match peek_identity_with(&files, dir).map_err(open_error)? {
         Some(blob) => decode_identity(blob, dir, given, D::KIND)?,
         None => DirectoryIdentity {
             node: given,
             incarnation: incarnation(),
-            restored: false,
+            is_restored: false,
             kind: D::KIND,
         },
     };
-    open_as(files, dir, &identity, options, backend)
+    open_with_identity(files, dir, &identity, options, backend)
 }
 
 /// Whether the identity of a directory does not decode because another release has written it.
@@ -225,7 +232,7 @@ pub(crate) fn decode_identity(
 
 /// Verifies the checksums of the log's snapshot, and returns the error if that fails. A decoding
 /// error alone does not distinguish corruption from foreign content.
-fn snapshot_damage<F: Files>(log: &Log<F>, dir: &Path) -> Option<DirectoryError> {
+fn snapshot_corruption<F: Files>(log: &Log<F>, dir: &Path) -> Option<DirectoryError> {
     let verified = log
         .snapshots()
         .open(&log.snapshot()?)
@@ -251,7 +258,7 @@ pub(crate) fn open_log<F: Files>(
 }
 
 /// Like [`open_with`], with a given identity.
-fn open_as<D: BackendFiles<F>, F: Files>(
+fn open_with_identity<D: BackendFiles<F>, F: Files>(
     files: F,
     dir: &Path,
     identity: &DirectoryIdentity,
@@ -261,7 +268,7 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     let (log, recovery) = open_log(files.clone(), dir, identity, options)?;
     let recorded_members = members_file::read(&files, dir);
     let recorded_outputs = outputs_file::read(&files, dir);
-    let data = D::open(files, dir, identity.incarnation, backend).map_err(|failure| {
+    let backend_files = D::open(files, dir, identity.incarnation, backend).map_err(|failure| {
         DirectoryError::Open {
             dir: dir.to_path_buf(),
             source: OpenError::Io(failure),
@@ -271,7 +278,7 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     let reader = log.reader();
     let snapshots = log.snapshots();
     // The membership at a snapshot is in the head of its file, and not in the log.
-    let disk = recovered(&recovery, &reader, |file| {
+    let raft_state = recover_raft_state(&recovery, &reader, |file| {
         snapshot::read_head(&snapshots, file)
     })
     .map_err(|source| {
@@ -279,13 +286,13 @@ fn open_as<D: BackendFiles<F>, F: Files>(
             dir: dir.to_path_buf(),
             source,
         };
-        snapshot_damage(&log, dir).unwrap_or(content)
+        snapshot_corruption(&log, dir).unwrap_or(content)
     })?;
 
-    let disk = disk.map(|disk| FormedDisk {
+    let raft_state = raft_state.map(|raft_state| RecoveredDisk {
         recorded_members,
         recorded_outputs,
-        ..disk
+        ..raft_state
     });
 
     info!(
@@ -304,14 +311,14 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     Ok(Directory {
         log,
         reader,
-        data,
+        backend_files,
         member,
         boot: Boot(recovery.boot),
-        restored: identity.restored,
-        disk,
-        repaired: false,
-        damage: Vec::new(),
-        trimmed: recovery.trimmed,
+        is_restored: identity.is_restored,
+        raft_state,
+        was_repaired: false,
+        corrupt_files: Vec::new(),
+        trimmed_tail: recovery.trimmed,
     })
 }
 
@@ -333,35 +340,49 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     dir: &Path,
     backend: &mut D::Backend,
 ) -> Result<Option<LoadedState>, DirectoryError> {
-    let Directory { data, disk, .. } = directory;
+    let Directory {
+        backend_files,
+        raft_state,
+        ..
+    } = directory;
     let mut restored = None;
 
-    if directory.restored && disk.is_some() {
+    if directory.is_restored && raft_state.is_some() {
         // The cluster exists, but a crash may have left the file with the restored state.
         restored_state::remove(files, dir);
-    } else if directory.restored {
+    } else if directory.is_restored {
         let mut state = backend.empty_state();
-        restored = Some(restored_state::load(files, dir, data, &mut state)?);
+        restored = Some(restored_state::load(files, dir, backend_files, &mut state)?);
         backend.install(state);
     }
 
-    if let Some((file, _)) = disk.as_ref().and_then(|disk| disk.snapshot.as_ref()) {
+    if let Some((file, _)) = raft_state
+        .as_ref()
+        .and_then(|raft_state| raft_state.snapshot.as_ref())
+    {
         let mut state = backend.empty_state();
         let log = &directory.log;
         // Nothing can cancel the load, because the node has not started yet.
-        snapshot::restore(&log.snapshots(), data, *file, &mut state, &|| false)
-            .map_err(|error| not_loaded(error, file.last, log, dir))?;
+        snapshot::restore(&log.snapshots(), backend_files, *file, &mut state, &|| {
+            false
+        })
+        .map_err(|error| snapshot_load_error(error, file.last, log, dir))?;
         backend.install(state);
     }
 
-    data.attach(backend, disk.as_ref())?;
+    backend_files.attach(backend, raft_state.as_ref())?;
     Ok(restored)
 }
 
 /// Converts a failure to load the snapshot at `last` into a [`DirectoryError`] with its cause.
-fn not_loaded<F: Files>(error: LoadError, last: LogId, log: &Log<F>, dir: &Path) -> DirectoryError {
-    if let Some(damage) = snapshot_damage(log, dir) {
-        return damage;
+fn snapshot_load_error<F: Files>(
+    error: LoadError,
+    last: LogId,
+    log: &Log<F>,
+    dir: &Path,
+) -> DirectoryError {
+    if let Some(corruption) = snapshot_corruption(log, dir) {
+        return corruption;
     }
 
     let dir = dir.to_path_buf();
@@ -394,7 +415,7 @@ pub fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
 }
 
 /// Generates an incarnation for a new directory, from the time and random bits.
-pub fn draw_incarnation() -> Incarnation {
+pub fn generate_incarnation() -> Incarnation {
     // The keys of a `RandomState` come from the operating system.
     let random = RandomState::new().build_hasher().finish();
     incarnation_at(SystemTime::now(), random)

@@ -23,7 +23,7 @@ pub enum DirectoryError {
     },
     /// The data directory is corrupt, and was not repaired.
     #[error("data directory {} is corrupt: {corruption}. {why}", dir.display())]
-    Damaged {
+    Corrupt {
         /// The data directory.
         dir: PathBuf,
         /// The first corruption that was found.

@@ -30,7 +30,7 @@ pub fn write(dir: &Path, reason: &str) -> io::Result<()> {
 }
 
 /// Fails if the directory has the file `halted`, or if its absence cannot be confirmed.
-pub(crate) fn check(dir: &Path) -> Result<(), DirectoryError> {
+pub(crate) fn fail_if_halted(dir: &Path) -> Result<(), DirectoryError> {
     match path(dir).try_exists() {
         Ok(true) => {}
         Ok(false) => return Ok(()),

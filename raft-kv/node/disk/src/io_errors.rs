@@ -6,13 +6,13 @@ use crate::system;
 
 /// Whether an error means that the process has too many open files, or no memory. Such an error
 /// says nothing about the disk.
-pub fn lacks_resources(error: &io::Error) -> bool {
+pub fn is_resource_exhaustion(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     code.is_some_and(|code| system::RESOURCE_EXHAUSTION_CODES.contains(&code))
 }
 
 /// Whether an error means that the disk is full.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded

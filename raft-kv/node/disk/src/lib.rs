@@ -10,32 +10,32 @@
 //! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
 //! - [`NodeFiles`] scrubs the files of a running node.
 //! - [`verify`] finds the corrupt files of a stopped node.
-//! - [`restore_with`] creates a directory from a backup.
+//! - [`restore_data_dir`] creates a directory from a backup.
 //! - [`BackendFiles`] loads and saves the state of a backend.
 
 #![allow(missing_docs)]
 
 mod addresses_file;
 mod backend_files;
-mod check;
+mod deleted_files;
 mod directory;
+mod disk_space;
 mod error;
 pub mod halt_file;
 mod io_errors;
 mod log_reader;
+mod log_recovery;
 mod marker_file;
 pub mod members_file;
-mod memory;
-mod names;
+mod memory_backend_files;
 mod object_reader;
 pub mod outputs_file;
 mod predecessors;
-mod recovered;
 mod repair;
 mod restore;
 pub mod restored_state;
+mod scrub;
 pub mod snapshot;
-mod space;
 mod system;
 pub mod verify;
 mod watched_files;
@@ -43,27 +43,29 @@ mod worker;
 
 pub use addresses_file::SavedAddresses;
 pub use backend_files::{
-    BackendFiles, BackendWorker, CheckDepth, LoadError, MissingParts, StateReader, StateSource,
-    TakeError,
+    BackendFiles, BackendWorker, LoadError, MissingParts, ScrubDepth, StateReader, StateSource,
+    TakeSnapshotError,
 };
-pub use check::{BURST_BYTES, CheckObserver, ExpectedFiles, Finding, Progress, check};
+pub use deleted_files::{DirectoryLost, DirectoryMonitor, NodeFiles};
 pub use directory::{
-    Directory, draw_incarnation, is_new, is_other_version, load, load_state, log_options, open,
+    Directory, generate_incarnation, is_new, is_other_version, load, load_state, log_options, open,
     open_with,
 };
+pub use disk_space::{DiskSpace, file_system_bytes, free_bytes, measure_disk_space};
 pub use error::DirectoryError;
-pub use io_errors::{is_full, lacks_resources};
-pub use log_reader::fetch;
+pub use io_errors::{is_disk_full, is_resource_exhaustion};
+pub use log_reader::fetch_entries;
+pub use log_recovery::{DiskError, recover_raft_state};
 pub use marker_file::write_marker;
-pub use memory::MemoryFiles;
-pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
+pub use memory_backend_files::MemoryFiles;
 pub use predecessors::{Predecessors, parse_cluster_id};
-pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
-pub use restore::{INDEX_JUMP, NotRestored, RestoreParams, Restored, restore_with};
+pub use restore::{INDEX_JUMP, NotRestored, RestoreParams, Restored, restore_data_dir};
 pub use restored_state::LoadedState;
-pub use space::{DiskSpace, file_system_bytes, free_bytes, space};
-pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};
+pub use scrub::{
+    ExpectedFiles, SCRUB_BURST_BYTES, ScrubFinding, ScrubObserver, ScrubProgress, scrub_log,
+};
+pub use watched_files::{PendingSyscall, SyscallWaits, ThreadRole, WatchedFile, WatchedFiles};
 pub use worker::{Worker, log_result};
 
 /// Compiles the example of the README.

@@ -2,10 +2,10 @@
 
 use raft_core::{FetchJob, Index};
 use raft_log::{Files, ReadError, Reader};
-use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
+use raft_node_replica::{Backend, Corruption, DiskEvent, convert};
 
 /// Reads log entries. Returns no entries if they were truncated or compacted since the request.
-pub fn fetch<F: Files, B: Backend>(
+pub fn fetch_entries<F: Files, B: Backend>(
     reader: &Reader<F>,
     job: FetchJob,
 ) -> Result<DiskEvent<B>, String> {
@@ -23,15 +23,19 @@ pub fn fetch<F: Files, B: Backend>(
                 file.display()
             );
             let index = Index(index);
-            let found = FoundDamage::in_log(&file, what);
-            return Ok(DiskEvent::DamagedEntry { id, index, found });
+            let corruption = Corruption::in_log(&file, what);
+            return Ok(DiskEvent::CorruptEntry {
+                id,
+                index,
+                corruption,
+            });
         }
         Err(error) => return Err(error.to_string()),
     };
 
     // The reader only limits the number of bytes.
     records.retain(|record| record.index <= job.to.0);
-    let entries =
-        convert::entries(records).map_err(|error| format!("cannot decode a log entry: {error}"))?;
-    Ok(DiskEvent::Fetched { id, entries })
+    let entries = convert::entries_from_records(records)
+        .map_err(|error| format!("cannot decode a log entry: {error}"))?;
+    Ok(DiskEvent::EntriesFetched { id, entries })
 }

@@ -33,7 +33,10 @@ pub fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
 ///
 /// # Errors
 /// The file cannot be opened.
-pub(crate) fn damage<F: Files>(files: &F, dir: &Path) -> io::Result<Option<&'static str>> {
+pub(crate) fn describe_corruption<F: Files>(
+    files: &F,
+    dir: &Path,
+) -> io::Result<Option<&'static str>> {
     Ok(match read_halves(files, dir)? {
         [Some(first), Some(second)] if first == second => None,
         [None, None] => Some("both of its copies are corrupt"),
@@ -110,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_half_is_enough_and_an_earlier_membership_replaces_no_later_one() {
+    fn members_file_survives_one_corrupt_copy_and_keeps_the_newest_membership() {
         let member = MemberId {
             node: NodeId(1),
             incarnation: Incarnation(2),
@@ -126,11 +129,11 @@ mod tests {
         let head = [7, 0, 0, 0, 0, 0, 0, 0, payload.len() as u8, 0, 0, 0, 2];
         assert!(bytes[4..].starts_with(&[&head[..], &payload].concat()));
         assert_eq!(bytes[..4096], bytes[4096..]);
-        for damaged in [&[9][..], &[5000], &[9, 5000]] {
+        for corrupt_offsets in [&[9][..], &[5000], &[9, 5000]] {
             let mut bytes = bytes.clone();
-            damaged.iter().for_each(|at| bytes[*at] ^= 1);
+            corrupt_offsets.iter().for_each(|at| bytes[*at] ^= 1);
             std::fs::write(&path, bytes).unwrap();
-            let expected = (damaged.len() == 1).then(|| (Index(7), membership.clone()));
+            let expected = (corrupt_offsets.len() == 1).then(|| (Index(7), membership.clone()));
             assert_eq!(read(&OsFiles, dir.path()), expected);
         }
     }

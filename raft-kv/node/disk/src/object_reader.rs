@@ -11,28 +11,28 @@ use raft_log::{
 };
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::convert::snapshot_id;
-use raft_node_replica::fetch::pack;
+use raft_node_replica::fetch::pack_blocks;
 use raft_node_replica::wire::{
-    self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot,
+    self, EntryRun, FetchRequest, INVENTORY_ITEMS_MAX, Inventory, ListedSnapshot,
 };
 use raft_node_replica::{Backend, LogEnd, ObjectToRead};
 
 use crate::BackendWorker;
 
 /// The maximum size of a block of a snapshot file.
-const PART_BYTES_MAX: u32 = 4096;
+const SNAPSHOT_BLOCK_BYTES_MAX: u32 = 4096;
 /// The approximate number of bytes of log entries that are read at once.
-const ENTRY_BYTES: usize = 256 << 10;
+const READ_AHEAD_BYTES: usize = 256 << 10;
 
 pub(crate) struct ObjectReader<F: Files> {
     files: F,
     dir: PathBuf,
     snapshots: Snapshots<F>,
     /// The announced snapshots. They stay readable when newer ones replace them.
-    held: BTreeMap<SnapshotFile, SnapshotReader<F>>,
+    held_snapshots: BTreeMap<SnapshotFile, SnapshotReader<F>>,
     /// The cached scan of the readable entries and snapshots, with the end of the log at the time
     /// of the scan.
-    remains: Option<(LogEnd, Remains<F>)>,
+    salvage_scan: Option<(LogEnd, Remains<F>)>,
 }
 
 /// The blocks that were read for the response to a fetch request.
@@ -48,8 +48,8 @@ impl<F: Files> ObjectReader<F> {
             files,
             dir: dir.to_path_buf(),
             snapshots,
-            held: BTreeMap::new(),
-            remains: None,
+            held_snapshots: BTreeMap::new(),
+            salvage_scan: None,
         }
     }
 
@@ -57,12 +57,12 @@ impl<F: Files> ObjectReader<F> {
     /// serve.
     pub(crate) fn hold(&mut self, file: SnapshotFile) {
         if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
-            self.held.insert(file, reader);
+            self.held_snapshots.insert(file, reader);
         }
     }
 
     pub(crate) fn release(&mut self, file: SnapshotFile) {
-        self.held.remove(&file);
+        self.held_snapshots.remove(&file);
     }
 
     pub(crate) fn read<B: Backend>(
@@ -80,31 +80,34 @@ impl<F: Files> ObjectReader<F> {
             ObjectToRead::Inventory { log_end } => {
                 // Each repair starts with an inventory. Its later requests read from the same scan,
                 // because a scan reads the whole log.
-                if let Some((scanned_at, _)) = &self.remains
+                if let Some((scanned_at, _)) = &self.salvage_scan
                     && *scanned_at != log_end
                 {
-                    self.remains = None;
+                    self.salvage_scan = None;
                 }
-                let inventory = self.remains(log_end).map(inventory).unwrap_or_default();
-                pack(request, |_, out| {
+                let inventory = self
+                    .salvage_scan(log_end)
+                    .map(inventory)
+                    .unwrap_or_default();
+                pack_blocks(request, |_, out| {
                     out.extend(wire::encode_inventory(&inventory));
                     true
                 })
             }
             ObjectToRead::Backend(object) => backend.read_blocks(request, object),
-            ObjectToRead::Unknown => pack(request, |_, _| false),
+            ObjectToRead::Unknown => pack_blocks(request, |_, _| false),
         };
         ReadBlocks { blocks, error }
     }
 
     /// Returns the readable entries and snapshots in the files. Scans the files unless a scan is
     /// cached.
-    fn remains(&mut self, log_end: LogEnd) -> Option<&Remains<F>> {
-        if self.remains.is_none() {
+    fn salvage_scan(&mut self, log_end: LogEnd) -> Option<&Remains<F>> {
+        if self.salvage_scan.is_none() {
             let scanned = Remains::scan(self.files.clone(), &self.dir);
-            self.remains = scanned.ok().map(|remains| (log_end, remains));
+            self.salvage_scan = scanned.ok().map(|remains| (log_end, remains));
         }
-        self.remains.as_ref().map(|(_, remains)| remains)
+        self.salvage_scan.as_ref().map(|(_, remains)| remains)
     }
 
     fn read_snapshot(
@@ -118,13 +121,13 @@ impl<F: Files> ObjectReader<F> {
         // A repair has asked for the inventory before, so a scan is cached. Other requests are not
         // worth a scan.
         if let Some(log_end) = log_end
-            && self.remains.is_some()
+            && self.salvage_scan.is_some()
         {
-            return self.read_damaged_snapshot(request, id, log_end);
+            return self.read_corrupt_snapshot(request, id, log_end);
         }
 
         let opened;
-        let reader = match self.held.get(&file) {
+        let reader = match self.held_snapshots.get(&file) {
             Some(held) => Some(held),
             None => {
                 opened = self.snapshots.open(&id);
@@ -135,11 +138,11 @@ impl<F: Files> ObjectReader<F> {
             }
         };
 
-        pack(request, |block, out| {
+        pack_blocks(request, |block, out| {
             let Some(reader) = reader else {
                 return false;
             };
-            if block.minor > PART_BYTES_MAX {
+            if block.minor > SNAPSHOT_BLOCK_BYTES_MAX {
                 return false;
             }
 
@@ -154,7 +157,7 @@ impl<F: Files> ObjectReader<F> {
         })
     }
 
-    fn read_damaged_snapshot(
+    fn read_corrupt_snapshot(
         &mut self,
         request: &FetchRequest,
         id: SnapshotId,
@@ -167,15 +170,15 @@ impl<F: Files> ObjectReader<F> {
         // Nodes with different settings have different files for the same entry. The receiver would
         // accept the first blocks of another file, and no later ones would fit them.
         let has_no_other_file = |remains: &&Remains<F>| {
-            let mut known = remains.snapshots();
-            known.retain(|other| other.index == id.index && other.term == id.term);
-            known.is_empty() || known.contains(&id)
+            let mut same_entry_snapshots = remains.snapshots();
+            same_entry_snapshots.retain(|other| other.index == id.index && other.term == id.term);
+            same_entry_snapshots.is_empty() || same_entry_snapshots.contains(&id)
         };
-        let remains = self.remains(log_end).filter(has_no_other_file);
+        let remains = self.salvage_scan(log_end).filter(has_no_other_file);
         let copies = remains.map(|remains| remains.open_snapshot(last));
 
-        pack(request, |block, out| {
-            let length = block.minor.min(PART_BYTES_MAX) as usize;
+        pack_blocks(request, |block, out| {
+            let length = block.minor.min(SNAPSHOT_BLOCK_BYTES_MAX) as usize;
             let part = copies
                 .as_ref()
                 .and_then(|copies| copies.read_part(block.major, length));
@@ -188,22 +191,23 @@ impl<F: Files> ObjectReader<F> {
     }
 
     fn read_entries(&mut self, request: &FetchRequest, term: u64, log_end: LogEnd) -> Bytes {
-        let Some(remains) = self.remains(log_end) else {
-            return pack(request, |_, _| false);
+        let Some(remains) = self.salvage_scan(log_end) else {
+            return pack_blocks(request, |_, _| false);
         };
 
-        let mut ahead: Vec<OwnedRecord> = Vec::new();
+        let mut read_ahead: Vec<OwnedRecord> = Vec::new();
         let mut has_changed = false;
-        let blocks = pack(request, |block, out| {
+        let blocks = pack_blocks(request, |block, out| {
             let index = block.major;
-            let find =
-                |ahead: &[OwnedRecord]| ahead.binary_search_by_key(&index, |record| record.index);
-            if find(&ahead).is_err() && remains.contains(RecordId { index, term }) {
-                ahead = remains.read(RecordId { index, term }, ENTRY_BYTES);
-                has_changed |= ahead.is_empty();
+            let find = |read_ahead: &[OwnedRecord]| {
+                read_ahead.binary_search_by_key(&index, |record| record.index)
+            };
+            if find(&read_ahead).is_err() && remains.contains(RecordId { index, term }) {
+                read_ahead = remains.read(RecordId { index, term }, READ_AHEAD_BYTES);
+                has_changed |= read_ahead.is_empty();
             }
 
-            let Some(record) = find(&ahead).ok().and_then(|nth| ahead.get(nth)) else {
+            let Some(record) = find(&read_ahead).ok().and_then(|nth| read_ahead.get(nth)) else {
                 return false;
             };
             out.push(record.kind);
@@ -213,7 +217,7 @@ impl<F: Files> ObjectReader<F> {
 
         // The files have changed since the scan, so the next request needs another one.
         if has_changed {
-            self.remains = None;
+            self.salvage_scan = None;
         }
         blocks
     }
@@ -225,7 +229,7 @@ fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
         .runs()
         .into_iter()
         .rev()
-        .take(INVENTORY_MAX / 2)
+        .take(INVENTORY_ITEMS_MAX / 2)
         .map(|run| EntryRun {
             term: run.term,
             first: run.first,
@@ -236,7 +240,7 @@ fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
     let snapshots = remains
         .snapshots()
         .into_iter()
-        .take(INVENTORY_MAX / 2)
+        .take(INVENTORY_ITEMS_MAX / 2)
         .map(|id| ListedSnapshot {
             index: id.index,
             term: id.term,

@@ -20,7 +20,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 use raft_log::{FileHandle, Files};
-use raft_node_replica::wire::{RecordedOutputs, decode_recorded_outputs, encode_recorded_outputs};
+use raft_node_replica::wire::{
+    RecordedOutputHashes, decode_recorded_outputs, encode_recorded_outputs,
+};
 use tracing::warn;
 
 /// The most bytes that are read from the file `outputs`. No valid record is larger.
@@ -31,7 +33,7 @@ pub fn path(dir: &Path) -> PathBuf {
     dir.join("outputs")
 }
 
-pub(crate) fn read<F: Files>(files: &F, dir: &Path) -> Option<RecordedOutputs> {
+pub(crate) fn read<F: Files>(files: &F, dir: &Path) -> Option<RecordedOutputHashes> {
     let path = path(dir);
     match read_bytes(files, &path).and_then(decode) {
         Ok(outputs) => Some(outputs),
@@ -56,7 +58,7 @@ fn read_bytes<F: Files>(files: &F, path: &Path) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-fn decode(mut bytes: Bytes) -> io::Result<RecordedOutputs> {
+fn decode(mut bytes: Bytes) -> io::Result<RecordedOutputHashes> {
     let checksum = bytes.try_get_u32_le()?;
     let length = bytes.try_get_u32_le()?;
     bytes.truncate(length as usize);
@@ -67,7 +69,11 @@ fn decode(mut bytes: Bytes) -> io::Result<RecordedOutputs> {
     decode_recorded_outputs(bytes).map_err(io::Error::other)
 }
 
-pub(crate) fn write<F: Files>(files: &F, dir: &Path, outputs: &RecordedOutputs) -> io::Result<()> {
+pub(crate) fn write<F: Files>(
+    files: &F,
+    dir: &Path,
+    outputs: &RecordedOutputHashes,
+) -> io::Result<()> {
     let content = encode_recorded_outputs(outputs);
     let mut bytes = Vec::new();
     bytes.put_u32_le(crc32c::crc32c(&content));
@@ -86,14 +92,14 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
     use raft_log::OsFiles;
-    use raft_node_machine::hash::Build;
+    use raft_node_machine::hash::BuildInfo;
 
     use super::*;
 
-    fn outputs(sums: &[(u64, u64)]) -> RecordedOutputs {
-        RecordedOutputs {
+    fn outputs(sums: &[(u64, u64)]) -> RecordedOutputHashes {
+        RecordedOutputHashes {
             cluster: [1; 16],
-            build: Build {
+            build: BuildInfo {
                 id: 2,
                 output_shape: vec![3],
             },
@@ -103,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_as_specified_and_any_damage_is_noticed() {
+    fn outputs_file_matches_golden_bytes_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         write(&OsFiles, dir.path(), &outputs(&[(5, 300)])).unwrap();
 
@@ -116,9 +122,9 @@ mod tests {
         assert_eq!(bytes[4..], expected.concat());
 
         for at in 8..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            assert!(decode(damaged.into()).is_err());
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1;
+            assert!(decode(corrupt.into()).is_err());
             assert!(decode(bytes[..at].to_vec().into()).is_err());
         }
     }

@@ -6,15 +6,15 @@ use std::path::Path;
 
 use raft_core::{Index, LogId, MemberId, Membership, NodeId};
 use raft_log::salvage::{End, Salvage};
-use raft_log::{Damage, Files, OpenError, Options};
+use raft_log::{Corruption, Files, OpenError, Options};
 use raft_node_machine::wire::read_snapshot_head;
 use raft_node_protocol::StateKind;
-use raft_node_replica::wire::{self, Fallback, Metadata};
-use raft_node_replica::{FormedDisk, encode_fallback};
+use raft_node_replica::wire::{self, FallbackMetadata, Metadata};
+use raft_node_replica::{RecoveredDisk, encode_fallback};
 use tracing::warn;
 
 use crate::directory::decode_identity;
-use crate::recovered::recovered;
+use crate::log_recovery::recover_raft_state;
 use crate::{DirectoryError, DiskError, members_file};
 
 /// Why a corrupt data directory was not repaired.
@@ -66,27 +66,29 @@ impl NoRepair {
 }
 
 /// Corruption that was found while the data directory was opened.
-pub(crate) struct Found {
+pub(crate) struct StartupCorruption {
     /// The location and the kind of the corruption, for messages.
-    what: String,
+    description: String,
     /// Whether a whole file is missing.
-    is_missing: bool,
+    is_file_missing: bool,
     /// Whether the backend lacks parts of the snapshot. The snapshot then counts as corrupt.
     pub(crate) is_in_backend: bool,
 }
 
-impl Found {
+impl StartupCorruption {
     /// Extracts the corruption from an error. Returns `None` if the error has another cause.
-    pub(crate) fn in_error(error: &DirectoryError) -> Option<Self> {
+    pub(crate) fn from_error(error: &DirectoryError) -> Option<Self> {
         match error {
             DirectoryError::Open {
-                source: damage @ OpenError::Corrupt { what, .. },
+                source: open_error @ OpenError::Corrupt { what, .. },
                 ..
             } => Some(Self {
-                what: describe(damage),
-                is_missing: matches!(
+                description: describe_corruption(open_error),
+                is_file_missing: matches!(
                     what,
-                    Damage::SuperblockMissing | Damage::SegmentMissing | Damage::SnapshotMissing
+                    Corruption::SuperblockMissing
+                        | Corruption::SegmentMissing
+                        | Corruption::SnapshotMissing
                 ),
                 is_in_backend: false,
             }),
@@ -96,13 +98,13 @@ impl Found {
                 source: OpenError::Io(failure),
                 ..
             } if failure.is_bad_sector() => Some(Self {
-                what: format!("{}: {}", failure.file.display(), failure.source),
-                is_missing: false,
+                description: format!("{}: {}", failure.file.display(), failure.source),
+                is_file_missing: false,
                 is_in_backend: false,
             }),
             DirectoryError::MissingParts { source, .. } => Some(Self {
-                what: source.why.clone(),
-                is_missing: source.absent_file.is_some(),
+                description: source.why.clone(),
+                is_file_missing: source.absent_file.is_some(),
                 is_in_backend: true,
             }),
             _ => None,
@@ -117,19 +119,19 @@ pub(crate) fn repair<F: Files>(
     id: NodeId,
     kind: StateKind,
     options: Options,
-    found: &Found,
+    corruption: &StartupCorruption,
 ) -> Result<(), DirectoryError> {
-    let description = &found.what;
-    let is_missing = found.is_missing;
-    let refused = |why| DirectoryError::Damaged {
+    let description = &corruption.description;
+    let is_file_missing = corruption.is_file_missing;
+    let rejected = |why| DirectoryError::Corrupt {
         dir: dir.to_path_buf(),
         corruption: description.clone(),
         why,
     };
     let repair_bytes = |salvage: &Salvage<F>| salvage.bytes + options.segment_bytes;
-    let failed = |source: OpenError, bytes| match source {
-        OpenError::Io(failure) if failure.is_full() => refused(NoRepair::Full { bytes }),
-        OpenError::Corrupt { .. } => refused(NoRepair::failed(describe(&source))),
+    let repair_error = |source: OpenError, bytes| match source {
+        OpenError::Io(failure) if failure.is_full() => rejected(NoRepair::Full { bytes }),
+        OpenError::Corrupt { .. } => rejected(NoRepair::failed(describe_corruption(&source))),
         source => DirectoryError::Open {
             dir: dir.to_path_buf(),
             source,
@@ -137,15 +139,15 @@ pub(crate) fn repair<F: Files>(
     };
 
     let recorded_members = members_file::read(&files, dir);
-    let salvage = if found.is_in_backend {
+    let salvage = if corruption.is_in_backend {
         Salvage::open_without_snapshot(files, dir)
     } else {
         Salvage::open_with(files, dir)
     };
-    let mut salvage = salvage.map_err(|source| failed(source, 0))?;
+    let mut salvage = salvage.map_err(|source| repair_error(source, 0))?;
 
-    let member = member(&salvage, dir, id, kind)?;
-    let fallback = plan(&mut salvage, member, recorded_members).map_err(refused)?;
+    let member = directory_member(&salvage, dir, id, kind)?;
+    let fallback = plan_repair(&mut salvage, member, recorded_members).map_err(rejected)?;
     let Metadata {
         cluster,
         hard_state,
@@ -156,14 +158,14 @@ pub(crate) fn repair<F: Files>(
 
     // Do not repair a missing file: a faulty script may have omitted it on all nodes. After their
     // repairs, none of them could lead, and putting the file back would not help.
-    if is_missing && hard_state.claim.is_some() {
-        return Err(refused(NoRepair::FileMissing { kept }));
+    if is_file_missing && hard_state.claim.is_some() {
+        return Err(rejected(NoRepair::FileMissing { kept }));
     }
 
     let metadata = wire::encode_metadata(&fallback.metadata);
     let next = encode_fallback(cluster, hard_state, fallback.is_only_voter);
     let repaired = salvage.repair(options.clone(), &metadata, &next);
-    repaired.map_err(|source| failed(source, bytes))?;
+    repaired.map_err(|source| repair_error(source, bytes))?;
 
     let outcome = match hard_state.claim {
         None if !has_lost_last_write => "no entry is lost, and the node has repaired them",
@@ -175,7 +177,7 @@ pub(crate) fn repair<F: Files>(
 
 /// Returns the member that the directory belongs to. Fails unless that is node `id`, with the state
 /// kind `kind`.
-fn member<F: Files>(
+fn directory_member<F: Files>(
     salvage: &Salvage<F>,
     dir: &Path,
     id: NodeId,
@@ -189,17 +191,17 @@ fn member<F: Files>(
 }
 
 /// Chooses the metadata with which the node starts after the repair. Fails if a repair is unsafe.
-fn plan<F: Files>(
+fn plan_repair<F: Files>(
     salvage: &mut Salvage<F>,
     me: MemberId,
     recorded_members: Option<(Index, Membership)>,
-) -> Result<Fallback, NoRepair> {
+) -> Result<FallbackMetadata, NoRepair> {
     let metadata = safe_metadata(salvage)
         .map_err(NoRepair::failed)?
         .ok_or(NoRepair::VotesLost)?;
-    let disk = salvaged(salvage, metadata).map_err(NoRepair::failed)?;
+    let disk = state_after_repair(salvage, metadata).map_err(NoRepair::failed)?;
 
-    let is_only_voter = match fallback(salvage).map_err(NoRepair::failed)? {
+    let is_only_voter = match stored_fallback(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
         // The readable part of the log may end before the cluster grew, so also consult the file
         // `members`.
@@ -207,8 +209,8 @@ fn plan<F: Files>(
             let readable = disk
                 .and_then(|disk| disk.newest_membership())
                 .map(|(at, membership)| (at.index, membership));
-            let known = readable.into_iter().chain(recorded_members);
-            let newest = known.max_by_key(|(at, _)| *at);
+            let memberships = readable.into_iter().chain(recorded_members);
+            let newest = memberships.max_by_key(|(at, _)| *at);
             newest.is_some_and(|(_, newest)| newest.is_only_voter(me))
         }
     };
@@ -218,7 +220,7 @@ fn plan<F: Files>(
         let kept = last_readable_entry(salvage);
         return Err(NoRepair::OnlyVoter { kept });
     }
-    Ok(Fallback {
+    Ok(FallbackMetadata {
         metadata,
         is_only_voter,
     })
@@ -228,13 +230,13 @@ fn last_readable_entry<F: Files>(salvage: &Salvage<F>) -> LogId {
     LogId::new(salvage.kept.index, salvage.kept.term)
 }
 
-fn fallback<F: Files>(salvage: &Salvage<F>) -> Result<Option<Fallback>, DiskError> {
+fn stored_fallback<F: Files>(salvage: &Salvage<F>) -> Result<Option<FallbackMetadata>, DiskError> {
     let decoded = (salvage.fallback.clone()).map(|bytes| wire::decode_fallback(bytes.into()));
     let what = "the fallback";
     (decoded.transpose()).map_err(|source| DiskError::Decode { what, source })
 }
 
-fn decode(metadata: &[u8]) -> Result<Metadata, DiskError> {
+fn decode_metadata(metadata: &[u8]) -> Result<Metadata, DiskError> {
     let what = "the metadata";
     let decoded = wire::decode_metadata(metadata.to_vec().into());
     decoded.map_err(|source| DiskError::Decode { what, source })
@@ -248,15 +250,15 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
             last,
             metadata: Some(newest),
         } => {
-            let newest = decode(newest)?;
+            let newest = decode_metadata(newest)?;
             let last = LogId::new(last.index, last.term);
             Metadata {
-                hard_state: newest.hard_state.after_damage(last),
+                hard_state: newest.hard_state.after_corruption(last),
                 ..newest
             }
         }
         End::MetadataLost { last } => {
-            let Some(Fallback { mut metadata, .. }) = fallback(salvage)? else {
+            let Some(FallbackMetadata { mut metadata, .. }) = stored_fallback(salvage)? else {
                 return Ok(None);
             };
 
@@ -266,15 +268,15 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
                 .recovery
                 .metadata
                 .as_deref()
-                .map(decode)
+                .map(decode_metadata)
                 .transpose()?;
             metadata.hard_state.claim = earlier.and_then(|earlier| earlier.hard_state.claim);
 
             let last = LogId::new(last.index, last.term);
-            metadata.hard_state = metadata.hard_state.after_damage(last);
+            metadata.hard_state = metadata.hard_state.after_corruption(last);
             metadata
         }
-        End::Known { .. } | End::Unknown => match fallback(salvage)? {
+        End::Known { .. } | End::Unknown => match stored_fallback(salvage)? {
             Some(fallback) => fallback.metadata,
             None => return Ok(None),
         },
@@ -296,19 +298,19 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
 }
 
 /// Returns the Raft state that a repair with the given metadata would leave.
-fn salvaged<F: Files>(
+fn state_after_repair<F: Files>(
     salvage: &mut Salvage<F>,
     metadata: Metadata,
-) -> Result<Option<FormedDisk>, DiskError> {
+) -> Result<Option<RecoveredDisk>, DiskError> {
     salvage.recovery.metadata = Some(wire::encode_metadata(&metadata).to_vec());
-    recovered(&salvage.recovery, &salvage.reader, |_| {
+    recover_raft_state(&salvage.recovery, &salvage.reader, |_| {
         let snapshot = salvage.snapshot.as_mut();
         read_snapshot_head(snapshot.ok_or(std::io::ErrorKind::NotFound)?)
     })
 }
 
 /// Describes the location and the kind of corruption, without the advice in the log's own message.
-pub(crate) fn describe(error: &OpenError) -> String {
+pub(crate) fn describe_corruption(error: &OpenError) -> String {
     match error {
         OpenError::Corrupt { file, what, .. } if what.affects_whole_file() => {
             format!("{}: {what}", file.display())

@@ -15,7 +15,7 @@ use crate::{DirectoryError, Predecessors, restored_state};
 /// in thirty years at a thousand commands per second.
 pub const INDEX_JUMP: u64 = 1 << 40;
 
-/// The result of [`restore_with`]. `B` is a [`BackupContent::Summary`].
+/// The result of [`restore_data_dir`]. `B` is a [`BackupContent::Summary`].
 #[derive(Clone, Debug)]
 pub struct Restored<B> {
     /// The summary of the backup that was restored.
@@ -39,7 +39,7 @@ pub enum NotRestored {
     Directory(#[from] DirectoryError),
 }
 
-/// The parameters of [`restore_with`]: the node to create, and its new cluster.
+/// The parameters of [`restore_data_dir`]: the node to create, and its new cluster.
 pub struct RestoreParams<'a> {
     /// The id of the node that will own the data directory.
     pub node_id: u64,
@@ -61,7 +61,7 @@ pub struct RestoreParams<'a> {
 ///
 /// # Errors
 /// See [`NotRestored`].
-pub fn restore_with<F: Files, C: BackupContent>(
+pub fn restore_data_dir<F: Files, C: BackupContent>(
     files: &F,
     dir: &Path,
     backup: Backup<C>,
@@ -100,7 +100,7 @@ pub fn restore_with<F: Files, C: BackupContent>(
     let identity = DirectoryIdentity {
         node: NodeId(node_id),
         incarnation,
-        restored: true,
+        is_restored: true,
         kind: state.kind(),
     };
     let start = (&head, at.0);

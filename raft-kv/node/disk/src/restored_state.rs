@@ -20,9 +20,9 @@ use crate::directory::open_log;
 use crate::{BackendFiles, DirectoryError, LoadError, Predecessors, StateReader, StateSource};
 
 /// The name of the file with the restored state. The log ignores this file.
-const NAME: &str = "restored.state";
+const FILE_NAME: &str = "restored.state";
 /// The temporary name of the file with the restored state, while it is being written.
-const UNFINISHED_NAME: &str = "restored.state.part";
+const DRAFT_FILE_NAME: &str = "restored.state.part";
 /// Size of the buffers for reading and writing.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -47,11 +47,12 @@ pub fn create<F: Files>(
     image: StateSnapshot,
     predecessors: Option<&Predecessors>,
 ) -> Result<RestoredState, DirectoryError> {
-    let known = peek_identity_with(files, dir).map_err(|source| DirectoryError::Open {
-        dir: dir.to_path_buf(),
-        source,
-    })?;
-    if known.is_some() {
+    let existing_identity =
+        peek_identity_with(files, dir).map_err(|source| DirectoryError::Open {
+            dir: dir.to_path_buf(),
+            source,
+        })?;
+    if existing_identity.is_some() {
         return Err(DirectoryError::NotNew {
             dir: dir.to_path_buf(),
         });
@@ -91,8 +92,8 @@ fn write<F: Files>(
     image: StateSnapshot,
 ) -> io::Result<wire::SnapshotFile> {
     // The file is renamed at the end, so that a file with the final name is always complete.
-    let path = dir.join(UNFINISHED_NAME);
-    let out = Appending {
+    let path = dir.join(DRAFT_FILE_NAME);
+    let out = AppendWriter {
         file: files.create(&path)?,
         offset: 0,
     };
@@ -108,7 +109,7 @@ fn write<F: Files>(
     let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
 
     out.file.sync_all()?;
-    files.rename(&path, &dir.join(NAME))?;
+    files.rename(&path, &dir.join(FILE_NAME))?;
     files.sync_dir(dir)?;
     Ok(convert::snapshot_file(id))
 }
@@ -122,29 +123,29 @@ fn write<F: Files>(
 pub(crate) fn load<D: BackendFiles<F>, F: Files>(
     files: &F,
     dir: &Path,
-    data: &D,
+    backend_files: &D,
     state: &mut <D::Backend as Backend>::State,
 ) -> Result<LoadedState, DirectoryError> {
-    let open = || SnapshotReader::open_file(files, &dir.join(NAME));
-    let (reader, other) = match open().and_then(|reader| Ok((reader, open()?))) {
+    let open = || SnapshotReader::open_file(files, &dir.join(FILE_NAME));
+    let (reader, backend_reader) = match open().and_then(|reader| Ok((reader, open()?))) {
         Ok(readers) => readers,
         Err(raft_log::SnapshotReadError::Missing { .. }) => {
             return Err(DirectoryError::Unfinished {
                 dir: dir.to_path_buf(),
             });
         }
-        Err(error) => return Err(unreadable(dir, error.into())),
+        Err(error) => return Err(read_error(dir, error.into())),
     };
 
-    read(reader, other, data, state).map_err(|source| unreadable(dir, source))
+    read(reader, backend_reader, backend_files, state).map_err(|source| read_error(dir, source))
 }
 
 /// Decodes the restored state from `reader` into `state`. `backend_reader` is a second reader of
 /// the same file, which the backend may keep.
 fn read<D: BackendFiles<F>, F: Files>(
     reader: SnapshotReader<F>,
-    other: SnapshotReader<F>,
-    data: &D,
+    backend_reader: SnapshotReader<F>,
+    backend_files: &D,
     state: &mut <D::Backend as Backend>::State,
 ) -> io::Result<LoadedState> {
     let file = convert::snapshot_file(reader.id());
@@ -159,20 +160,22 @@ fn read<D: BackendFiles<F>, F: Files>(
     let from = StateReader {
         last: file.last,
         source: StateSource::Backup {
-            file: Box::new(other),
+            file: Box::new(backend_reader),
             offset: u64::MAX - reader.limit(),
         },
         content: &mut reader,
         is_cancelled: &|| false,
     };
-    data.load(from, state).map_err(|error| match error {
-        LoadError::Io(error) => error,
-        other => io::Error::other(other),
-    })?;
+    backend_files
+        .load(from, state)
+        .map_err(|error| match error {
+            LoadError::Io(error) => error,
+            backend_reader => io::Error::other(backend_reader),
+        })?;
 
     // Only an attempt to read more shows whether the backend has consumed the whole file.
-    let left = io::copy(&mut reader.take(1), &mut io::sink())?;
-    if left > 0
+    let unread_bytes = io::copy(&mut reader.take(1), &mut io::sink())?;
+    if unread_bytes > 0
         || file.last.index <= source.last.index
         || file.last.term != Raft::BOOTSTRAP_ENTRY.term
     {
@@ -185,7 +188,7 @@ fn read<D: BackendFiles<F>, F: Files>(
     })
 }
 
-fn unreadable(dir: &Path, source: io::Error) -> DirectoryError {
+fn read_error(dir: &Path, source: io::Error) -> DirectoryError {
     let dir = dir.to_path_buf();
     match source.kind() {
         // The file is intact, so another restore would not help.
@@ -196,7 +199,7 @@ fn unreadable(dir: &Path, source: io::Error) -> DirectoryError {
 
 /// Returns the path of the file `restored.state` in a data directory. The file may not exist.
 pub fn path(dir: &Path) -> PathBuf {
-    dir.join(NAME)
+    dir.join(FILE_NAME)
 }
 
 /// Removes the file `restored.state`, after the log has marked the snapshot that was made from it.
@@ -211,12 +214,12 @@ pub fn remove<F: Files>(files: &F, dir: &Path) {
 }
 
 /// Implements `Write` for a file handle, by appending at a tracked offset.
-struct Appending<H: FileHandle> {
+struct AppendWriter<H: FileHandle> {
     file: H,
     offset: u64,
 }
 
-impl<H: FileHandle> Write for Appending<H> {
+impl<H: FileHandle> Write for AppendWriter<H> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write_all_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;

@@ -6,18 +6,18 @@ use std::path::Path;
 
 use raft_log::inspect::Inspection;
 use raft_log::salvage::Salvage;
-use raft_log::{Damage, Files, OpenError, OsFiles, SnapshotReadError, SnapshotReader};
+use raft_log::{Files, OpenError, OsFiles, SnapshotReadError, SnapshotReader};
 use raft_node_protocol::FileKind;
-pub use raft_node_replica::FoundDamage;
+pub use raft_node_replica::Corruption;
 
-use crate::check::{check_members, damage_of_log};
+use crate::scrub::{log_corruption, verify_members_file};
 use crate::{DirectoryError, members_file, restored_state, safe_metadata};
 
 /// Facts from an intact log that are needed to verify the other files.
 #[derive(Debug)]
 pub struct IntactLog {
     /// Whether the node has certainly written the file `members`.
-    pub has_members: bool,
+    pub has_members_file: bool,
     /// Whether the newest membership has only one voter.
     pub has_one_voter: bool,
 }
@@ -26,11 +26,11 @@ pub struct IntactLog {
 #[derive(Debug, Default)]
 pub struct BackendFindings {
     /// The corruption of each corrupt file.
-    pub files: Vec<FoundDamage>,
+    pub files: Vec<Corruption>,
     /// Whether a corrupt file may contain parts of the snapshot, which the node needs to start.
-    pub may_lack_parts: bool,
+    pub may_lack_snapshot_parts: bool,
     /// Whether parts of the snapshot cannot be read.
-    pub lacks_parts: bool,
+    pub lacks_snapshot_parts: bool,
     /// Whether parts of the snapshot are unreadable because a whole file is missing.
     pub lacks_file: bool,
 }
@@ -39,13 +39,13 @@ pub struct BackendFindings {
 #[derive(Debug, Default)]
 pub struct Findings {
     /// The corruption of each corrupt file. The log's files come first.
-    pub files: Vec<FoundDamage>,
+    pub files: Vec<Corruption>,
     /// Whether a file that the node needs is missing, or belongs to another directory.
     pub lacks_file: bool,
     /// Whether a repair at startup may need entries or a snapshot from other nodes.
-    pub needs_others: bool,
+    pub needs_other_nodes: bool,
     /// Whether the state that a restore has written is corrupt.
-    pub is_restored_state_damaged: bool,
+    pub is_restored_state_corrupt: bool,
     /// Whether the cluster has a single voter, so that no other voter has a copy of the data.
     pub has_one_voter: bool,
 }
@@ -54,27 +54,27 @@ impl Findings {
     /// Combines the verification results of the log and of the backend, and verifies the remaining
     /// files.
     #[must_use]
-    pub fn of(
+    pub fn collect(
         inspection: &Inspection,
         dir: &Path,
         log: Result<&IntactLog, &OpenError>,
-        of_backend: BackendFindings,
+        backend_findings: BackendFindings,
     ) -> Self {
         let mut findings = Self::default();
 
         let errors = match log {
             Ok(_) => Vec::from_iter(raft_log::check_superblock(&OsFiles, dir).err()),
-            Err(_) => inspection.damaged_files(),
+            Err(_) => inspection.corrupt_files(),
         };
         let errors = || log.err().into_iter().chain(&errors);
-        findings.files = one_for_each_file(errors());
+        findings.files = first_corruption_per_file(errors());
         findings.lacks_file = errors().any(is_missing_or_foreign);
-        findings.needs_others = log.is_err() && !loses_nothing(Salvage::open(dir));
+        findings.needs_other_nodes = log.is_err() && !is_lossless_repair(Salvage::open(dir));
 
-        findings.add_backend(dir, of_backend);
+        findings.add_backend(dir, backend_findings);
         findings.add_restored_state(dir);
 
-        let members = check_members(&OsFiles, dir, log.is_ok_and(|log| log.has_members));
+        let members = verify_members_file(&OsFiles, dir, log.is_ok_and(|log| log.has_members_file));
         findings.files.extend(members.and_then(Result::err));
         findings.has_one_voter = match log {
             Ok(log) => log.has_one_voter,
@@ -84,12 +84,13 @@ impl Findings {
         findings
     }
 
-    fn add_backend(&mut self, dir: &Path, found: BackendFindings) {
-        self.files.extend(found.files);
-        self.lacks_file |= found.lacks_file;
-        self.needs_others |= found.may_lack_parts;
-        if found.lacks_parts {
-            self.needs_others = !loses_nothing(Salvage::open_without_snapshot(OsFiles, dir));
+    fn add_backend(&mut self, dir: &Path, backend_findings: BackendFindings) {
+        self.files.extend(backend_findings.files);
+        self.lacks_file |= backend_findings.lacks_file;
+        self.needs_other_nodes |= backend_findings.may_lack_snapshot_parts;
+        if backend_findings.lacks_snapshot_parts {
+            self.needs_other_nodes =
+                !is_lossless_repair(Salvage::open_without_snapshot(OsFiles, dir));
         }
     }
 
@@ -100,27 +101,27 @@ impl Findings {
             | Err(SnapshotReadError::Missing { .. } | SnapshotReadError::UnknownVersion { .. }) => {
             }
             Err(error) => {
-                self.is_restored_state_damaged = true;
-                let found = FoundDamage::new(FileKind::Snapshot, &path, error.to_string());
-                self.files.push(found);
+                self.is_restored_state_corrupt = true;
+                let corruption = Corruption::new(FileKind::Snapshot, &path, error.to_string());
+                self.files.push(corruption);
             }
         }
     }
 }
 
 /// Lists the corrupt files of a directory that has failed to open with `error`.
-pub(crate) fn damage_at_start<F: Files>(
+pub(crate) fn corrupt_files_at_startup<F: Files>(
     files: &F,
     dir: &Path,
     error: &DirectoryError,
-) -> Vec<FoundDamage> {
+) -> Vec<Corruption> {
     match error {
         DirectoryError::Open { source, .. } => {
             let inspection = Inspection::open_with(files.clone(), dir);
             let others = inspection
-                .map(|inspection| inspection.damaged_files())
+                .map(|inspection| inspection.corrupt_files())
                 .unwrap_or_default();
-            one_for_each_file([source].into_iter().chain(&others))
+            first_corruption_per_file([source].into_iter().chain(&others))
         }
         // The backend will list its corrupt files, but not the missing ones.
         DirectoryError::MissingParts { source, .. } => Vec::from_iter(source.absent_file.clone()),
@@ -129,7 +130,7 @@ pub(crate) fn damage_at_start<F: Files>(
 }
 
 /// Whether a repair of the log would lose nothing, and so needs no other node.
-fn loses_nothing(salvage: Result<Salvage, OpenError>) -> bool {
+fn is_lossless_repair(salvage: Result<Salvage, OpenError>) -> bool {
     let metadata = salvage
         .ok()
         .filter(|salvage| !salvage.has_lost_last_write)
@@ -137,12 +138,15 @@ fn loses_nothing(salvage: Result<Salvage, OpenError>) -> bool {
     metadata.is_some_and(|metadata| metadata.hard_state.claim.is_none())
 }
 
-fn one_for_each_file<'a>(errors: impl Iterator<Item = &'a OpenError>) -> Vec<FoundDamage> {
+fn first_corruption_per_file<'a>(errors: impl Iterator<Item = &'a OpenError>) -> Vec<Corruption> {
     let mut names = BTreeSet::new();
     let found = errors.filter_map(|error| {
-        let found = damage_of_log(error)?;
-        let what = error.without_advice();
-        Some(FoundDamage { what, ..found })
+        let found = log_corruption(error)?;
+        let description = error.without_advice();
+        Some(Corruption {
+            description,
+            ..found
+        })
     });
     found
         .filter(|corruption| names.insert(corruption.name.clone()))
@@ -155,10 +159,10 @@ fn is_missing_or_foreign(error: &OpenError) -> bool {
     matches!(
         error,
         OpenError::Corrupt {
-            what: Damage::SuperblockMissing
-                | Damage::SegmentMissing
-                | Damage::SnapshotMissing
-                | Damage::SegmentForeign,
+            what: raft_log::Corruption::SuperblockMissing
+                | raft_log::Corruption::SegmentMissing
+                | raft_log::Corruption::SnapshotMissing
+                | raft_log::Corruption::SegmentForeign,
             ..
         }
     )

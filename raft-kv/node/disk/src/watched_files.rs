@@ -24,7 +24,7 @@ pub enum ThreadRole {
     /// A worker thread, which runs the jobs of one lane.
     Worker(Lane),
     /// A thread that scrubs the files, or checks that they still exist.
-    Check,
+    Scrub,
     /// Any other thread. Such threads read for commands, clients or followers.
     Reader,
 }
@@ -39,7 +39,7 @@ thread_local! {
 
 impl ThreadRole {
     /// Assigns this role to the current thread.
-    pub fn assume(self) {
+    pub fn set_for_current_thread(self) {
         ROLE.set(self);
     }
 }
@@ -58,33 +58,33 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     /// The system calls in progress, at most one for each thread. Empty slots are reused.
-    calls: Vec<Option<Call>>,
+    calls: Vec<Option<PendingSyscall>>,
     failure: Option<String>,
 }
 
 /// A system call that has not returned yet.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct PendingSyscall {
     verb: &'static str,
     path: Arc<Path>,
     thread: Thread,
     role: ThreadRole,
     /// How long the call has been running, in ticks.
-    pub ticks: u32,
+    pub age_ticks: u32,
     /// For how many consecutive ticks the call has blocked requests.
-    held_ticks: u32,
+    blocking_ticks: u32,
 }
 
 /// The longest durations among the system calls in progress.
 #[derive(Debug, Default)]
-pub struct Waits {
-    pub oldest: Option<Call>,
+pub struct SyscallWaits {
+    pub oldest: Option<PendingSyscall>,
     /// The longest time for which a running system call has blocked requests, in ticks.
-    pub held_ticks: u32,
+    pub blocking_ticks: u32,
 }
 
 /// A guard that tracks a system call as running until it is dropped.
-struct Running {
+struct SyscallGuard {
     files: WatchedFiles,
     slot: usize,
 }
@@ -97,10 +97,10 @@ pub struct WatchedFile {
     files: WatchedFiles,
     /// Tracks the `close` system call. This field follows `file`, so it is dropped after the file
     /// is closed.
-    closing: Option<Running>,
+    closing: Option<SyscallGuard>,
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for PendingSyscall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let thread = self.thread.name().unwrap_or("without a name");
         let path = self.path.display();
@@ -118,21 +118,25 @@ impl WatchedFiles {
     /// requests wait for a thread with the given role.
     ///
     /// The caller counts the time, because a pause of the whole process must not count.
-    pub fn advance(&self, ticks: u32, holds_requests: impl Fn(ThreadRole) -> bool) -> Waits {
+    pub fn advance_ticks(
+        &self,
+        ticks: u32,
+        blocks_requests: impl Fn(ThreadRole) -> bool,
+    ) -> SyscallWaits {
         let mut state = self.state();
         for call in state.calls.iter_mut().flatten() {
-            call.ticks = call.ticks.saturating_add(ticks);
-            call.held_ticks = if holds_requests(call.role) {
-                call.held_ticks.saturating_add(ticks)
+            call.age_ticks = call.age_ticks.saturating_add(ticks);
+            call.blocking_ticks = if blocks_requests(call.role) {
+                call.blocking_ticks.saturating_add(ticks)
             } else {
                 0
             };
         }
 
         let calls = || state.calls.iter().flatten();
-        Waits {
-            oldest: calls().max_by_key(|call| call.ticks).cloned(),
-            held_ticks: calls().map(|call| call.held_ticks).max().unwrap_or(0),
+        SyscallWaits {
+            oldest: calls().max_by_key(|call| call.age_ticks).cloned(),
+            blocking_ticks: calls().map(|call| call.blocking_ticks).max().unwrap_or(0),
         }
     }
 
@@ -152,19 +156,19 @@ impl WatchedFiles {
     }
 
     /// Runs and tracks a system call on `path`. `verb` names the operation in messages.
-    pub fn watch<T>(&self, verb: &'static str, path: &Path, call: impl FnOnce() -> T) -> T {
-        let _running = self.begin(verb, path.into());
+    pub fn track_syscall<T>(&self, verb: &'static str, path: &Path, call: impl FnOnce() -> T) -> T {
+        let _running = self.begin_syscall(verb, path.into());
         call()
     }
 
-    fn begin(&self, verb: &'static str, path: Arc<Path>) -> Running {
-        let call = Call {
+    fn begin_syscall(&self, verb: &'static str, path: Arc<Path>) -> SyscallGuard {
+        let call = PendingSyscall {
             verb,
             path,
             thread: thread::current(),
             role: ROLE.get(),
-            ticks: 0,
-            held_ticks: 0,
+            age_ticks: 0,
+            blocking_ticks: 0,
         };
 
         let calls = &mut self.state().calls;
@@ -183,7 +187,7 @@ impl WatchedFiles {
             }
         };
         let files = self.clone();
-        Running { files, slot }
+        SyscallGuard { files, slot }
     }
 
     /// Runs and tracks a sync. After one sync has failed, all later syncs fail: the kernel may have
@@ -193,7 +197,7 @@ impl WatchedFiles {
             return Err(io::Error::other(format!("an earlier sync failed: {why}")));
         }
 
-        let _running = self.begin("sync", path.clone());
+        let _running = self.begin_syscall("sync", path.clone());
         sync().inspect_err(|error| {
             let why = || format!("{}: {error}", path.display());
             self.0.failed_sync.get_or_init(why);
@@ -206,7 +210,7 @@ impl WatchedFiles {
         open: impl FnOnce() -> io::Result<File>,
     ) -> io::Result<WatchedFile> {
         let path: Arc<Path> = path.into();
-        let _running = self.begin("open", path.clone());
+        let _running = self.begin_syscall("open", path.clone());
         Ok(WatchedFile {
             file: open()?,
             path,
@@ -221,15 +225,15 @@ impl Files for WatchedFiles {
     type Lock = <OsFiles as Files>::Lock;
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.watch("create", dir, || OsFiles.create_dir(dir))
+        self.track_syscall("create", dir, || OsFiles.create_dir(dir))
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Option<Self::Lock>> {
-        self.watch("lock", dir, || OsFiles.lock(dir))
+        self.track_syscall("lock", dir, || OsFiles.lock(dir))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.watch("list", dir, || OsFiles.list(dir))
+        self.track_syscall("list", dir, || OsFiles.list(dir))
     }
 
     fn create(&self, file: &Path) -> io::Result<WatchedFile> {
@@ -245,13 +249,13 @@ impl Files for WatchedFiles {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.watch("rename", from, || OsFiles.rename(from, to))
+        self.track_syscall("rename", from, || OsFiles.rename(from, to))
     }
 
     /// Removes a file, and reports a failure to the node. Most callers ignore the error, although
     /// the disk would fill up.
     fn remove(&self, file: &Path) -> io::Result<()> {
-        let removed = self.watch("remove", file, || OsFiles.remove(file));
+        let removed = self.track_syscall("remove", file, || OsFiles.remove(file));
         removed.inspect_err(|error| {
             if error.kind() != ErrorKind::NotFound {
                 self.report_failure(format!("cannot remove {}: {error}", file.display()));
@@ -261,27 +265,27 @@ impl Files for WatchedFiles {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // If the directory cannot be opened, nothing was synced, and nothing is lost.
-        let opened = self.watch("open", dir, || OsDirectory::open(dir))?;
+        let opened = self.track_syscall("open", dir, || OsDirectory::open(dir))?;
         let synced = self.sync(dir.into(), || opened.sync());
 
-        self.watch("close", dir, || drop(opened));
+        self.track_syscall("close", dir, || drop(opened));
         synced
     }
 }
 
 impl FileHandle for WatchedFile {
     fn len(&self) -> io::Result<u64> {
-        let _running = self.files.begin("measure", self.path.clone());
+        let _running = self.files.begin_syscall("measure", self.path.clone());
         self.file.len()
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let _running = self.files.begin("read", self.path.clone());
+        let _running = self.files.begin_syscall("read", self.path.clone());
         self.file.read_at(buf, offset)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let _running = self.files.begin("write", self.path.clone());
+        let _running = self.files.begin_syscall("write", self.path.clone());
         self.file.write_all_at(bytes, offset)
     }
 
@@ -297,11 +301,11 @@ impl FileHandle for WatchedFile {
 impl Drop for WatchedFile {
     /// Tracks the `close` system call, which may block on disk I/O too.
     fn drop(&mut self) {
-        self.closing = Some(self.files.begin("close", self.path.clone()));
+        self.closing = Some(self.files.begin_syscall("close", self.path.clone()));
     }
 }
 
-impl Drop for Running {
+impl Drop for SyscallGuard {
     fn drop(&mut self) {
         if let Some(call) = self.files.state().calls.get_mut(self.slot) {
             *call = None;
@@ -314,30 +318,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_short_calls_are_no_long_wait() {
+    fn many_short_syscalls_do_not_add_up_to_a_stall() {
         let files = WatchedFiles::default();
         let path = Path::new("file");
         for _ in 0..10 {
-            let waits = files.watch("read", path, || files.advance(7, |_| true));
-            assert_eq!((waits.oldest.unwrap().ticks, waits.held_ticks), (7, 7));
+            let waits = files.track_syscall("read", path, || files.advance_ticks(7, |_| true));
+            assert_eq!(
+                (waits.oldest.unwrap().age_ticks, waits.blocking_ticks),
+                (7, 7)
+            );
         }
-        assert!(files.advance(7, |_| true).oldest.is_none());
+        assert!(files.advance_ticks(7, |_| true).oldest.is_none());
         assert_eq!(files.state().calls.len(), 1);
     }
 
     #[test]
-    fn only_the_time_counts_in_which_requests_wait_for_a_call() {
+    fn blocking_time_counts_only_while_requests_wait_for_the_syscall() {
         let files = WatchedFiles::default();
-        let _running = files.begin("write", Path::new("file").into());
-        assert_eq!(files.advance(100, |_| false).held_ticks, 0);
-        files.advance(2, |_| true);
-        let waits = files.advance(3, |_| true);
-        assert_eq!((waits.oldest.unwrap().ticks, waits.held_ticks), (105, 5));
+        let _running = files.begin_syscall("write", Path::new("file").into());
+        assert_eq!(files.advance_ticks(100, |_| false).blocking_ticks, 0);
+        files.advance_ticks(2, |_| true);
+        let waits = files.advance_ticks(3, |_| true);
+        assert_eq!(
+            (waits.oldest.unwrap().age_ticks, waits.blocking_ticks),
+            (105, 5)
+        );
     }
 
     /// Covers F-L8: a sync is never trusted after an earlier one has failed.
     #[test]
-    fn a_failed_sync_is_final() {
+    fn all_syncs_fail_after_one_has_failed() {
         let files = WatchedFiles::default();
         let dir = tempfile::tempdir().unwrap();
         let file = files.create(&dir.path().join("file")).unwrap();
@@ -355,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_removed_is_a_failure() {
+    fn failed_removal_is_reported_unless_the_file_is_missing() {
         let files = WatchedFiles::default();
         let dir = tempfile::tempdir().unwrap();
         files.remove(&dir.path().join("missing")).unwrap_err();

@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use raft_log::{Files, SnapshotReader, SnapshotWriteError, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
-use raft_node_replica::wire::RecordedOutputs;
+use raft_node_replica::wire::RecordedOutputHashes;
 use raft_node_replica::{
-    Backend, Fatal, SnapshotRequest, WorkerJob, WorkerResult, Written, convert,
+    Backend, BlockWriteResult, Fatal, SnapshotRequest, WorkerJob, WorkerResult, convert,
 };
 use tracing::{debug, info, warn};
 
 use crate::object_reader::{ObjectReader, ReadBlocks};
 use crate::snapshot::{self, Receiver};
-use crate::{BackendFiles, BackendWorker, LoadError, TakeError, members_file, outputs_file};
+use crate::{
+    BackendFiles, BackendWorker, LoadError, TakeSnapshotError, members_file, outputs_file,
+};
 
 /// Runs the disk jobs of one thread, in order.
 pub struct Worker<D: BackendFiles<F>, F: Files> {
@@ -24,11 +26,11 @@ pub struct Worker<D: BackendFiles<F>, F: Files> {
     /// locked.
     backend: D::Worker,
     snapshots: Snapshots<F>,
-    data: D,
+    backend_files: D,
     reader: ObjectReader<F>,
     receiver: Receiver<F>,
     /// The snapshots that are announced to other members.
-    held: BTreeSet<SnapshotFile>,
+    held_snapshots: BTreeSet<SnapshotFile>,
     disk: F,
     dir: PathBuf,
     /// Whether the last write of the file `outputs` has failed.
@@ -37,14 +39,14 @@ pub struct Worker<D: BackendFiles<F>, F: Files> {
 
 impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
     /// Creates a worker for the data directory `dir` on the file system `disk`.
-    pub fn new(snapshots: Snapshots<F>, data: D, disk: F, dir: &Path) -> Self {
+    pub fn new(snapshots: Snapshots<F>, backend_files: D, disk: F, dir: &Path) -> Self {
         Self {
             reader: ObjectReader::new(disk.clone(), dir, snapshots.clone()),
-            backend: data.worker(),
+            backend: backend_files.worker(),
             receiver: Receiver::new(snapshots.clone()),
-            held: BTreeSet::new(),
+            held_snapshots: BTreeSet::new(),
             snapshots,
-            data,
+            backend_files,
             disk,
             dir: dir.to_path_buf(),
             has_unrecorded_outputs: false,
@@ -59,56 +61,60 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Option<WorkerResult<B>> {
         Some(match job {
-            WorkerJob::Take { request, image } => self.take(&request, image, is_cancelled),
-            WorkerJob::Restore { file, state } => self.restore(file, state, is_cancelled),
-            WorkerJob::Forget(state) => {
+            WorkerJob::TakeSnapshot { request, image } => {
+                self.take_snapshot(&request, image, is_cancelled)
+            }
+            WorkerJob::RestoreSnapshot { file, state } => {
+                self.restore_snapshot(file, state, is_cancelled)
+            }
+            WorkerJob::DropState(state) => {
                 drop(state);
                 return None;
             }
             WorkerJob::Backend { job, .. } => self.backend.run(job, is_cancelled)?,
-            WorkerJob::Read {
+            WorkerJob::ReadBlocks {
                 to,
                 request,
                 object,
             } => {
                 let ReadBlocks { blocks, error } =
                     self.reader.read(&request, object, &self.backend);
-                WorkerResult::Read {
+                WorkerResult::BlocksRead {
                     to,
                     id: request.id,
                     blocks,
                     error,
                 }
             }
-            WorkerJob::Hold { file } => {
-                self.hold(file);
+            WorkerJob::PinSnapshot { file } => {
+                self.hold_snapshot(file);
                 return None;
             }
-            WorkerJob::Release { file } => {
-                self.release(file);
+            WorkerJob::UnpinSnapshot { file } => {
+                self.release_snapshot(file);
                 return None;
             }
-            WorkerJob::Verify { file } => self.verify(file),
-            WorkerJob::Write {
+            WorkerJob::VerifySnapshot { file } => self.verify_snapshot(file),
+            WorkerJob::WriteBlocks {
                 file,
-                transfer,
+                transfer_id,
                 cluster,
                 blocks,
-            } => WorkerResult::Written {
+            } => WorkerResult::BlockWriteResult {
                 file,
-                transfer,
+                transfer_id,
                 written: self.receiver.write(file, cluster, &blocks),
             },
-            WorkerJob::Finish { file, transfer } => WorkerResult::Written {
+            WorkerJob::FinishSnapshot { file, transfer_id } => WorkerResult::BlockWriteResult {
                 file,
-                transfer,
+                transfer_id,
                 written: self.receiver.finish(),
             },
-            WorkerJob::Discard => {
+            WorkerJob::DiscardPartialSnapshot => {
                 self.receiver.discard();
                 return None;
             }
-            WorkerJob::RecordOutputs(outputs) => {
+            WorkerJob::RecordOutputHashes(outputs) => {
                 self.record_outputs(&outputs);
                 return None;
             }
@@ -119,7 +125,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 WorkerResult::MembersNotRecorded {
                     at,
                     membership,
-                    why: error.to_string(),
+                    reason: error.to_string(),
                 }
             }
         })
@@ -127,7 +133,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
 
     /// Writes the file `outputs`. A failure needs no retry, because the next write replaces the
     /// whole record.
-    fn record_outputs(&mut self, outputs: &RecordedOutputs) {
+    fn record_outputs(&mut self, outputs: &RecordedOutputHashes) {
         let written = outputs_file::write(&self.disk, &self.dir, outputs);
         if let Err(error) = &written
             && !self.has_unrecorded_outputs
@@ -137,7 +143,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         self.has_unrecorded_outputs = written.is_err();
     }
 
-    fn take(
+    fn take_snapshot(
         &self,
         request: &SnapshotRequest,
         image: B::Image,
@@ -149,25 +155,33 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
             .write_snapshot(&self.snapshots, request, image, is_cancelled);
         let finished = match taken {
             Ok(finished) => Ok(finished),
-            Err(TakeError::Io(error)) if is_superseded(&error) => {
-                return WorkerResult::Superseded { last };
+            Err(TakeSnapshotError::Io(error)) if is_superseded(&error) => {
+                return WorkerResult::SnapshotSuperseded { last };
             }
-            Err(TakeError::Io(error)) => Err(error.to_string()),
-            Err(TakeError::Backend(cause)) => return WorkerResult::NotTaken { last, cause },
-            Err(TakeError::Fatal(why)) => return WorkerResult::Fatal(why),
+            Err(TakeSnapshotError::Io(error)) => Err(error.to_string()),
+            Err(TakeSnapshotError::Backend(cause)) => {
+                return WorkerResult::SnapshotNotTaken { last, cause };
+            }
+            Err(TakeSnapshotError::Fatal(why)) => return WorkerResult::Fatal(why),
         };
-        WorkerResult::Taken { last, finished }
+        WorkerResult::SnapshotTaken { last, finished }
     }
 
-    fn restore(
+    fn restore_snapshot(
         &self,
         file: SnapshotFile,
         mut state: B::State,
         is_cancelled: &dyn Fn() -> bool,
     ) -> WorkerResult<B> {
         let last = file.last;
-        match snapshot::restore(&self.snapshots, &self.data, file, &mut state, is_cancelled) {
-            Ok(()) => WorkerResult::Restored { last, state },
+        match snapshot::restore(
+            &self.snapshots,
+            &self.backend_files,
+            file,
+            &mut state,
+            is_cancelled,
+        ) {
+            Ok(()) => WorkerResult::SnapshotRestored { last, state },
             Err(LoadError::MissingParts(missing)) => WorkerResult::PartsLost(missing.why),
             // The next start tries the repair again, so this failure must not keep the node down.
             Err(LoadError::Write(failure)) => {
@@ -178,38 +192,38 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 let why = error.to_string();
                 WorkerResult::Fatal(Fatal::OtherState { last, why })
             }
-            Err(error) => WorkerResult::NotRestored(error.to_string()),
+            Err(error) => WorkerResult::SnapshotNotRestored(error.to_string()),
         }
     }
 
-    fn verify(&self, file: SnapshotFile) -> WorkerResult<B> {
+    fn verify_snapshot(&self, file: SnapshotFile) -> WorkerResult<B> {
         let reader = self.snapshots.open(&convert::snapshot_id(file));
-        let sound = reader
+        let result = reader
             .and_then(SnapshotReader::verify)
             .map_err(|error| error.to_string());
-        WorkerResult::Verified { file, sound }
+        WorkerResult::SnapshotVerified { file, result }
     }
 
     /// Keeps a snapshot and its parts readable for other members. The parts are held first: a
     /// snapshot is removed before its parts, so if it can still be opened, its parts are held.
-    fn hold(&mut self, file: SnapshotFile) {
-        self.held.insert(file);
-        self.backend.hold(&self.held);
+    fn hold_snapshot(&mut self, file: SnapshotFile) {
+        self.held_snapshots.insert(file);
+        self.backend.hold(&self.held_snapshots);
         self.reader.hold(file);
     }
 
-    fn release(&mut self, file: SnapshotFile) {
-        self.held.remove(&file);
-        self.backend.hold(&self.held);
+    fn release_snapshot(&mut self, file: SnapshotFile) {
+        self.held_snapshots.remove(&file);
+        self.backend.hold(&self.held_snapshots);
         self.reader.release(file);
     }
 }
 
 /// Logs the job results that an operator may want to know. `elapsed` is the duration of the job.
-pub fn log_result<B: Backend>(result: &WorkerResult<B>, took: Duration) {
-    let took_ms = || u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+pub fn log_result<B: Backend>(result: &WorkerResult<B>, elapsed: Duration) {
+    let took_ms = || u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     match result {
-        WorkerResult::Taken { last, finished } => match finished {
+        WorkerResult::SnapshotTaken { last, finished } => match finished {
             Ok(file) => {
                 info!(%last, bytes = file.id().bytes, took_ms = took_ms(), "snapshot taken");
             }
@@ -217,24 +231,24 @@ pub fn log_result<B: Backend>(result: &WorkerResult<B>, took: Duration) {
                 warn!(%last, %error, "cannot take a snapshot; the log grows until this works again");
             }
         },
-        WorkerResult::Read {
+        WorkerResult::BlocksRead {
             to,
             error: Some(error),
             ..
         } => warn!(%to, %error, "cannot read a snapshot for another member"),
-        WorkerResult::Verified {
-            sound: Err(error), ..
+        WorkerResult::SnapshotVerified {
+            result: Err(error), ..
         } => warn!(%error, "a snapshot is corrupt; taking a new one"),
-        WorkerResult::Written { file, written, .. } => match written {
-            Written::Blocks(_) | Written::Complete { .. } => {}
-            Written::Durable(..) => {
+        WorkerResult::BlockWriteResult { file, written, .. } => match written {
+            BlockWriteResult::Blocks(_) | BlockWriteResult::Complete { .. } => {}
+            BlockWriteResult::Durable(..) => {
                 info!(last = %file.last, bytes = file.bytes, "snapshot received");
             }
-            Written::Failed { why: error, .. } => {
+            BlockWriteResult::Failed { reason: error, .. } => {
                 warn!(last = %file.last, %error, "cannot receive a snapshot");
             }
         },
-        WorkerResult::Restored { last, .. } => {
+        WorkerResult::SnapshotRestored { last, .. } => {
             info!(%last, took_ms = took_ms(), "snapshot installed");
         }
         _ => {}

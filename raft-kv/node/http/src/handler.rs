@@ -20,7 +20,7 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub type BoxBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// A function that responds to the requests of one connection.
-pub type Respond = Box<dyn Fn(Request<Incoming>) -> BoxFuture<Response<BoxBody>> + Send + Sync>;
+pub type RespondFn = Box<dyn Fn(Request<Incoming>) -> BoxFuture<Response<BoxBody>> + Send + Sync>;
 
 /// Serves the HTTP requests that the [`Site`] does not, such as the etcd API. A handler checks the
 /// permissions of its clients itself.
@@ -32,7 +32,7 @@ pub type Respond = Box<dyn Fn(Request<Incoming>) -> BoxFuture<Response<BoxBody>>
 /// In `serve` and `responder`, the channel `closing` is closed when the node stops.
 pub trait Handler: Send + Sync {
     /// Whether the handler serves a connection that starts with these bytes.
-    fn takes(&self, start: &[u8]) -> bool;
+    fn accepts_connection(&self, first_bytes: &[u8]) -> bool;
 
     /// Serves a connection that the handler has [accepted](Self::accepts_connection), until either
     /// side closes it.
@@ -44,7 +44,7 @@ pub trait Handler: Send + Sync {
         site: Arc<Site>,
         connection: Connection,
         closing: watch::Receiver<()>,
-        is_proven: Arc<AtomicBool>,
+        is_authenticated: Arc<AtomicBool>,
     ) -> BoxFuture<()>;
 
     /// Returns the function that responds to all requests of a connection that the site serves. The
@@ -55,5 +55,5 @@ pub trait Handler: Send + Sync {
         connection: &mut Connection,
         closing: watch::Receiver<()>,
         has_slot: bool,
-    ) -> Respond;
+    ) -> RespondFn;
 }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use raft_node_protocol::{AlarmKind, NodeStatus, ProblemKind, Readability};
+use raft_node_protocol::{AlarmKind, NodeStatus, ProblemKind, ReadAvailability};
 use raft_node_replica::Freshness;
-use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
+use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendMonitorRequest};
 use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -25,35 +25,35 @@ use tokio::time::timeout;
 use super::routes::{self, HttpResponse, Site};
 
 /// The timeout of the read that a health check performs.
-const READ_MAX: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason why a check fails after the node loop has stopped.
-pub(super) const STOPPING: &str = "the node is stopping";
+pub(super) const STOPPING_REASON: &str = "the node is stopping";
 /// The maximum apply lag of a ready node, unless the node is working through a backlog.
-const BEHIND_MAX: Duration = Duration::from_secs(1);
+const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
 /// The range of apply lag in which a node counts as busy with a backlog. With less lag, a read is
 /// worth waiting for. With more, the database may hang, or the node cannot keep up with the others.
-const BUSY: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
+const BUSY_APPLY_LAG: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
 
 /// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
 /// such as other members, a leader or the disk. So etcd's `serializable_read` only checks the node
 /// loop here.
-const LIVEZ: &[(&str, Check)] = &[("serializable_read", Check::Loop)];
+const LIVEZ_CHECKS: &[(&str, HealthCheck)] = &[("serializable_read", HealthCheck::NodeLoop)];
 
 /// The checks of `/readyz`. They must depend on no single other member, or one failed node would
 /// take the others out of service.
-const READYZ: &[(&str, Check)] = &[
-    ("loop", Check::Loop),
-    ("member", Check::Member),
-    ("non_learner", Check::Voter),
-    ("data_corruption", Check::NotCorrupt),
-    ("serializable_read", Check::SerializableRead),
-    ("linearizable_read", Check::LinearizableRead),
-    ("forwarding", Check::Forwarding),
+const READYZ_CHECKS: &[(&str, HealthCheck)] = &[
+    ("loop", HealthCheck::NodeLoop),
+    ("member", HealthCheck::Member),
+    ("non_learner", HealthCheck::Voter),
+    ("data_corruption", HealthCheck::NotCorrupt),
+    ("serializable_read", HealthCheck::SerializableRead),
+    ("linearizable_read", HealthCheck::LinearizableRead),
+    ("forwarding", HealthCheck::Forwarding),
 ];
 
 #[derive(Clone, Copy, Debug)]
-enum Check {
-    Loop,
+enum HealthCheck {
+    NodeLoop,
     Member,
     Voter,
     NotCorrupt,
@@ -63,92 +63,94 @@ enum Check {
 }
 
 /// The result of a health check. The error says why the check has failed.
-pub(super) type Verdict = Result<(), String>;
+pub(super) type CheckResult = Result<(), String>;
 
-impl Check {
+impl HealthCheck {
     /// Runs the check. Returns `None` if the node loop does not respond.
-    async fn run(self, site: &Arc<Site>) -> Option<Verdict> {
+    async fn run(self, site: &Arc<Site>) -> Option<CheckResult> {
         Some(match self {
-            Self::Loop => is_live(&site.liveness),
-            Self::Member => is_member(&*site.node_state().await?),
-            Self::Voter => is_voter(&site.node_state().await?.node),
-            Self::NotCorrupt => is_not_corrupt(&*site.node_state().await?),
+            Self::NodeLoop => check_liveness(&site.liveness),
+            Self::Member => check_is_member(&*site.node_state().await?),
+            Self::Voter => check_is_voter(&site.node_state().await?.node),
+            Self::NotCorrupt => check_not_corrupt(&*site.node_state().await?),
             Self::SerializableRead => site.shared_read(Freshness::Stale).await,
             Self::LinearizableRead => {
                 // Check the node's state first, which gives a better reason than a read that times
                 // out.
                 let state = site.node_state().await?;
-                match follows_leader(&state) {
+                match check_keeps_up_with_leader(&state) {
                     Ok(()) => read_linearizably(site, &state).await,
-                    Err(why) => Err(why),
+                    Err(reason) => Err(reason),
                 }
             }
-            Self::Forwarding => site.reaches_leader(&*site.node_state().await?).await,
+            Self::Forwarding => site.check_forwarding(&*site.node_state().await?).await,
         })
     }
 }
 
 /// Tries a linearizable read, unless it would only wait for a backlog of entries.
-async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
+async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> CheckResult {
     // A test read ends in the node loop, so it would not notice a blocked database.
-    if state.is_blocked {
+    if state.is_apply_blocked {
         return Err(refer_to_status(site, "this node cannot apply entries"));
     }
-    if is_busy(state) {
+    if is_applying_backlog(state) {
         return Ok(());
     }
 
-    let Err(why) = site.shared_read(Freshness::LinearizableHere).await else {
+    let Err(reason) = site.shared_read(Freshness::LinearizableHere).await else {
         return Ok(());
     };
 
     // The backlog may have formed just before the read.
     match site.node_state().await {
-        Some(state) if is_busy(&state) => Ok(()),
-        _ => Err(why),
+        Some(state) if is_applying_backlog(&state) => Ok(()),
+        _ => Err(reason),
     }
 }
 
 /// Formats a `reason` that has no details, with the advice on how an operator gets them.
-fn refer_to_status(site: &Site, why: &str) -> String {
-    let problem = ProblemKind::DetailsInStatus.with_text(why);
-    site.program.advisor.advise(problem).to_string()
+fn refer_to_status(site: &Site, reason: &str) -> String {
+    let problem = ProblemKind::DetailsInStatus.with_text(reason);
+    site.app_settings.advisor.advise(problem).to_string()
 }
 
 /// Whether the node is working through a backlog of committed entries.
-fn is_busy(state: &NodeState) -> bool {
-    let is_late = state.behind_for.is_some_and(|late| BUSY.contains(&late));
-    is_late && state.is_applying && state.node.leader.is_some()
+fn is_applying_backlog(state: &NodeState) -> bool {
+    let is_lagging = state
+        .apply_lag
+        .is_some_and(|lag| BUSY_APPLY_LAG.contains(&lag));
+    is_lagging && state.is_applying && state.node.leader.is_some()
 }
 
-fn is_live(liveness: &Liveness) -> Verdict {
+fn check_liveness(liveness: &Liveness) -> CheckResult {
     if liveness.is_live() {
         return Ok(());
     }
-    let silence = words(liveness.since_last_round());
+    let silence = format_duration(liveness.since_last_round());
     Err(format!("the main loop has been stalled for {silence}"))
 }
 
-fn is_member(state: &NodeState) -> Verdict {
+fn check_is_member(state: &NodeState) -> CheckResult {
     // Fail early, so that load balancers take the node out before it has stopped.
-    if state.stopping {
-        return Err(STOPPING.into());
+    if state.is_stopping {
+        return Err(STOPPING_REASON.into());
     }
-    match state.member_by {
+    match state.membership_index {
         Some(_) => Ok(()),
         None if state.node.is_forming() => Err(state.node.problems_text()),
         None => Err("not a member of the cluster".into()),
     }
 }
 
-fn is_voter(node: &NodeStatus) -> Verdict {
+fn check_is_voter(node: &NodeStatus) -> CheckResult {
     if node.is_learner() {
         return Err("this node has no vote".into());
     }
     Ok(())
 }
 
-fn is_not_corrupt(state: &NodeState) -> Verdict {
+fn check_not_corrupt(state: &NodeState) -> CheckResult {
     if has_alarm(&state.node, AlarmKind::Corrupt) {
         return Err(format!("alarm activated: {}", AlarmKind::Corrupt.name()));
     }
@@ -163,9 +165,12 @@ fn has_alarm(node: &NodeStatus, kind: AlarmKind) -> bool {
     alarms.iter().any(|alarm| alarm.kind == kind)
 }
 
-fn follows_leader(state: &NodeState) -> Verdict {
+fn check_keeps_up_with_leader(state: &NodeState) -> CheckResult {
     if state.node.leader.is_none() {
-        return Err(format!("no leader for {}", words(state.same_leader_for)));
+        return Err(format!(
+            "no leader for {}",
+            format_duration(state.same_leader_for)
+        ));
     }
 
     // Once this node is ready, an orchestrator may stop the leader. The quorum then relies on the
@@ -176,54 +181,54 @@ fn follows_leader(state: &NodeState) -> Verdict {
         ));
     }
 
-    match state.behind_for {
-        Some(late) if late <= BEHIND_MAX || is_busy(state) => Ok(()),
-        Some(late) => Err(format!("entries are applied {} late", words(late))),
+    match state.apply_lag {
+        Some(lag) if lag <= APPLY_LAG_MAX || is_applying_backlog(state) => Ok(()),
+        Some(lag) => Err(format!("entries are applied {} late", format_duration(lag))),
         None => {
-            let left = state.node.last.saturating_sub(state.node.applied);
+            let unapplied = state.node.last.saturating_sub(state.node.applied);
             Err(format!(
-                "the node has just started; {left} log entries are not applied yet"
+                "the node has just started; {unapplied} log entries are not applied yet"
             ))
         }
     }
 }
 
 /// Tries a read at this node, and fails after [`READ_TIMEOUT`].
-pub(super) async fn read(send: &SendRequest, freshness: Freshness) -> Verdict {
+pub(super) async fn try_local_read(send: &SendMonitorRequest, freshness: Freshness) -> CheckResult {
     let (sender, read) = oneshot::channel();
     send(MonitorRequest::Read(freshness, sender));
-    match timeout(READ_MAX, read).await {
+    match timeout(READ_TIMEOUT, read).await {
         Ok(Ok(read)) => read.map_err(|failure| failure.to_string()),
-        Ok(Err(_)) => Err(STOPPING.into()),
-        Err(_) => Err(format!("it took more than {READ_MAX:?}")),
+        Ok(Err(_)) => Err(STOPPING_REASON.into()),
+        Err(_) => Err(format!("it took more than {READ_TIMEOUT:?}")),
     }
 }
 
 /// The health checks that the path of a request selects.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe(Scope);
+pub(super) struct Probe(ProbeScope);
 
 #[derive(Clone, Copy, Debug)]
-enum Scope {
-    Health,
-    All(&'static [(&'static str, Check)]),
-    One(&'static (&'static str, Check)),
+enum ProbeScope {
+    HealthEndpoint,
+    AllChecks(&'static [(&'static str, HealthCheck)]),
+    SingleCheck(&'static (&'static str, HealthCheck)),
 }
 
 impl Probe {
     /// Parses the path of a request. Returns `None` if it is not the path of a health check.
-    pub(super) fn of(path: &str) -> Option<Self> {
-        let one = |checks: &'static [(&str, Check)], wanted| {
+    pub(super) fn from_path(path: &str) -> Option<Self> {
+        let single_check = |checks: &'static [(&str, HealthCheck)], wanted| {
             let check = checks.iter().find(|(name, _)| *name == wanted);
-            check.map(Scope::One)
+            check.map(ProbeScope::SingleCheck)
         };
 
         let scope = match path.rsplit_once('/')? {
-            ("", "health") => Scope::Health,
-            ("", "livez") => Scope::All(LIVEZ),
-            ("", "readyz") => Scope::All(READYZ),
-            ("/livez", name) => one(LIVEZ, name)?,
-            ("/readyz", name) => one(READYZ, name)?,
+            ("", "health") => ProbeScope::HealthEndpoint,
+            ("", "livez") => ProbeScope::AllChecks(LIVEZ_CHECKS),
+            ("", "readyz") => ProbeScope::AllChecks(READYZ_CHECKS),
+            ("/livez", name) => single_check(LIVEZ_CHECKS, name)?,
+            ("/readyz", name) => single_check(READYZ_CHECKS, name)?,
             _ => return None,
         };
         Some(Self(scope))
@@ -231,61 +236,72 @@ impl Probe {
 
     /// Runs the selected checks, and returns the HTTP response. As in etcd, unknown parameters and
     /// names have no effect.
-    pub(super) async fn answer(self, site: &Arc<Site>, uri: &Uri) -> HttpResponse {
+    pub(super) async fn respond(self, site: &Arc<Site>, uri: &Uri) -> HttpResponse {
         let mut checks = Vec::new();
         match self.0 {
-            Scope::Health => return health_response(health(site, uri).await),
-            Scope::All(all) => checks.extend(all.iter().filter(|(name, _)| !excludes(uri, name))),
-            Scope::One(check) => checks.push(check),
+            ProbeScope::HealthEndpoint => return health_response(check_health(site, uri).await),
+            ProbeScope::AllChecks(all) => {
+                checks.extend(all.iter().filter(|(name, _)| !is_excluded(uri, name)));
+            }
+            ProbeScope::SingleCheck(check) => checks.push(check),
         }
 
         let mut lines = String::new();
         let mut has_failed = false;
         for (name, check) in checks {
-            let verdict = check.run(site).await;
-            let is_silent = verdict.is_none();
-            let verdict = verdict.unwrap_or_else(|| Err(routes::NO_RESPONSE.into()));
-            has_failed |= verdict.is_err();
-            lines += &match &verdict {
+            let result = check.run(site).await;
+            let is_loop_unresponsive = result.is_none();
+            let result = result.unwrap_or_else(|| Err(routes::NO_RESPONSE_MESSAGE.into()));
+            has_failed |= result.is_err();
+            lines += &match &result {
                 Ok(()) => format!("[+]{name} ok\n"),
-                Err(why) => format!("[-]{name} failed: {why}\n"),
+                Err(reason) => format!("[-]{name} failed: {reason}\n"),
             };
             // Each further check would wait for the loop in vain.
-            if is_silent {
+            if is_loop_unresponsive {
                 break;
             }
         }
 
         if has_failed {
-            return routes::build_response(StatusCode::SERVICE_UNAVAILABLE, routes::TEXT, lines);
+            return routes::build_response(
+                StatusCode::SERVICE_UNAVAILABLE,
+                routes::CONTENT_TYPE_TEXT,
+                lines,
+            );
         }
-        if values(uri, "verbose").next().is_none() {
+        if query_values(uri, "verbose").next().is_none() {
             lines.clear();
         }
-        routes::build_response(StatusCode::OK, routes::TEXT, lines + "ok\n")
+        routes::build_response(StatusCode::OK, routes::CONTENT_TYPE_TEXT, lines + "ok\n")
     }
 }
 
 /// Runs the checks of `/health`. The reasons match those of etcd, because scripts compare them.
-async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
-    let state = site.node_state().await.ok_or(routes::NO_RESPONSE)?;
+async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
+    let state = site.node_state().await.ok_or(routes::NO_RESPONSE_MESSAGE)?;
     for kind in [AlarmKind::Corrupt, AlarmKind::NoSpace] {
         let name = kind.name();
-        if has_alarm(&state.node, kind) && !excludes(uri, name) {
+        if has_alarm(&state.node, kind) && !is_excluded(uri, name) {
             return Err(format!("ALARM {name}"));
         }
     }
 
     // A serializable check ignores the following faults. Liveness probes restart a node that fails
     // this check, and all nodes may have the same fault.
-    let is_serializable = values(uri, "serializable").next() == Some("true");
+    let is_serializable = query_values(uri, "serializable").next() == Some("true");
     let mut problems = state.node.problems.iter();
     if !is_serializable && let Some(fault) = problems.find_map(|problem| problem.kind.disk_fault())
     {
         // Report only the kind of the fault, because unauthenticated clients may ask.
         return Err(refer_to_status(site, fault));
     }
-    if !is_serializable && state.node.problem(&ProblemKind::DifferentData).is_some() {
+    if !is_serializable
+        && state
+            .node
+            .problem(&ProblemKind::ReplicaDivergence)
+            .is_some()
+    {
         return Err(refer_to_status(site, "replica divergence"));
     }
     if !is_serializable
@@ -298,8 +314,8 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     }
 
     // Catching up depends on other nodes, and after a restart it would begin again.
-    if is_serializable && state.readability == Readability::CatchingUp {
-        return is_live(&site.liveness);
+    if is_serializable && state.readability == ReadAvailability::CatchingUp {
+        return check_liveness(&site.liveness);
     }
 
     let read = if is_serializable {
@@ -309,39 +325,39 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     } else {
         return Err("RAFT NO LEADER".into());
     };
-    read.map_err(|why| format!("RANGE ERROR:{why}"))?;
+    read.map_err(|reason| format!("RANGE ERROR:{reason}"))?;
 
     if is_serializable {
         return Ok(());
     }
-    site.reaches_leader(&state).await
+    site.check_forwarding(&state).await
 }
 
-fn health_response(verdict: Verdict) -> HttpResponse {
+fn health_response(result: CheckResult) -> HttpResponse {
     // etcd sends "true" and "false" as strings.
-    let (status, health, reason) = match verdict {
+    let (status, health, reason) = match result {
         Ok(()) => (StatusCode::OK, "true", String::new()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
     };
     let body = json!({ "health": health, "reason": reason });
-    routes::build_response(status, routes::JSON, body.to_string())
+    routes::build_response(status, routes::CONTENT_TYPE_JSON, body.to_string())
 }
 
-fn excludes(uri: &Uri, name: &str) -> bool {
-    values(uri, "exclude").any(|excluded| excluded == name)
+fn is_excluded(uri: &Uri, name: &str) -> bool {
+    query_values(uri, "exclude").any(|excluded| excluded == name)
 }
 
 /// Returns the values of the query parameter `name`. A parameter without `=` has an empty value.
-fn values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let parameters = uri.query().unwrap_or_default().split('&');
     parameters.filter_map(move |parameter| {
-        let (found, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        (found == name).then_some(value)
+        let (parameter_name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        (parameter_name == name).then_some(value)
     })
 }
 
 /// Formats a duration for people.
-fn words(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         0 => format!("{} ms", time.as_millis()),
         seconds => format!("{seconds} s"),
@@ -355,7 +371,7 @@ mod tests {
 
     use super::*;
 
-    fn ready() -> NodeState {
+    fn ready_node_state() -> NodeState {
         let leader = LeaderHint {
             node: 1,
             address: String::new(),
@@ -365,54 +381,54 @@ mod tests {
         NodeState {
             node: status,
             election_in: None,
-            recent: Vec::new(),
-            member_by: Some(1),
+            recent_terms: Vec::new(),
+            membership_index: Some(1),
             cluster: ClusterId([1; 16]),
             waits_for: None,
-            leaders: Vec::new(),
+            recent_leaders: Vec::new(),
             same_leader_for: Duration::from_secs(1),
-            behind_for: Some(BEHIND_MAX),
+            apply_lag: Some(APPLY_LAG_MAX),
             is_applying: false,
-            is_blocked: false,
+            is_apply_blocked: false,
             is_outvoted: false,
-            readability: Readability::Readable,
+            readability: ReadAvailability::Readable,
             voter_yet_to_connect: None,
-            stopping: false,
+            is_stopping: false,
         }
     }
 
     #[test]
-    fn a_busy_node_is_tolerated_until_it_seems_to_hang() {
+    fn node_with_a_backlog_stays_ready_until_its_lag_reaches_a_minute() {
         let late_by = |seconds| NodeState {
-            behind_for: Some(Duration::from_secs(seconds)),
+            apply_lag: Some(Duration::from_secs(seconds)),
             is_applying: true,
-            ..ready()
+            ..ready_node_state()
         };
-        assert_eq!(follows_leader(&late_by(59)), Ok(()));
-        assert!(follows_leader(&late_by(60)).is_err());
+        assert_eq!(check_keeps_up_with_leader(&late_by(59)), Ok(()));
+        assert!(check_keeps_up_with_leader(&late_by(60)).is_err());
     }
 
     #[test]
-    fn each_of_these_states_fails_a_check() {
-        let verdict = |state: &NodeState| {
-            is_member(state)?;
-            is_voter(&state.node)?;
-            follows_leader(state)
+    fn stopping_lagging_leaderless_or_non_voting_node_is_not_ready() {
+        let result = |state: &NodeState| {
+            check_is_member(state)?;
+            check_is_voter(&state.node)?;
+            check_keeps_up_with_leader(state)
         };
-        assert_eq!(verdict(&ready()), Ok(()));
+        assert_eq!(result(&ready_node_state()), Ok(()));
 
         let changes: [fn(&mut NodeState); 6] = [
-            |state| state.stopping = true,
-            |state| state.behind_for = Some(BEHIND_MAX + Duration::from_millis(10)),
-            |state| state.behind_for = None,
-            |state| state.member_by = None,
+            |state| state.is_stopping = true,
+            |state| state.apply_lag = Some(APPLY_LAG_MAX + Duration::from_millis(10)),
+            |state| state.apply_lag = None,
+            |state| state.membership_index = None,
             |state| state.node.leader = None,
             |state| state.node.role = NodeRole::Learner,
         ];
         for change in changes {
-            let mut state = ready();
+            let mut state = ready_node_state();
             change(&mut state);
-            assert!(verdict(&state).is_err(), "{state:?}");
+            assert!(result(&state).is_err(), "{state:?}");
         }
     }
 }

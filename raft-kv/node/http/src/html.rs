@@ -1,15 +1,15 @@
 //! Formats text, numbers and commands as HTML, for all pages of the web UI.
 
 /// Renders a shell command as HTML, with a button that copies the command.
-pub fn command(command: &str) -> String {
-    let command = text(command);
+pub fn copyable_command(command: &str) -> String {
+    let command = escape_html(command);
     format!(
         r#"<code>{command}</code><button class="copy" aria-label="Copy the command">Copy</button>"#
     )
 }
 
 /// Escapes a value for use as HTML text, or in an attribute in double quotes.
-pub fn text(value: &str) -> String {
+pub fn escape_html(value: &str) -> String {
     let mut html = String::with_capacity(value.len());
     for c in value.chars() {
         match c {
@@ -24,13 +24,13 @@ pub fn text(value: &str) -> String {
 }
 
 /// Formats a number with its singular or plural noun, such as `1,200 keys`.
-pub fn count(number: u64, one: &str, many: &str) -> String {
-    let unit = if number == 1 { one } else { many };
-    format!("{} {unit}", with_separators(&number.to_string()))
+pub fn count_with_noun(number: u64, singular: &str, plural: &str) -> String {
+    let unit = if number == 1 { singular } else { plural };
+    format!("{} {unit}", with_thousands_separators(&number.to_string()))
 }
 
 /// Inserts thousands separators into a whole number. Returns any other text unchanged.
-pub fn with_separators(number: &str) -> String {
+pub fn with_thousands_separators(number: &str) -> String {
     if !number.chars().all(|c| c.is_ascii_digit()) {
         return number.to_owned();
     }

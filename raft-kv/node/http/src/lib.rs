@@ -8,18 +8,18 @@
 //!
 //! A [`Handler`] can serve further requests, also over HTTP/2. [`Tabs`] add to the status page.
 
-mod cluster;
-mod forwarding;
+mod allowed_hosts;
+mod cluster_report;
+mod forwarding_check;
 mod handler;
+mod handler_threads;
 mod health;
-mod host;
 pub mod html;
 mod metrics;
-mod page;
+mod process_stats;
 mod routes;
-mod system;
-mod tabs;
-mod threads;
+mod status_page;
+mod web_ui_tabs;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -41,13 +41,13 @@ use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-pub use cluster::Members;
-pub use handler::{BoxBody, BoxFuture, Handler, Respond};
-pub use host::KnownHosts;
+pub use allowed_hosts::AllowedHosts;
+pub use cluster_report::MemberPoller;
+pub use handler::{BoxBody, BoxFuture, Handler, RespondFn};
+use handler_threads::HandlerThreads;
 pub use hyper::StatusCode;
-pub use routes::{HttpResponse, Site, UNKNOWN_HOST, is_about_health, text};
-pub use tabs::{Tab, TabContent, Tabs, Visitor};
-use threads::HandlerThreads;
+pub use routes::{HttpResponse, Site, UNKNOWN_HOST_MESSAGE, is_health_check_path, text_response};
+pub use web_ui_tabs::{Tab, TabContent, Tabs, Visitor};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -58,19 +58,19 @@ const CONNECTIONS_MAX: usize = 64;
 /// The lower bound of the limit on evictable connections, which is otherwise an eighth of the limit
 /// on client connections. The limit applies separately to connections that wait for their first
 /// request, and to unauthenticated connections.
-pub const REPLACEABLE_MIN: usize = 64;
+pub const EVICTABLE_CONNECTIONS_MIN: usize = 64;
 /// Limit on the connections that wait for the thread that serves pages.
-const PAGES_WAITING_MAX: usize = 16;
+const PAGE_CONNECTION_QUEUE_MAX: usize = 16;
 /// Limit on the size of a request's head.
-pub const HEAD_BYTES_MAX: usize = 8 << 10;
+pub const REQUEST_HEAD_BYTES_MAX: usize = 8 << 10;
 /// How long a client may take to send the head of a request. Idle connections are closed after this
 /// time too.
-const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
+const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum lifetime of a connection. Without a limit, clients that never read their responses
 /// could use up all connections.
-const CONNECTION_TIME_MAX: Duration = Duration::from_secs(60);
+const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(60);
 /// How long a request in progress may still take when its connection is to be closed.
-pub const LAST_RESPONSE_MAX: Duration = Duration::from_secs(2);
+pub const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An accepted client connection whose protocol is HTTP.
 pub struct Connection {
@@ -82,38 +82,38 @@ pub struct Connection {
 
 /// A bounded set of connections that evicts the oldest when it is full. So a new connection is
 /// served even while many others are idle.
-struct Replaceable {
-    max: usize,
+struct EvictableConnections {
+    capacity: usize,
     /// The task of each connection, oldest first, with a flag that exempts the connection from
     /// eviction.
     connections: VecDeque<(AbortHandle, Arc<AtomicBool>)>,
 }
 
-impl Replaceable {
-    fn new(max: usize) -> Self {
+impl EvictableConnections {
+    fn new(capacity: usize) -> Self {
         Self {
-            max,
+            capacity,
             connections: VecDeque::new(),
         }
     }
 
     /// Adds a connection, and evicts the oldest if the set is full. A connection is safe from
     /// eviction once `is_exempt` is set.
-    fn add(&mut self, connection: AbortHandle, stays: Arc<AtomicBool>) {
+    fn add(&mut self, connection: AbortHandle, is_exempt: Arc<AtomicBool>) {
         self.connections
-            .retain(|(task, stays)| !task.is_finished() && !stays.load(Ordering::Relaxed));
-        if self.connections.len() >= self.max
+            .retain(|(task, is_exempt)| !task.is_finished() && !is_exempt.load(Ordering::Relaxed));
+        if self.connections.len() >= self.capacity
             && let Some((oldest, _)) = self.connections.pop_front()
         {
             oldest.abort();
         }
-        self.connections.push_back((connection, stays));
+        self.connections.push_back((connection, is_exempt));
     }
 }
 
 /// Starts to serve the port of a node, without a [`Handler`]. See [`spawn`].
 pub fn serve<S: Service>(port: HttpPort<S>) -> oneshot::Receiver<Infallible> {
-    spawn(Site::of(&port), port.connections, &port.runtime)
+    spawn(Site::for_port(&port), port.connections, &port.runtime)
 }
 
 /// Starts to serve `connections`: health checks in the runtime `health`, and everything else on a
@@ -125,8 +125,8 @@ pub fn spawn(
     health: &runtime::Handle,
 ) -> oneshot::Receiver<Infallible> {
     let site = Arc::new(site);
-    let (pages, other_requests) = mpsc::channel(PAGES_WAITING_MAX);
-    health.spawn(sort_all(site.clone(), connections, pages));
+    let (pages, other_requests) = mpsc::channel(PAGE_CONNECTION_QUEUE_MAX);
+    health.spawn(dispatch_connections(site.clone(), connections, pages));
 
     let (alive, ended) = oneshot::channel();
     health.spawn(async move {
@@ -144,7 +144,7 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
             Ok(thread) => {
                 let _ = thread
                     .runtime
-                    .spawn(serve_all(site, first, connections))
+                    .spawn(serve_connections(site, first, connections))
                     .await;
                 return;
             }
@@ -155,51 +155,52 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
 }
 
 /// Serves the connections that begin with a health check, and sends all others to `pages`.
-async fn sort_all(
+async fn dispatch_connections(
     site: Arc<Site>,
     mut connections: mpsc::Receiver<Secured>,
     pages: mpsc::Sender<Connection>,
 ) {
-    let (open, closing) = watch::channel(());
-    let mut all = JoinSet::new();
-    let mut new = Replaceable::new(site.replaceable_max);
+    let (close_sender, closing) = watch::channel(());
+    let mut tasks = JoinSet::new();
+    let mut evictable = EvictableConnections::new(site.evictable_connections_max);
 
     while let Some(Secured {
         stream, security, ..
     }) = connections.recv().await
     {
-        while all.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
         let connection = Connection {
             stream: BufReader::new(stream),
-            security: site.node_security.of_client(security),
+            security: site.node_security.trusted_client_security(security),
         };
-        let sorts = sort(connection, site.clone(), pages.clone(), closing.clone());
-        new.add(all.spawn(sorts), Arc::default());
+        let dispatch =
+            dispatch_connection(connection, site.clone(), pages.clone(), closing.clone());
+        evictable.add(tasks.spawn(dispatch), Arc::default());
 
         // Let the new task read its request before a flood of further connections can end it.
         yield_now().await;
     }
 
-    drop(open);
-    while all.join_next().await.is_some() {}
+    drop(close_sender);
+    while tasks.join_next().await.is_some() {}
 }
 
 /// Reads the start of a connection. Serves a health check directly, and sends any other connection
 /// to `pages`.
-async fn sort(
+async fn dispatch_connection(
     mut connection: Connection,
     site: Arc<Site>,
     pages: mpsc::Sender<Connection>,
     mut closing: watch::Receiver<()>,
 ) {
     let is_health_check = tokio::select! {
-        start = connection.stream.fill_buf() => start.is_ok_and(routes::is_health_check),
-        () = sleep(HEAD_TIME_MAX) => return,
+        start = connection.stream.fill_buf() => start.is_ok_and(routes::starts_with_health_check),
+        () = sleep(REQUEST_HEAD_TIMEOUT) => return,
         _ = closing.changed() => return,
     };
 
     if is_health_check {
-        serve_one(connection, site, None, false, closing).await;
+        serve_connection(connection, site, None, false, closing).await;
     } else {
         // Sending fails only if the HTTP thread has ended.
         let _ = pages.send(connection).await;
@@ -207,69 +208,79 @@ async fn sort(
 }
 
 /// Serves all connections that are not health checks, through the site or its handler.
-async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiver<Connection>) {
+async fn serve_connections(
+    site: Arc<Site>,
+    first: Connection,
+    mut connections: mpsc::Receiver<Connection>,
+) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (open, closing) = watch::channel(());
-    let mut all = JoinSet::new();
-    let mut replaceable = Replaceable::new(site.replaceable_max);
+    let (close_sender, closing) = watch::channel(());
+    let mut tasks = JoinSet::new();
+    let mut evictable = EvictableConnections::new(site.evictable_connections_max);
     let mut threads = HandlerThreads::for_this_machine();
 
     let mut first = Some(first);
     let mut next = async || match first.take() {
         Some(first) => Some(first),
-        None => further.recv().await,
+        None => connections.recv().await,
     };
 
     while let Some(mut connection) = next().await {
-        while all.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
 
-        let takes = |handler: &Arc<dyn Handler>| handler.takes(connection.stream.buffer());
-        let handler = site.handler.clone().filter(takes);
+        let accepts =
+            |handler: &Arc<dyn Handler>| handler.accepts_connection(connection.stream.buffer());
+        let handler = site.handler.clone().filter(accepts);
         let runtime = match handler {
-            Some(_) => threads.next(),
+            Some(_) => threads.next_runtime(),
             None => runtime::Handle::current(),
         };
-        if let Err(error) = move_to(&runtime, &mut connection) {
+        if let Err(error) = move_to_runtime(&runtime, &mut connection) {
             debug!(%error, "an HTTP connection cannot be served");
             continue;
         }
 
-        let is_stranger = site.is_stranger(&connection.security);
+        let is_unauthenticated = site.lacks_required_certificate(&connection.security);
         if let Some(handler) = handler {
-            let is_proven = Arc::new(AtomicBool::new(!is_stranger));
-            let task = handler.serve(site.clone(), connection, closing.clone(), is_proven.clone());
-            let task = all.spawn_on(task, &runtime);
-            if is_stranger {
-                replaceable.add(task, is_proven);
+            let is_authenticated = Arc::new(AtomicBool::new(!is_unauthenticated));
+            let task = handler.serve(
+                site.clone(),
+                connection,
+                closing.clone(),
+                is_authenticated.clone(),
+            );
+            let task = tasks.spawn_on(task, &runtime);
+            if is_unauthenticated {
+                evictable.add(task, is_authenticated);
                 yield_now().await;
             }
             continue;
         }
 
         // Unauthenticated clients must not take the slots of users who may see the pages.
-        let slot = if is_stranger {
+        let slot = if is_unauthenticated {
             None
         } else {
             slots.clone().try_acquire_owned().ok()
         };
-        let is_replaceable = slot.is_none();
-        let has_slot = !is_replaceable || is_stranger;
+        let is_evictable = slot.is_none();
+        let has_slot = !is_evictable || is_unauthenticated;
 
-        let task = serve_one(connection, site.clone(), slot, has_slot, closing.clone());
-        let task = all.spawn(task);
-        if is_replaceable {
-            replaceable.add(task, Arc::default());
+        let task = serve_connection(connection, site.clone(), slot, has_slot, closing.clone());
+        let task = tasks.spawn(task);
+        if is_evictable {
+            evictable.add(task, Arc::default());
             // Let the new task read its request before a flood of others can end it.
             yield_now().await;
         }
     }
 
-    drop(open);
-    while all.join_next().await.is_some() {}
+    drop(close_sender);
+    while tasks.join_next().await.is_some() {}
 }
 
 /// Registers the socket of a connection with `runtime`, whose thread then polls it.
-fn move_to(runtime: &runtime::Handle, connection: &mut Connection) -> io::Result<()> {
+fn move_to_runtime(runtime: &runtime::Handle, connection: &mut Connection) -> io::Result<()> {
     let _entered = runtime.enter();
     connection.stream.get_mut().socket().enter_runtime()
 }
@@ -277,7 +288,7 @@ fn move_to(runtime: &runtime::Handle, connection: &mut Connection) -> io::Result
 /// Serves one connection until either side closes it. Without a `slot`, serves only one request.
 /// That request must be a health check unless `has_slot` is set, as it is for an unauthenticated
 /// client, which may still send a token.
-async fn serve_one(
+async fn serve_connection(
     mut connection: Connection,
     site: Arc<Site>,
     slot: Option<OwnedSemaphorePermit>,
@@ -286,18 +297,18 @@ async fn serve_one(
 ) {
     let keep_alive = slot.is_some();
     let respond = responder(&site, &mut connection, closing.clone(), has_slot);
-    let answer = service_fn(|request| {
-        let answer = respond(request);
-        async { Ok::<_, Infallible>(answer.await) }
+    let response = service_fn(|request| {
+        let response = respond(request);
+        async { Ok::<_, Infallible>(response.await) }
     });
 
     let Connection { stream, security } = connection;
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME_MAX)
-        .max_buf_size(HEAD_BYTES_MAX)
+        .header_read_timeout(REQUEST_HEAD_TIMEOUT)
+        .max_buf_size(REQUEST_HEAD_BYTES_MAX)
         .keep_alive(keep_alive)
-        .serve_connection(TokioIo::new(stream), answer);
+        .serve_connection(TokioIo::new(stream), response);
     tokio::pin!(connection);
 
     tokio::select! {
@@ -305,14 +316,14 @@ async fn serve_one(
         _ = connection.as_mut() => return,
         _ = closing.changed() => {}
         // A connection can lose its permissions while it is open.
-        () = site.node_security.closes() => {}
-        () = site.node_security.removed(&security) => {}
-        () = sleep(CONNECTION_TIME_MAX) => {}
+        () = site.node_security.wait_for_auth_enabled() => {}
+        () = site.node_security.wait_for_node_removal(&security) => {}
+        () = sleep(CONNECTION_LIFETIME_MAX) => {}
     }
 
     // A request in progress may still finish, but a slow client cannot keep the connection.
     connection.as_mut().graceful_shutdown();
-    let _ = timeout(LAST_RESPONSE_MAX, connection).await;
+    let _ = timeout(GRACEFUL_CLOSE_TIMEOUT, connection).await;
 }
 
 /// Returns the function that responds to the requests of a connection.
@@ -321,7 +332,7 @@ fn responder(
     connection: &mut Connection,
     closing: watch::Receiver<()>,
     has_slot: bool,
-) -> Respond {
+) -> RespondFn {
     let site = site.clone();
     if let Some(handler) = site.handler.clone() {
         return handler.responder(site, connection, closing, has_slot);
@@ -332,7 +343,7 @@ fn responder(
         let site = site.clone();
         let security = security.clone();
         Box::pin(async move {
-            let response = site.answer(&request, &security, has_slot).await;
+            let response = site.respond(&request, &security, has_slot).await;
             response.map(|body| body.map_err(Into::into).boxed_unsync())
         })
     })

@@ -18,7 +18,7 @@ const RANDOM_BITS: u32 = 21;
 /// The start of 2025, in milliseconds since 1970. A clock before that was never set.
 const EPOCH_MILLIS: u64 = 1_735_689_600_000;
 /// The lowest incarnation that contains a creation time. Lower ones are entirely random.
-const EARLIEST: u64 = EPOCH_MILLIS << RANDOM_BITS;
+const TIMED_INCARNATION_MIN: u64 = EPOCH_MILLIS << RANDOM_BITS;
 
 /// The first revision with 15 digits. Some etcd clients round such revisions, because Lua prints
 /// only 14 digits.
@@ -35,15 +35,17 @@ pub fn incarnation_at(time: SystemTime, random: u64) -> Incarnation {
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
     match u64::try_from(time.as_millis() << RANDOM_BITS) {
-        Ok(upper) if upper >= EARLIEST => Incarnation(upper + random % (1 << RANDOM_BITS)),
-        _ => Incarnation((random % EARLIEST).max(1)),
+        Ok(upper) if upper >= TIMED_INCARNATION_MIN => {
+            Incarnation(upper + random % (1 << RANDOM_BITS))
+        }
+        _ => Incarnation((random % TIMED_INCARNATION_MIN).max(1)),
     }
 }
 
 /// The creation time of a data directory, in microseconds since 1970. 0 if its clock was not set.
 #[must_use]
 pub fn of_directory(incarnation: Incarnation) -> u64 {
-    if incarnation.0 < EARLIEST {
+    if incarnation.0 < TIMED_INCARNATION_MIN {
         return 0;
     }
     (incarnation.0 >> RANDOM_BITS) * 1000
@@ -98,13 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_of_three_does_not_count() {
+    fn cluster_creation_time_ignores_one_wrong_clock_of_three() {
         assert_eq!(created_at(&[NOW, 2 * NOW, NOW - 60]), NOW * 1_000_000);
         assert_eq!(created_at(&[NOW + 60, 0, NOW]), NOW * 1_000_000);
     }
 
     #[test]
-    fn a_revision_has_at_most_14_digits_unless_it_had_more() {
+    fn restored_revision_has_at_most_14_digits_unless_the_backup_had_more() {
         let start_of_2056 = created_at(&[2_713_910_400]);
         assert_eq!(to_revision(start_of_2056, 7), 97_822_080_000_000);
         assert_eq!(to_revision(start_of_2056, 10_u64.pow(14)), start_of_2056);
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_time_counts_as_none() {
+    fn implausible_clock_gives_creation_time_zero() {
         assert_eq!(created_at(&[3600]), 0);
         assert_eq!(created_at(&[10 * NOW]), 0);
     }

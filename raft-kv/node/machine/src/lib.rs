@@ -10,11 +10,11 @@
 
 pub mod backup_file;
 pub mod creation_time;
-mod emptiness;
+mod empty_state_check;
 pub mod hash;
-mod hosted;
-mod read_back;
+mod hosted_machine;
 mod sessions;
+mod snapshot_verification;
 mod state;
 mod state_machine;
 mod system;
@@ -23,11 +23,12 @@ pub mod wire;
 pub mod wire_format;
 
 pub use hash::hash_of_snapshot;
-pub use hosted::{AnyMachine, Hosted, Validator};
-pub use read_back::{read_while_writing, restore_all, with_read_back};
+pub use hosted_machine::{AnyMachine, CommandValidator, HostedMachine};
 pub use sessions::{
-    AppliedCommand, EntryContent, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
+    AppliedCommand, EntryContent, EntryReply, SessionSettings, SessionTable, Sessions,
+    decode_entry_content,
 };
+pub use snapshot_verification::{read_while_writing, restore_exact, with_read_back};
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};
 

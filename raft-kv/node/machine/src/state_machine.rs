@@ -212,11 +212,11 @@ pub trait StateMachine: Any + Send {
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()>;
 }
 
-type Write = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
+type WriteSnapshotFn = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
 
 /// The state at one moment, to be written to a snapshot by another thread.
 pub struct StateSnapshot {
-    write: Box<Write>,
+    write: Box<WriteSnapshotFn>,
     /// Whether the write function itself verifies that the state can be restored, so that no
     /// read-back is needed.
     pub(crate) verifies_itself: bool,

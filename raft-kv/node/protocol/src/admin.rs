@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::wire::protocol_2;
-use crate::{FileCheck, MemberStatus};
+use crate::{MemberStatus, ScrubReport};
 
 /// The longest pause of the automatic replacement of dead voters: a day.
 pub const PAUSE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
@@ -78,7 +78,8 @@ pub enum Admin {
     },
     /// Report on the last scrub of the node's files that an operator has started. Unlike the other
     /// requests, this one is for the node that receives it, which need not be the leader.
-    CheckFiles {
+    #[serde(rename = "CheckFiles")]
+    Scrub {
         /// Whether to start a scrub first, unless one is in progress.
         start: bool,
     },
@@ -116,5 +117,6 @@ pub enum AdminReply {
         at: u64,
     },
     /// The report of the last scrub. `None` if no operator has started one since the node started.
-    FileCheck(Option<FileCheck>),
+    #[serde(rename = "FileCheck")]
+    Scrub(Option<ScrubReport>),
 }

@@ -39,13 +39,13 @@ impl fmt::Display for AlarmKind {
     /// Says that an alarm of this kind is raised.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name();
-        let refused = match self {
+        let rejected = match self {
             Self::NoSpace => "puts",
             Self::Corrupt => "writes",
         };
         write!(
             f,
-            "an admin has raised the alarm {name}, so {refused} are refused until it is disarmed"
+            "an admin has raised the alarm {name}, so {rejected} are refused until it is disarmed"
         )
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_status_may_have_an_alarm_of_a_newer_release() {
+    fn unknown_alarm_kind_is_skipped_in_a_status_and_rejected_in_a_command() {
         #[derive(Deserialize)]
         struct Status(#[serde(deserialize_with = "known_alarms")] Vec<Alarm>);
 

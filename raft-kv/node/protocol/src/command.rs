@@ -10,7 +10,7 @@ pub type SessionId = u64;
 
 /// The sequence number that marks an application's command without a session. The node's own
 /// commands have the number 0, and a request to hash the state has 1.
-const PROGRAM_SEQUENCE: u64 = 2;
+const APPLICATION_SEQUENCE: u64 = 2;
 
 /// A command as the log holds it: an operation, with the numbers that make a retry safe.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,7 +66,7 @@ impl<O: LogOperation> Command<O> {
     pub fn without_session(operation: O) -> Self {
         Self {
             session: 0,
-            sequence: PROGRAM_SEQUENCE,
+            sequence: APPLICATION_SEQUENCE,
             first_outstanding: 0,
             principal: Bytes::new(),
             operation: Some(operation),
@@ -113,7 +113,7 @@ pub enum SessionReply {
 ///
 /// # Errors
 /// [`RequestError::Invalid`].
-pub fn validate_numbers<O, E>(command: &Command<O>) -> Result<(), RequestError<E>> {
+pub fn validate_sequence_numbers<O, E>(command: &Command<O>) -> Result<(), RequestError<E>> {
     let invalid = |reason: &str| Err(RequestError::Invalid(reason.to_owned()));
     if command.operation.is_none() {
         return match command.sequence {
@@ -123,14 +123,14 @@ pub fn validate_numbers<O, E>(command: &Command<O>) -> Result<(), RequestError<E
         };
     }
 
-    let numbered = 1..=command.sequence;
+    let valid_range = 1..=command.sequence;
     if command.session == 0 {
         return invalid("a command needs a session");
     }
     if command.sequence == 0 {
         return invalid("a session's commands are numbered from 1");
     }
-    if !numbered.contains(&command.first_outstanding) {
+    if !valid_range.contains(&command.first_outstanding) {
         return invalid(
             "first_outstanding must be at least 1 and at most the command's own sequence",
         );

@@ -85,10 +85,10 @@ impl<E: AppError> RequestError<E> {
 
     /// Whether the client has no access at all, because it is unauthenticated or its user is
     /// unknown.
-    pub fn is_about_stranger(&self) -> bool {
+    pub fn is_authentication_failure(&self) -> bool {
         match self {
             Self::Unauthenticated | Self::UnknownUser(_) => true,
-            Self::App(error) => error.is_about_stranger(),
+            Self::App(error) => error.is_authentication_failure(),
             _ => false,
         }
     }
@@ -96,7 +96,7 @@ impl<E: AppError> RequestError<E> {
 
 /// The error for a request that the node cannot decode.
 #[must_use]
-pub fn unreadable_request<E: AppError>(error: DecodeError) -> RequestError<E> {
+pub fn undecodable_request_error<E: AppError>(error: DecodeError) -> RequestError<E> {
     match error {
         DecodeError::OtherProtocol { why } => RequestError::Invalid(why.to_owned()),
         DecodeError::NewerCommand { .. } => {
@@ -121,7 +121,7 @@ pub struct LeaderHint {
 ///
 /// # Errors
 /// [`RequestError::TooLarge`].
-pub fn at_most<E>(what: &str, bytes: usize, max: usize) -> Result<(), RequestError<E>> {
+pub fn check_size_limit<E>(what: &str, bytes: usize, max: usize) -> Result<(), RequestError<E>> {
     if bytes <= max {
         return Ok(());
     }

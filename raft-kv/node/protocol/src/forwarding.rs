@@ -7,7 +7,7 @@ use crate::release::ProtocolVersion;
 use crate::wire::{kind, packed};
 
 /// The first byte of a [`ForwardRequest`]. A client's ordinary hello starts with 1.
-const VERSION: u8 = 2;
+const FORWARD_REQUEST_VERSION: u8 = 2;
 
 /// A client's request, sent in the handshake, that the node forward the connection to another
 /// member.
@@ -23,14 +23,14 @@ impl ForwardRequest {
     /// Encodes the request as the application blob of a handshake.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        packed::pack_whole(&(VERSION, &self.address, &self.hello[..]))
+        packed::pack_contiguous(&(FORWARD_REQUEST_VERSION, &self.address, &self.hello[..]))
     }
 
     /// Decodes the application blob of a handshake. Returns `None` if it is not a valid forwarding
     /// request.
     #[must_use]
     pub fn decode(blob: &Bytes) -> Option<Self> {
-        if blob.first() != Some(&VERSION) {
+        if blob.first() != Some(&FORWARD_REQUEST_VERSION) {
             return None;
         }
 
@@ -64,7 +64,7 @@ mod tests {
     use crate::access::{decode_hello, encode_hello};
 
     #[test]
-    fn a_request_has_golden_bytes_and_names_no_user_to_an_older_node() {
+    fn forward_request_has_golden_bytes_and_is_not_a_valid_hello() {
         let request = ForwardRequest {
             address: "b:1".to_owned(),
             hello: encode_hello("web", None),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_names_a_known_protocol() {
+    fn forwarding_confirmation_decodes_only_with_a_known_protocol_version() {
         let decode = |kind, body: &'static [u8]| {
             decode_confirmation(&Frame {
                 kind,

@@ -18,36 +18,38 @@ mod admin;
 mod alarm;
 mod command;
 mod error;
-mod file_check;
+pub mod etcdctl_padding;
 pub mod forwarding;
-pub mod padding;
 mod problem;
-mod protocol;
+mod protocol_trait;
 pub mod release;
 mod reply;
 mod request;
+mod scrub;
 mod state_kind;
 mod status;
-mod text;
+mod text_format;
 pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
 
 pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
 pub use alarm::{Alarm, AlarmKind};
-pub use command::{Command, SessionId, SessionReply, validate_numbers};
-pub use error::{LeaderHint, RequestError, at_most, unreadable_request};
-pub use file_check::{DamagedFile, FileCheck, FileKind};
+pub use command::{Command, SessionId, SessionReply, validate_sequence_numbers};
+pub use error::{LeaderHint, RequestError, check_size_limit, undecodable_request_error};
 pub use problem::{Advisor, Problem, ProblemKind};
-pub use protocol::{AppError, Custom, Kind, LogOperation, Never, Opaque, Part, Protocol};
+pub use protocol_trait::{
+    AppError, LogOperation, MessageValue, Never, Opaque, OpaqueCommand, Protocol, RequestKind,
+};
 pub use reply::{BackupChunk, Header, Reply, Response};
 pub use request::{BACKUP_WINDOW, Freshness, Request};
+pub use scrub::{CorruptFile, FileKind, ScrubReport};
 pub use state_kind::StateKind;
 pub use status::{
     AccessMode, Activity, MemberAddresses, MemberStatus, NodeRole, NodeStatus, QuotaUse,
-    Readability, StoreCounts, days_until, expires_in, state_percent,
+    ReadAvailability, StoreCounts, days_until, expires_in, state_percent,
 };
-pub use text::{bytes_text, counted, escape, escape_json, host_of, shell_word, unescape};
+pub use text_format::{bytes_text, counted, escape, escape_json, host_of, shell_quote, unescape};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

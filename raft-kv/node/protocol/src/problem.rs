@@ -41,7 +41,8 @@ pub enum ProblemKind {
     /// A background task has failed.
     TaskFailed,
     /// A file is corrupt, and has not been repaired yet.
-    FileDamaged,
+    #[serde(rename = "FileDamaged")]
+    FileCorrupt,
     /// The node has lost entries, and no other node has them.
     EntriesLost,
     /// Applying a log entry requires a corrupt value, and no node has an intact copy.
@@ -59,7 +60,8 @@ pub enum ProblemKind {
     /// A user has used at least 80 % of its storage quota.
     ShareNearLimit,
     /// The node could not load its renewed certificates.
-    CertificatesUnused,
+    #[serde(rename = "CertificatesUnused")]
+    CertificateReloadFailed,
     /// The certificate of the node expires soon.
     CertificateExpires,
     /// Authentication is enabled, but the node does not use TLS.
@@ -89,7 +91,8 @@ pub enum ProblemKind {
     /// The node reaches no other member.
     Isolated,
     /// No member reaches the node at its address in the membership.
-    Unheard { node: u64 },
+    #[serde(rename = "Unheard")]
+    UnreachableAtAddress { node: u64 },
     /// The leader is much slower than most members.
     SlowLeader,
     /// The automatic replacement of dead voters by standbys is paused.
@@ -128,11 +131,13 @@ pub enum ProblemKind {
         promotable: bool,
     },
     /// A member runs, but is unhealthy. Its own status may say why.
-    MemberUnwell { address: String },
+    #[serde(rename = "MemberUnwell")]
+    MemberUnhealthy { address: String },
     /// A member has not applied all committed entries.
     MemberBehind,
     /// Replica divergence: two members have applied the same entries with different results.
-    DifferentData,
+    #[serde(rename = "DifferentData")]
+    ReplicaDivergence,
     /// An admin has raised an alarm.
     AlarmRaised,
     /// The history takes at least 80 % of its limit.
@@ -144,7 +149,8 @@ pub enum ProblemKind {
     /// The request is possible only if no node accepts plaintext connections.
     NeedsTlsEverywhere,
     /// The node cannot hash its state, so the divergence check cannot cover it.
-    NotComparable,
+    #[serde(rename = "NotComparable")]
+    DivergenceCheckImpossible,
     /// A command needs a version that is not in force yet.
     NeedsUpgrade,
     /// The node has restarted. It waits for responses from the other voters before it takes part,
@@ -180,7 +186,7 @@ impl ProblemKind {
         match self {
             Self::DiskHangs => Some("the disk hangs"),
             Self::TaskFailed => Some("a background task has failed"),
-            Self::FileDamaged => Some("a file is corrupt"),
+            Self::FileCorrupt => Some("a file is corrupt"),
             _ => None,
         }
     }

@@ -48,7 +48,7 @@ pub enum Reply<P: Protocol> {
     Backup(BackupChunk),
     /// The addresses of the members. A node sends them without a request when a client connects,
     /// and again when a new membership is committed or the node learns of a leader. The request id
-    /// is [`NOT_ASKED`](crate::wire::NOT_ASKED).
+    /// is [`UNSOLICITED_REQUEST_ID`](crate::wire::UNSOLICITED_REQUEST_ID).
     Addresses(MemberAddresses),
     /// A reply to [`Request::App`](crate::Request::App).
     App(P::Reply),

@@ -51,7 +51,8 @@ pub enum Request<P: Protocol> {
         /// For a new backup: whether this node creates it even if it is not the leader. Without a
         /// majority, the node then saves its own state, which may be stale, unless authentication
         /// is enabled.
-        here: bool,
+        #[serde(rename = "here")]
+        on_this_node: bool,
     },
     // `Write` and `App` have encodings of their own. They come last, so that the other variants
     // keep their numbers.

@@ -57,7 +57,7 @@ mod tests {
     use super::StateKind::{self, Database, Machine, Store, Unknown};
 
     #[test]
-    fn every_byte_is_a_kind_and_keeps_its_value() {
+    fn every_byte_round_trips_through_state_kind() {
         assert_eq!(
             [0, 1, 2, 3, 4].map(StateKind::from),
             [Unknown(0), Store, Database, Machine, Unknown(4)]

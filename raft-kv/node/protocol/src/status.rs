@@ -14,7 +14,7 @@ use crate::wire::packed;
 
 /// Whether a node serves its local state to clients, in stale reads and on streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Readability {
+pub enum ReadAvailability {
     /// The node does not serve stale reads or streams yet, because its state may be much older than
     /// before it restarted.
     CatchingUp,
@@ -66,9 +66,11 @@ impl NodeRole {
 #[non_exhaustive]
 pub enum AccessMode {
     /// Authentication is disabled: every client with a valid certificate or token has full access.
-    Open,
+    #[serde(rename = "Open")]
+    AuthDisabled,
     /// Authentication is enabled: users may do only what their permissions allow.
-    Closed,
+    #[serde(rename = "Closed")]
+    AuthEnabled,
     /// A mode that only a newer release knows. No node sends this, so new modes come before it.
     #[serde(other)]
     Unknown,
@@ -163,7 +165,8 @@ pub struct NodeStatus {
     /// TLS.
     pub certificate_days: Option<u64>,
     /// Whether the node accepts plaintext connections, without TLS.
-    pub takes_plain: bool,
+    #[serde(rename = "takes_plain")]
+    pub accepts_plaintext: bool,
     /// The members in the node's latest membership.
     #[serde(deserialize_with = "packed::list")]
     pub members: Vec<MemberStatus>,
@@ -240,16 +243,16 @@ impl NodeStatus {
     /// Whether this node is the leader and has heard from the member within an election timeout.
     /// Only such members count towards a majority.
     #[must_use]
-    pub fn hears(&self, member: &MemberStatus) -> bool {
-        let lately = |silent_ms| silent_ms <= self.election_timeout_ms;
-        member.silent_ms.is_some_and(lately)
+    pub fn is_responsive(&self, member: &MemberStatus) -> bool {
+        let is_recent = |silent_ms| silent_ms <= self.election_timeout_ms;
+        member.silent_ms.is_some_and(is_recent)
     }
 
     /// The voters that are [responsive](Self::is_responsive) to this leader, including the leader
     /// itself.
-    pub fn voters_heard(&self) -> impl Iterator<Item = &MemberStatus> {
+    pub fn responsive_voters(&self) -> impl Iterator<Item = &MemberStatus> {
         let voters = self.members.iter().filter(|member| member.voter);
-        voters.filter(|voter| self.hears(voter))
+        voters.filter(|voter| self.is_responsive(voter))
     }
 
     /// The number of voters in the membership.
@@ -262,7 +265,7 @@ impl NodeStatus {
     #[must_use]
     pub fn failure_tolerance(&self) -> Option<usize> {
         let quorum = self.voter_count() / 2 + 1;
-        let spare = self.voters_heard().count().saturating_sub(quorum);
+        let spare = self.responsive_voters().count().saturating_sub(quorum);
         self.is_leader().then_some(spare)
     }
 
@@ -446,7 +449,7 @@ impl MemberStatus {
 
     /// Says when the leader last heard from the member.
     #[must_use]
-    pub fn silence(&self) -> String {
+    pub fn last_contact_text(&self) -> String {
         match self.silent_ms {
             Some(ms) => format!("the leader last heard from it {} s ago", ms.div_ceil(1000)),
             None if self.is_unstarted() => "it has not started yet".to_owned(),
@@ -460,7 +463,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_near_its_limit_is_a_warning() {
+    fn data_near_the_storage_quota_causes_a_warning() {
         let warning = |state_bytes, state_max| {
             let status = NodeStatus {
                 state_bytes,
@@ -487,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cause_of_no_space_is_an_alarm_and_uses_up_the_quota() {
+    fn every_cause_of_no_space_raises_the_alarm_and_reports_a_full_quota() {
         let healthy = NodeStatus {
             id: 7,
             state_bytes: 10,
@@ -516,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_sizes_the_warnings_are_the_same() {
+    fn hiding_sizes_keeps_the_quota_warnings() {
         for state_max in [0, 7, 1000, u64::MAX] {
             for part in 0..=12 {
                 let shown = NodeStatus {

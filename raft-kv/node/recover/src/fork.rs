@@ -7,11 +7,14 @@ use raft_core::{Index, LogId};
 use raft_log::salvage::Remains;
 use raft_log::{Files, RecordId};
 
-use super::directories::Directories;
-use super::log::{READ_BYTES, contradicts};
+use super::data_directories::Directories;
+use super::merged_log::{READ_BYTES_MAX, contradicts};
 
 /// Returns an index at which two histories differ, if the files prove that there are two.
-pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) -> Option<Index> {
+pub(super) fn find_fork_index<F: Files>(
+    directories: &Directories<F>,
+    committed: &[LogId],
+) -> Option<Index> {
     // One node has one history, and must stay recoverable whatever stray files it has.
     let used = &directories.used;
     if used.len() == 1 {
@@ -27,7 +30,7 @@ pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) 
 
     used.iter().enumerate().find_map(|(position, one)| {
         let mut others = used.iter().take(position);
-        others.find_map(|other| find_different_entry(&one.remains, &other.remains))
+        others.find_map(|other| find_different_entry(&one.readable_log, &other.readable_log))
     })
 }
 
@@ -45,8 +48,8 @@ fn find_different_entry<F: Files>(one: &Remains<F>, other: &Remains<F>) -> Optio
                 term: run.term,
             };
             while next.index <= run.last.min(other_run.last) {
-                let ours = one.read(next, READ_BYTES);
-                let theirs = other.read(next, READ_BYTES);
+                let ours = one.read(next, READ_BYTES_MAX);
+                let theirs = other.read(next, READ_BYTES_MAX);
                 if let Some((record, _)) = ours.iter().zip(&theirs).find(|(a, b)| a != b) {
                     return Some(Index(record.index));
                 }

@@ -14,22 +14,22 @@
 //! A node does not know which of its last entries were committed, so the backup contains all of
 //! them. The [`Report`] says how many these are.
 
-mod directories;
+mod backup_output;
+mod data_directories;
 mod error;
 mod fork;
-mod log;
-mod machine;
-mod output;
+mod merged_log;
 mod replay;
 mod report;
+mod state_machine;
 
-pub use directories::Directories;
+pub use backup_output::BackupOutput;
+pub use data_directories::Directories;
 pub use error::RecoverError;
-pub use log::Log;
-pub use machine::{Recovered, rebuild, recover};
-pub use output::Output;
-pub use replay::{Rebuilt, Replay, apply_entry};
-pub use report::{Candidate, Obstacle, Report, Unapplied, Unused};
+pub use merged_log::MergedLog;
+pub use replay::{Replay, ReplayResult, apply_entry};
+pub use report::{Obstacle, Report, Unapplied, Unused, UsedDirectory};
+pub use state_machine::{Recovered, rebuild, recover};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -7,17 +7,17 @@ use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_replica::Fatal;
 
-use crate::{Directories, Log, RecoverError, Report, Unused};
+use crate::{Directories, MergedLog, RecoverError, Report, Unused};
 
 /// The progress of replaying the log on a recovered state.
 #[derive(Debug, Default)]
 pub struct Replay {
     /// The last applied entry.
-    pub last: LogId,
+    pub last_applied: LogId,
     /// The corrected bit flips in the files from which the state has taken data.
-    pub corrected: Vec<FlippedBit>,
+    pub corrected_bits: Vec<FlippedBit>,
     /// The last entry of the snapshot from which the replay started.
-    snapshot: Option<LogId>,
+    base_snapshot: Option<LogId>,
     /// The snapshot head, with the cluster id and the newest membership. `None` if the head is
     /// lost, or nothing is applied.
     head: Option<SnapshotHead>,
@@ -27,7 +27,7 @@ pub struct Replay {
 
 /// The result of a finished [`Replay`].
 #[derive(Debug)]
-pub struct Rebuilt {
+pub struct ReplayResult {
     /// The snapshot head for a backup of the rebuilt state.
     pub head: SnapshotHead,
     /// Which files and log entries the state was built from.
@@ -38,10 +38,10 @@ impl Replay {
     /// Creates a replay that starts after the snapshot at `last`, whose head may be lost.
     /// [`Replay::default`] starts at entry 1.
     #[must_use]
-    pub fn after_snapshot(last: LogId, head: Option<SnapshotHead>) -> Self {
+    pub fn after_snapshot(last_applied: LogId, head: Option<SnapshotHead>) -> Self {
         Self {
-            last,
-            snapshot: Some(last),
+            last_applied,
+            base_snapshot: Some(last_applied),
             head,
             ..Self::default()
         }
@@ -52,27 +52,27 @@ impl Replay {
     ///
     /// # Errors
     /// If an intact entry cannot be decoded, or if `apply` fails.
-    pub fn run(
+    pub fn apply_entries(
         &mut self,
-        log: &Log<'_, impl Files>,
-        ends: Vec<LogId>,
+        log: &MergedLog<'_, impl Files>,
+        term_ends: Vec<LogId>,
         mut apply: impl FnMut(&Entry) -> Result<bool, RecoverError>,
     ) -> Result<(), RecoverError> {
-        for end in ends {
-            while self.last.index < end.index {
+        for end in term_ends {
+            while self.last_applied.index < end.index {
                 let next = LogId {
-                    index: self.last.index.next(),
+                    index: self.last_applied.index.next(),
                     term: end.term,
                 };
-                let (entries, flipped) = log.read(next)?;
+                let (entries, flipped) = log.read_entries(next)?;
                 // The disk has failed since the entry was found.
                 if entries.is_empty() {
                     return Ok(());
                 }
 
                 for bit in flipped {
-                    if !self.corrected.contains(bit) {
-                        self.corrected.push(bit.clone());
+                    if !self.corrected_bits.contains(bit) {
+                        self.corrected_bits.push(bit.clone());
                     }
                 }
                 for entry in entries
@@ -91,7 +91,7 @@ impl Replay {
     }
 
     fn advance(&mut self, entry: &Entry) {
-        self.last = entry.id;
+        self.last_applied = entry.id;
         let Payload::Membership(membership) = &entry.payload else {
             return;
         };
@@ -103,7 +103,7 @@ impl Replay {
         };
         match &mut self.head {
             Some(head) => head.snapshot = snapshot,
-            None => self.head = Some(first_head(snapshot)),
+            None => self.head = Some(initial_head(snapshot)),
         }
     }
 
@@ -114,26 +114,26 @@ impl Replay {
     /// [`RecoverError::NothingLeft`].
     pub fn finish(
         self,
-        log: &Log<'_, impl Files>,
+        log: &MergedLog<'_, impl Files>,
         unused: Vec<Unused>,
-    ) -> Result<Rebuilt, RecoverError> {
+    ) -> Result<ReplayResult, RecoverError> {
         let directories = log.directories;
         let Some(head) = self.backup_head(directories) else {
-            return Err(nothing_left(&unused));
+            return Err(nothing_left_error(&unused));
         };
 
-        let commit = log.commit_up_to(self.last);
+        let commit = log.commit_index_up_to(self.last_applied);
         let report = Report {
-            candidates: directories.candidates(),
+            used_directories: directories.used_directories(),
             unused: directories.unused().chain(unused).collect(),
-            snapshot: self.snapshot,
+            snapshot: self.base_snapshot,
             commit,
-            uncertain: self.last.index.0 - commit.0,
+            uncertain: self.last_applied.index.0 - commit.0,
             membership: head.snapshot.membership.clone(),
-            unapplied: log.after(&self),
-            corrected: self.corrected,
+            unapplied: log.unapplied_after(&self),
+            corrected: self.corrected_bits,
         };
-        Ok(Rebuilt { head, report })
+        Ok(ReplayResult { head, report })
     }
 
     /// Returns the snapshot head for a backup of the replayed state. Returns `None` if nothing is
@@ -141,18 +141,18 @@ impl Replay {
     fn backup_head(&self, directories: &Directories<impl Files>) -> Option<SnapshotHead> {
         // A restored cluster has its own members, so any membership serves.
         let substitute = || {
-            let (_, membership) = directories.membership()?;
-            Some(first_head(Snapshot {
-                last: self.last,
+            let (_, membership) = directories.newest_membership()?;
+            Some(initial_head(Snapshot {
+                last: self.last_applied,
                 membership: membership.clone(),
-                membership_at: self.last,
+                membership_at: self.last_applied,
             }))
         };
 
         let mut head = self.head.clone().or_else(substitute)?;
         head.cluster = directories.cluster.unwrap_or(head.cluster);
-        head.snapshot.last = self.last;
-        (self.last != LogId::ZERO).then_some(head)
+        head.snapshot.last = self.last_applied;
+        (self.last_applied != LogId::ZERO).then_some(head)
     }
 }
 
@@ -163,7 +163,7 @@ impl Replay {
 /// names the entry.
 pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(), RecoverError> {
     // Reword a `Fatal`, whose own message is meant for the operator of a running node.
-    let why = match raft_node_replica::apply_entry(machine, entry) {
+    let reason = match raft_node_replica::apply_entry(machine, entry) {
         Ok(_) => return Ok(()),
         Err(Fatal::Apply { at, error }) => format!("cannot apply entry {at}: {error}"),
         Err(Fatal::ApplyPanicked { at, message }) => {
@@ -171,11 +171,11 @@ pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(),
         }
         Err(other) => other.to_string(),
     };
-    Err(RecoverError::content("the log".into(), why))
+    Err(RecoverError::content("the log".into(), reason))
 }
 
 /// Returns the snapshot head of a cluster whose initial membership is the membership of `snapshot`.
-fn first_head(snapshot: Snapshot) -> SnapshotHead {
+fn initial_head(snapshot: Snapshot) -> SnapshotHead {
     SnapshotHead {
         cluster: wire::cluster_id(&snapshot.membership),
         initial_membership: snapshot.membership.clone(),
@@ -184,7 +184,7 @@ fn first_head(snapshot: Snapshot) -> SnapshotHead {
 }
 
 /// Creates the error for directories from which no state can be built.
-fn nothing_left(unused: &[Unused]) -> RecoverError {
+fn nothing_left_error(unused: &[Unused]) -> RecoverError {
     let mut reasons: Vec<String> = unused
         .iter()
         .map(|file| format!("{}: {}", file.path.display(), file.why))

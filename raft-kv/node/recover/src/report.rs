@@ -10,7 +10,7 @@ use raft_log::salvage::FlippedBit;
 #[non_exhaustive]
 pub struct Report {
     /// The data directories that were used, in the order in which they were given.
-    pub candidates: Vec<Candidate>,
+    pub used_directories: Vec<UsedDirectory>,
     /// The directories and files that could not be used.
     pub unused: Vec<Unused>,
     /// The last entry of the snapshot from which recovery started. `None` if it replayed the log
@@ -30,7 +30,7 @@ pub struct Report {
 
 /// A data directory that the recovery used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct UsedDirectory {
     /// The path of the data directory.
     pub dir: PathBuf,
     /// The member that the directory belongs to. `None` if no file identifies the member.
@@ -80,19 +80,19 @@ impl Report {
     /// Returns the voters whose directories were not used, or may have lost unknown entries.
     pub fn missing(&self) -> impl Iterator<Item = MemberId> {
         let has_known_end =
-            |directory: &Candidate| directory.last.is_some() && !directory.has_incomplete_write;
+            |directory: &UsedDirectory| directory.last.is_some() && !directory.has_incomplete_write;
         // All copies of a member's directory need a known end, because a corrupt copy may be the
         // latest.
-        let counts = move |member: MemberId| {
-            let own = self
-                .candidates
+        let is_accounted_for = move |member: MemberId| {
+            let directories = self
+                .used_directories
                 .iter()
                 .filter(|directory| directory.member == Some(member));
-            own.clone().next().is_some() && own.clone().all(has_known_end)
+            directories.clone().next().is_some() && directories.clone().all(has_known_end)
         };
 
         let members = self.membership.members().map(|(member, _)| member);
-        members.filter(move |&member| self.membership.is_voter(member) && !counts(member))
+        members.filter(move |&member| self.membership.is_voter(member) && !is_accounted_for(member))
     }
 
     /// Whether the files show that the backup has all committed entries: no entry is unapplied, and

@@ -14,14 +14,14 @@ use raft_node_protocol::{MemberAddresses, Problem};
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
-use crate::wire::{FetchRequest, PeerMessage, RecordedOutputs};
+use crate::wire::{FetchRequest, PeerMessage, RecordedOutputHashes};
 use crate::{Backend, ObjectToRead, SnapshotRequest};
 
 /// The addresses of the members in a committed membership, without unstarted members.
 #[derive(Debug)]
 pub struct CommittedMembers {
     /// The log index of the membership.
-    pub at: Index,
+    pub membership_index: Index,
     /// The address of each member.
     pub addresses: NodeAddresses,
 }
@@ -31,7 +31,7 @@ impl CommittedMembers {
     #[must_use]
     pub fn for_clients(&self) -> MemberAddresses {
         MemberAddresses {
-            at: self.at.0,
+            at: self.membership_index.0,
             addresses: self.addresses.values().cloned().collect(),
         }
     }
@@ -53,9 +53,9 @@ pub enum Action<B: Backend, W, R> {
     /// [`Replica::persisted`](crate::Replica::persisted).
     Persist(PersistJob),
     /// Read entries from the log. Then call [`Replica::fetched`](crate::Replica::fetched).
-    Fetch(FetchJob),
+    FetchLog(FetchJob),
     /// Run a job on a worker thread.
-    Work(WorkerJob<B>),
+    RunJob(WorkerJob<B>),
     /// Compact the log, because a snapshot covers its first entries.
     CompactLog {
         /// The last entry to remove.
@@ -65,11 +65,11 @@ pub enum Action<B: Backend, W, R> {
     RetireSegments,
     /// The addresses of the other nodes have changed. This is the complete list, which may contain
     /// this node too.
-    Peers(NodeAddresses),
+    UpdatePeerAddresses(NodeAddresses),
     /// The committed membership has changed: send the addresses of its members to the clients.
-    Members(CommittedMembers),
+    AnnounceMembers(CommittedMembers),
     /// A command was applied.
-    Written {
+    WriteApplied {
         /// The waiter of the command.
         waiter: W,
         /// The index and term of the command's log entry.
@@ -78,7 +78,7 @@ pub enum Action<B: Backend, W, R> {
         output: B::Output,
     },
     /// A membership change has ended.
-    Changed {
+    MembershipChangeEnded {
         /// The id that [`Replica::change_membership`](crate::Replica::change_membership) returned.
         id: ProposalId,
         /// The entry of the final membership, or unknown.
@@ -89,7 +89,7 @@ pub enum Action<B: Backend, W, R> {
         /// The waiter of the command.
         waiter: W,
         /// Whether the command certainly failed, or may still be applied.
-        why: WriteFailure,
+        reason: WriteFailure,
     },
     /// A read can be served from the state machine, now or later.
     ReadReady(R),
@@ -98,7 +98,7 @@ pub enum Action<B: Backend, W, R> {
         /// The waiter of the read.
         waiter: R,
         /// Why the read failed.
-        why: NotApplied,
+        reason: NotApplied,
     },
     /// Log an event. Nothing else needs to be done.
     Notice(Notice),
@@ -112,7 +112,7 @@ pub enum WorkerJob<B: Backend> {
     /// Write a snapshot: its head, then the image. Call
     /// [`Replica::snapshot_taken`](crate::Replica::snapshot_taken) when it is durable, or has
     /// failed.
-    Take {
+    TakeSnapshot {
         /// The snapshot's head and garbage policy.
         request: SnapshotRequest,
         /// The point-in-time image of the state to write.
@@ -121,16 +121,16 @@ pub enum WorkerJob<B: Backend> {
     /// Read the snapshot that the log refers to. Then call
     /// [`Replica::snapshot_restored`](crate::Replica::snapshot_restored). If that fails, the node
     /// must stop.
-    Restore {
+    RestoreSnapshot {
         /// The file to read.
         file: SnapshotFile,
         /// An empty state to read the snapshot into. The current state stays in use until then.
         state: B::State,
     },
     /// Drop the state that a snapshot has replaced. This may take long.
-    Forget(B::State),
+    DropState(B::State),
     /// Read the blocks that a member requests. The member may be this node itself.
-    Read {
+    ReadBlocks {
         /// The member that requests the blocks.
         to: MemberId,
         /// The member's fetch request.
@@ -140,41 +140,41 @@ pub enum WorkerJob<B: Backend> {
     },
     /// Keep a snapshot and its parts readable until [`WorkerJob::UnpinSnapshot`], even if a newer
     /// snapshot replaces them.
-    Hold {
+    PinSnapshot {
         /// The snapshot to keep readable.
         file: SnapshotFile,
     },
     /// Close the files of a snapshot that is not announced any more.
-    Release {
+    UnpinSnapshot {
         /// The snapshot that was pinned.
         file: SnapshotFile,
     },
     /// Read a whole snapshot file and verify its checksums. Then call
     /// [`Replica::snapshot_verified`](crate::Replica::snapshot_verified).
-    Verify {
+    VerifySnapshot {
         /// The snapshot file to verify.
         file: SnapshotFile,
     },
     /// Write the next blocks of a snapshot that this node fetches.
-    Write {
+    WriteBlocks {
         /// The snapshot that is being fetched.
         file: SnapshotFile,
         /// The id of the snapshot transfer, to pass back with the result.
-        transfer: u64,
+        transfer_id: u64,
         /// The cluster that the snapshot must belong to.
         cluster: ClusterId,
         /// The fetched blocks, in file order.
         blocks: Vec<Block>,
     },
     /// Make a completely fetched snapshot file durable, and give it its final name.
-    Finish {
+    FinishSnapshot {
         /// The snapshot that is being fetched.
         file: SnapshotFile,
         /// The id of the snapshot transfer, to pass back with the result.
-        transfer: u64,
+        transfer_id: u64,
     },
     /// Remove the incomplete file of the snapshot that this node was fetching.
-    Discard,
+    DiscardPartialSnapshot,
     /// Record a committed membership in the file `members`.
     RecordMembers {
         /// The log index of the membership.
@@ -183,7 +183,7 @@ pub enum WorkerJob<B: Backend> {
         membership: Membership,
     },
     /// Record the output hashes in the file `outputs`, even if the node is stopping.
-    RecordOutputs(Box<RecordedOutputs>),
+    RecordOutputHashes(Box<RecordedOutputHashes>),
     /// Run a job of the backend, on the files that it keeps beside its snapshot.
     Backend {
         /// The worker thread that runs the job.
@@ -197,15 +197,17 @@ impl<B: Backend> WorkerJob<B> {
     /// The worker thread that runs this job.
     pub fn lane(&self) -> Lane {
         match self {
-            Self::Take { .. } | Self::Verify { .. } => Lane::Take,
-            Self::Read { .. } | Self::Hold { .. } | Self::Release { .. } => Lane::Send,
-            Self::Write { .. }
-            | Self::Finish { .. }
-            | Self::Discard
-            | Self::Restore { .. }
-            | Self::Forget(_)
+            Self::TakeSnapshot { .. } | Self::VerifySnapshot { .. } => Lane::SnapshotTake,
+            Self::ReadBlocks { .. } | Self::PinSnapshot { .. } | Self::UnpinSnapshot { .. } => {
+                Lane::BlockRead
+            }
+            Self::WriteBlocks { .. }
+            | Self::FinishSnapshot { .. }
+            | Self::DiscardPartialSnapshot
+            | Self::RestoreSnapshot { .. }
+            | Self::DropState(_)
             | Self::RecordMembers { .. }
-            | Self::RecordOutputs(_) => Lane::Receive,
+            | Self::RecordOutputHashes(_) => Lane::SnapshotReceive,
             Self::Backend { lane, .. } => *lane,
         }
     }
@@ -215,21 +217,25 @@ impl<B: Backend> fmt::Debug for WorkerJob<B> {
     /// Formats a summary of the job, without the state and the blocks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Take { request, .. } => {
+            Self::TakeSnapshot { request, .. } => {
                 let SnapshotRequest { head, garbage } = request;
                 write!(f, "Take({}, {garbage:?})", head.snapshot.last)
             }
-            Self::Restore { file, .. } => write!(f, "Restore({})", file.last),
-            Self::Forget(_) => f.write_str("Forget"),
-            Self::Read { to, request, .. } => write!(f, "Read({to}, {request:?})"),
-            Self::Hold { file } => write!(f, "Hold({})", file.last),
-            Self::Release { file } => write!(f, "Release({})", file.last),
-            Self::Verify { file } => write!(f, "Verify({})", file.last),
-            Self::Write { file, transfer, .. } => write!(f, "Write({}, {transfer})", file.last),
-            Self::Finish { file, transfer } => write!(f, "Finish({}, {transfer})", file.last),
-            Self::Discard => f.write_str("Discard"),
+            Self::RestoreSnapshot { file, .. } => write!(f, "Restore({})", file.last),
+            Self::DropState(_) => f.write_str("Forget"),
+            Self::ReadBlocks { to, request, .. } => write!(f, "Read({to}, {request:?})"),
+            Self::PinSnapshot { file } => write!(f, "Hold({})", file.last),
+            Self::UnpinSnapshot { file } => write!(f, "Release({})", file.last),
+            Self::VerifySnapshot { file } => write!(f, "Verify({})", file.last),
+            Self::WriteBlocks {
+                file, transfer_id, ..
+            } => write!(f, "Write({}, {transfer_id})", file.last),
+            Self::FinishSnapshot { file, transfer_id } => {
+                write!(f, "Finish({}, {transfer_id})", file.last)
+            }
+            Self::DiscardPartialSnapshot => f.write_str("Discard"),
             Self::RecordMembers { at, .. } => write!(f, "RecordMembers({at})"),
-            Self::RecordOutputs(_) => f.write_str("RecordOutputs"),
+            Self::RecordOutputHashes(_) => f.write_str("RecordOutputs"),
             Self::Backend { job, .. } => job.fmt(f),
         }
     }
@@ -237,11 +243,11 @@ impl<B: Backend> fmt::Debug for WorkerJob<B> {
 
 /// How much obsolete data a snapshot removes from the files of the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Garbage {
+pub enum GarbagePolicy {
     /// Remove only as much garbage as is worth the cost.
-    Limit,
+    RemoveSome,
     /// Remove all garbage, as a defragmentation requires.
-    Remove,
+    RemoveAll,
 }
 
 /// A worker thread with its job queue. Jobs of one lane run in order, and do not delay the jobs of
@@ -249,11 +255,11 @@ pub enum Garbage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Takes and verifies snapshots, with a low priority.
-    Take,
+    SnapshotTake,
     /// Reads the blocks that members fetch from this node.
-    Send,
+    BlockRead,
     /// Receives and restores snapshots, and frees memory.
-    Receive,
+    SnapshotReceive,
     /// Writes the backend's files between snapshots.
     StateWrite,
     /// Reads the backend's files.
@@ -263,9 +269,9 @@ pub enum Lane {
 impl Lane {
     /// All lanes, in the order of their declaration.
     pub const ALL: [Self; 5] = [
-        Self::Take,
-        Self::Send,
-        Self::Receive,
+        Self::SnapshotTake,
+        Self::BlockRead,
+        Self::SnapshotReceive,
         Self::StateWrite,
         Self::StateRead,
     ];
@@ -274,9 +280,9 @@ impl Lane {
     #[must_use]
     pub fn thread_name(self) -> &'static str {
         match self {
-            Self::Take => "snapshot-take",
-            Self::Send => "block-read",
-            Self::Receive => "snapshot-receive",
+            Self::SnapshotTake => "snapshot-take",
+            Self::BlockRead => "block-read",
+            Self::SnapshotReceive => "snapshot-receive",
             Self::StateWrite => "state-write",
             Self::StateRead => "state-read",
         }
@@ -305,13 +311,13 @@ pub enum NotApplied {
     Busy,
     /// The disks of too many voters are full.
     #[error("the disk is full, on this node or on a majority")]
-    Full,
+    DiskFull,
     /// The command is larger than the log allows.
     #[error("the command is too large")]
     TooLarge,
     /// The request is invalid, for the given reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The request cannot be served now, but a retry may succeed soon.
     #[error("{0}")]
     NotNow(Box<Problem>),
@@ -320,7 +326,7 @@ pub enum NotApplied {
     Conflict(Box<Problem>),
     /// The leader could not confirm its leadership, or the index was not applied in time.
     #[error("it could not be confirmed by a quorum; try again")]
-    Failed,
+    Unconfirmed,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
@@ -337,7 +343,7 @@ pub enum WriteFailure {
 
 /// A summary of a node's Raft state, for the header of every response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct NodeView {
     /// The cluster id, which is unknown until the cluster is formed.
     pub cluster: ClusterId,
     /// The id of this node.
@@ -349,7 +355,7 @@ pub struct View {
     /// The last entry that the node's state machine has applied.
     pub applied: Index,
     /// Whether the node is the leader, or has heard from a leader within an election timeout.
-    pub hears_leader: bool,
+    pub has_live_leader: bool,
 }
 
 /// An event that the node loop should log.
@@ -359,11 +365,11 @@ pub enum Notice {
     /// An event that `raft-core` has reported.
     Core(Event),
     /// The core has rejected a message from another node.
-    Rejected {
+    MessageRejected {
         /// The sender.
         from: MemberId,
         /// Why the core rejected the message.
-        why: Rejected,
+        reason: Rejected,
     },
     /// A follower could not be sent a snapshot. The leader tries again, after a longer pause each
     /// time.
@@ -371,14 +377,14 @@ pub enum Notice {
         /// The follower.
         to: MemberId,
         /// Why the snapshot was not sent.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The backend could not store the state of a snapshot that this node fetches.
     SnapshotNotStored {
         /// The last entry of the snapshot.
         last: LogId,
         /// Why the state was not stored.
-        why: String,
+        reason: String,
     },
     /// A warning of the backend that is only logged, and not shown in the status.
     Warning(Box<Problem>),
@@ -387,7 +393,7 @@ pub enum Notice {
     /// The backend could not save one of its files, and tries again later.
     StateNotSaved {
         /// What has failed, and why.
-        why: String,
+        reason: String,
     },
     /// Corrupt parts of this node's state were repaired with copies from another node.
     PartsRepaired {
@@ -395,12 +401,12 @@ pub enum Notice {
         count: usize,
     },
     /// The cluster version or the toolkit version was upgraded.
-    VersionRaised {
+    VersionUpgraded {
         /// The versions that are in force now.
         versions: FormatVersions,
     },
     /// This leader has begun to swap the roles of a dead voter and a standby.
-    Replacing {
+    ReplacingVoter {
         /// The voter, which becomes a standby.
         voter: MemberId,
         /// The standby, which becomes a voter.
@@ -408,11 +414,11 @@ pub enum Notice {
     },
     /// A voter has been silent for long enough, but is not replaced. Reported when the reason
     /// changes.
-    NotReplaced {
+    VoterNotReplaced {
         /// The silent voter.
         voter: MemberId,
         /// Why the voter is not replaced.
-        why: String,
+        reason: String,
     },
     /// This leader re-adds a standby that has come back with a new data directory.
     StandbyRejoins {
@@ -420,7 +426,7 @@ pub enum Notice {
         standby: MemberId,
     },
     /// This leader readmits a member that has a new data directory.
-    Readmitting {
+    ReadmittingMember {
         /// The member, with its old incarnation.
         old: MemberId,
         /// The member, with its new incarnation.
@@ -437,15 +443,15 @@ pub enum Notice {
         member: MemberId,
     },
     /// An operator's pause of automatic voter replacement has expired.
-    PauseEnded,
+    ReplacementPauseEnded,
     /// The cluster is formed, and this disk holds its first membership.
-    Formed {
+    ClusterFormed {
         /// The id of the new cluster.
         cluster: ClusterId,
     },
     /// A member came back with a new data directory and tried to bootstrap the cluster again. It
     /// was told that the cluster exists. Reported once for each such directory.
-    Wiped {
+    MemberWiped {
         /// The member, with the incarnation that the membership records.
         member: MemberId,
         /// The member, with the incarnation of its new data directory.
@@ -554,7 +560,7 @@ pub enum Exit {
     Sync(String),
     /// A log entry that the node has not yet applied is corrupt. The next start repairs the log.
     #[error("the log is corrupt, so this node stopped; start it again, which repairs the log: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The node needs parts of its state that are corrupt on its disk, and that the other nodes no
     /// longer have. The next start repairs the data directory with a snapshot from the other nodes.
     #[error(

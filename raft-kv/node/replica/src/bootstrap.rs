@@ -40,7 +40,7 @@ use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
 use raft_node_machine::wire::{RestoredState, cluster_id};
 use raft_node_protocol::{Problem, ProblemKind};
 
-use crate::unstarted::UNSTARTED;
+use crate::unstarted_members::UNSTARTED;
 
 pub use crate::wire::{BootstrapMessage, Formed, Hello};
 
@@ -130,10 +130,10 @@ pub fn check_initial_members(
         return Err(InitialMembersError::WithoutSelf(node));
     }
 
-    let mut at = BTreeMap::new();
+    let mut node_by_address = BTreeMap::new();
     for (&node, address) in initial_members {
         // Only one node can listen at an address, so the other node would never be reached.
-        if let Some(other) = at.insert(address, node) {
+        if let Some(other) = node_by_address.insert(address, node) {
             return Err(InitialMembersError::SameAddress(
                 other,
                 node,
@@ -143,13 +143,13 @@ pub fn check_initial_members(
     }
 
     // Validity does not depend on incarnations, so any value will do.
-    membership(initial_members, |_| Some(Incarnation::ZERO))
+    first_membership(initial_members, |_| Some(Incarnation::ZERO))
         .map(drop)
         .map_err(InitialMembersError::Membership)
 }
 
 /// The membership of the initial members whose incarnation is known.
-fn membership(
+fn first_membership(
     initial_members: &NodeAddresses,
     incarnation: impl Fn(NodeId) -> Option<Incarnation>,
 ) -> Result<Membership, raft_core::MembershipError> {
@@ -166,15 +166,15 @@ fn membership(
 #[derive(Clone, Debug)]
 struct LastHello {
     incarnation: Incarnation,
-    known: BTreeMap<NodeId, Incarnation>,
+    known_incarnations: BTreeMap<NodeId, Incarnation>,
     silent_ticks: u32,
 }
 
 /// Another initial member was started with a different list or restored state.
 #[derive(Clone, Debug)]
-struct Disagreement {
+struct ConfigMismatch {
     /// The difference, and how to resolve it.
-    what: Problem,
+    problem: Problem,
     silent_ticks: u32,
 }
 
@@ -185,12 +185,12 @@ pub struct Bootstrap {
     initial_members: NodeAddresses,
     restored: Option<RestoredState>,
     hellos: BTreeMap<NodeId, LastHello>,
-    disagreements: BTreeMap<NodeId, Disagreement>,
-    hello_every_ticks: u32,
+    mismatches: BTreeMap<NodeId, ConfigMismatch>,
+    hello_interval_ticks: u32,
     /// Ticks until the next hello; 0 if it is due.
-    hello_in_ticks: u32,
+    ticks_until_hello: u32,
     /// The remaining ticks before this node may start the cluster.
-    held_ticks: u32,
+    start_delay_ticks: u32,
 }
 
 impl Bootstrap {
@@ -203,7 +203,7 @@ impl Bootstrap {
         me: MemberId,
         initial_members: NodeAddresses,
         restored: Option<RestoredState>,
-        hello_every_ticks: u32,
+        hello_interval_ticks: u32,
     ) -> Result<Self, InitialMembersError> {
         check_initial_members(&initial_members, me.node)?;
         Ok(Self {
@@ -211,11 +211,11 @@ impl Bootstrap {
             initial_members,
             restored,
             hellos: BTreeMap::new(),
-            disagreements: BTreeMap::new(),
+            mismatches: BTreeMap::new(),
             // With 0, a hello would always be due.
-            hello_every_ticks: hello_every_ticks.max(1),
-            hello_in_ticks: 0,
-            held_ticks: 0,
+            hello_interval_ticks: hello_interval_ticks.max(1),
+            ticks_until_hello: 0,
+            start_delay_ticks: 0,
         })
     }
 
@@ -233,14 +233,14 @@ impl Bootstrap {
 
     /// Delays the start of the cluster. Meanwhile, an existing cluster may report that this node is
     /// a member.
-    pub fn hold(&mut self, ticks: u32) {
-        self.held_ticks = self.held_ticks.max(ticks);
+    pub fn delay_start(&mut self, ticks: u32) {
+        self.start_delay_ticks = self.start_delay_ticks.max(ticks);
     }
 
     /// Advances the hello timer and the start delay, and expires the mismatches of silent nodes.
     pub fn tick(&mut self, elapsed_ticks: u32) {
-        self.held_ticks = self.held_ticks.saturating_sub(elapsed_ticks);
-        self.hello_in_ticks = self.hello_in_ticks.saturating_sub(elapsed_ticks);
+        self.start_delay_ticks = self.start_delay_ticks.saturating_sub(elapsed_ticks);
+        self.ticks_until_hello = self.ticks_until_hello.saturating_sub(elapsed_ticks);
         for last in self.hellos.values_mut() {
             last.silent_ticks = last.silent_ticks.saturating_add(elapsed_ticks);
         }
@@ -248,35 +248,35 @@ impl Bootstrap {
         // Forget the differences of a node that is silent: it may have been restarted with other
         // flags.
         let timeout = self.silence_timeout_ticks();
-        self.disagreements.retain(|_, disagreement| {
-            disagreement.silent_ticks = disagreement.silent_ticks.saturating_add(elapsed_ticks);
-            disagreement.silent_ticks < timeout
+        self.mismatches.retain(|_, mismatch| {
+            mismatch.silent_ticks = mismatch.silent_ticks.saturating_add(elapsed_ticks);
+            mismatch.silent_ticks < timeout
         });
     }
 
     fn silence_timeout_ticks(&self) -> u32 {
-        self.hello_every_ticks.saturating_mul(HELLOS_MISSED_MAX)
+        self.hello_interval_ticks.saturating_mul(HELLOS_MISSED_MAX)
     }
 
     /// Ticks until the next hello is due.
     #[must_use]
     pub fn ticks_until_deadline(&self) -> u32 {
-        self.hello_in_ticks
+        self.ticks_until_hello
     }
 
     /// Returns the hello for all other initial members if it is due.
     #[must_use]
     pub fn next_hello(&mut self) -> Option<Hello> {
-        if self.hello_in_ticks > 0 {
+        if self.ticks_until_hello > 0 {
             return None;
         }
 
-        self.hello_in_ticks = self.hello_every_ticks;
+        self.ticks_until_hello = self.hello_interval_ticks;
         Some(Hello {
             from: self.me,
             initial_members: self.initial_members.clone(),
             restored: self.restored,
-            known: self.known(),
+            known_incarnations: self.known_incarnations(),
         })
     }
 
@@ -288,38 +288,38 @@ impl Bootstrap {
         }
 
         // Only nodes that agree on the list and the restored state may start a cluster together.
-        let Some(differences) = self.differences(&hello) else {
-            self.disagreements.remove(&node);
-            let before = self.known();
+        let Some(differences) = self.describe_mismatch(&hello) else {
+            self.mismatches.remove(&node);
+            let before = self.known_incarnations();
             let last = LastHello {
                 incarnation: hello.from.incarnation,
-                known: hello.known,
+                known_incarnations: hello.known_incarnations,
                 silent_ticks: 0,
             };
             let has_news = self
                 .hellos
                 .get(&node)
-                .is_none_or(|old| old.known != last.known);
+                .is_none_or(|old| old.known_incarnations != last.known_incarnations);
 
             self.hellos.insert(node, last);
             // Respond to new information at once, so that a bootstrap takes round trips and not
             // hello intervals. Other hellos get no response, or two nodes would keep each other
             // busy.
-            if has_news || self.known() != before {
-                self.hello_in_ticks = 0;
+            if has_news || self.known_incarnations() != before {
+                self.ticks_until_hello = 0;
             }
             return;
         };
 
         // While the lists differ, this node must not promise anything about the other node.
         self.hellos.remove(&node);
-        let disagreement = Disagreement {
-            what: differences,
+        let mismatch = ConfigMismatch {
+            problem: differences,
             silent_ticks: 0,
         };
         // The difference is new. Send a hello at once, so that the other node reports it too.
-        if self.disagreements.insert(node, disagreement).is_none() {
-            self.hello_in_ticks = 0;
+        if self.mismatches.insert(node, mismatch).is_none() {
+            self.ticks_until_hello = 0;
         }
     }
 
@@ -327,7 +327,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// The node cannot start, see [`BootstrapError`].
-    pub fn on_formed(&self, formed: &Formed) -> Result<Verdict, BootstrapError> {
+    pub fn on_existing_cluster(&self, formed: &Formed) -> Result<Verdict, BootstrapError> {
         // Ignore a message whose cluster id is not the hash of its first membership.
         if cluster_id(&formed.initial_membership) != formed.cluster {
             return Ok(Verdict::Wait);
@@ -337,21 +337,26 @@ impl Bootstrap {
             node,
             incarnation: here,
         } = self.me;
-        let is_here = |membership: &Membership| membership.contains(self.me);
+        let contains_me = |membership: &Membership| membership.contains(self.me);
         // The cluster was bootstrapped without this node, and a leader has added it since.
-        if is_here(&formed.current) && !is_here(&formed.initial_membership) {
+        if contains_me(&formed.current_membership) && !contains_me(&formed.initial_membership) {
             return Ok(Verdict::Join);
         }
 
         // The cluster does not know this restored node. It may be the old cluster, or the new one
         // that was bootstrapped without this directory. Only an operator can tell.
-        let stranger = !is_here(&formed.current) || !is_here(&formed.initial_membership);
-        if stranger && self.restored.is_some() {
+        let is_non_member =
+            !contains_me(&formed.current_membership) || !contains_me(&formed.initial_membership);
+        if is_non_member && self.restored.is_some() {
             let cluster = formed.cluster;
             return Err(BootstrapError::AnotherRuns { cluster, node });
         }
 
-        match formed.current.member(node).map(|member| member.incarnation) {
+        match formed
+            .current_membership
+            .member(node)
+            .map(|member| member.incarnation)
+        {
             // An operator has to add this node, or its leader is about to bind the member to it.
             None | Some(UNSTARTED) => Ok(Verdict::Join),
             Some(incarnation) if incarnation != here => Err(BootstrapError::OtherIncarnation {
@@ -372,33 +377,39 @@ impl Bootstrap {
     /// Never: whether a membership is valid does not depend on incarnations.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
-        let known = self.known();
-        let everyone = self
+        let known = self.known_incarnations();
+        let knows_all_members = self
             .initial_members
             .keys()
             .all(|node| known.contains_key(node));
         // Every promise must name the same incarnations, or a node was wiped in between.
-        let is_held = self.held_ticks > 0;
-        if is_held || !everyone || self.hellos.values().any(|last| last.known != known) {
+        let is_delayed = self.start_delay_ticks > 0;
+        if is_delayed
+            || !knows_all_members
+            || self
+                .hellos
+                .values()
+                .any(|last| last.known_incarnations != known)
+        {
             return Verdict::Wait;
         }
 
-        let membership = membership(&self.initial_members, |node| known.get(&node).copied());
+        let membership = first_membership(&self.initial_members, |node| known.get(&node).copied());
         Verdict::Bootstrap(membership.expect("`new` has checked these nodes and addresses"))
     }
 
     /// Describes why the bootstrap has not finished yet, for the status and the log.
     #[must_use]
-    pub fn waits_for(&self) -> Problem {
+    pub fn wait_reason(&self) -> Problem {
         // Report a configuration mismatch first, because only an operator can resolve it.
-        if let Some((node, Disagreement { what, .. })) = self.disagreements.first_key_value() {
-            return what.kind.clone().with_text(format!(
-                "node {node} was started for a different cluster: {what}"
+        if let Some((node, ConfigMismatch { problem, .. })) = self.mismatches.first_key_value() {
+            return problem.kind.clone().with_text(format!(
+                "node {node} was started for a different cluster: {problem}"
             ));
         }
 
         let timeout = self.silence_timeout_ticks();
-        let speaks = |node: &NodeId| {
+        let is_responsive = |node: &NodeId| {
             let last = self.hellos.get(node);
             last.is_some_and(|last| last.silent_ticks < timeout)
         };
@@ -406,21 +417,21 @@ impl Bootstrap {
             .initial_members
             .keys()
             .copied()
-            .filter(|node| *node != self.me.node && !speaks(node))
+            .filter(|node| *node != self.me.node && !is_responsive(node))
             .collect();
         if !missing.is_empty() {
             return Problem::other(format!(
                 "waiting for {} to form the cluster",
-                Nodes(&missing)
+                NodeList(&missing)
             ));
         }
 
-        let known = self.known();
+        let known = self.known_incarnations();
         // Find the nodes that reach this node, but have not heard from all other initial members.
         let behind: Vec<NodeId> = self
             .hellos
             .iter()
-            .filter(|(_, last)| last.known != known)
+            .filter(|(_, last)| last.known_incarnations != known)
             .map(|(node, _)| *node)
             .collect();
         if behind.is_empty() {
@@ -428,12 +439,12 @@ impl Bootstrap {
         }
         Problem::other(format!(
             "waiting until {} can reach every initial member",
-            Nodes(&behind)
+            NodeList(&behind)
         ))
     }
 
     /// The incarnations of this node and of all initial members that have sent it a hello.
-    fn known(&self) -> BTreeMap<NodeId, Incarnation> {
+    fn known_incarnations(&self) -> BTreeMap<NodeId, Incarnation> {
         let me = (self.me.node, self.me.incarnation);
         self.hellos
             .iter()
@@ -444,7 +455,7 @@ impl Bootstrap {
 
     /// Describes how the list or the restored state of another node differs from this node's, and
     /// what to do. None if both are equal.
-    fn differences(&self, hello: &Hello) -> Option<Problem> {
+    fn describe_mismatch(&self, hello: &Hello) -> Option<Problem> {
         let theirs = &hello.initial_members;
         if *theirs == self.initial_members {
             // The lists are equal, so only the restored states can differ.
@@ -518,9 +529,9 @@ fn compare_restored_states(
 }
 
 /// Displays node ids as "node 1" or "nodes 1, 2".
-struct Nodes<'a>(&'a [NodeId]);
+struct NodeList<'a>(&'a [NodeId]);
 
-impl fmt::Display for Nodes<'_> {
+impl fmt::Display for NodeList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.len() == 1 { "node " } else { "nodes " })?;
         for (i, node) in self.0.iter().enumerate() {

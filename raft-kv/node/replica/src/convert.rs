@@ -23,12 +23,12 @@ pub fn node_info(hello: &raft_net_tcp::Hello) -> NodeInfo {
 }
 
 /// The address of a member, which this crate stores in its context in the membership.
-pub fn address(context: &Bytes) -> Option<String> {
+pub fn member_address(context: &Bytes) -> Option<String> {
     Some(MemberContext::decode(context).ok()?.address)
 }
 
 /// Decodes the context of a member. Returns an empty context if the bytes are invalid.
-pub fn context(context: &Bytes) -> MemberContext {
+pub fn member_context(context: &Bytes) -> MemberContext {
     MemberContext::decode(context).unwrap_or_default()
 }
 
@@ -39,7 +39,7 @@ pub fn context(context: &Bytes) -> MemberContext {
 /// If the job has a snapshot but `mark` is none, or the other way round. The log would
 /// lose state that the core relies on.
 #[must_use]
-pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) -> OwnedBatch {
+pub fn log_batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) -> OwnedBatch {
     assert_eq!(
         job.snapshot.is_some(),
         mark.is_some(),
@@ -52,7 +52,7 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
             hard_state,
         })
     });
-    let records = job.entries.iter().map(record).collect();
+    let records = job.entries.iter().map(log_record).collect();
 
     // The core may not know yet that the disk is full. The no-op of a new leader is always needed,
     // and a new membership may replace a member whose disk is full.
@@ -69,7 +69,7 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
     batch
 }
 
-fn record(entry: &Entry) -> OwnedRecord {
+fn log_record(entry: &Entry) -> OwnedRecord {
     let (kind, payload) = encode_payload(&entry.payload);
     OwnedRecord {
         index: entry.id.index.0,
@@ -84,7 +84,7 @@ fn record(entry: &Entry) -> OwnedRecord {
 /// # Errors
 /// If the checksum of a record is correct but its content does not decode. A newer release or
 /// another application has written it.
-pub fn entries(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
+pub fn entries_from_records(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
     records
         .into_iter()
         .map(|record| {
@@ -157,7 +157,7 @@ mod tests {
                 entries: entries.collect(),
                 use_reserve: full,
             };
-            batch(ClusterId([1; 16]), job, None).use_reserve
+            log_batch(ClusterId([1; 16]), job, None).use_reserve
         };
         let command = Payload::Command(Bytes::from_static(b"a"));
         assert!(uses_reserve(false, &[Payload::Noop]));

@@ -7,43 +7,47 @@
 mod action;
 mod backend;
 pub mod bootstrap;
+mod components;
 pub mod convert;
 pub mod fetch;
-pub mod objects;
-mod parts;
+pub mod fetch_objects;
+pub mod repair_route;
 mod replica;
-pub mod route;
 pub mod ticks;
-pub mod unstarted;
+pub mod unstarted_members;
 pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
 
 /// Log repair: nodes with corrupt logs fetch missing entries from each other, without a leader.
 pub mod repair {
-    pub use crate::parts::log_repair::NotFound;
+    pub use crate::components::log_repair::MissingLogData;
 }
 
 pub use action::{
-    Action, CommittedMembers, Exit, Fatal, Garbage, Lane, NotApplied, Notice, View, WorkerJob,
-    WriteFailure,
+    Action, CommittedMembers, Exit, Fatal, GarbagePolicy, Lane, NodeView, NotApplied, Notice,
+    WorkerJob, WriteFailure,
 };
 pub use backend::{
-    Applied, Backend, BackendReport, BackendStatus, Context, DiskSpace, HashEvent,
-    IncomingSnapshot, MemoryBackend, NotReceived, Priority, SnapshotRequest, StateOfSnapshot,
-    WithSessions, apply_entry, panic_message,
+    Applied, Backend, BackendReport, BackendStatus, Context, DiskSpace, DownloadPriority,
+    HashEvent, IncomingSnapshot, MemoryBackend, SessionBackend, SnapshotReceiveError,
+    SnapshotRequest, SnapshotStateStatus, apply_entry, panic_message,
 };
-pub use parts::addresses::addresses;
-pub use parts::comparison::Divergence;
-pub use parts::defragment::Defragmentation;
-pub use parts::fetch_server::{LogEnd, ObjectToRead};
-pub use parts::reads::ReadRequest;
-pub use parts::standby::{pause_replacements, standbys};
+pub use components::defragment::Defragmentation;
+pub use components::divergence_check::Divergence;
+pub use components::fetch_server::{LogEnd, ObjectToRead};
+pub use components::peer_addresses::addresses;
+pub use components::reads::ReadRequest;
+pub use components::standby::{pause_replacements, standbys};
 pub use raft_node_protocol::Freshness;
 pub use replica::Replica;
-pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, Remedy, WorkerResult, Written};
+pub use replica::events::{
+    BlockWriteResult, Corruption, DiskEvent, PeerEvent, RepairAction, WorkerResult,
+};
 pub use replica::persist::encode_fallback;
-pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};
+pub use replica::start::{
+    ClusterOrigin, REPLACE_AFTER, RecoveredDisk, ReplicaConfig, ReplicaError, StartParams,
+};
 pub use wire::PeerMessage;
 
 #[cfg(doctest)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 pub const TICK: Duration = Duration::from_millis(10);
 
 /// The duration of a number of ticks.
-pub fn tick_times(ticks: u64) -> Duration {
-    Duration::from_millis(millis(ticks))
+pub fn ticks_to_duration(ticks: u64) -> Duration {
+    Duration::from_millis(ticks_to_millis(ticks))
 }
 
 /// Converts a duration to ticks, rounding down.
@@ -21,7 +21,7 @@ pub const fn ticks_in(time: Duration) -> u64 {
 }
 
 /// Converts ticks to milliseconds.
-pub fn millis(ticks: u64) -> u64 {
+pub fn ticks_to_millis(ticks: u64) -> u64 {
     let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
     ticks.saturating_mul(tick_ms)
 }

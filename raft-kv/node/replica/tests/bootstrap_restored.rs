@@ -5,7 +5,7 @@ use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 use raft_node_replica::bootstrap::{Bootstrap, BootstrapError, Formed, NodeAddresses, Verdict};
 
-fn restored(checksum: u32, at: u64) -> RestoredState {
+fn restored_state(checksum: u32, at: u64) -> RestoredState {
     RestoredState {
         source: SnapshotFile {
             last: LogId::new(10, 2),
@@ -24,7 +24,7 @@ fn restored(checksum: u32, at: u64) -> RestoredState {
 /// difference. F-O3.
 #[test]
 fn nodes_with_different_restored_states_do_not_bootstrap() {
-    let ours = restored(1, 100);
+    let ours = restored_state(1, 100);
     let other_file = RestoredState {
         file: SnapshotFile {
             checksum: 77,
@@ -39,16 +39,16 @@ fn nodes_with_different_restored_states_do_not_bootstrap() {
             Some("this node was restored from a backup, and that one was not"),
         ),
         (
-            Some(restored(9, 100)),
+            Some(restored_state(9, 100)),
             Some("it was restored from another backup: up to 10@2"),
         ),
         (
-            Some(restored(1, 200)),
+            Some(restored_state(1, 200)),
             Some("it was restored with another revision jump"),
         ),
         (Some(other_file), Some("by another release")),
     ];
-    for (theirs, said) in cases {
+    for (theirs, message) in cases {
         let list: NodeAddresses = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())].into();
         let member = |node| MemberId {
             node: NodeId(node),
@@ -66,29 +66,29 @@ fn nodes_with_different_restored_states_do_not_bootstrap() {
                 }
             }
         }
-        match said {
+        match message {
             None => {
                 assert!(matches!(one.verdict(), Verdict::Bootstrap(_)));
                 assert_eq!(one.verdict(), two.verdict());
             }
-            Some(said) => {
+            Some(message) => {
                 assert_eq!(
                     (one.verdict(), two.verdict()),
                     (Verdict::Wait, Verdict::Wait)
                 );
-                let why = one.waits_for().text;
+                let why = one.wait_reason().text;
                 assert!(
                     why.contains("node 2 was started for a different cluster"),
                     "{why}"
                 );
-                assert!(why.contains(said), "{why}");
+                assert!(why.contains(message), "{why}");
             }
         }
     }
 }
 
 #[test]
-fn a_restored_node_reports_a_running_cluster_at_its_addresses() {
+fn restored_node_fails_to_bootstrap_if_a_cluster_already_runs() {
     let member = |node, incarnation| MemberId {
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
@@ -102,19 +102,21 @@ fn a_restored_node_reports_a_running_cluster_at_its_addresses() {
     let formed = Formed {
         cluster: cluster_id(&old),
         initial_membership: old.clone(),
-        current: old,
-        current_at: LogId::new(1, 1),
+        current_membership: old,
+        current_membership_at: LogId::new(1, 1),
     };
     let new = |restored| Bootstrap::new(member(1, 21), list.clone(), restored, 1).unwrap();
-    let restored = new(Some(restored(1, 100))).on_formed(&formed).unwrap_err();
-    let said = restored.to_string();
+    let restored = new(Some(restored_state(1, 100)))
+        .on_existing_cluster(&formed)
+        .unwrap_err();
+    let message = restored.to_string();
     for word in [
         "restored for a new cluster",
         "stop all its nodes and their copies first",
         "start node 1 in an empty directory",
     ] {
-        assert!(said.contains(word), "{said}");
+        assert!(message.contains(word), "{message}");
     }
-    let wiped = new(None).on_formed(&formed).unwrap_err();
+    let wiped = new(None).on_existing_cluster(&formed).unwrap_err();
     assert!(matches!(wiped, BootstrapError::OtherIncarnation { .. }));
 }

@@ -11,7 +11,7 @@ use raft_core::{LogId, NodeId};
 use raft_log::salvage::{Remains, Salvage};
 use raft_log::{Batch, Log, Options, Record, RecordId, SUPERBLOCK};
 use raft_log_sim::SimDisk;
-use raft_node_replica::route::{Inventories, OwnLog};
+use raft_node_replica::repair_route::{Inventories, LocalLog};
 use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
 
 fn dir() -> &'static Path {
@@ -53,12 +53,12 @@ impl Node {
         }
     }
 
-    fn order(&self) -> (Option<u64>, usize) {
+    fn election_rank(&self) -> (Option<u64>, usize) {
         (self.terms.last().copied(), self.terms.len())
     }
 
     /// Appends the leader's entries that this log lacks, and truncates conflicting entries.
-    fn follow(&mut self, leader: &[u64]) {
+    fn replicate_from(&mut self, leader: &[u64]) {
         let pairs = self.terms.iter().zip(leader);
         let common = pairs.take_while(|(own, other)| own == other).count();
 
@@ -106,7 +106,7 @@ impl Node {
 }
 
 /// Simulates a random series of leaders. Returns the disks, and the terms of the committed entries.
-fn history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
+fn random_history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
     let mut nodes: Vec<Node> = (0..rng.u8(3..=5)).map(|_| Node::new()).collect();
     let majority = nodes.len() / 2 + 1;
     let mut committed = Vec::new();
@@ -114,16 +114,16 @@ fn history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
     for term in 1..=rng.u64(3..9) {
         rng.choice(&mut nodes).unwrap().restart(rng.u8(..8));
         rng.shuffle(&mut nodes);
-        nodes[..majority].sort_by_key(|node| std::cmp::Reverse(node.order()));
+        nodes[..majority].sort_by_key(|node| std::cmp::Reverse(node.election_rank()));
         let mut entries = nodes[0].terms.clone();
         entries.resize(entries.len() + rng.usize(1..12), term);
-        nodes[0].follow(&entries);
+        nodes[0].replicate_from(&entries);
 
         // Half of the leaders reach nobody.
         let followers = if rng.bool() { nodes.len() } else { 0 };
         for node in nodes.iter_mut().take(followers).skip(1) {
             let missed = rng.usize(..4).min(entries.len());
-            node.follow(&entries[..entries.len() - missed]);
+            node.replicate_from(&entries[..entries.len() - missed]);
         }
 
         let in_term = nodes.iter().filter(|node| node.terms.last() == Some(&term));
@@ -198,20 +198,20 @@ fn choose_copies(disks: &[SimDisk], committed: &[u64], rng: &mut Rng) -> Vec<Ext
 }
 
 /// Corrupts a file in a random way, except for the `spared` byte ranges.
-fn damage(disk: &SimDisk, file: &Path, spared: &[Range<usize>], rng: &mut Rng) {
+fn corrupt_file(disk: &SimDisk, file: &Path, spared: &[Range<usize>], rng: &mut Rng) {
     if spared.contains(&(0..disk.content(file).unwrap().len())) {
         return;
     }
 
-    let how = rng.u8(..8);
-    if how == 0 && spared.is_empty() {
+    let corruption_kind = rng.u8(..8);
+    if corruption_kind == 0 && spared.is_empty() {
         return disk.lose(file);
     }
 
     disk.rot(file, |bytes| {
         let before = bytes.clone();
         let needed = spared.iter().map(|range| range.end).max().unwrap_or(0);
-        match how {
+        match corruption_kind {
             0 | 1 => bytes.fill(rng.u8(..2)),
             2 => bytes.resize(rng.usize(needed..bytes.len() + 100), 0),
             3 => bytes.iter_mut().take(560).for_each(|byte| *byte = 0),
@@ -252,13 +252,13 @@ fn check_route(disks: &[SimDisk], committed: &[u64]) {
     let scan = |disk: &SimDisk| Remains::scan(disk.clone(), dir()).unwrap();
     let remains: Vec<_> = disks.iter().map(scan).collect();
     let inventories = (1..).map(NodeId).zip(remains.iter().map(inventory));
-    let inventories = Inventories::of(&inventories.collect());
-    let route = inventories.best_route(&OwnLog::EMPTY).unwrap();
+    let inventories = Inventories::merge(&inventories.collect());
+    let route = inventories.best_route(&LocalLog::EMPTY).unwrap();
 
     let mut terms = committed[..route.prev.index.0 as usize].to_vec();
     assert_eq!(terms.last().copied().unwrap_or(0), route.prev.term.0);
 
-    for end in route.ends.iter().rev() {
+    for end in route.term_ends.iter().rev() {
         let term = end.term.0;
         for index in terms.len() as u64 + 1..=end.index.0 {
             let mut copies = remains
@@ -276,14 +276,14 @@ fn check_route(disks: &[SimDisk], committed: &[u64]) {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn one_copy_of_each_committed_entry_is_enough() {
+fn repair_recovers_all_committed_entries_from_one_intact_copy_each() {
     let seeds = xtask_testing::seeds(0..100);
     let cases = seeds.len();
     let mut checked = 0;
 
     for seed in seeds {
         let mut rng = Rng::with_seed(seed);
-        let (disks, committed) = history(&mut rng);
+        let (disks, committed) = random_history(&mut rng);
         if committed.is_empty() {
             continue;
         }
@@ -296,7 +296,7 @@ fn one_copy_of_each_committed_entry_is_enough() {
                         .iter()
                         .filter(|copy| copy.node == node && copy.file == file);
                     let spared: Vec<_> = here.map(|copy| copy.bytes.clone()).collect();
-                    damage(disk, &file, &spared, &mut rng);
+                    corrupt_file(disk, &file, &spared, &mut rng);
                 }
 
                 if rng.bool() {
@@ -314,7 +314,7 @@ fn one_copy_of_each_committed_entry_is_enough() {
 /// Each node lacks every third entry. This takes minutes if a lookup visits all runs.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn logs_with_many_gaps_complete_each_other() {
+fn repair_combines_logs_with_many_gaps() {
     let committed: Vec<u64> = (0..60_000).map(|at| 1 + at / 25_000).collect();
     let records = (1..).zip(&committed).map(|(index, &term)| Record {
         index,
@@ -329,11 +329,14 @@ fn logs_with_many_gaps_complete_each_other() {
     let mut node = Node::new();
     node.log.commit(&batch).unwrap();
 
-    let remains = [0, 1, 2].map(|turn| {
+    let remains = [0, 1, 2].map(|lost_remainder| {
         let disk = node.disk.fork();
         disk.rot(&dir().join(format!("{:020}.seg", 2)), |bytes| {
             for record in raft_log_sim::records(bytes) {
-                if record.entry.is_some_and(|id| id.index % 3 == turn) {
+                if record
+                    .entry
+                    .is_some_and(|id| id.index % 3 == lost_remainder)
+                {
                     bytes[record.bytes.start + 4] ^= 1;
                 }
             }
@@ -343,7 +346,7 @@ fn logs_with_many_gaps_complete_each_other() {
     assert!(remains.iter().all(|files| files.runs().len() >= 20_000));
 
     let inventories = (1..).map(NodeId).zip(remains.iter().map(inventory));
-    let route = Inventories::of(&inventories.collect()).best_route(&OwnLog::EMPTY);
+    let route = Inventories::merge(&inventories.collect()).best_route(&LocalLog::EMPTY);
     assert_eq!(route.unwrap().last(), LogId::new(60_000, 3));
 
     for (index, &term) in (1..).zip(&committed) {

@@ -1,7 +1,7 @@
 //! Compares the routes of a repair with an oracle that knows all logs from before the corruption.
 
 use raft_core::{LogId, NodeId, Term};
-use raft_node_replica::route::{Inventories, OwnLog, Route};
+use raft_node_replica::repair_route::{Inventories, LocalLog, RepairRoute};
 use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
 
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.
@@ -25,9 +25,9 @@ fn inventory(log: &[u64], readable: usize) -> Inventory {
     }
 }
 
-fn combined(nodes: &[&Inventory]) -> Inventories {
+fn merged_inventories(nodes: &[&Inventory]) -> Inventories {
     let numbered = (1..).map(NodeId).zip(nodes.iter().copied().cloned());
-    Inventories::of(&numbered.collect())
+    Inventories::merge(&numbered.collect())
 }
 
 fn snapshot(index: u64, term: u64, checksum: u32) -> ListedSnapshot {
@@ -40,9 +40,9 @@ fn snapshot(index: u64, term: u64, checksum: u32) -> ListedSnapshot {
 }
 
 /// The terms of the entries that a route fetches.
-fn terms_of(route: &Route) -> Vec<u64> {
+fn terms_of(route: &RepairRoute) -> Vec<u64> {
     let mut terms = Vec::new();
-    for end in route.ends.iter().rev() {
+    for end in route.term_ends.iter().rev() {
         terms.resize(end.index.0 as usize, end.term.0);
     }
     terms
@@ -75,7 +75,7 @@ fn may_be_committed(nodes: &[&Inventory], log: &[u64]) -> bool {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
+fn route_matches_the_oracle_for_all_three_node_logs_of_four_entries() {
     // An entry that a node never had looks like one that it cannot read.
     let states: Vec<_> = BRANCHES
         .iter()
@@ -86,11 +86,11 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
         for b in a..states.len() {
             for c in b..states.len() {
                 let nodes = [&states[a], &states[b], &states[c]];
-                let all = combined(&nodes);
+                let all = merged_inventories(&nodes);
                 let logs = readable_logs(&nodes);
                 let route = |own| all.best_route(&own).as_ref().map(terms_of);
 
-                let found = route(OwnLog::EMPTY).unwrap_or_default();
+                let found = route(LocalLog::EMPTY).unwrap_or_default();
                 assert!(logs.iter().any(|log| log.starts_with(&found)), "{nodes:?}");
                 let starts = logs
                     .iter()
@@ -102,9 +102,9 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
 
                 // Nothing is known to be committed, so each claim that can end must end.
                 let claim = logs.map(last_of).into_iter().max();
-                let found = route(OwnLog {
+                let found = route(LocalLog {
                     claim,
-                    ..OwnLog::EMPTY
+                    ..LocalLog::EMPTY
                 })
                 .unwrap_or_default();
                 assert_eq!(Some(last_of(&found)), claim, "{nodes:?}");
@@ -115,7 +115,7 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
 }
 
 #[test]
-fn a_snapshot_is_used_only_where_the_entries_continue_it() {
+fn route_uses_a_snapshot_only_if_entries_before_it_are_missing() {
     let route = |snapshots: &[(u64, u64)], readable| {
         let node = Inventory {
             snapshots: snapshots
@@ -124,8 +124,10 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
                 .collect(),
             ..inventory(&BRANCHES[1], readable)
         };
-        let route = combined(&[&node]).best_route(&OwnLog::EMPTY).unwrap();
-        (route.snapshot.map(|file| file.last), route.ends)
+        let route = merged_inventories(&[&node])
+            .best_route(&LocalLog::EMPTY)
+            .unwrap();
+        (route.snapshot.map(|file| file.last), route.term_ends)
     };
     let second = LogId::new(2, 1);
     let third = LogId::new(3, 2);
@@ -141,36 +143,36 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
 }
 
 #[test]
-fn different_files_for_the_same_entry_are_never_mixed() {
+fn different_snapshot_files_for_the_same_entry_are_never_mixed() {
     let [first, second] = [1, 2].map(|checksum| Inventory {
         runs: Vec::new(),
         snapshots: vec![snapshot(3, 2, checksum)],
     });
-    let mut all = combined(&[&first, &second, &Inventory::default()]);
+    let mut all = merged_inventories(&[&first, &second, &Inventory::default()]);
     for sources in [[false, true, true], [true, false, true]] {
-        let file = all.best_route(&OwnLog::EMPTY).unwrap().snapshot.unwrap();
+        let file = all.best_route(&LocalLog::EMPTY).unwrap().snapshot.unwrap();
         assert_eq!(
-            [1, 2, 3].map(|node| !all.has_other_file(NodeId(node), file)),
+            [1, 2, 3].map(|node| !all.has_other_snapshot_file(NodeId(node), file)),
             sources
         );
-        all.exclude(file);
+        all.exclude_snapshot(file);
     }
-    assert_eq!(all.best_route(&OwnLog::EMPTY), None);
+    assert_eq!(all.best_route(&LocalLog::EMPTY), None);
 }
 
 /// The last entry of the route for a log that is empty, and has a claim.
 fn end_of_route(all: &Inventories, claim: LogId) -> Option<LogId> {
-    let own = OwnLog {
+    let own = LocalLog {
         claim: Some(claim),
-        ..OwnLog::EMPTY
+        ..LocalLog::EMPTY
     };
     all.best_route(&own).map(|route| route.last())
 }
 
 #[test]
-fn entries_that_a_later_leader_has_replaced_are_taken_only_to_end_a_claim() {
+fn route_takes_overwritten_entries_only_to_reach_the_claim() {
     // Entry 3 of term 2 is lost. It may never have been committed.
-    let all = combined(&[
+    let all = merged_inventories(&[
         &inventory(&BRANCHES[0], 0b1111),
         &inventory(&BRANCHES[1], 0b1000),
     ]);
@@ -181,65 +183,65 @@ fn entries_that_a_later_leader_has_replaced_are_taken_only_to_end_a_claim() {
 }
 
 #[test]
-fn a_branch_that_contradicts_a_snapshot_is_never_taken() {
+fn route_avoids_a_log_branch_that_contradicts_a_snapshot() {
     // In the second case, the dead branch has the highest term (figure 8 of the paper).
     for (dead, (index, term)) in [([1, 1, 1, 1], (3, 2)), ([1, 1, 3, 4], (3, 2))] {
         let node = Inventory {
             snapshots: vec![snapshot(index, term, 0)],
             ..inventory(&dead, 0b1111)
         };
-        let mut all = combined(&[&node]);
-        let file = all.best_route(&OwnLog::EMPTY).unwrap().snapshot.unwrap();
+        let mut all = merged_inventories(&[&node]);
+        let file = all.best_route(&LocalLog::EMPTY).unwrap().snapshot.unwrap();
 
         // A snapshot that nobody can read still proves what was committed.
-        all.exclude(file);
+        all.exclude_snapshot(file);
         assert_eq!(end_of_route(&all, last_of(&dead)), Some(LogId::new(2, 1)));
     }
 }
 
 #[test]
-fn a_branch_that_contradicts_a_committed_entry_hides_no_other() {
-    let all = combined(&[
+fn route_ignores_a_higher_term_branch_that_contradicts_a_committed_entry() {
+    let all = merged_inventories(&[
         &inventory(&[1, 1, 2, 2], 0b1111),
         &inventory(&[1, 1, 3], 0b111),
     ]);
-    let own = OwnLog {
+    let own = LocalLog {
         commit: LogId::new(3, 2),
-        ..OwnLog::EMPTY
+        ..LocalLog::EMPTY
     };
 
     let route = all.best_route(&own).unwrap();
     assert_eq!(
-        (route.prev, route.ends),
+        (route.prev, route.term_ends),
         (own.commit, vec![LogId::new(4, 2)])
     );
 }
 
 #[test]
-fn a_log_of_an_earlier_term_takes_only_what_the_later_leader_has_kept() {
-    let all = combined(&[
+fn node_in_an_earlier_term_fetches_only_entries_that_the_later_leader_kept() {
+    let all = merged_inventories(&[
         &inventory(&BRANCHES[0], 0b1111),
         &inventory(&BRANCHES[1], 0b1111),
     ]);
-    let own = OwnLog {
+    let own = LocalLog {
         term: Term(1),
-        ..OwnLog::EMPTY
+        ..LocalLog::EMPTY
     };
 
-    assert_eq!(all.best_route(&own).unwrap().ends, [LogId::new(2, 1)]);
+    assert_eq!(all.best_route(&own).unwrap().term_ends, [LogId::new(2, 1)]);
 }
 
 #[test]
-fn a_route_starts_where_it_meets_the_log() {
-    let all = combined(&[&inventory(&BRANCHES[2], 0b1111)]);
+fn route_starts_at_the_last_entry_shared_with_the_local_log() {
+    let all = merged_inventories(&[&inventory(&BRANCHES[2], 0b1111)]);
     let start = |ends: &[(u64, u64)]| {
-        let own = OwnLog {
+        let own = LocalLog {
             commit: LogId::new(1, 1),
-            ends: ends
+            term_ends: ends
                 .iter()
                 .map(|&(index, term)| LogId::new(index, term))
                 .collect(),
-            ..OwnLog::EMPTY
+            ..LocalLog::EMPTY
         };
         all.best_route(&own).map(|route| route.prev)
     };
@@ -265,6 +267,8 @@ fn a_route_ends_at_a_gap_before_many_terms() {
         snapshots: Vec::new(),
     };
 
-    let route = combined(&[&node]).best_route(&OwnLog::EMPTY).unwrap();
+    let route = merged_inventories(&[&node])
+        .best_route(&LocalLog::EMPTY)
+        .unwrap();
     assert_eq!(terms_of(&route), terms[..9]);
 }

@@ -9,19 +9,21 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use raft_node_disk::{BackendFiles, MemoryFiles};
-use raft_node_machine::hash::Build;
-use raft_node_machine::{AnyMachine, SessionSettings, Sessions, Validator};
+use raft_node_machine::hash::BuildInfo;
+use raft_node_machine::{AnyMachine, CommandValidator, SessionSettings, Sessions};
 use raft_node_protocol::access::{ADMIN, Caller};
 use raft_node_protocol::{
-    Command, Custom, Never, NodeStatus, Opaque, Request, RequestError, validate_numbers,
+    Command, Never, NodeStatus, Opaque, OpaqueCommand, Request, RequestError,
+    validate_sequence_numbers,
 };
-use raft_node_replica::{MemoryBackend, WithSessions};
+use raft_node_replica::{MemoryBackend, SessionBackend};
 
-use crate::clients::admission::{Admitted, Observed};
-use crate::clients::requests::{PendingRead, StreamRequest, Write};
+use crate::clients::admission::{Admitted, ObservedState};
+use crate::clients::loop_requests::{PendingRead, StreamRequest, Write};
 use crate::launch::Application;
 use crate::service::{
-    Access, Admit, Authentication, Context, Polled, Right, Service, ServiceMetrics, Viewer,
+    AccessControlState, Admit, Authentication, Context, NodePermission, PollOutcome, Service,
+    ServiceMetrics, StatusViewer,
 };
 
 /// Runs a boxed state machine or database, so that a node is compiled only once for all of them.
@@ -40,7 +42,7 @@ impl AnyService {
     /// Creates an application from an in-memory state machine, without an HTTP server.
     pub fn application(machine: AnyMachine) -> Application<Self> {
         let validator = machine.validator();
-        let build = Some(machine.build());
+        let build = Some(machine.build_info());
         let machine = Sessions::new(machine, SessionSettings::default());
         Application {
             build,
@@ -51,10 +53,10 @@ impl AnyService {
 
 impl<T> AnyService<T>
 where
-    T: BackendFiles<Backend: WithSessions>,
+    T: BackendFiles<Backend: SessionBackend>,
 {
     /// Like [`application`](AnyService::application), with any backend.
-    pub fn with_backend(backend: T::Backend, validator: Validator) -> Application<Self> {
+    pub fn with_backend(backend: T::Backend, validator: CommandValidator) -> Application<Self> {
         let service = Self {
             rules: AnyRules(validator),
             files: PhantomData,
@@ -64,10 +66,10 @@ where
             backend,
             // A replay changes the files of a database, so rejecting the start would come too late.
             // All builds therefore count as the same, and a changed output raises the alarm.
-            build: Some(Build::default()),
-            open_files: 0,
+            build: Some(BuildInfo::default()),
+            open_files_max: 0,
             http: None,
-            http2: false,
+            supports_http2: false,
         }
     }
 }
@@ -75,7 +77,7 @@ where
 /// The admission rules of [`AnyService`], which never change. Connections check commands with the
 /// validator, because only the node loop has the state machine.
 #[derive(Clone)]
-pub struct AnyRules(Validator);
+pub struct AnyRules(CommandValidator);
 
 impl fmt::Debug for AnyRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -84,7 +86,10 @@ impl fmt::Debug for AnyRules {
 }
 
 impl AnyRules {
-    pub(crate) fn validate_custom(&self, custom: &Custom) -> Result<(), RequestError> {
+    pub(crate) fn validate_custom_command(
+        &self,
+        custom: &OpaqueCommand,
+    ) -> Result<(), RequestError> {
         (self.0)(&custom.command).map_err(RequestError::Invalid)
     }
 }
@@ -116,7 +121,7 @@ impl Admit for AnyRules {
     fn authorize(
         &self,
         caller: &Caller,
-        _: &Observed,
+        _: &ObservedState,
         _: &Request<Opaque>,
     ) -> Result<(), RequestError> {
         match self.authenticate(caller) {
@@ -129,10 +134,10 @@ impl Admit for AnyRules {
         }
     }
 
-    fn validate(&self, command: &Command<Custom>) -> Result<(), RequestError> {
-        validate_numbers(command)?;
+    fn validate(&self, command: &Command<OpaqueCommand>) -> Result<(), RequestError> {
+        validate_sequence_numbers(command)?;
         match &command.operation {
-            Some(custom) => self.validate_custom(custom),
+            Some(custom) => self.validate_custom_command(custom),
             None => Ok(()),
         }
     }
@@ -144,7 +149,7 @@ impl Admit for AnyRules {
 
 impl<T> Service for AnyService<T>
 where
-    T: BackendFiles<Backend: WithSessions>,
+    T: BackendFiles<Backend: SessionBackend>,
 {
     type Backend = T::Backend;
     type Files = T;
@@ -155,14 +160,14 @@ where
         0
     }
 
-    fn authorize(_: &T::Backend, _: &Caller, _: Right) -> Result<(), RequestError> {
+    fn authorize(_: &T::Backend, _: &Caller, _: NodePermission) -> Result<(), RequestError> {
         // Permissions never change, so the check at admission still holds.
         Ok(())
     }
 
     fn select_writes(&mut self, _: &mut Vec<Write<Opaque>>, _: &Context<'_, Self>) {}
 
-    fn answer_read(
+    fn serve_read(
         &mut self,
         read: PendingRead<AnyRules>,
         _: &mut Context<'_, Self>,
@@ -170,22 +175,22 @@ where
         match read.request {}
     }
 
-    fn change_stream(&mut self, stream: StreamRequest<Self>, _: &mut Context<'_, Self>) {
+    fn on_stream_request(&mut self, stream: StreamRequest<Self>, _: &mut Context<'_, Self>) {
         match stream.request {}
     }
 
-    fn poll(&mut self, _: &mut Context<'_, Self>) -> Polled<AnyRules> {
-        Polled {
+    fn poll(&mut self, _: &mut Context<'_, Self>) -> PollOutcome<AnyRules> {
+        PollOutcome {
             rules: self.rules.clone(),
-            access: Access::default(),
-            leads: false,
+            access: AccessControlState::default(),
+            is_established_leader: false,
             has_work: false,
         }
     }
 
     fn stop(&mut self, _: &Context<'_, Self>) {}
 
-    fn add_status(&self, _: &mut NodeStatus, _: &T::Backend, _: Option<Viewer<'_>>) {}
+    fn add_status(&self, _: &mut NodeStatus, _: &T::Backend, _: Option<StatusViewer<'_>>) {}
 
     fn metrics(&self, _: &T::Backend) -> ServiceMetrics {
         ServiceMetrics::default()

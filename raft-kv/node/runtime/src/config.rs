@@ -13,7 +13,7 @@ use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_ini
 use raft_node_replica::ticks::TICK;
 
 use crate::launch::check_settings;
-use crate::port::custom::CustomTransport;
+use crate::port::custom_transport::CustomTransport;
 
 /// Limit on the size of a command, in bytes. It includes a header of up to 100 bytes with the
 /// session and the user.
@@ -245,10 +245,10 @@ impl From<raft_log::OptionsError> for NodeConfigError {
 
 /// The text is not an address of the form `host:port`, or of the form that a transport needs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{address:?} is not an address; use {form}")]
+#[error("{address:?} is not an address; use {expected_form}")]
 pub struct AddressError {
     address: String,
-    form: &'static str,
+    expected_form: &'static str,
 }
 
 impl NodeConfig {
@@ -308,7 +308,7 @@ impl NodeConfig {
     }
 
     /// Whether connections can authenticate the remote side, through TLS or a custom transport.
-    pub(crate) fn authenticates(&self) -> bool {
+    pub(crate) fn has_authenticated_connections(&self) -> bool {
         self.tls_dir.is_some() || self.transport.is_some()
     }
 
@@ -320,9 +320,9 @@ impl NodeConfig {
     }
 
     /// Builds the `raft-core` configuration. `seed` randomizes the election timeouts.
-    pub(crate) fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
-        let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
-        let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
+    pub(crate) fn core_config(&self, seed: u64) -> Result<Config, NodeConfigError> {
+        let election_timeout_ticks = duration_to_ticks("election_timeout", self.election_timeout)?;
+        let heartbeat_ticks = duration_to_ticks("heartbeat", self.heartbeat)?;
 
         let mut config = Config::new(seed);
         config.election_timeout_ticks = election_timeout_ticks;
@@ -330,7 +330,7 @@ impl NodeConfig {
         config.survey_timeout_ticks = match self.survey_timeout {
             None => None,
             Some(Duration::ZERO) => Some(0),
-            Some(timeout) => Some(ticks("survey_timeout", timeout)?),
+            Some(timeout) => Some(duration_to_ticks("survey_timeout", timeout)?),
         };
         // The stall limit grows with the election timeout, so a longer election timeout keeps a
         // cluster with slow disks available.
@@ -374,7 +374,7 @@ impl NodeConfig {
         if self.id == 0 {
             return Err(NodeConfigError::BadId);
         }
-        if !self.cluster.is_empty() && !self.joins() {
+        if !self.cluster.is_empty() && !self.joins_existing_cluster() {
             check_initial_members(&initial_members_of(self), NodeId(self.id))?;
         }
 
@@ -421,13 +421,13 @@ impl NodeConfig {
         options.segment_bytes = self.segment_bytes;
         // Opening the log validates these options too, but only after files have been created.
         options.validate()?;
-        self.core(0).map(drop)
+        self.core_config(0).map(drop)
     }
 
     /// Whether a node with an empty data directory joins a cluster instead of bootstrapping one.
     /// With `readmit_after`, an orchestrator starts the nodes, and a node that `cluster` does not
     /// list is a new replica.
-    pub(crate) fn joins(&self) -> bool {
+    pub(crate) fn joins_existing_cluster(&self) -> bool {
         let is_unlisted = !self.cluster.is_empty() && !self.cluster.contains_key(&self.id);
         self.join || (self.readmit_after.is_some() && is_unlisted)
     }
@@ -444,36 +444,42 @@ pub fn initial_members_of(config: &NodeConfig) -> NodeAddresses {
 
 /// Checks the syntax of a TCP or tunnel address, without resolving the host.
 pub(crate) fn check_address(address: &str, uses_tcp: bool) -> Result<(), AddressError> {
-    let (is_valid, form) = if uses_tcp {
+    let (is_valid, expected_form) = if uses_tcp {
         (is_host_and_port(address), "HOST:PORT")
     } else {
-        let form = "1 to 255 letters, digits and ._:/@[]%+=- without a leading -";
-        (Tunnels::is_address(address), form)
+        let expected_form = "1 to 255 letters, digits and ._:/@[]%+=- without a leading -";
+        (Tunnels::is_address(address), expected_form)
     };
 
     if is_valid {
         return Ok(());
     }
     let address = address.to_owned();
-    Err(AddressError { address, form })
+    Err(AddressError {
+        address,
+        expected_form,
+    })
 }
 
 fn is_host_and_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| {
-        let bracketed = host.starts_with('[') && host.ends_with(']');
-        let fits = |c: char| !c.is_control() && !c.is_whitespace() && c != '/';
+        let is_bracketed = host.starts_with('[') && host.ends_with(']');
+        let is_valid_char = |c: char| !c.is_control() && !c.is_whitespace() && c != '/';
         // An IPv6 address contains colons. Without brackets, it is not clear where its port begins.
-        let colon = !bracketed && host.contains(':');
-        !host.is_empty() && !colon && host.chars().all(fits) && port.parse::<u16>().is_ok()
+        let has_bare_colon = !is_bracketed && host.contains(':');
+        !host.is_empty()
+            && !has_bare_colon
+            && host.chars().all(is_valid_char)
+            && port.parse::<u16>().is_ok()
     })
 }
 
 fn is_host_name(host: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    !host.is_empty() && host.chars().all(fits)
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    !host.is_empty() && host.chars().all(is_valid_char)
 }
 
-fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
+fn duration_to_ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
     let error = NodeConfigError::Time { field, given };
     let millis = given.as_millis();
     // `raft-core` measures time in whole ticks.
@@ -485,7 +491,7 @@ fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
 }
 
 /// Returns the address at which this process can connect to its own listener.
-pub fn reachable(mut address: SocketAddr) -> SocketAddr {
+pub fn dialable_address(mut address: SocketAddr) -> SocketAddr {
     // The wildcards `0.0.0.0` and `::` cannot be dialed. Use the IPv4 loopback address, because
     // both wildcards include it, and `::1` may be disabled.
     if address.ip().is_unspecified() {
@@ -499,11 +505,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_a_host_and_a_port() {
-        for good in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:7101"] {
-            assert_eq!(check_address(good, true), Ok(()), "{good}");
+    fn tcp_address_needs_a_host_and_a_port() {
+        for valid in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:7101"] {
+            assert_eq!(check_address(valid, true), Ok(()), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "",
             "a",
             ":1",
@@ -515,8 +521,8 @@ mod tests {
             "a b:1",
             "a\u{7}:1",
         ] {
-            let refused = check_address(bad, true).unwrap_err();
-            assert!(refused.to_string().contains("use HOST:PORT"), "{bad}");
+            let error = check_address(invalid, true).unwrap_err();
+            assert!(error.to_string().contains("use HOST:PORT"), "{invalid}");
         }
     }
 }

@@ -10,16 +10,16 @@ use std::time::Duration;
 use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{
-    BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch, outputs_file,
+    BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries, outputs_file,
 };
 use raft_node_machine::StateError;
-use raft_node_machine::hash::Build;
+use raft_node_machine::hash::BuildInfo;
 use raft_node_protocol::{ProblemKind, StateKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
-    DiskEvent, Divergence, Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses,
-    panic_message,
+    ClusterOrigin, DiskEvent, Divergence, Exit, Replica, ReplicaConfig, ReplicaError, StartParams,
+    addresses, panic_message,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -27,35 +27,35 @@ use tracing::{info, warn};
 
 use crate::clients::forwarding::ForwardingCheck;
 use crate::clients::in_process::LocalClients;
-use crate::clients::{Clients, Closer};
+use crate::clients::{Clients, ConnectionCloser};
+use crate::cluster_retirement::spawn_notifiers;
 use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
 use crate::monitoring::Liveness;
 use crate::node_loop::inbox::{Inbox, inbox};
-use crate::node_loop::publisher::Publisher;
-use crate::node_loop::{NodeLoop, Parts};
+use crate::node_loop::view_publisher::ViewPublisher;
+use crate::node_loop::{NodeComponents, NodeLoop};
 use crate::peers::address_book::{AddressBook, read_saved};
-use crate::peers::routes::Routes;
+use crate::peers::forwarding_routes::Routes;
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
 use crate::port::http::{HttpPort, ServeHttp};
-use crate::port::listen::{ListenAddresses, Source, listen_addresses};
-use crate::port::network::network_with;
+use crate::port::listen::{ConnectionSource, ListenAddresses, listen_addresses};
+use crate::port::network_config::network_config_for_node;
 use crate::port::security::NodeSecurity;
-use crate::retirement::send_notices;
 use crate::service::{ReplicaOf, Service};
 use crate::threads::DiskThreads;
+use crate::threads::cpu_wait::CpuMonitor;
 use crate::threads::handshakes;
 use crate::threads::marker_file::MarkerFile;
-use crate::threads::processor_wait::ProcessorMonitor;
-use crate::threads::runtime::RuntimeThread;
-use crate::{random, retirement};
+use crate::threads::tokio_runtime::RuntimeThread;
+use crate::{cluster_retirement, random_u64};
 
 /// Limit on the accepted HTTP connections that are queued for the HTTP server.
-const HTTP_WAITING_MAX: usize = 16;
+const HTTP_QUEUE_CAPACITY: usize = 16;
 
 /// The name of the marker file that records this node's removal from the cluster.
-const REMOVED_FILE: &str = "removed";
+const REMOVAL_MARKER_FILE: &str = "removed";
 
 /// The application that a node runs: its service, its backend and an optional HTTP server.
 pub struct Application<S: Service> {
@@ -65,18 +65,18 @@ pub struct Application<S: Service> {
     pub backend: S::Backend,
     /// Identifies the build of the code that computes command outputs. If set, each start verifies
     /// its replay of the log against the recorded outputs.
-    pub build: Option<Build>,
+    pub build: Option<BuildInfo>,
     /// The maximum number of files that the backend keeps open. These descriptors are not available
     /// for connections.
-    pub open_files: u64,
+    pub open_files_max: u64,
     /// Starts the HTTP server. If `None`, the node refuses HTTP connections.
     pub http: Option<ServeHttp<S>>,
     /// Whether the HTTP server also supports HTTP/2, which the node then offers in TLS handshakes.
-    pub http2: bool,
+    pub supports_http2: bool,
 }
 
 /// The channels and shared state of a node that has just been launched.
-pub(crate) struct Running<S: Service> {
+pub(crate) struct RunningNode<S: Service> {
     pub inbox: Inbox<S>,
     pub liveness: Arc<Liveness>,
     pub member: raft_core::MemberId,
@@ -91,7 +91,7 @@ pub(crate) struct Running<S: Service> {
 }
 
 /// A node that has loaded its state, but has no connections and no threads yet.
-struct Loaded<S: Service> {
+struct LoadedNode<S: Service> {
     replica: ReplicaOf<S>,
     directory: Directory<S::Files, WatchedFiles>,
     files: WatchedFiles,
@@ -103,17 +103,17 @@ struct Loaded<S: Service> {
 pub(crate) async fn launch<S: Service>(
     mut config: NodeConfig,
     application: Application<S>,
-) -> Result<Running<S>, StartError> {
+) -> Result<RunningNode<S>, StartError> {
     let Application {
         service,
         backend,
         build,
-        open_files,
+        open_files_max,
         http,
-        http2,
+        supports_http2,
     } = application;
 
-    let versions: &[&str] = match (&http, http2) {
+    let alpn_protocols: &[&str] = match (&http, supports_http2) {
         (Some(_), true) => &["h2", "http/1.1"],
         (Some(_), false) => &["http/1.1"],
         (None, _) => &[],
@@ -125,27 +125,27 @@ pub(crate) async fn launch<S: Service>(
         config.data_dir = data_dir;
     }
 
-    let (security, addresses) = check_settings(&config, versions).await?;
+    let (security, addresses) = check_settings(&config, alpn_protocols).await?;
     let security = Arc::new(security);
-    let network = network_with(&config, open_files);
+    let network = network_config_for_node(&config, open_files_max);
     let connections_max = network.client.connections_max;
     let (clients, closer) = Clients::new(&config, &backend, connections_max);
 
-    let source = Source::of(&config, addresses);
-    let loaded = load(&config, backend, build).await?;
+    let source = ConnectionSource::from_config(&config, addresses);
+    let loaded = load_node(&config, backend, build).await?;
     let loaded = check_replay(&config, loaded).await?;
 
-    let endpoint = Endpoint {
+    let port_settings = PortSettings {
         source,
         network,
         security,
         http: http.filter(|_| config.transport.is_none()),
     };
-    run(
+    start_loaded_node(
         &config,
         service,
         loaded,
-        endpoint,
+        port_settings,
         Arc::new(clients),
         closer,
     )
@@ -155,20 +155,20 @@ pub(crate) async fn launch<S: Service>(
 /// and the addresses on which the node may listen.
 pub(crate) async fn check_settings(
     config: &NodeConfig,
-    http: &'static [&'static str],
+    alpn_protocols: &'static [&'static str],
 ) -> Result<(NodeSecurity, ListenAddresses), NodeConfigError> {
     config.validate()?;
-    let security = NodeSecurity::load(config, http)?;
+    let security = NodeSecurity::load(config, alpn_protocols)?;
     Ok((security, listen_addresses(config).await?))
 }
 
 /// Opens the data directory, and starts the replica on it.
-async fn load<S: Service>(
+async fn load_node<S: Service>(
     config: &NodeConfig,
     backend: S::Backend,
-    build: Option<Build>,
-) -> Result<Loaded<S>, StartError> {
-    let replica_config = replica_config(config, config.core(random())?, build);
+    build: Option<BuildInfo>,
+) -> Result<LoadedNode<S>, StartError> {
+    let replica_config = replica_config(config, config.core_config(random_u64())?, build);
     if replica_config.core.survey_timeout_ticks == Some(0) {
         warn!("the survey timeout is 0, so a rollback of this node can lose acknowledged writes");
     }
@@ -178,14 +178,14 @@ async fn load<S: Service>(
         open_directory::<S::Files>(config, files.clone(), backend).await?;
 
     let is_restored = restored.is_some();
-    let start = Start {
+    let start = StartParams {
         member: directory.member,
         boot: directory.boot,
-        origin: origin(restored, config),
-        disk: directory.disk.take(),
+        origin: cluster_origin(restored, config),
+        disk: directory.raft_state.take(),
     };
     let replica = Replica::start(replica_config, start, backend)?;
-    Ok(Loaded {
+    Ok(LoadedNode {
         replica,
         directory,
         files,
@@ -198,12 +198,12 @@ async fn load<S: Service>(
 /// still possible.
 async fn check_replay<S: Service>(
     config: &NodeConfig,
-    mut loaded: Loaded<S>,
-) -> Result<Loaded<S>, StartError> {
+    mut loaded: LoadedNode<S>,
+) -> Result<LoadedNode<S>, StartError> {
     let file = outputs_file::path(&config.data_dir);
-    let checked = tokio::task::spawn_blocking(move || {
+    let replay_task = tokio::task::spawn_blocking(move || {
         let reader = &loaded.directory.reader;
-        let read = |job| fetch(reader, job).unwrap_or_else(DiskEvent::Failed);
+        let read = |job| fetch_entries(reader, job).unwrap_or_else(DiskEvent::LogFailed);
         loaded.replica.replay_after_upgrade(read)?;
 
         match loaded.replica.divergence().cloned() {
@@ -211,21 +211,21 @@ async fn check_replay<S: Service>(
             None => Ok(loaded),
         }
     });
-    checked
+    replay_task
         .await
         .map_err(|error| StartError::Thread(io::Error::other(error)))?
 }
 
 /// The settings with which a node opens its port.
-struct Endpoint<S: Service> {
-    source: Source,
+struct PortSettings<S: Service> {
+    source: ConnectionSource,
     network: raft_net_tcp::NetworkConfig,
     security: Arc<NodeSecurity>,
     http: Option<ServeHttp<S>>,
 }
 
 /// A port that is bound, but does not serve its connections yet.
-struct Listening<S: Service> {
+struct BoundPort<S: Service> {
     listener: Listener,
     /// The HTTP server and its queue of connections. `None` once the server is started.
     http: Option<(ServeHttp<S>, mpsc::Receiver<Secured>)>,
@@ -234,7 +234,7 @@ struct Listening<S: Service> {
     handshakes: Option<Arc<RuntimeThread>>,
 }
 
-impl<S: Service> Endpoint<S> {
+impl<S: Service> PortSettings<S> {
     /// Binds the port, and creates the dialer for outgoing connections.
     fn listen(
         self,
@@ -242,7 +242,7 @@ impl<S: Service> Endpoint<S> {
         replica: &ReplicaOf<S>,
         clients: &Arc<Clients<S>>,
         policy: HandshakePolicy,
-    ) -> Result<Listening<S>, StartError> {
+    ) -> Result<BoundPort<S>, StartError> {
         // Set the members before listening, because the first connection may be from a removed
         // node.
         if let Some(raft) = replica.raft() {
@@ -254,7 +254,7 @@ impl<S: Service> Endpoint<S> {
         // application's runtime.
         let handshakes = match config.transport {
             Some(_) => None,
-            None => Some(handshakes::thread().map_err(StartError::Thread)?),
+            None => Some(handshakes::shared_thread().map_err(StartError::Thread)?),
         };
         let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
         let transport = self.security.transport.clone();
@@ -268,9 +268,9 @@ impl<S: Service> Endpoint<S> {
         let _ = clients.dialer.set(dialer.clone());
 
         // A node has only one port, so the listener forwards HTTP connections to the HTTP server.
-        let (to_http, connections) = mpsc::channel(HTTP_WAITING_MAX);
+        let (to_http, connections) = mpsc::channel(HTTP_QUEUE_CAPACITY);
         let to_http = self.http.is_some().then_some(to_http);
-        Ok(Listening {
+        Ok(BoundPort {
             listener: self.source.listen(config, &dialer, to_http)?,
             http: self.http.map(|serve| (serve, connections)),
             dialer,
@@ -280,7 +280,7 @@ impl<S: Service> Endpoint<S> {
     }
 }
 
-impl<S: Service> Listening<S> {
+impl<S: Service> BoundPort<S> {
     /// Starts the HTTP server, if there is one. The returned channel closes when the server stops.
     fn serve_http(
         &mut self,
@@ -301,7 +301,7 @@ impl<S: Service> Listening<S> {
             security: self.security.clone(),
             liveness: liveness.clone(),
             runtime: self.dialer.runtime.clone(),
-            send: inbox.monitor(),
+            send_request: inbox.monitor_sender(),
             clients: clients.clone(),
             draining: draining.clone(),
         }))
@@ -328,76 +328,82 @@ impl<S: Service> Listening<S> {
 }
 
 /// Opens the port, and starts the threads and the node loop.
-fn run<S: Service>(
+fn start_loaded_node<S: Service>(
     config: &NodeConfig,
     service: S,
-    loaded: Loaded<S>,
-    endpoint: Endpoint<S>,
+    loaded: LoadedNode<S>,
+    port_settings: PortSettings<S>,
     clients: Arc<Clients<S>>,
-    closer: Closer,
-) -> Result<Running<S>, StartError> {
-    let Loaded {
+    closer: ConnectionCloser,
+) -> Result<RunningNode<S>, StartError> {
+    let LoadedNode {
         mut replica,
         directory,
         files,
         is_restored,
     } = loaded;
 
-    let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
-    let predecessors = retirement::predecessors(config, &endpoint.security);
+    let cpu_monitor = CpuMonitor::start().map_err(StartError::Thread)?;
+    let predecessors = cluster_retirement::read_predecessors(config, &port_settings.security);
     let policy = handshake_policy(&replica, &clients, is_restored)
         .with_predecessors(predecessors.clusters.clone());
-    let mut listening = endpoint.listen(config, &replica, &clients, policy)?;
-    let local_addr = listening.listener.local_addr();
-    if !is_local(config, local_addr) {
-        replica.hold_bootstrap();
+    let mut bound_port = port_settings.listen(config, &replica, &clients, policy)?;
+    let local_addr = bound_port.listener.local_addr();
+    if !is_loopback_only(config, local_addr) {
+        replica.delay_bootstrap();
     }
 
-    let (inbox, arrivals) = inbox();
+    let (inbox, receivers) = inbox();
     let dir = &config.data_dir;
-    let threads = DiskThreads::spawn(dir, &files, directory.log, directory.data, &inbox.local)
-        .map_err(StartError::Thread)?;
+    let threads = DiskThreads::spawn(
+        dir,
+        &files,
+        directory.log,
+        directory.backend_files,
+        &inbox.local,
+    )
+    .map_err(StartError::Thread)?;
 
     let liveness = Arc::new(Liveness::new());
-    let publisher = Publisher::default();
-    let seen = publisher.view.subscribe();
+    let publisher = ViewPublisher::default();
+    let view = publisher.view.subscribe();
     let applied = publisher.applied.clone();
     let requests = &inbox.requests;
-    let security = &listening.security;
-    let routes = listening.dialer.routes.clone();
+    let security = &bound_port.security;
+    let routes = bound_port.dialer.routes.clone();
     let local = LocalClients::new(
-        config, local_addr, &clients, requests, security, routes, seen,
+        config, local_addr, &clients, requests, security, routes, view,
     );
     let draining = watch::Sender::new(false);
-    let http_ended = listening.serve_http(config, &inbox, &liveness, &local, &draining);
-    let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
+    let http_ended = bound_port.serve_http(config, &inbox, &liveness, &local, &draining);
+    let (port, dialer) = bound_port.accept(http_ended, &inbox, &clients);
 
-    let (peers, address_writer) = peers(config, &replica, dialer.clone(), &files, &inbox);
-    let parts = Parts {
+    let (peers, address_writer) = start_peers(config, &replica, dialer.clone(), &files, &inbox);
+    let parts = NodeComponents {
         advisor: config.advisor,
-        notices: send_notices(&predecessors, config, &dialer, &port.security),
+        retirement_notifiers: spawn_notifiers(&predecessors, config, &dialer, &port.security),
         port,
         handshake: dialer.handshake,
         peers,
         address_writer,
-        removed: recall_removal(config, &mut replica),
+        removal_marker: open_removal_marker(config, &mut replica),
         replica,
         service,
-        arrivals,
+        inbox: receivers,
         clients,
-        reader: directory.reader,
+        log_reader: directory.reader,
         threads,
         files: files.clone(),
         data_dir: dir.clone(),
         has_restored_state: is_restored,
-        damage_at_start: directory.damage,
-        processor,
+        corruption_at_start: directory.corrupt_files,
+        cpu_monitor,
         liveness: liveness.clone(),
         publisher,
     };
 
     let node = tokio::spawn(NodeLoop::new(parts, config.check_interval).run(closer));
-    Ok(Running {
+    Ok(RunningNode {
         inbox,
         liveness,
         member: directory.member,
@@ -406,12 +412,12 @@ fn run<S: Service>(
         files,
         applied,
         draining,
-        exit: tokio::spawn(wait_for_end(node)),
+        exit: tokio::spawn(wait_for_exit(node)),
     })
 }
 
 /// Waits for the node loop's task, and converts a panic or a cancellation into an exit reason.
-async fn wait_for_end(node: JoinHandle<Exit>) -> Exit {
+async fn wait_for_exit(node: JoinHandle<Exit>) -> Exit {
     node.await
         .unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => Exit::Panicked(panic_message(&*panic)),
@@ -421,10 +427,13 @@ async fn wait_for_end(node: JoinHandle<Exit>) -> Exit {
 
 /// Opens the marker file that records this node's removal, and informs the replica if the file
 /// exists.
-fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -> Arc<MarkerFile> {
-    let removed = MarkerFile::open(&config.data_dir, REMOVED_FILE);
+fn open_removal_marker<S: Service>(
+    config: &NodeConfig,
+    replica: &mut ReplicaOf<S>,
+) -> Arc<MarkerFile> {
+    let removed = MarkerFile::open(&config.data_dir, REMOVAL_MARKER_FILE);
     if removed.is_set() {
-        replica.note_removal();
+        replica.record_own_removal();
     }
     removed
 }
@@ -432,13 +441,13 @@ fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -
 fn replica_config(
     config: &NodeConfig,
     core: raft_core::Config,
-    build: Option<Build>,
+    build: Option<BuildInfo>,
 ) -> ReplicaConfig {
-    let ticks = |time: Duration| time.div_duration_f64(TICK).round() as u64;
+    let to_ticks = |time: Duration| time.div_duration_f64(TICK).round() as u64;
     ReplicaConfig {
-        replace_after_ticks: ticks(config.replace_after),
-        readmit_after_ticks: config.readmit_after.map(ticks),
-        compare_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),
+        replace_after_ticks: to_ticks(config.replace_after),
+        readmit_after_ticks: config.readmit_after.map(to_ticks),
+        divergence_check_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),
         build,
         ..ReplicaConfig::new(core)
     }
@@ -450,24 +459,25 @@ fn handshake_policy<S: Service>(
     clients: &Arc<Clients<S>>,
     is_restored: bool,
 ) -> HandshakePolicy {
-    let mut policy = HandshakePolicy::new(replica.identity(), replica.release().clone(), random());
+    let mut policy =
+        HandshakePolicy::new(replica.identity(), replica.release().clone(), random_u64());
     if is_restored && S::Files::KIND == StateKind::Store {
         policy = policy.with_restored_store();
     }
 
     // The policy holds weak references, because a handshake may outlive `Clients`.
     let weak_clients = Arc::downgrade(clients);
-    let policy = policy.with_catch_up(Box::new(move || {
+    let policy = policy.with_catch_up_check(Box::new(move || {
         weak_clients
             .upgrade()
             .is_none_or(|clients| clients.may_lack_users())
     }));
 
     let weak_clients = Arc::downgrade(clients);
-    policy.with_clients(Box::new(move |caller| {
+    policy.with_client_authentication(Box::new(move |caller| {
         weak_clients
             .upgrade()
-            .is_some_and(|clients| clients.admits(caller))
+            .is_some_and(|clients| clients.is_authenticated(caller))
     }))
 }
 
@@ -479,8 +489,8 @@ async fn open_directory<T: BackendFiles>(
     mut backend: T::Backend,
 ) -> Result<(Directory<T, WatchedFiles>, Option<LoadedState>, T::Backend), StartError> {
     // Reject a missing cluster setting before anything is created on the disk.
-    let nowhere = config.cluster.is_empty() && !config.join;
-    if nowhere && raft_node_disk::is_new(&config.data_dir)? {
+    let has_no_cluster_setting = config.cluster.is_empty() && !config.join;
+    if has_no_cluster_setting && raft_node_disk::is_new(&config.data_dir)? {
         return Err(NodeConfigError::NoCluster.into());
     }
 
@@ -488,19 +498,19 @@ async fn open_directory<T: BackendFiles>(
     let id = config.id;
     let segment_bytes = config.segment_bytes;
     // Loading a large state takes long, and must not block the tasks of the runtime.
-    let opened = tokio::task::spawn_blocking(move || {
+    let open_task = tokio::task::spawn_blocking(move || {
         let (directory, loaded) =
             raft_node_disk::open::<T>(&files, &dir, id, segment_bytes, &mut backend)?;
         Ok::<_, DirectoryError>((directory, loaded, backend))
     });
-    let (directory, loaded, backend) = opened
+    let (directory, loaded, backend) = open_task
         .await
         .map_err(|error| StartError::Thread(io::Error::other(error)))??;
 
     match &loaded {
         Some(loaded) => check_initial_members(config, &loaded.initial_members)?,
         // An earlier start created the directory, but the node has not joined a cluster yet.
-        None if directory.disk.is_none() && nowhere => {
+        None if directory.raft_state.is_none() && has_no_cluster_setting => {
             return Err(NodeConfigError::NoCluster.into());
         }
         None => {}
@@ -511,10 +521,10 @@ async fn open_directory<T: BackendFiles>(
 /// Whether only processes on this machine can reach the node at its address in `cluster`. Such a
 /// cluster is for tests and development, or belongs to one application, and should bootstrap
 /// immediately.
-fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
+fn is_loopback_only(config: &NodeConfig, local_addr: SocketAddr) -> bool {
     let is_loopback = match config.transport {
         Some(_) => config.listen.starts_with("in-process/"),
-        None => listens_on.ip().is_loopback(),
+        None => local_addr.ip().is_loopback(),
     };
     is_loopback
         && config.advertise.is_none()
@@ -522,17 +532,17 @@ fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
 }
 
 /// Decides whether a node with a new data directory restores, joins or bootstraps a cluster.
-fn origin(loaded: Option<LoadedState>, config: &NodeConfig) -> Origin {
+fn cluster_origin(loaded: Option<LoadedState>, config: &NodeConfig) -> ClusterOrigin {
     match loaded {
         Some(LoadedState {
             restored,
             initial_members,
-        }) => Origin::Restore {
+        }) => ClusterOrigin::Restore {
             initial_members,
             restored,
         },
-        None if config.joins() => Origin::Join,
-        None => Origin::Bootstrap(initial_members_of(config)),
+        None if config.joins_existing_cluster() => ClusterOrigin::Join,
+        None => ClusterOrigin::Bootstrap(initial_members_of(config)),
     }
 }
 
@@ -561,7 +571,11 @@ fn check_initial_members(
 }
 
 /// Logs how `--cluster` differs from the membership, and which addresses the node uses.
-fn log_list_differences(config: &NodeConfig, members: &NodeAddresses, moved: &NodeAddresses) {
+fn log_outdated_initial_members(
+    config: &NodeConfig,
+    members: &NodeAddresses,
+    moved: &NodeAddresses,
+) {
     let listed = initial_members_of(config);
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
     // The membership is empty before the cluster exists, and on a node that has just joined.
@@ -595,7 +609,7 @@ fn format_addresses(initial_members: &NodeAddresses) -> String {
 }
 
 /// Creates the connections to the other nodes, and the task that saves their addresses.
-fn peers<S: Service>(
+fn start_peers<S: Service>(
     config: &NodeConfig,
     replica: &ReplicaOf<S>,
     dialer: Dialer,
@@ -614,8 +628,8 @@ fn peers<S: Service>(
         &current,
         &initial,
     );
-    log_list_differences(config, &current, &book.replacements(&current));
-    let writer = tokio::spawn(book.keep_saved(saved, files.clone(), config.data_dir.clone()));
+    log_outdated_initial_members(config, &current, &book.replacements(&current));
+    let writer = tokio::spawn(book.persist_changes(saved, files.clone(), config.data_dir.clone()));
 
     // The seed gives each node a different backoff, so that nodes do not reconnect in lockstep.
     let Identity { member, boot, .. } = replica.identity();

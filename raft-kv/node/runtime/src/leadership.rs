@@ -22,7 +22,7 @@ pub struct Leadership {
 impl Leadership {
     /// Waits until the node is the leader. Returns `None` if it is stopping by then, or has
     /// stopped.
-    pub(crate) async fn wait(
+    pub(crate) async fn wait_until_leader(
         mut view: watch::Receiver<ClusterView>,
         is_stopping: watch::Receiver<bool>,
     ) -> Option<Self> {

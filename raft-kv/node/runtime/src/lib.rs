@@ -17,67 +17,73 @@
 
 mod any_service;
 mod clients;
+mod cluster_retirement;
 mod config;
-mod control;
 mod handle;
 mod launch;
 mod leadership;
 mod lifecycle;
 pub mod monitoring;
+mod node_control;
 mod node_loop;
 mod peers;
+mod platform;
 mod port;
-mod retirement;
 mod scheduler;
 mod service;
-mod system;
 mod threads;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 pub use any_service::{AnyRules, AnyService};
-pub use clients::admission::{Admission, Admitted, Observed, decode};
+pub use clients::admission::{Admission, Admitted, ObservedState, decode_client_request};
 pub use clients::backup::BackupRequest;
 pub use clients::forwarding::ForwardingCheck;
 pub use clients::in_process::LocalClients;
+pub use clients::loop_requests::{
+    PendingRead, ReadCallback, ReadWaiter, StreamRequest, WorkPermit, Write, WriteWaiter,
+};
 pub use clients::metrics::RequestStart;
 pub use clients::quota::Permit;
-pub use clients::requests::{
-    ClientRead, ClientWrite, PendingRead, ReadCallback, StreamRequest, WorkPermit, Write,
+pub use clients::responder::{
+    HeldResources, InFlight, OnSent, OutgoingResponse, Responder, ResponseSender,
 };
-pub use clients::responder::{Held, InFlight, OnSent, Outgoing, Outlet, Responder};
 pub use clients::response::{
-    PreparedResponse, for_applied, for_command, header, header_at, not_applied,
+    PreparedResponse, applied_response, command_response, not_applied_error, response_header,
+    response_header_at,
 };
 pub use clients::testing;
 pub use config::{
-    AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError, initial_members_of, reachable,
+    AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError, dialable_address,
+    initial_members_of,
 };
-pub use control::{NodeControl, NodeError};
 pub use handle::{Changes, Handle};
 pub use launch::{Application, StartError};
 pub use leadership::Leadership;
-pub use monitoring::status::{ClusterView, Inspection, status_of_node};
+pub use monitoring::status::{ClusterView, StatusInputs, status_of_node};
+pub use node_control::{NodeControl, NodeError};
 pub use peers::incoming::{decode_frame, disconnected_event};
-pub use peers::verification::{UnverifiedConnection, VerifiedPeers};
-pub use port::custom::CustomTransport;
-pub use port::handshake::{Admits, HandshakePolicy, MAY_LACK_USERS, SharedHandshakePolicy};
+pub use peers::process_verification::{UnverifiedConnection, VerifiedPeers};
+pub use port::custom_transport::CustomTransport;
+pub use port::handshake::{
+    AuthenticateClient, HandshakePolicy, NOT_CAUGHT_UP_MESSAGE, SharedHandshakePolicy,
+};
 pub use port::http::{HttpPort, ServeHttp};
-pub use port::network::network;
+pub use port::network_config::network_config_for_timeouts;
 pub use port::security::NodeSecurity;
 pub use raft_net_tcp::{BindError, Remote, Tunnel};
-pub use raft_node_protocol::Kind;
+pub use raft_node_protocol::RequestKind;
 pub use scheduler::{BackgroundJob, ManualDriver, Scheduler};
 pub use service::{
-    Access, Admit, AdmitError, Authentication, BackendOf, Context, ErrorOf, Polled, ProtocolOf,
-    ReplicaOf, Right, Service, ServiceMetrics, Viewer,
+    AccessControlState, Admit, AdmitError, Authentication, BackendOf, Context, ErrorOf,
+    NodePermission, PollOutcome, ProtocolOf, ReplicaOf, Service, ServiceMetrics, StatusViewer,
 };
-pub use threads::cached::Cached;
+pub use threads::cached_value::Cached;
 pub use threads::disk_use::DiskUse;
-pub use threads::runtime::RuntimeThread;
+pub use threads::tokio_runtime::RuntimeThread;
 
 /// Returns a random number, seeded by the operating system through the keys of a `RandomState`.
-pub(crate) fn random() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// How long a stopping node waits for the in-flight commands of its handles, and for the cleanup of
 /// HTTP requests. The time is long enough for an election.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The steps of a graceful shutdown, in the order in which the node loop receives them.
 pub(crate) enum StopStep {
@@ -31,7 +31,7 @@ pub(crate) enum StopStep {
 pub(crate) struct Lifecycle {
     is_stopping: watch::Sender<bool>,
     /// Each in-flight command holds a read lock, so taking the write lock waits for all of them.
-    commands: Arc<RwLock<()>>,
+    in_flight_commands: Arc<RwLock<()>>,
     /// The node's exit reason. `None` while the node runs.
     exit: watch::Receiver<Option<Exit>>,
 }
@@ -40,29 +40,29 @@ impl Lifecycle {
     /// Spawns a task that drives the node's graceful shutdown, and publishes its exit reason.
     pub(crate) fn supervise<P: Protocol>(
         mut node: JoinHandle<Exit>,
-        tell_loop: impl Fn(StopStep) + Send + 'static,
+        notify_loop: impl Fn(StopStep) + Send + 'static,
         client: Client<P>,
         draining: watch::Sender<bool>,
     ) -> Self {
         let is_stopping = watch::Sender::new(false);
-        let commands = Arc::new(RwLock::new(()));
-        let stopped = stop_loop(
+        let in_flight_commands = Arc::new(RwLock::new(()));
+        let shutdown = drive_shutdown(
             is_stopping.subscribe(),
-            commands.clone(),
+            in_flight_commands.clone(),
             draining,
-            tell_loop,
+            notify_loop,
         );
 
-        let (ended, exit) = watch::channel(None);
+        let (exit_sender, exit) = watch::channel(None);
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = &mut node => result,
-                () = stopped => node.await,
+                () = shutdown => node.await,
             };
 
             // Abort the client and publish the exit reason atomically, so that nothing is sent
             // after the exit, and an aborted request finds the reason.
-            ended.send_modify(|exit| {
+            exit_sender.send_modify(|exit| {
                 client.abort();
                 *exit = Some(result.unwrap_or(Exit::RuntimeEnded));
             });
@@ -70,7 +70,7 @@ impl Lifecycle {
 
         Self {
             is_stopping,
-            commands,
+            in_flight_commands,
             exit,
         }
     }
@@ -79,11 +79,11 @@ impl Lifecycle {
     /// stopping.
     pub(crate) fn begin_command(&self) -> Option<RwLockReadGuard<'_, ()>> {
         // Take the lock first, so that a stop that follows the check still waits for this command.
-        let open = self.commands.try_read().ok()?;
+        let guard = self.in_flight_commands.try_read().ok()?;
         if self.is_stopping() {
             return None;
         }
-        Some(open)
+        Some(guard)
     }
 
     pub(crate) fn stop(&self) {
@@ -118,18 +118,18 @@ impl Lifecycle {
 
 /// Drives a graceful shutdown: waits for the stop signal, and then for the in-flight commands and
 /// the receivers of `draining`. Sends the node loop a [`StopStep`] after each wait.
-async fn stop_loop(
+async fn drive_shutdown(
     mut is_stopping: watch::Receiver<bool>,
     commands: Arc<RwLock<()>>,
     draining: watch::Sender<bool>,
-    tell_loop: impl Fn(StopStep),
+    notify_loop: impl Fn(StopStep),
 ) {
     // Dropping the last handle closes the channel, which also stops the node.
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
-    tell_loop(StopStep::Drain);
+    notify_loop(StopStep::Drain);
     draining.send_replace(true);
 
     let drained = async { tokio::join!(commands.write(), draining.closed()) };
-    let _ = timeout(DRAIN_MAX, drained).await;
-    tell_loop(StopStep::ShutDown);
+    let _ = timeout(DRAIN_TIMEOUT, drained).await;
+    notify_loop(StopStep::ShutDown);
 }

@@ -9,14 +9,14 @@ use std::fmt::Debug;
 use raft_node_disk::BackendFiles;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{
-    Command, Header, NodeStatus, Protocol, Readability, Request, RequestError,
+    Command, Header, NodeStatus, Protocol, ReadAvailability, Request, RequestError,
 };
-use raft_node_replica::{NotApplied, Replica, View, WithSessions};
+use raft_node_replica::{NodeView, NotApplied, Replica, SessionBackend};
 use tokio::time::Instant;
 
-use crate::clients::admission::{Admitted, Observed};
-use crate::clients::requests::{ClientRead, ClientWrite, PendingRead, StreamRequest, Write};
-use crate::clients::response::header;
+use crate::clients::admission::{Admitted, ObservedState};
+use crate::clients::loop_requests::{PendingRead, ReadWaiter, StreamRequest, Write, WriteWaiter};
+use crate::clients::response::response_header;
 use crate::monitoring::{Gauge, StateSize};
 use crate::scheduler::Scheduler;
 
@@ -25,7 +25,7 @@ pub type BackendOf<S> = <S as Service>::Backend;
 /// The client protocol of a service: its requests, replies and errors.
 pub type ProtocolOf<S> = <<S as Service>::Rules as Admit>::Protocol;
 /// The replica type of a node that runs the service `S`.
-pub type ReplicaOf<S> = Replica<BackendOf<S>, ClientWrite<ProtocolOf<S>>, ClientRead<S>>;
+pub type ReplicaOf<S> = Replica<BackendOf<S>, WriteWaiter<ProtocolOf<S>>, ReadWaiter<S>>;
 /// The error of a client request to the service `S`.
 pub type ErrorOf<S> = RequestError<<ProtocolOf<S> as Protocol>::Error>;
 /// The error with which the admission rules `A` reject a request.
@@ -51,7 +51,7 @@ pub trait Admit: Clone + PartialEq + Debug + Send + Sync + 'static {
     fn authorize(
         &self,
         caller: &Caller,
-        observed: &Observed,
+        observed: &ObservedState,
         request: &Request<Self::Protocol>,
     ) -> Result<(), AdmitError<Self>>;
 
@@ -72,7 +72,7 @@ pub trait Admit: Clone + PartialEq + Debug + Send + Sync + 'static {
 /// must not block.
 pub trait Service: Send + Sized + 'static {
     /// The backend that holds the replicated state.
-    type Backend: WithSessions;
+    type Backend: SessionBackend;
     /// The files that the backend keeps in the data directory.
     type Files: BackendFiles<Backend = Self::Backend>;
     /// The admission rules: the part of the state that connections need, such as users'
@@ -89,7 +89,7 @@ pub trait Service: Send + Sized + 'static {
     fn authorize(
         backend: &Self::Backend,
         caller: &Caller,
-        right: Right,
+        permission: NodePermission,
     ) -> Result<(), ErrorOf<Self>>;
 
     /// Decides which writes this round proposes. The service may reply to writes of the batch,
@@ -102,17 +102,17 @@ pub trait Service: Send + Sized + 'static {
 
     /// Serves a read from the current state, now or in the background. Returns the read if it has
     /// to wait for the next entry.
-    fn answer_read(
+    fn serve_read(
         &mut self,
         read: PendingRead<Self::Rules>,
         context: &mut Context<'_, Self>,
     ) -> Option<PendingRead<Self::Rules>>;
 
     /// Opens, changes or closes a response stream. The requests of a connection arrive in order.
-    fn change_stream(&mut self, request: StreamRequest<Self>, context: &mut Context<'_, Self>);
+    fn on_stream_request(&mut self, request: StreamRequest<Self>, context: &mut Context<'_, Self>);
 
     /// Continues streams and other work at the end of each round.
-    fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<Self::Rules>;
+    fn poll(&mut self, context: &mut Context<'_, Self>) -> PollOutcome<Self::Rules>;
 
     /// Rejects the requests that the service still holds, after the node loop's last round.
     fn stop(&mut self, context: &Context<'_, Self>);
@@ -124,7 +124,7 @@ pub trait Service: Send + Sized + 'static {
         &self,
         node: &mut NodeStatus,
         backend: &Self::Backend,
-        viewer: Option<Viewer<'_>>,
+        viewer: Option<StatusViewer<'_>>,
     );
 
     /// Returns the state's size and the service's gauges. Called once a second, and for each
@@ -161,24 +161,24 @@ impl<'a, S: Service> Context<'a, S> {
     }
 
     /// The role, term and progress of the node.
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> NodeView {
         self.replica.view()
     }
 
     /// Returns why the node currently serves no stale reads or watches, or `None` if it serves
     /// them.
-    pub fn reason_not_to_show(&self) -> Option<NotApplied> {
-        self.replica.reason_not_to_show()
+    pub fn stale_read_rejection(&self) -> Option<NotApplied> {
+        self.replica.local_read_rejection()
     }
 
     /// Whether the node shuts down, or was removed from the cluster.
     pub fn is_leaving(&self) -> bool {
-        self.replica.is_shutting_down() || self.replica.readability() == Readability::Removed
+        self.replica.is_shutting_down() || self.replica.readability() == ReadAvailability::Removed
     }
 
     /// Returns a response header for the node's current state.
     pub fn header(&self) -> Header {
-        header::<S>(&self.view(), self.backend())
+        response_header::<S>(&self.view(), self.backend())
     }
 }
 
@@ -196,7 +196,7 @@ pub enum Authentication {
 
 /// The permission that a built-in request requires, whatever service the node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum NodePermission {
     /// The caller must be a user of the cluster.
     User,
     /// The caller must be allowed to save a backup.
@@ -207,30 +207,30 @@ pub enum Right {
 
 /// The state that a service reports at the end of each round of the node loop.
 #[derive(Debug)]
-pub struct Polled<A> {
+pub struct PollOutcome<A> {
     /// The current admission rules.
     pub rules: A,
-    pub access: Access,
+    pub access: AccessControlState,
     /// Whether the node is the leader, and has applied an entry of its term. See
-    /// [`Observed::leads`].
-    pub leads: bool,
+    /// [`Observed::is_established_leader`].
+    pub is_established_leader: bool,
     /// Whether the next round should follow soon, even if nothing happens.
     pub has_work: bool,
 }
 
 /// The state of an application's access control: its version, and whether it is enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct AccessControlState {
     /// The number of changes to the permissions. 0 means that no user was ever defined.
     pub version: u64,
     /// Whether authentication is enabled. If so, only known users have access, and connections need
     /// TLS.
-    pub is_closed: bool,
+    pub is_auth_enabled: bool,
 }
 
 /// The client that requests the node's status. Its permissions decide what the status shows.
 #[derive(Clone, Copy, Debug)]
-pub struct Viewer<'a> {
+pub struct StatusViewer<'a> {
     pub user: &'a [u8],
     /// Whether the node has caught up since its start. See [`Observed::has_caught_up`].
     pub has_caught_up: bool,

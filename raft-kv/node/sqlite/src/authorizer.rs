@@ -3,8 +3,8 @@
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
-use crate::guard::SEQUENCE_TABLE;
-use crate::{fts5, functions, math, migration, schema, tokens};
+use crate::sql_guard::SEQUENCE_TABLE;
+use crate::{deterministic_functions, fts5, math_functions, migration, schema, tokenizer};
 
 /// The pragmas that describe the schema. A query may use them.
 const SCHEMA_PRAGMAS: [&str; 7] = [
@@ -25,9 +25,9 @@ const FILE_PRAGMAS: [&str; 5] = [
     "user_version",
 ];
 
-const NO_PRAGMA: &str = "this pragma is not allowed; only queries may use pragmas, and only those \
+const PRAGMA_NOT_ALLOWED: &str = "this pragma is not allowed; only queries may use pragmas, and only those \
     that describe the schema or the file";
-const NO_ANALYZE: &str = "ANALYZE is not allowed, because nodes could then choose \
+const ANALYZE_NOT_ALLOWED: &str = "ANALYZE is not allowed, because nodes could then choose \
     different plans; name an index with INDEXED BY";
 
 /// Authorizes the actions of writes, and records their effects on the connection.
@@ -64,24 +64,24 @@ type Verdict<T = ()> = Result<T, &'static str>;
 
 impl Authorizer {
     /// Records whether an action uses FTS5. It is called for our internal statements too.
-    pub(crate) fn observe(&mut self, action: AuthAction<'_>) {
+    pub(crate) fn track_fts5_use(&mut self, action: AuthAction<'_>) {
         self.has_used_fts5 |= matches!(
             action,
             AuthAction::CreateVtable { .. }
                 | AuthAction::Pragma {
-                    pragma_name: fts5::PRAGMA_OF_FIRST_USE,
+                    pragma_name: fts5::FIRST_USE_PRAGMA,
                     ..
                 }
         );
     }
 
     pub(crate) fn check_write(&mut self, context: &AuthContext<'_>) -> Verdict<Authorization> {
-        if self.is_migrating && is_skipped(context.action) {
+        if self.is_migrating && is_skipped_in_migration(context.action) {
             return Ok(Authorization::Ignore);
         }
         let database = context.database_name.unwrap_or("main");
         if database == "temp" {
-            self.check_temporary(context.action)?;
+            self.check_temporary_object(context.action)?;
         }
 
         match context.action {
@@ -91,9 +91,9 @@ impl Authorizer {
             AuthAction::Read {
                 table_name,
                 column_name,
-            } => self.check_column(table_name, column_name)?,
+            } => self.check_hidden_column_read(table_name, column_name)?,
             AuthAction::Pragma { pragma_name, .. } if self.allows_pragma(pragma_name) => {}
-            action if fts5::needs(action) => {}
+            action if fts5::is_internal_pragma(action) => {}
             AuthAction::Select
             | AuthAction::Recursive
             | AuthAction::Insert { .. }
@@ -109,7 +109,7 @@ impl Authorizer {
         Ok(Authorization::Allow)
     }
 
-    fn check_temporary(&mut self, action: AuthAction<'_>) -> Verdict {
+    fn check_temporary_object(&mut self, action: AuthAction<'_>) -> Verdict {
         match action {
             // Each temporary object is inserted into the schema of `temp`.
             AuthAction::Insert { .. } if self.is_migrating => self.has_temporary_objects = true,
@@ -135,10 +135,10 @@ impl Authorizer {
 
     /// Rejects a read of a hidden FTS5 column by one of FTS5's internal statements, which
     /// [`fts5::check_hidden_columns`] does not see.
-    fn check_column(&self, table: &str, column: &str) -> Verdict {
+    fn check_hidden_column_read(&self, table: &str, column: &str) -> Verdict {
         let is_hidden = column == table || column == "rank";
         if is_hidden && !self.is_preparing && self.virtual_tables.iter().any(|name| name == table) {
-            return Err(fts5::ONLY_IN_QUERIES);
+            return Err(fts5::ONLY_IN_QUERIES_MESSAGE);
         }
         Ok(())
     }
@@ -154,12 +154,14 @@ impl Authorizer {
 
 /// Rejects forbidden writes by their SQL text, where the authorizer's actions do not distinguish
 /// them from allowed writes.
-pub(crate) fn check_keyword(sql: &str, enabled: &[String]) -> Verdict {
-    match tokens::keyword(sql).as_str() {
-        "ALTER" => check_added_constraint(sql).and_then(|()| check_calls(sql, enabled)),
-        "ANALYZE" => Err(NO_ANALYZE),
+pub(crate) fn check_statement_kind(sql: &str, enabled_functions: &[String]) -> Verdict {
+    match tokenizer::first_keyword(sql).as_str() {
+        "ALTER" => {
+            check_added_constraint(sql).and_then(|()| check_function_calls(sql, enabled_functions))
+        }
+        "ANALYZE" => Err(ANALYZE_NOT_ALLOWED),
         "EXPLAIN" => Err("EXPLAIN is not allowed in a write; use `query`"),
-        "PRAGMA" => Err(NO_PRAGMA),
+        "PRAGMA" => Err(PRAGMA_NOT_ALLOWED),
         _ => Ok(()),
     }
 }
@@ -169,18 +171,20 @@ pub(crate) fn check_keyword(sql: &str, enabled: &[String]) -> Verdict {
 /// do not have this problem.
 fn check_added_constraint(alter_table: &str) -> Verdict {
     let sql = alter_table.to_ascii_lowercase();
-    let tokens: Vec<&str> = tokens::tokens(&sql).collect();
+    let tokens: Vec<&str> = tokenizer::tokens(&sql).collect();
 
     let mut constraint =
         (tokens.windows(2)).skip_while(|pair| !matches!(pair, ["add", "check" | "constraint"]));
-    let calls_replaced = constraint.any(|pair| match pair {
-        [name, "("] => functions::is_replaced(name.trim_matches(['"', '`', '[', ']'])),
+    let calls_replaced_function = constraint.any(|pair| match pair {
+        [name, "("] => {
+            deterministic_functions::is_replaced(name.trim_matches(['"', '`', '[', ']']))
+        }
         _ => matches!(
             pair,
             ["current_date" | "current_time" | "current_timestamp", _]
         ),
     });
-    if calls_replaced {
+    if calls_replaced_function {
         return Err(
             "ALTER TABLE cannot add a CHECK with a function for times, for random numbers \
                     or about the node, because each node would test the rows with its own; create \
@@ -192,23 +196,25 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
 
 /// Checks the function calls in the text of an `ALTER TABLE`. SQLite does not pass the functions of
 /// a new column to the authorizer, but a later restore would check them.
-fn check_calls(alter_table: &str, enabled: &[String]) -> Verdict {
+fn check_function_calls(alter_table: &str, enabled_functions: &[String]) -> Verdict {
     let sql = alter_table.to_ascii_lowercase();
-    let tokens: Vec<&str> = tokens::tokens(&sql).collect();
+    let tokens: Vec<&str> = tokenizer::tokens(&sql).collect();
 
     for window in tokens.windows(3) {
         if let [before, name, "("] = window
             && *before != "references"
         {
-            check_function(name.trim_matches(['"', '`', '[', ']']), enabled)?;
+            check_function(name.trim_matches(['"', '`', '[', ']']), enabled_functions)?;
         }
     }
     Ok(())
 }
 
-fn check_function(name: &str, enabled: &[String]) -> Verdict {
-    if math::is_inexact(name) && !enabled.iter().any(|function| function == name) {
-        return Err(math::ONLY_IN_QUERIES);
+fn check_function(name: &str, enabled_functions: &[String]) -> Verdict {
+    if math_functions::is_inexact(name)
+        && !enabled_functions.iter().any(|function| function == name)
+    {
+        return Err(math_functions::ONLY_IN_QUERIES_MESSAGE);
     }
     if name == "sqlite_offset" {
         return Err("sqlite_offset() is not allowed in a write, because it depends on the node");
@@ -217,13 +223,13 @@ fn check_function(name: &str, enabled: &[String]) -> Verdict {
         return Err("extensions are not allowed");
     }
     if fts5::is_auxiliary_function(name) {
-        return Err(fts5::ONLY_IN_QUERIES);
+        return Err(fts5::ONLY_IN_QUERIES_MESSAGE);
     }
     Ok(())
 }
 
 /// Whether a migration may contain this action, which then has no effect.
-fn is_skipped(action: AuthAction<'_>) -> bool {
+fn is_skipped_in_migration(action: AuthAction<'_>) -> bool {
     match action {
         AuthAction::Transaction { operation } => operation != TransactionOperation::Rollback,
         AuthAction::Pragma { pragma_name, .. } => migration::skips_pragma(pragma_name),
@@ -270,14 +276,14 @@ fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<Schema
         | AuthAction::DropTempTrigger { .. }
         | AuthAction::DropTempView { .. }
         | AuthAction::DropVtable { .. } => Ok(SchemaChange::Other),
-        action => Err(why_not(action).unwrap_or("this statement is not allowed")),
+        action => Err(rejection_reason(action).unwrap_or("this statement is not allowed")),
     }
 }
 
 pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
     match action {
         // The table name may have the letter case that the query uses.
-        AuthAction::Read { table_name, .. } if schema::is_private(table_name) => {
+        AuthAction::Read { table_name, .. } if schema::is_node_local_table(table_name) => {
             Err("this table belongs to the node")
         }
         AuthAction::Function {
@@ -287,7 +293,7 @@ pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
         | AuthAction::Recursive
         | AuthAction::Read { .. }
         | AuthAction::Function { .. } => Ok(()),
-        action if fts5::needs(action) => Ok(()),
+        action if fts5::is_internal_pragma(action) => Ok(()),
         AuthAction::Pragma { pragma_name, .. }
             if SCHEMA_PRAGMAS.contains(&pragma_name.to_ascii_lowercase().as_str()) =>
         {
@@ -297,18 +303,18 @@ pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
             pragma_name,
             pragma_value: None,
         } if FILE_PRAGMAS.contains(&pragma_name.to_ascii_lowercase().as_str()) => Ok(()),
-        action => Err(why_not(action).unwrap_or("a query cannot write; use `execute`")),
+        action => Err(rejection_reason(action).unwrap_or("a query cannot write; use `execute`")),
     }
 }
 
-fn why_not(action: AuthAction<'_>) -> Option<&'static str> {
+fn rejection_reason(action: AuthAction<'_>) -> Option<&'static str> {
     Some(match action {
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
             "BEGIN, COMMIT, ROLLBACK and savepoints are not allowed; each request is one \
              transaction, see `transaction`"
         }
-        AuthAction::Pragma { .. } => NO_PRAGMA,
-        AuthAction::Analyze { .. } => NO_ANALYZE,
+        AuthAction::Pragma { .. } => PRAGMA_NOT_ALLOWED,
+        AuthAction::Analyze { .. } => ANALYZE_NOT_ALLOWED,
         // rusqlite reports `ATTACH` as `Unknown` if the file name is not a literal.
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }

@@ -16,7 +16,7 @@ use crate::Constraint;
 /// compute the same result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Command {
-    pub(crate) work: Work,
+    pub(crate) operation: Operation,
     /// The time that SQL's `'now'` stands for, in milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
     /// The seed for `random()` and `randomblob()`.
@@ -28,7 +28,7 @@ pub(crate) struct Command {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Work {
+pub(crate) enum Operation {
     Transaction(Vec<BoundStatement>),
     /// A schema migration. It has no effect if the database has already applied it. Numbers start
     /// at 1.
@@ -36,17 +36,17 @@ pub(crate) enum Work {
         number: u32,
         script: String,
         /// The only version of SQLite that may run the script.
-        sqlite: String,
+        sqlite_version: String,
     },
     /// Enables these user-defined functions and collations for all later commands.
-    Enable(BTreeSet<ExtensionName>),
+    EnableExtensions(BTreeSet<ExtensionName>),
 }
 
-impl Work {
+impl Operation {
     /// The lowest cluster version in which all members support this operation.
     pub(crate) fn cluster_version(&self) -> u16 {
         match self {
-            Self::Transaction(_) | Self::Migration { .. } | Self::Enable(_) => 1,
+            Self::Transaction(_) | Self::Migration { .. } | Self::EnableExtensions(_) => 1,
         }
     }
 }
@@ -56,7 +56,7 @@ pub(crate) struct ExtensionName {
     /// The name of the function or collation, in lower case.
     pub(crate) name: String,
     /// The number of arguments of a function, or `None` for a collation.
-    pub(crate) arguments: Option<u8>,
+    pub(crate) argument_count: Option<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -78,10 +78,10 @@ pub(crate) enum Value {
 
 /// The outcome of a command. On success, it has one result for each statement of a transaction, and
 /// none for a migration.
-pub(crate) type Output = Result<Vec<Effect>, Rejection>;
+pub(crate) type CommandOutput = Result<Vec<StatementResult>, Rejection>;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Effect {
+pub(crate) struct StatementResult {
     pub(crate) rows_affected: u64,
     pub(crate) last_insert_rowid: i64,
     /// The names of the columns. Empty if there are no rows.
@@ -100,19 +100,19 @@ pub(crate) enum Rejection {
         found: u64,
     },
     Sql(String),
-    Refused(String),
+    NotAllowed(String),
     Limit(String),
     EditedMigration(u32),
 }
 
 impl Rejection {
     /// Prefixes the error message with the statement or migration that has failed.
-    pub(crate) fn within(mut self, part: &str) -> Self {
+    pub(crate) fn with_context(mut self, context: &str) -> Self {
         match &mut self {
             Self::Constraint(_, message)
             | Self::Sql(message)
-            | Self::Refused(message)
-            | Self::Limit(message) => *message = format!("{part}: {message}"),
+            | Self::NotAllowed(message)
+            | Self::Limit(message) => *message = format!("{context}: {message}"),
             Self::UnexpectedRows { .. } | Self::EditedMigration(_) => {}
         }
         self
@@ -144,7 +144,7 @@ impl From<ValueRef<'_>> for Value {
 }
 
 /// An upper bound on the bytes of the encoded value, including its share of the row's overhead.
-pub(crate) fn size_of_value(value: ValueRef<'_>) -> usize {
+pub(crate) fn encoded_bytes_max(value: ValueRef<'_>) -> usize {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 12,
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => 12 + bytes.len(),
@@ -165,12 +165,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 
 /// Returns an encoded output without its error message, whose wording depends on the version of
 /// SQLite.
-pub(crate) fn without_message(output: &[u8]) -> &[u8] {
-    use Rejection::{Constraint, Limit, Refused, Sql};
+pub(crate) fn strip_error_message(output: &[u8]) -> &[u8] {
+    use Rejection::{Constraint, Limit, NotAllowed, Sql};
 
     // Decoding the success case as `()` avoids decoding its rows.
     match postcard::from_bytes::<Result<(), Rejection>>(output) {
-        Ok(Err(Constraint(_, message) | Sql(message) | Refused(message) | Limit(message))) => {
+        Ok(Err(Constraint(_, message) | Sql(message) | NotAllowed(message) | Limit(message))) => {
             let rest = output.strip_suffix(encode(&message).as_slice());
             rest.expect("the message is the last field")
         }
@@ -192,21 +192,24 @@ mod tests {
     }
 
     #[test]
-    fn members_compare_the_kind_of_an_error_and_not_its_wording() {
+    fn divergence_check_compares_error_kinds_but_not_messages() {
         use raft_node::database::Database;
 
         let compared =
-            |output: Output| crate::engine::Engine::compared_part(&encode(&output)).to_vec();
+            |output: CommandOutput| crate::engine::Engine::compared_part(&encode(&output)).to_vec();
         let violated = |kind, text: &str| compared(Err(Rejection::Constraint(kind, text.into())));
 
         let unique = violated(Constraint::Unique, "old");
         assert_eq!(unique, violated(Constraint::Unique, &"new".repeat(100)));
         assert_ne!(unique, violated(Constraint::Check, "old"));
-        assert_ne!(compared(Ok(vec![Effect::default()])), compared(Ok(vec![])));
+        assert_ne!(
+            compared(Ok(vec![StatementResult::default()])),
+            compared(Ok(vec![]))
+        );
     }
 
     #[test]
-    fn commands_keep_their_format() {
+    fn command_encoding_matches_golden_bytes() {
         let statement = BoundStatement {
             sql: "S".into(),
             params: vec![
@@ -219,21 +222,24 @@ mod tests {
             expected_rows: Some(7),
         };
         assert_format(
-            Work::Transaction(vec![statement]),
+            Operation::Transaction(vec![statement]),
             b"\0\x01\x01S\x05\0\x01\x03\x02\0\0\0\0\0\0\0\x40\x03\x01t\x04\x01u\x01\x07",
         );
 
-        let names = [None, Some(2)].map(|arguments| ExtensionName {
+        let names = [None, Some(2)].map(|argument_count| ExtensionName {
             name: "n".into(),
-            arguments,
+            argument_count,
         });
-        assert_format(Work::Enable(names.into()), b"\x02\x02\x01n\0\x01n\x01\x02");
+        assert_format(
+            Operation::EnableExtensions(names.into()),
+            b"\x02\x02\x01n\0\x01n\x01\x02",
+        );
 
         let command = Command {
-            work: Work::Migration {
+            operation: Operation::Migration {
                 number: 2,
                 script: "M".into(),
-                sqlite: "3".into(),
+                sqlite_version: "3".into(),
             },
             now_ms: 300,
             seed: *b"0123456789abcdef",
@@ -247,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn outputs_keep_their_format() {
-        let effect = Effect {
+    fn output_encoding_matches_golden_bytes() {
+        let effect = StatementResult {
             rows_affected: 1,
             last_insert_rowid: 2,
             columns: vec!["c".into()],
             rows: vec![vec![Value::Null]],
         };
-        assert_format::<Output>(Ok(vec![effect]), b"\0\x01\x01\x04\x01\x01c\x01\x01\0");
+        assert_format::<CommandOutput>(Ok(vec![effect]), b"\0\x01\x01\x04\x01\x01c\x01\x01\0");
 
         let unexpected = Rejection::UnexpectedRows {
             index: 1,
@@ -262,10 +268,10 @@ mod tests {
             found: 3,
         };
         let constraint = Rejection::Constraint(Constraint::Check, "m".into());
-        assert_format::<Output>(Err(constraint), b"\x01\0\x03\x01m");
+        assert_format::<CommandOutput>(Err(constraint), b"\x01\0\x03\x01m");
         assert_format(unexpected, b"\x01\x01\x02\x03");
         assert_format(Rejection::Sql("m".into()), b"\x02\x01m");
-        assert_format(Rejection::Refused("m".into()), b"\x03\x01m");
+        assert_format(Rejection::NotAllowed("m".into()), b"\x03\x01m");
         assert_format(Rejection::Limit("m".into()), b"\x04\x01m");
         assert_format(Rejection::EditedMigration(4), b"\x05\x04");
     }

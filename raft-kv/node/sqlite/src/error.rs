@@ -40,7 +40,7 @@ pub enum Error {
     Sql(String),
     /// The statement is not deterministic, or reaches outside the database.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The request takes too many [steps](crate::Sqlite::step_limit), exceeds the
     /// [quota](crate::Sqlite::quota), or a value or the result is too large. Or a read takes too
     /// long.
@@ -61,7 +61,7 @@ pub enum Error {
         "migration {number} needs the same version of SQLite on all members, but this node has {}, \
          and {}; upgrade all members first, and add the migration afterwards",
         rusqlite::version(),
-        crate::release::in_words(members)
+        crate::release_compat::describe_releases(members)
     )]
     MixedVersions {
         /// The position of the migration in the list, from 1.
@@ -99,7 +99,7 @@ pub enum Constraint {
     NotNull,
     /// A `CHECK` constraint.
     Check,
-    /// A trigger has called `RAISE`.
+    /// A trigger has called `TAG_UPGRADE`.
     Trigger,
     /// Any other constraint, such as the type of a column in a `STRICT` table.
     Other,
@@ -130,7 +130,7 @@ impl From<Rejection> for Error {
                 found,
             },
             Rejection::Sql(message) => Self::Sql(message),
-            Rejection::Refused(message) => Self::Refused(message),
+            Rejection::NotAllowed(message) => Self::Rejected(message),
             Rejection::Limit(message) => Self::Limit(message),
             Rejection::EditedMigration(number) => Self::EditedMigration { number },
         }

@@ -16,9 +16,9 @@ use rusqlite::functions::Context;
 use rusqlite::types::Value;
 
 use crate::command::ExtensionName;
+use crate::deterministic_functions::PURE_FUNCTION_FLAGS;
 use crate::failure::Failure;
-use crate::functions::PURE;
-use crate::{math, schema};
+use crate::{math_functions, schema};
 
 /// User-defined SQL functions and collations, for [`start_with`](crate::Sqlite::start_with).
 ///
@@ -41,20 +41,20 @@ use crate::{math, schema};
 ///
 /// A panic in a write stops the node, which runs the write again after a restart.
 #[derive(Clone, Default)]
-pub struct Extensions(Arc<BTreeMap<ExtensionName, Arc<Install>>>);
+pub struct Extensions(Arc<BTreeMap<ExtensionName, Arc<InstallFn>>>);
 
-type Install = dyn Fn(&Connection, Panics) -> rusqlite::Result<()> + Send + Sync;
+type InstallFn = dyn Fn(&Connection, PanicTracker) -> rusqlite::Result<()> + Send + Sync;
 
 /// Records the first panic of an extension on a connection. rusqlite alone would turn the panic
 /// into an error of the statement, or into the result of a comparison.
 #[derive(Clone, Default)]
-pub(crate) struct Panics(Arc<OnceLock<String>>);
+pub(crate) struct PanicTracker(Arc<OnceLock<String>>);
 
 /// The extensions on the writer's connection, which has only those that the cluster has enabled.
-pub(crate) struct Enabled {
+pub(crate) struct EnabledExtensions {
     available: Extensions,
     installed: BTreeSet<ExtensionName>,
-    pub(crate) panics: Panics,
+    pub(crate) panics: PanicTracker,
 }
 
 impl Extensions {
@@ -71,31 +71,36 @@ impl Extensions {
     pub fn function<T: Into<Value>>(
         self,
         name: &str,
-        arguments: u8,
+        argument_count: u8,
         function: impl Fn(&Context<'_>) -> rusqlite::Result<T> + Send + Sync + 'static,
     ) -> Self {
-        let key = ExtensionName::new(name, Some(arguments));
+        let key = ExtensionName::new(name, Some(argument_count));
         let function = Arc::new(function);
 
-        self.with(key.clone(), move |connection, panics| {
+        self.with_installer(key.clone(), move |connection, panics| {
             let function = function.clone();
             let name = key.clone();
-            connection.create_scalar_function(&*key.name, arguments.into(), PURE, move |context| {
-                // Keep only the message, because an error code could falsely report disk
-                // corruption.
-                let call = || {
-                    function(context)
-                        .map(T::into)
-                        .map_err(|error| error.to_string())
-                };
-                let result = panics
-                    .catch(&name, call)
-                    .unwrap_or_else(|| Err("it panicked".into()));
-                result.map_err(|why| {
-                    let why = format!("{}(): {}", name.name, why.replace('\0', " "));
-                    rusqlite::Error::UserFunctionError(why.into())
-                })
-            })
+            connection.create_scalar_function(
+                &*key.name,
+                argument_count.into(),
+                PURE_FUNCTION_FLAGS,
+                move |context| {
+                    // Keep only the message, because an error code could falsely report disk
+                    // corruption.
+                    let call = || {
+                        function(context)
+                            .map(T::into)
+                            .map_err(|error| error.to_string())
+                    };
+                    let result = panics
+                        .catch(&name, call)
+                        .unwrap_or_else(|| Err("it panicked".into()));
+                    result.map_err(|reason| {
+                        let reason = format!("{}(): {}", name.name, reason.replace('\0', " "));
+                        rusqlite::Error::UserFunctionError(reason.into())
+                    })
+                },
+            )
         })
     }
 
@@ -109,7 +114,7 @@ impl Extensions {
         let key = ExtensionName::new(name, None);
         let compare = Arc::new(compare);
 
-        self.with(key.clone(), move |connection, panics| {
+        self.with_installer(key.clone(), move |connection, panics| {
             let compare = compare.clone();
             let name = key.clone();
             connection.create_collation(&*key.name, move |one, other| {
@@ -120,10 +125,10 @@ impl Extensions {
         })
     }
 
-    fn with(
+    fn with_installer(
         mut self,
         name: ExtensionName,
-        install: impl Fn(&Connection, Panics) -> rusqlite::Result<()> + Send + Sync + 'static,
+        install: impl Fn(&Connection, PanicTracker) -> rusqlite::Result<()> + Send + Sync + 'static,
     ) -> Self {
         Arc::make_mut(&mut self.0).insert(name, Arc::new(install));
         self
@@ -135,11 +140,11 @@ impl Extensions {
 
     /// Installs the math functions and all extensions on a connection other than the writer's,
     /// because the schema may need them.
-    pub(crate) fn install(&self, connection: &Connection) -> rusqlite::Result<Panics> {
-        math::install_exact(connection)?;
-        math::install_inexact(connection)?;
+    pub(crate) fn install(&self, connection: &Connection) -> rusqlite::Result<PanicTracker> {
+        math_functions::install_exact(connection)?;
+        math_functions::install_inexact(connection)?;
 
-        let panics = Panics::default();
+        let panics = PanicTracker::default();
         for install in self.0.values() {
             install(connection, panics.clone())?;
         }
@@ -153,11 +158,11 @@ impl fmt::Debug for Extensions {
     }
 }
 
-impl Panics {
+impl PanicTracker {
     /// Fails if an extension has panicked, because the connection's results are then invalid.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         match self.0.get() {
-            Some(why) => Err(Failure::new(Fault::Other, why)),
+            Some(reason) => Err(Failure::new(Fault::Other, reason)),
             None => Ok(()),
         }
     }
@@ -176,61 +181,70 @@ impl Panics {
     }
 }
 
-impl Enabled {
+impl EnabledExtensions {
     /// Validates the available extensions without installing them on the writer. An invalid
     /// extension thus fails at startup, and not when it is enabled.
     pub(crate) fn new(available: &Extensions, writer: &Connection) -> Result<Self, Failure> {
         // Skip the enabled extensions. If a later SQLite adds a built-in function of the same name,
         // the application's function stays in force.
-        for name in available.names().difference(&schema::extensions(writer)?) {
-            if is_taken(name, writer)? {
-                let why = format!("{name} is built in; give that of the program another name");
-                return Err(Failure::new(Fault::Other, why));
+        for name in available
+            .names()
+            .difference(&schema::enabled_extensions(writer)?)
+        {
+            if is_builtin_name(name, writer)? {
+                let reason = format!("{name} is built in; give that of the program another name");
+                return Err(Failure::new(Fault::Other, reason));
             }
         }
         available.install(&Connection::open_in_memory()?)?;
         // Do this only after the schema is loaded, because an index may use the application's own
         // `pow`.
-        math::refuse_inexact(writer)?;
+        math_functions::reject_inexact(writer)?;
 
         Ok(Self {
             available: available.clone(),
             installed: BTreeSet::new(),
-            panics: Panics::default(),
+            panics: PanicTracker::default(),
         })
     }
 
     pub(crate) fn function_names(&self) -> Vec<String> {
         self.installed
             .iter()
-            .filter(|extension| extension.arguments.is_some())
+            .filter(|extension| extension.argument_count.is_some())
             .map(|function| function.name.clone())
             .collect()
     }
 
     /// Installs and removes extensions, so that the writer has exactly those that the database
     /// lists as enabled. A rollback may have disabled some.
-    pub(crate) fn update(&mut self, writer: &Connection) -> Result<(), Failure> {
-        let enabled = schema::extensions(writer)?;
+    pub(crate) fn sync_with_database(&mut self, writer: &Connection) -> Result<(), Failure> {
+        let enabled = schema::enabled_extensions(writer)?;
         if enabled == self.installed {
             return Ok(());
         }
 
-        for ExtensionName { name, arguments } in self.installed.difference(&enabled) {
-            match *arguments {
-                Some(arguments) => writer.remove_function(name.as_str(), arguments.into())?,
+        for ExtensionName {
+            name,
+            argument_count,
+        } in self.installed.difference(&enabled)
+        {
+            match *argument_count {
+                Some(argument_count) => {
+                    writer.remove_function(name.as_str(), argument_count.into())?;
+                }
                 None => writer.remove_collation(name.as_str())?,
             }
         }
 
-        math::refuse_inexact(writer)?;
+        math_functions::reject_inexact(writer)?;
         for name in &enabled {
             let Some(install) = self.available.0.get(name) else {
-                let why = format!(
+                let reason = format!(
                     "the cluster has enabled {name}, which this program lacks; start a release \
                      that has it in its `Extensions`"
                 );
-                return Err(Failure::new(Fault::Other, why));
+                return Err(Failure::new(Fault::Other, reason));
             };
             install(writer, self.panics.clone())?;
         }
@@ -243,24 +257,27 @@ impl Enabled {
 /// Whether SQLite has a built-in function or collation of this name that an extension must not
 /// replace. Existing indexes may depend on the built-in one, and parts of `ALTER TABLE` always use
 /// it.
-fn is_taken(name: &ExtensionName, writer: &Connection) -> rusqlite::Result<bool> {
-    if name.arguments.is_none() {
+fn is_builtin_name(name: &ExtensionName, writer: &Connection) -> rusqlite::Result<bool> {
+    if name.argument_count.is_none() {
         return Ok(["binary", "nocase", "rtrim"].contains(&name.name.as_str()));
     }
     let select = "SELECT 1 FROM pragma_function_list WHERE name = ?";
-    Ok(!math::is_inexact(&name.name) && writer.prepare(select)?.exists([&name.name])?)
+    Ok(!math_functions::is_inexact(&name.name) && writer.prepare(select)?.exists([&name.name])?)
 }
 
 impl ExtensionName {
-    fn new(name: &str, arguments: Option<u8>) -> Self {
+    fn new(name: &str, argument_count: Option<u8>) -> Self {
         let name = name.to_ascii_lowercase();
-        Self { name, arguments }
+        Self {
+            name,
+            argument_count,
+        }
     }
 }
 
 impl fmt::Display for ExtensionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(arguments) = self.arguments else {
+        let Some(arguments) = self.argument_count else {
             return write!(f, "the collation {}", self.name);
         };
         let arguments = vec!["?"; arguments.into()].join(", ");

@@ -21,13 +21,13 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 pub(crate) struct Failure {
     pub(crate) fault: Fault,
     /// SQLite's extended error code, if SQLite has reported the failure.
-    pub(crate) code: Option<i32>,
+    pub(crate) extended_code: Option<i32>,
     message: String,
 }
 
 /// The error of a statement or command: either a rejection on all nodes, or a failure of this node.
 #[derive(Debug)]
-pub(crate) enum Abort {
+pub(crate) enum ExecutionError {
     Rejected(Rejection),
     Failed(Failure),
 }
@@ -36,14 +36,14 @@ impl Failure {
     pub(crate) fn new(fault: Fault, message: impl Into<String>) -> Self {
         Self {
             fault,
-            code: None,
+            extended_code: None,
             message: message.into(),
         }
     }
 
     /// Whether SQLite has reported corruption, which SQL can cause too.
     pub(crate) fn is_corruption(&self) -> bool {
-        self.code
+        self.extended_code
             .is_some_and(|code| code & 0xff == ffi::SQLITE_CORRUPT)
     }
 }
@@ -53,7 +53,7 @@ impl From<rusqlite::Error> for Failure {
         let extended = error.sqlite_extended_error_code();
         let fault = match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => Fault::Full,
-            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => Fault::Damaged,
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => Fault::Corrupt,
             // The WAL's shared-memory index could not grow.
             _ if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) => Fault::Full,
             _ => Fault::Other,
@@ -65,7 +65,7 @@ impl From<rusqlite::Error> for Failure {
         };
         Self {
             fault,
-            code: extended,
+            extended_code: extended,
             message,
         }
     }
@@ -77,10 +77,10 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl Abort {
+impl ExecutionError {
     /// Classifies an error of the application's SQL as a rejection or as a failure of this node.
-    pub(crate) fn of_statement(error: rusqlite::Error) -> Self {
-        match rejection(&error) {
+    pub(crate) fn from_user_sql(error: rusqlite::Error) -> Self {
+        match as_rejection(&error) {
             Some(rejection) => Self::Rejected(rejection),
             None => Self::Failed(error.into()),
         }
@@ -88,28 +88,28 @@ impl Abort {
 
     /// Prefixes the message of a rejection, like [`Rejection::with_context`]. A failure is
     /// unchanged.
-    pub(crate) fn within(self, part: &str) -> Self {
+    pub(crate) fn with_context(self, context: &str) -> Self {
         match self {
-            Self::Rejected(rejection) => Self::Rejected(rejection.within(part)),
+            Self::Rejected(rejection) => Self::Rejected(rejection.with_context(context)),
             Self::Failed(_) => self,
         }
     }
 }
 
 /// Converts an error of our internal SQL, which is always a failure of this node.
-impl From<rusqlite::Error> for Abort {
+impl From<rusqlite::Error> for ExecutionError {
     fn from(error: rusqlite::Error) -> Self {
         Self::Failed(error.into())
     }
 }
 
-impl From<Failure> for Abort {
+impl From<Failure> for ExecutionError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl From<Rejection> for Abort {
+impl From<Rejection> for ExecutionError {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)
     }
@@ -117,12 +117,14 @@ impl From<Rejection> for Abort {
 
 /// Converts an error to a rejection if it depends only on the statement and the database's content.
 /// Returns `None` for a failure of this node.
-pub(crate) fn rejection(error: &rusqlite::Error) -> Option<Rejection> {
+pub(crate) fn as_rejection(error: &rusqlite::Error) -> Option<Rejection> {
     use rusqlite::Error;
 
-    let why = match error {
-        Error::SqliteFailure(code, _) => return rejection_by_sqlite(code, &error.to_string()),
-        Error::SqlInputError { error, msg, .. } => return rejection_by_sqlite(error, msg),
+    let reason = match error {
+        Error::SqliteFailure(code, _) => {
+            return rejection_from_sqlite_error(code, &error.to_string());
+        }
+        Error::SqlInputError { error, msg, .. } => return rejection_from_sqlite_error(error, msg),
         Error::Empty => "the SQL contains no statement".into(),
         Error::MultipleStatement => {
             "the SQL contains several statements; pass each by itself, or use `migrate`".into()
@@ -132,19 +134,19 @@ pub(crate) fn rejection(error: &rusqlite::Error) -> Option<Rejection> {
         }
         _ => return None,
     };
-    Some(Rejection::Sql(why))
+    Some(Rejection::Sql(reason))
 }
 
-fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
-    let message = shorten(message);
+fn rejection_from_sqlite_error(error: &ffi::Error, message: &str) -> Option<Rejection> {
+    let message = truncate_message(message);
     let code = i32::from(error.extended_code);
 
     match code & 0xff {
-        ffi::SQLITE_CONSTRAINT => Some(Rejection::Constraint(constraint(code), message)),
+        ffi::SQLITE_CONSTRAINT => Some(Rejection::Constraint(constraint_kind(code), message)),
         ffi::SQLITE_TOOBIG => Some(Rejection::Limit(message)),
         // The authorizer does not see `VACUUM`, but SQLite rejects it, because all SQL runs in a
         // transaction.
-        ffi::SQLITE_ERROR if message.starts_with("cannot VACUUM") => Some(Rejection::Refused(
+        ffi::SQLITE_ERROR if message.starts_with("cannot VACUUM") => Some(Rejection::NotAllowed(
             "VACUUM is not allowed; SQLite reuses free pages, and `export` saves a compact copy"
                 .into(),
         )),
@@ -155,7 +157,7 @@ fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
     }
 }
 
-fn constraint(extended_code: i32) -> Constraint {
+fn constraint_kind(extended_code: i32) -> Constraint {
     match extended_code {
         ffi::SQLITE_CONSTRAINT_UNIQUE
         | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
@@ -168,7 +170,7 @@ fn constraint(extended_code: i32) -> Constraint {
     }
 }
 
-pub(crate) fn shorten(text: &str) -> String {
+pub(crate) fn truncate_message(text: &str) -> String {
     text.chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
@@ -177,11 +179,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_of_one_node_never_become_outputs() {
+    fn local_sqlite_failures_are_never_command_outputs() {
         let cases = [
             (ffi::SQLITE_FULL, Fault::Full),
-            (ffi::SQLITE_CORRUPT, Fault::Damaged),
-            (ffi::SQLITE_NOTADB, Fault::Damaged),
+            (ffi::SQLITE_CORRUPT, Fault::Corrupt),
+            (ffi::SQLITE_NOTADB, Fault::Corrupt),
             (ffi::SQLITE_IOERR_READ, Fault::Other),
             (ffi::SQLITE_IOERR_FSYNC, Fault::Other),
             (ffi::SQLITE_NOMEM, Fault::Other),
@@ -192,10 +194,10 @@ mod tests {
 
         for (code, fault) in cases {
             let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
-            let abort = Abort::of_statement(error);
+            let execution_error = ExecutionError::from_user_sql(error);
             assert!(
-                matches!(&abort, Abort::Failed(failure) if failure.fault == fault),
-                "{abort:?}"
+                matches!(&execution_error, ExecutionError::Failed(failure) if failure.fault == fault),
+                "{execution_error:?}"
             );
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! FTS5 keeps an object for each table, with terms that it has not written yet, with caches, and
 //! with statements whose steps add up from one run to the next. So a command that has used FTS5
-//! ends with a [flush](FLUSH), and the writer reloads the schema, which makes new objects. The
+//! ends with a [flush](BEGIN_FLUSH), and the writer reloads the schema, which makes new objects. The
 //! index in the shadow tables is then equal byte for byte, and a scan reads it like other tables.
 //!
 //! The two hidden columns of an FTS5 table still differ between nodes. One has the name of the
@@ -15,19 +15,19 @@ use rusqlite::Connection;
 use rusqlite::hooks::AuthAction;
 
 use crate::command::Rejection;
-use crate::failure::Abort;
-use crate::scan::quote;
-use crate::tokens::from_keyword;
+use crate::content_scan::quote_identifier;
+use crate::failure::ExecutionError;
+use crate::tokenizer::from_first_keyword;
 
 /// The statement that flushes FTS5, which writes its pending terms at each savepoint.
-pub(crate) const FLUSH: &str = "SAVEPOINT raft_sqlite_flush";
+pub(crate) const BEGIN_FLUSH: &str = "SAVEPOINT raft_sqlite_flush";
 pub(crate) const END_FLUSH: &str = "RELEASE raft_sqlite_flush";
 
 /// The pragma that reveals a use of FTS5: each table object prepares it before its first read or
 /// write.
-pub(crate) const PRAGMA_OF_FIRST_USE: &str = "data_version";
+pub(crate) const FIRST_USE_PRAGMA: &str = "data_version";
 
-pub(crate) const ONLY_IN_QUERIES: &str = "a write may search with MATCH, but only queries may use \
+pub(crate) const ONLY_IN_QUERIES_MESSAGE: &str = "a write may search with MATCH, but only queries may use \
     rank, bm25(), highlight(), snippet(), fts5vocab or the value of the column that is named like \
     its table, because these depend on the node";
 
@@ -35,11 +35,11 @@ pub(crate) const ONLY_IN_QUERIES: &str = "a write may search with MATCH, but onl
 const OPFLAG_NOCHNG: i64 = 1;
 
 /// Whether the action is one of the pragmas that FTS5 reads internally.
-pub(crate) fn needs(action: AuthAction<'_>) -> bool {
+pub(crate) fn is_internal_pragma(action: AuthAction<'_>) -> bool {
     matches!(
         action,
         AuthAction::Pragma {
-            pragma_name: PRAGMA_OF_FIRST_USE | "encoding",
+            pragma_name: FIRST_USE_PRAGMA | "encoding",
             pragma_value: None
         }
     )
@@ -59,22 +59,26 @@ pub(crate) fn check_hidden_columns(
     connection: &Connection,
     virtual_tables: &[String],
     sql: &str,
-) -> Result<(), Abort> {
+) -> Result<(), ExecutionError> {
     if virtual_tables.is_empty() {
         return Ok(());
     }
-    let read = virtual_columns(connection, sql).map_err(Abort::of_statement)?;
-    if read.is_empty() {
+    let read_columns =
+        virtual_columns_read_by(connection, sql).map_err(ExecutionError::from_user_sql)?;
+    if read_columns.is_empty() {
         return Ok(());
     }
 
     for table in virtual_tables {
-        let select = format!("SELECT t.{0}, t.rank FROM main.{0} AS t", quote(table));
-        match virtual_columns(connection, &select).map_err(Abort::of_statement) {
-            Ok(hidden) if hidden.len() == 2 && hidden.is_disjoint(&read) => {}
-            Ok(_) => return Err(Rejection::Refused(ONLY_IN_QUERIES.into()).into()),
+        let select = format!(
+            "SELECT t.{0}, t.rank FROM main.{0} AS t",
+            quote_identifier(table)
+        );
+        match virtual_columns_read_by(connection, &select).map_err(ExecutionError::from_user_sql) {
+            Ok(hidden) if hidden.len() == 2 && hidden.is_disjoint(&read_columns) => {}
+            Ok(_) => return Err(Rejection::NotAllowed(ONLY_IN_QUERIES_MESSAGE.into()).into()),
             // An fts5vocab table has no hidden columns.
-            Err(Abort::Rejected(_)) => {}
+            Err(ExecutionError::Rejected(_)) => {}
             Err(failed) => return Err(failed),
         }
     }
@@ -83,23 +87,23 @@ pub(crate) fn check_hidden_columns(
 
 /// The columns of virtual tables that a statement reads, each as the table's memory address and the
 /// column's position.
-fn virtual_columns(
+fn virtual_columns_read_by(
     connection: &Connection,
     sql: &str,
 ) -> rusqlite::Result<BTreeSet<(String, i64)>> {
     let mut tables_by_cursor = BTreeMap::<i64, String>::new();
     let mut columns = BTreeSet::new();
 
-    let mut explain = connection.prepare(&format!("EXPLAIN {}", from_keyword(sql)))?;
+    let mut explain = connection.prepare(&format!("EXPLAIN {}", from_first_keyword(sql)))?;
     let mut program = explain.raw_query();
-    while let Some(step) = program.next()? {
-        match step.get_ref("opcode")?.as_str()? {
+    while let Some(instruction) = program.next()? {
+        match instruction.get_ref("opcode")?.as_str()? {
             "VOpen" => {
-                tables_by_cursor.insert(step.get("p1")?, step.get("p4")?);
+                tables_by_cursor.insert(instruction.get("p1")?, instruction.get("p4")?);
             }
-            "VColumn" if step.get::<_, i64>("p5")? & OPFLAG_NOCHNG == 0 => {
-                if let Some(table) = tables_by_cursor.get(&step.get("p1")?) {
-                    columns.insert((table.clone(), step.get("p2")?));
+            "VColumn" if instruction.get::<_, i64>("p5")? & OPFLAG_NOCHNG == 0 => {
+                if let Some(table) = tables_by_cursor.get(&instruction.get("p1")?) {
+                    columns.insert((table.clone(), instruction.get("p2")?));
                 }
             }
             _ => {}

@@ -7,28 +7,30 @@ use std::time::{Duration, SystemTime};
 
 use raft_node::database::{DatabaseHandle, ReadError};
 use raft_node::{
-    ClusterView, Comparison, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
+    ClusterView, DivergenceReport, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
     NodeInfo, StartError, Summary, Term,
 };
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Row};
 use tokio::sync::watch;
 
-use crate::command::{Command, Output, Work, decode, encode};
+use crate::command::{Command, CommandOutput, Operation, decode, encode};
 use crate::engine::Engine;
 use crate::failure::Failure;
-use crate::file::{Exported, export_cluster};
-use crate::params::evaluate;
-use crate::reader::{Limits, Reader, select};
-use crate::{Error, Executed, Extensions, Params, Statement, migration, quota, release, schema};
+use crate::import_export::{Exported, export_cluster};
+use crate::params::evaluate_scalar;
+use crate::reader::{Reader, RequestLimits, query_rows};
+use crate::{
+    Error, Executed, Extensions, Params, Statement, migration, quota, release_compat, schema,
+};
 
 /// The default step limit of a request. This many steps take a few seconds.
 const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 
 /// How long `migrate` waits for a divergence check, after it has found mixed SQLite versions.
-const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
+const DIVERGENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between attempts to enable the extensions.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const ENABLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
 /// which stops when the last one is dropped.
@@ -43,7 +45,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
     extensions: Extensions,
-    limits: Limits,
+    limits: RequestLimits,
 }
 
 /// Starting a node, setting limits, and saving backups.
@@ -98,18 +100,18 @@ impl Sqlite {
         config: NodeConfig,
         extensions: Extensions,
     ) -> Result<Self, StartError> {
-        let release = release::of_node(rusqlite::version(), &extensions);
-        let validate = release::validator(rusqlite::version(), &extensions);
-        let for_engine = extensions.clone();
-        let open = move |dir: &Path| Engine::open_with(dir, &for_engine);
+        let release = release_compat::node_release(rusqlite::version(), &extensions);
+        let validate = release_compat::command_validator(rusqlite::version(), &extensions);
+        let engine_extensions = extensions.clone();
+        let open = move |dir: &Path| Engine::open_with(dir, &engine_extensions);
 
         let data_dir = config.data_dir.clone();
         let timeout = config.request_timeout;
         let node = DatabaseHandle::start_as(release, validate, config, open).await?;
-        let limits = Limits {
+        let limits = RequestLimits {
             steps_max: DEFAULT_STEPS_MAX,
             timeout,
-            quota_bytes: quota::default_bytes(&data_dir),
+            quota_bytes: quota::default_quota_bytes(&data_dir),
         };
         Ok(Self {
             node,
@@ -124,7 +126,7 @@ impl Sqlite {
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
             node: self.node.timeout(timeout),
-            limits: Limits {
+            limits: RequestLimits {
                 timeout,
                 ..self.limits
             },
@@ -140,7 +142,7 @@ impl Sqlite {
     /// recursive statements, and as parameters that are not just stored.
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {
-            limits: Limits {
+            limits: RequestLimits {
                 steps_max: steps,
                 ..self.limits
             },
@@ -157,7 +159,7 @@ impl Sqlite {
     /// two further copies of each page that it changes.
     pub fn quota(&self, bytes: u64) -> Self {
         Self {
-            limits: Limits {
+            limits: RequestLimits {
                 quota_bytes: bytes,
                 ..self.limits
             },
@@ -224,7 +226,7 @@ impl Sqlite {
         statements: impl IntoIterator<Item = Statement>,
     ) -> Result<Vec<Executed>, Error> {
         let statements: Result<_, _> = statements.into_iter().map(Statement::bind).collect();
-        self.propose(Work::Transaction(statements?)).await
+        self.propose(Operation::Transaction(statements?)).await
     }
 
     /// Applies the migrations that the database does not have yet, each in a transaction. A
@@ -239,10 +241,10 @@ impl Sqlite {
     /// [`Error::EditedMigration`], [`Error::MixedVersions`], or the error of a migration. Earlier
     /// migrations stay applied.
     pub async fn migrate(&self, migrations: &[&str]) -> Result<(), Error> {
-        let applied = self.read(schema::migrations).await?;
+        let applied = self.read(schema::applied_migrations).await?;
         let mut migrations = (1..).zip(migrations).peekable();
         for (applied, (number, script)) in applied.iter().zip(&mut migrations) {
-            if !migration::is_same(applied, script) {
+            if !migration::is_same_script(applied, script) {
                 return Err(Error::EditedMigration { number });
             }
         }
@@ -250,20 +252,20 @@ impl Sqlite {
         if let Some(&(number, _)) = migrations.peek() {
             self.check_sqlite_versions(number).await?;
         }
-        let holding_back = self.enable_extensions().await?;
+        let mismatched_members = self.enable_extensions().await?;
 
         for (number, script) in migrations {
-            let work = Work::Migration {
+            let operation = Operation::Migration {
                 number,
                 script: script.trim().to_owned(),
-                sqlite: rusqlite::version().to_owned(),
+                sqlite_version: rusqlite::version().to_owned(),
             };
-            match self.propose(work).await {
-                Err(Error::Sql(why)) if !holding_back.is_empty() => {
+            match self.propose(operation).await {
+                Err(Error::Sql(reason)) if !mismatched_members.is_empty() => {
                     return Err(Error::Sql(format!(
-                        "{why}; new functions and collations are enabled only when all members \
+                        "{reason}; new functions and collations are enabled only when all members \
                          have the same, but {}",
-                        release::in_words(&holding_back)
+                        release_compat::describe_releases(&mismatched_members)
                     )));
                 }
                 result => result?,
@@ -273,12 +275,16 @@ impl Sqlite {
     }
 
     async fn check_sqlite_versions(&self, number: u32) -> Result<(), Error> {
-        let checked = release::check_sqlite(number, &self.node.releases().await?);
+        let checked =
+            release_compat::check_same_sqlite_version(number, &self.node.releases().await?);
         if checked.is_err() {
             // With mixed versions, earlier writes may have diverged, so start a divergence check.
             // Its result is ignored, because the members report divergence themselves, even after
             // the timeout.
-            let _ = self.timeout(COMPARISON_TIMEOUT).compare_states().await;
+            let _ = self
+                .timeout(DIVERGENCE_CHECK_TIMEOUT)
+                .compare_states()
+                .await;
         }
         checked
     }
@@ -287,34 +293,37 @@ impl Sqlite {
     /// which enabling might stop. Returns those members, with their releases.
     async fn enable_extensions(&self) -> Result<BTreeMap<NodeId, String>, Error> {
         let names = self.extensions.names();
-        if names.is_empty() || names.is_subset(&self.read(schema::extensions).await?) {
+        if names.is_empty() || names.is_subset(&self.read(schema::enabled_extensions).await?) {
             return Ok(BTreeMap::new());
         }
 
-        let others = release::with_other_extensions(&self.extensions, &self.node.releases().await?);
-        if others.is_empty() {
-            self.propose(Work::Enable(names)).await?;
+        let mismatched_members = release_compat::members_with_other_extensions(
+            &self.extensions,
+            &self.node.releases().await?,
+        );
+        if mismatched_members.is_empty() {
+            self.propose(Operation::EnableExtensions(names)).await?;
         }
-        Ok(others)
+        Ok(mismatched_members)
     }
 
-    async fn propose(&self, work: Work) -> Result<Vec<Executed>, Error> {
+    async fn propose(&self, operation: Operation) -> Result<Vec<Executed>, Error> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let command = Command {
-            work,
+            operation,
             now_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             seed: random_seed().map_err(Error::Conversion)?,
             steps_max: self.limits.steps_max,
             quota_bytes: self.limits.quota_bytes,
         };
 
-        let version = command.work.cluster_version();
+        let version = command.operation.cluster_version();
         let output = self
             .node
             .propose_for(version, encode(&command).into())
             .await?;
-        let effects = decode::<Output>(&output).map_err(unreadable_output)??;
-        Ok(effects.into_iter().map(Executed::new).collect())
+        let statement_results = decode::<CommandOutput>(&output).map_err(unreadable_output)??;
+        Ok(statement_results.into_iter().map(Executed::new).collect())
     }
 }
 
@@ -332,7 +341,7 @@ impl Sqlite {
         map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let query = Statement::new(sql, params).bind()?;
-        self.read(move |connection| select(connection, &query, usize::MAX, map))
+        self.read(move |connection| query_rows(connection, &query, usize::MAX, map))
             .await
     }
 
@@ -361,7 +370,7 @@ impl Sqlite {
         map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<Option<T>, Error> {
         let query = Statement::new(sql, params).bind()?;
-        let rows = self.read(move |connection| select(connection, &query, 1, map));
+        let rows = self.read(move |connection| query_rows(connection, &query, 1, map));
         Ok(rows.await?.pop())
     }
 
@@ -379,7 +388,7 @@ impl Sqlite {
         map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let query = Statement::new(sql, params).bind()?;
-        self.read_local(move |connection| select(connection, &query, usize::MAX, map))
+        self.read_local(move |connection| query_rows(connection, &query, usize::MAX, map))
             .await
     }
 
@@ -435,17 +444,20 @@ impl Sqlite {
     ) -> Result<(), Error> {
         let limits = self.limits;
         // An error of the query ends the wait too, but must not count as a database failure.
-        let (failed, failure) = mpsc::channel();
-        let is_over = move |reader: &Reader| match reader.read(limits, &condition)? {
+        let (error_sender, error_receiver) = mpsc::channel();
+        let should_stop_waiting = move |reader: &Reader| match reader.read(limits, &condition)? {
             Ok(is_met) => Ok(is_met),
             Err(error) => {
-                let _ = failed.send(error);
+                let _ = error_sender.send(error);
                 Ok(true)
             }
         };
 
-        self.node.wait_until(is_over).await.map_err(read_error)?;
-        failure.try_recv().map_or(Ok(()), Err)
+        self.node
+            .wait_until(should_stop_waiting)
+            .await
+            .map_err(read_error)?;
+        error_receiver.try_recv().map_or(Ok(()), Err)
     }
 }
 
@@ -472,7 +484,7 @@ impl Sqlite {
             match self.enable_extensions().await {
                 Err(Error::Node(NodeError::Stopped(exit))) => return Err(exit),
                 Err(Error::Node(NodeError::NotApplied(_) | NodeError::Unknown(_))) => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(ENABLE_RETRY_INTERVAL).await;
                 }
                 // Another error, such as a full disk, must not keep the application from reading.
                 _ => return Ok(()),
@@ -523,7 +535,7 @@ impl Sqlite {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn compare_states(&self) -> Result<Comparison, NodeError> {
+    pub async fn compare_states(&self) -> Result<DivergenceReport, NodeError> {
         self.node.compare_states().await
     }
 }
@@ -537,12 +549,12 @@ impl AsRef<NodeControl> for Sqlite {
 /// Returns a secure random seed for a command. It comes from SQLite's generator, which is a stream
 /// cipher with a key from the operating system.
 fn random_seed() -> rusqlite::Result<[u8; 16]> {
-    let seed = evaluate("SELECT randomblob(16)", [])?;
+    let seed = evaluate_scalar("SELECT randomblob(16)", [])?;
     Ok(FromSql::column_result(seed.as_sql())?)
 }
 
-fn unreadable_output(why: String) -> Error {
-    NodeError::Unknown(format!("the write was applied, but its output is {why}")).into()
+fn unreadable_output(reason: String) -> Error {
+    NodeError::Unknown(format!("the write was applied, but its output is {reason}")).into()
 }
 
 fn read_error(error: ReadError<Failure>) -> Error {

@@ -7,20 +7,20 @@
 use raft_node::database::Fault;
 use rusqlite::{Connection, ffi};
 
-use crate::failure::{Failure, rejection};
-use crate::scan::quote;
+use crate::content_scan::quote_identifier;
+use crate::failure::{Failure, as_rejection};
 use crate::schema;
-use crate::tokens::tokens;
+use crate::tokenizer::tokens;
 
 /// The prefix of `integrity_check`'s findings about pages and b-trees, which it checks first.
-const STRUCTURE_PREFIX: &str = "*** in database";
+const BTREE_FINDING_PREFIX: &str = "*** in database";
 
 /// Checks the integrity of the whole database. Returns the tables that are inconsistent in a way
 /// that SQL can cause. This invalidates the prepared statements of the connection.
 ///
 /// # Errors
 /// [`Fault::Corrupt`] for anything else that SQLite finds.
-pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
+pub(crate) fn check_database(connection: &Connection) -> Result<Vec<String>, Failure> {
     // A CHECK that depends on the time may be false by now.
     connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let tables = inconsistent_tables(connection);
@@ -30,18 +30,22 @@ pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
 
 /// Looks for disk corruption after SQLite has reported corruption for a write, and fails if it
 /// finds any.
-pub(crate) fn check_after(connection: &Connection, failure: &Failure) -> Result<(), Failure> {
-    if failure.code != Some(ffi::SQLITE_CORRUPT_VTAB) {
-        return check(connection).map(drop);
+pub(crate) fn rule_out_disk_corruption(
+    connection: &Connection,
+    failure: &Failure,
+) -> Result<(), Failure> {
+    if failure.extended_code != Some(ffi::SQLITE_CORRUPT_VTAB) {
+        return check_database(connection).map(drop);
     }
 
     // Check only the FTS5 tables that SQL cannot make inconsistent. The others may need a
     // 'rebuild', and fail each write until then.
     for table in schema::virtual_tables(connection)? {
-        if !may_disagree_with_text(connection, &table)?
-            && let Some(finding) = findings(connection, &quote(&table))?.first()
+        if !may_be_inconsistent_fts5_table(connection, &table)?
+            && let Some(finding) =
+                integrity_findings(connection, &quote_identifier(&table))?.first()
         {
-            return Err(damaged(finding));
+            return Err(corruption_failure(finding));
         }
     }
     Ok(())
@@ -50,7 +54,7 @@ pub(crate) fn check_after(connection: &Connection, failure: &Failure) -> Result<
 /// Whether SQL can make any table of FTS5 report corruption.
 pub(crate) fn can_sql_corrupt_fts5(connection: &Connection) -> rusqlite::Result<bool> {
     for table in schema::virtual_tables(connection)? {
-        if may_disagree_with_text(connection, &table)? {
+        if may_be_inconsistent_fts5_table(connection, &table)? {
             return Ok(true);
         }
     }
@@ -58,7 +62,7 @@ pub(crate) fn can_sql_corrupt_fts5(connection: &Connection) -> rusqlite::Result<
 }
 
 /// The error message for a statement that has hit an inconsistent index, without disk corruption.
-pub(crate) fn advice(failure: &Failure) -> String {
+pub(crate) fn inconsistent_index_message(failure: &Failure) -> String {
     format!(
         "{failure}; an index does not agree with its table. Run REINDEX, or the command 'rebuild' \
          of an FTS5 table"
@@ -66,11 +70,11 @@ pub(crate) fn advice(failure: &Failure) -> String {
 }
 
 fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> {
-    let Some(first) = findings(connection, "1")?.pop() else {
+    let Some(first) = integrity_findings(connection, "1")?.pop() else {
         return Ok(Vec::new());
     };
-    if first.starts_with(STRUCTURE_PREFIX) {
-        return Err(damaged(&first));
+    if first.starts_with(BTREE_FINDING_PREFIX) {
+        return Err(corruption_failure(&first));
     }
 
     let mut tables = schema::content_tables(connection)?;
@@ -78,10 +82,10 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
 
     let mut inconsistent = Vec::new();
     for table in tables {
-        let findings = findings(connection, &quote(&table))?;
+        let findings = integrity_findings(connection, &quote_identifier(&table))?;
         for finding in &findings {
-            if !can_sql_cause(connection, &table, finding)? {
-                return Err(damaged(finding));
+            if !can_sql_cause_finding(connection, &table, finding)? {
+                return Err(corruption_failure(finding));
             }
         }
         if !findings.is_empty() {
@@ -91,14 +95,14 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
 
     // If no table of the content has a finding, one of our internal tables is corrupt.
     if inconsistent.is_empty() {
-        return Err(damaged(&first));
+        return Err(corruption_failure(&first));
     }
     Ok(inconsistent)
 }
 
 /// Returns the findings of `PRAGMA integrity_check`. `argument` is a table name, or the maximum
 /// number of findings for all tables.
-fn findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
+fn integrity_findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
     let mut findings = Vec::new();
     let mut collect = || -> rusqlite::Result<()> {
         let mut check = connection.prepare(&format!("PRAGMA main.integrity_check({argument})"))?;
@@ -111,7 +115,7 @@ fn findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Fail
     match collect() {
         Ok(()) => findings.retain(|finding| finding != "ok"),
         // An expression has failed for a row, or FTS5 cannot read its content.
-        Err(error) if rejection(&error).is_some() || is_of_virtual_table(&error) => {
+        Err(error) if as_rejection(&error).is_some() || is_virtual_table_corruption(&error) => {
             findings.push(error.to_string());
         }
         Err(error) => return Err(error.into()),
@@ -119,11 +123,15 @@ fn findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Fail
     Ok(findings)
 }
 
-pub(crate) fn is_of_virtual_table(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_virtual_table_corruption(error: &rusqlite::Error) -> bool {
     error.sqlite_extended_error_code() == Some(ffi::SQLITE_CORRUPT_VTAB)
 }
 
-fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlite::Result<bool> {
+fn can_sql_cause_finding(
+    connection: &Connection,
+    table: &str,
+    finding: &str,
+) -> rusqlite::Result<bool> {
     // Stored generated columns count too: each `UPDATE` computes them again, but may leave their
     // indexes as they are.
     let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden >= 2";
@@ -144,7 +152,7 @@ fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlit
         }
         has_expressions |= is_computed;
     }
-    Ok(has_expressions || may_disagree_with_text(connection, table)?)
+    Ok(has_expressions || may_be_inconsistent_fts5_table(connection, table)?)
 }
 
 /// Whether the actions of foreign keys lead from a deleted row back to its table, or to a trigger.
@@ -167,7 +175,7 @@ fn may_deletion_change_own_table(connection: &Connection, table: &str) -> rusqli
 }
 
 /// Whether `table` is an FTS5 table whose index SQL can make inconsistent with its text.
-fn may_disagree_with_text(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+fn may_be_inconsistent_fts5_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     if !schema::virtual_tables(connection)?
         .iter()
         .any(|name| name == table)
@@ -188,7 +196,7 @@ fn may_disagree_with_text(connection: &Connection, table: &str) -> rusqlite::Res
     Ok(pairs.any(|(name, sign)| sign == "=" && "content".starts_with(name)))
 }
 
-fn damaged(finding: &str) -> Failure {
-    let why = format!("SQLite's integrity check has failed: {finding}");
-    Failure::new(Fault::Damaged, why)
+fn corruption_failure(finding: &str) -> Failure {
+    let reason = format!("SQLite's integrity check has failed: {finding}");
+    Failure::new(Fault::Corrupt, reason)
 }

@@ -33,10 +33,10 @@
 // The public API.
 mod error;
 mod extensions;
-mod file;
 mod handle;
+mod import_export;
 mod params;
-mod release;
+mod release_compat;
 mod statement;
 
 // The format of commands in the Raft log.
@@ -44,29 +44,29 @@ mod command;
 
 // The state machine: how each node applies commands to its SQLite file, and reads the file.
 mod authorizer;
+mod content_scan;
+mod deterministic_functions;
 mod engine;
 mod failure;
 mod fts5;
-mod functions;
-mod guard;
-mod math;
+mod math_functions;
 mod migration;
 mod reader;
-mod scan;
+mod rusqlite_compat;
 mod schema;
-mod seal;
-mod to_sql;
-mod tokens;
+mod sql_guard;
+mod tokenizer;
 mod wal;
+mod wal_consistency;
 mod writer;
 
 // The limits and checks that keep a write from stopping all nodes.
 mod integrity;
-mod json;
-mod meter;
-mod metered;
+mod json_depth;
+mod large_stack;
+mod metered_functions;
 mod quota;
-mod stack;
+mod step_meter;
 mod temp_files;
 
 #[cfg(test)]
@@ -74,13 +74,13 @@ mod differential;
 
 pub use error::{Constraint, Error};
 pub use extensions::Extensions;
-pub use file::{Exported, FileError, Refusal, Source, restore};
 pub use handle::Sqlite;
+pub use import_export::{Exported, FileError, RejectedObject, Source, restore};
 pub use params::Params;
 #[cfg(feature = "testing")]
 pub use raft_node::testing;
 pub use raft_node::{
-    self, ClusterView, Comparison, Divergence, Exit, Leadership, NodeConfig, NodeControl,
+    self, ClusterView, Divergence, DivergenceReport, Exit, Leadership, NodeConfig, NodeControl,
     NodeError, NodeId, NodeInfo, StartError, Summary, Term,
 };
 pub use rusqlite;

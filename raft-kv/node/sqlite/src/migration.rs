@@ -5,10 +5,10 @@ use raft_node::database::Fault;
 use rusqlite::Connection;
 
 use crate::command::Rejection;
+use crate::content_scan::quote_identifier;
 use crate::failure::Failure;
-use crate::guard;
-use crate::scan::quote;
-use crate::tokens::{keyword, tokens};
+use crate::sql_guard;
+use crate::tokenizer::{first_keyword, tokens};
 
 /// The pragmas that are skipped in a migration, because they change no content. The node has its
 /// own settings, and checks the foreign keys at the end of each migration.
@@ -30,7 +30,7 @@ const SKIPPED_PRAGMAS: [&str; 13] = [
 
 /// Whether two scripts are equal, ignoring line endings, a byte order mark and surrounding
 /// whitespace, which a checkout or an editor may change.
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
+pub(crate) fn is_same_script(one: &str, other: &str) -> bool {
     let [one, other] =
         [one, other].map(|script| script.trim_start_matches('\u{feff}').trim().lines());
     one.eq(other)
@@ -38,12 +38,12 @@ pub(crate) fn is_same(one: &str, other: &str) -> bool {
 
 /// Like [`sql_guard::check_reserved_names`], but ignores comments. That is safe, because a
 /// migration uses no cached statements.
-pub(crate) fn check_text(script: &str) -> Result<(), Rejection> {
+pub(crate) fn check_reserved_names(script: &str) -> Result<(), Rejection> {
     // SQLite ends the text at a zero byte, even in a comment.
     if script.contains('\0') {
-        return guard::check_text(script);
+        return sql_guard::check_reserved_names(script);
     }
-    tokens(script).try_for_each(guard::check_text)
+    tokens(script).try_for_each(sql_guard::check_reserved_names)
 }
 
 pub(crate) fn runs_pragma(name: &str) -> bool {
@@ -62,8 +62,8 @@ pub(crate) fn skips_pragma(name: &str) -> bool {
 
 /// Whether a migration skips this statement. A migration is one transaction anyway, and `ANALYZE`
 /// and `VACUUM` change no content.
-pub(crate) fn skips(statement: &str) -> bool {
-    match keyword(statement).as_str() {
+pub(crate) fn skips_statement(statement: &str) -> bool {
+    match first_keyword(statement).as_str() {
         "BEGIN" | "COMMIT" | "END" | "ANALYZE" => true,
         "VACUUM" => !tokens(statement).any(|token| token.eq_ignore_ascii_case("INTO")),
         _ => false,
@@ -73,15 +73,19 @@ pub(crate) fn skips(statement: &str) -> bool {
 /// Fails unless this node has the SQLite version for which the migration was proposed, because
 /// another version may accept other syntax. The failure counts as corruption, so that the node
 /// fetches the database from a member that has run the migration.
-pub(crate) fn check_version(number: u32, wanted: &str, own: &str) -> Result<(), Failure> {
-    if wanted == own {
+pub(crate) fn check_sqlite_version(
+    number: u32,
+    required_version: &str,
+    own_version: &str,
+) -> Result<(), Failure> {
+    if required_version == own_version {
         return Ok(());
     }
-    let why = format!(
-        "migration {number} is for SQLite {wanted}, and this node has {own}, so it needs the \
-         database of a member that has run it; if there is none, start a node with SQLite {wanted}"
+    let reason = format!(
+        "migration {number} is for SQLite {required_version}, and this node has {own_version}, so it needs the \
+         database of a member that has run it; if there is none, start a node with SQLite {required_version}"
     );
-    Err(Failure::new(Fault::Damaged, why))
+    Err(Failure::new(Fault::Corrupt, reason))
 }
 
 /// Drops all temporary tables, views and triggers. None may outlast its migration, because a
@@ -93,7 +97,10 @@ pub(crate) fn drop_temporary_objects(connection: &Connection) -> rusqlite::Resul
 
     for (kind, name) in objects.collect::<rusqlite::Result<Vec<(String, String)>>>()? {
         // A trigger may already have been dropped with its table.
-        connection.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", quote(&name)))?;
+        connection.execute_batch(&format!(
+            "DROP {kind} IF EXISTS temp.{}",
+            quote_identifier(&name)
+        ))?;
     }
     Ok(())
 }

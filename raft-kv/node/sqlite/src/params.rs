@@ -7,7 +7,7 @@ use rusqlite::{Connection, ToSql};
 
 use crate::Error;
 use crate::command::Value;
-use crate::tokens::tokens;
+use crate::tokenizer::tokens;
 
 /// The values for the placeholders of a statement, in their order or by their names.
 ///
@@ -41,7 +41,7 @@ impl Params {
     #[must_use]
     pub fn with(mut self, value: impl ToSql) -> Self {
         self.values = self.values.and_then(|mut values| {
-            values.push(convert(&value)?);
+            values.push(to_value(&value)?);
             Ok(values)
         });
         self
@@ -68,8 +68,8 @@ impl Params {
 
 fn order_by_name(names: Vec<String>, values: Vec<Value>, sql: &str) -> Result<Vec<Value>, String> {
     let count = values.len();
-    let mut unused: BTreeMap<String, Value> = names.into_iter().zip(values).collect();
-    if unused.len() != count {
+    let mut unused_params: BTreeMap<String, Value> = names.into_iter().zip(values).collect();
+    if unused_params.len() != count {
         return Err("if one parameter has a name, each needs a name of its own".into());
     }
 
@@ -82,12 +82,12 @@ fn order_by_name(names: Vec<String>, values: Vec<Value>, sql: &str) -> Result<Ve
             ));
         }
         if token.starts_with([':', '@', '$']) && seen.insert(token) {
-            let value = unused.remove(token);
+            let value = unused_params.remove(token);
             ordered.push(value.ok_or_else(|| format!("no parameter has the name {token}"))?);
         }
     }
 
-    match unused.keys().next() {
+    match unused_params.keys().next() {
         Some(name) => Err(format!("the statement has no placeholder {name}")),
         None => Ok(ordered),
     }
@@ -154,13 +154,13 @@ from_tuples!(A B C D E F G H I J K L M N O P);
 
 /// Converts a `ToSql` to our `Value`. The trait gives its value only to SQLite, so this selects the
 /// value back from SQLite.
-fn convert(value: &dyn ToSql) -> rusqlite::Result<Value> {
-    evaluate("SELECT ?", [value])
+fn to_value(value: &dyn ToSql) -> rusqlite::Result<Value> {
+    evaluate_scalar("SELECT ?", [value])
 }
 
 /// Returns the value of a `SELECT` without tables. It uses SQLite's own functions, in an empty
 /// database of this thread.
-pub(crate) fn evaluate(sql: &str, params: impl rusqlite::Params) -> rusqlite::Result<Value> {
+pub(crate) fn evaluate_scalar(sql: &str, params: impl rusqlite::Params) -> rusqlite::Result<Value> {
     thread_local! {
         static EMPTY: OnceCell<Connection> = const { OnceCell::new() };
     }

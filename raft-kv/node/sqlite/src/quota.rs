@@ -13,9 +13,9 @@ use std::path::Path;
 
 use rusqlite::{Connection, Result};
 
-use crate::command::{Command, Rejection, Work};
-use crate::failure::Abort;
-use crate::tokens::{keyword, tokens};
+use crate::command::{Command, Operation, Rejection};
+use crate::failure::ExecutionError;
+use crate::tokenizer::{first_keyword, tokens};
 use crate::wal::PAGE_BYTES;
 
 /// The highest `max_page_count` that SQLite accepts.
@@ -27,11 +27,11 @@ const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES + 1;
 const SPILL_PAGES: u64 = 1024;
 /// A deletion may exceed the quota by `1 / DELETION_RESERVE_DIVISOR`, because FTS5 and triggers
 /// write during a deletion.
-const RESERVE_DIVISOR: u64 = 8;
+const DELETION_RESERVE_DIVISOR: u64 = 8;
 
 /// The default quota: a fifth of the file system. A write may copy all pages to the WAL and to its
 /// savepoint. The rest is for a second copy of the database, and for the Raft log.
-pub(crate) fn default_bytes(data_dir: &Path) -> u64 {
+pub(crate) fn default_quota_bytes(data_dir: &Path) -> u64 {
     match raft_node::database::file_system_bytes(data_dir) {
         Some(bytes) => bytes / 5,
         None => u64::MAX,
@@ -41,84 +41,87 @@ pub(crate) fn default_bytes(data_dir: &Path) -> u64 {
 /// The storage quota that is in force on the writer's connection.
 #[derive(Default)]
 pub(crate) struct Quota {
-    mode: Mode,
+    mode: QuotaMode,
     /// The cached number of pages of the node's records and of the schema. They do not count as
     /// content.
-    own_pages: Cell<Option<u64>>,
+    internal_pages: Cell<Option<u64>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Mode {
+enum QuotaMode {
     #[default]
     Unlimited,
     /// SQLite keeps the file within this number of pages.
-    File(u64),
-    Content(Allowance),
+    FilePages(u64),
+    ContentPages(PageLimits),
 }
 
 /// The exact size limits for one command.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Allowance {
+struct PageLimits {
     quota_bytes: u64,
     /// The most pages of content, checked after each statement.
-    content_pages: u64,
+    content_pages_max: u64,
     /// The most pages of the file at any time. This limit ends a statement before it fills the
     /// disk.
-    file_pages: u64,
+    file_pages_max: u64,
 }
 
 impl Quota {
     /// Sets the quota for the next command. Uses SQLite's cheap file size limit if the whole file
     /// fits in the quota.
-    pub(crate) fn limit(&mut self, connection: &Connection, command: &Command) -> Result<()> {
+    pub(crate) fn enforce_for(&mut self, connection: &Connection, command: &Command) -> Result<()> {
         let pages = quota_pages(command);
-        if self.mode == Mode::File(pages) || limit_file(connection, pages)? == pages {
-            self.mode = Mode::File(pages);
+        if self.mode == QuotaMode::FilePages(pages)
+            || set_max_page_count(connection, pages)? == pages
+        {
+            self.mode = QuotaMode::FilePages(pages);
             return Ok(());
         }
-        self.limit_content(connection, command)
+        self.enforce_exactly_for(connection, command)
     }
 
     /// Sets the quota for the next command by counting the pages of content. Content that already
     /// exceeds the quota may keep its size.
-    pub(crate) fn limit_content(
+    pub(crate) fn enforce_exactly_for(
         &mut self,
         connection: &Connection,
         command: &Command,
     ) -> Result<()> {
-        let mut content_pages = quota_pages(command).max(self.content_pages(connection)?);
+        let mut content_pages_max = quota_pages(command).max(self.content_pages(connection)?);
         if only_deletes(command) {
-            content_pages += SPILL_PAGES.max(content_pages / RESERVE_DIVISOR);
+            content_pages_max += SPILL_PAGES.max(content_pages_max / DELETION_RESERVE_DIVISOR);
         }
 
-        let far_beyond = content_pages + self.own_pages(connection)? + SPILL_PAGES;
-        let file_pages = far_beyond.max(count(connection, "PRAGMA page_count")?) + SPILL_PAGES;
-        self.mode = Mode::Content(Allowance {
+        let pages_with_slack = content_pages_max + self.internal_pages(connection)? + SPILL_PAGES;
+        let file_pages =
+            pages_with_slack.max(query_count(connection, "PRAGMA page_count")?) + SPILL_PAGES;
+        self.mode = QuotaMode::ContentPages(PageLimits {
             quota_bytes: command.quota_bytes,
-            content_pages,
-            file_pages: limit_file(connection, file_pages)?,
+            content_pages_max,
+            file_pages_max: set_max_page_count(connection, file_pages)?,
         });
         Ok(())
     }
 
     /// Removes the quota, to store the node's records or to replay commands that have already
     /// passed it.
-    pub(crate) fn lift(&mut self, connection: &Connection) -> Result<()> {
-        limit_file(connection, PAGES_MAX)?;
+    pub(crate) fn disable(&mut self, connection: &Connection) -> Result<()> {
+        set_max_page_count(connection, PAGES_MAX)?;
         *self = Self::default();
         Ok(())
     }
 
-    pub(crate) fn note_schema_change(&self) {
-        self.own_pages.set(None);
+    pub(crate) fn on_schema_change(&self) {
+        self.internal_pages.set(None);
     }
 
     /// Rejects the command if the content exceeds the quota after a statement.
-    pub(crate) fn check(&self, connection: &Connection) -> Result<(), Abort> {
-        if let Mode::Content(allowance) = self.mode
-            && self.content_pages(connection)? > allowance.content_pages
+    pub(crate) fn check(&self, connection: &Connection) -> Result<(), ExecutionError> {
+        if let QuotaMode::ContentPages(limits) = self.mode
+            && self.content_pages(connection)? > limits.content_pages_max
         {
-            return Err(allowance.rejection().into());
+            return Err(limits.rejection().into());
         }
         Ok(())
     }
@@ -126,23 +129,26 @@ impl Quota {
     /// Returns the rejection if the quota has caused an `SQLITE_FULL` error, or `None` if it has
     /// not. The highest page that the command has written to the WAL distinguishes the quota from a
     /// full disk.
-    pub(crate) fn explain_full(&self, highest_page: u64) -> Option<Rejection> {
+    pub(crate) fn rejection_for_disk_full(&self, highest_page: u64) -> Option<Rejection> {
         match self.mode {
-            Mode::Content(allowance) if highest_page > allowance.file_pages - SPILL_PAGES => {
-                Some(allowance.rejection())
+            QuotaMode::ContentPages(limits)
+                if highest_page > limits.file_pages_max - SPILL_PAGES =>
+            {
+                Some(limits.rejection())
             }
             _ => None,
         }
     }
 
     fn content_pages(&self, connection: &Connection) -> Result<u64> {
-        let file = count(connection, "PRAGMA page_count")?;
-        let unused = count(connection, "PRAGMA freelist_count")? + u64::from(file >= LOCK_PAGE);
-        Ok(file.saturating_sub(unused + self.own_pages(connection)?))
+        let file_pages = query_count(connection, "PRAGMA page_count")?;
+        let unused_pages =
+            query_count(connection, "PRAGMA freelist_count")? + u64::from(file_pages >= LOCK_PAGE);
+        Ok(file_pages.saturating_sub(unused_pages + self.internal_pages(connection)?))
     }
 
-    fn own_pages(&self, connection: &Connection) -> Result<u64> {
-        if let Some(pages) = self.own_pages.get() {
+    fn internal_pages(&self, connection: &Connection) -> Result<u64> {
+        if let Some(pages) = self.internal_pages.get() {
             return Ok(pages);
         }
 
@@ -150,13 +156,13 @@ impl Quota {
         // between nodes.
         let select = "SELECT (SELECT count(*) FROM dbstat WHERE name = 'raft_sqlite_records')
                            + (SELECT count(*) FROM dbstat WHERE name = 'sqlite_schema')";
-        let pages = count(connection, select)?;
-        self.own_pages.set(Some(pages));
+        let pages = query_count(connection, select)?;
+        self.internal_pages.set(Some(pages));
         Ok(pages)
     }
 }
 
-impl Allowance {
+impl PageLimits {
     fn rejection(self) -> Rejection {
         Rejection::Limit(format!(
             "the database would exceed its quota of {} bytes; delete rows, or raise `quota`",
@@ -170,12 +176,12 @@ fn quota_pages(command: &Command) -> u64 {
 }
 
 fn only_deletes(command: &Command) -> bool {
-    let Work::Transaction(statements) = &command.work else {
+    let Operation::Transaction(statements) = &command.operation else {
         return false;
     };
     statements
         .iter()
-        .all(|statement| match keyword(&statement.sql).as_str() {
+        .all(|statement| match first_keyword(&statement.sql).as_str() {
             "DELETE" | "DROP" => true,
             // `DELETE` is a reserved word, so it cannot be an identifier here.
             "WITH" => tokens(&statement.sql).any(|token| token.eq_ignore_ascii_case("DELETE")),
@@ -185,10 +191,10 @@ fn only_deletes(command: &Command) -> bool {
 
 /// Sets SQLite's `max_page_count`. Returns the limit in force, which is at least the size of the
 /// file.
-fn limit_file(connection: &Connection, pages: u64) -> Result<u64> {
-    count(connection, &format!("PRAGMA max_page_count = {pages}"))
+fn set_max_page_count(connection: &Connection, pages: u64) -> Result<u64> {
+    query_count(connection, &format!("PRAGMA max_page_count = {pages}"))
 }
 
-fn count(connection: &Connection, sql: &str) -> Result<u64> {
+fn query_count(connection: &Connection, sql: &str) -> Result<u64> {
     connection.query_row(sql, [], |row| row.get::<_, u32>(0).map(u64::from))
 }

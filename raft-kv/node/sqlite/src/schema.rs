@@ -12,12 +12,12 @@ use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
 
 use crate::command::ExtensionName;
 
-pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
-pub(crate) const MIGRATIONS: &str = "raft_sqlite_migrations";
+pub(crate) const INTERNAL_PREFIX: &str = "raft_sqlite_";
+pub(crate) const MIGRATIONS_TABLE: &str = "raft_sqlite_migrations";
 /// The internal tables that are part of the replicated content, and so are equal on all nodes.
-const CONTENT: [&str; 2] = ["raft_sqlite_extensions", MIGRATIONS];
+const REPLICATED_INTERNAL_TABLES: [&str; 2] = ["raft_sqlite_extensions", MIGRATIONS_TABLE];
 
-const TABLES: &str = "
+const CREATE_INTERNAL_TABLES: &str = "
     BEGIN;
     CREATE TABLE IF NOT EXISTS raft_sqlite_records (key INTEGER PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS raft_sqlite_migrations (
@@ -36,18 +36,21 @@ const TABLES: &str = "
     COMMIT;
 ";
 
-pub(crate) fn create(connection: &Connection) -> Result<()> {
-    connection.execute_batch(TABLES)
+pub(crate) fn create_internal_tables(connection: &Connection) -> Result<()> {
+    connection.execute_batch(CREATE_INTERNAL_TABLES)
 }
 
 /// Whether a table is internal, and not part of the replicated content.
-pub(crate) fn is_private(table: &str) -> bool {
+pub(crate) fn is_node_local_table(table: &str) -> bool {
     let table = table.to_ascii_lowercase();
-    table.starts_with(OWN_PREFIX) && !CONTENT.contains(&table.as_str())
+    table.starts_with(INTERNAL_PREFIX) && !REPLICATED_INTERNAL_TABLES.contains(&table.as_str())
 }
 
 pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
-    debug_assert!(sql.contains(OWN_PREFIX), "the application could run {sql}");
+    debug_assert!(
+        sql.contains(INTERNAL_PREFIX),
+        "the application could run {sql}"
+    );
     connection.prepare_cached(sql)?.execute([])?;
     Ok(())
 }
@@ -55,7 +58,7 @@ pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
 // The node's metadata records. Their keys are less than 2⁶³. The transaction stamp of
 // `wal_consistency` has the key -1.
 
-pub(crate) fn records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
+pub(crate) fn load_records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
     let mut select =
         connection.prepare("SELECT key, value FROM raft_sqlite_records WHERE key >= 0")?;
     let records = select.query_map([], |row| {
@@ -81,14 +84,14 @@ pub(crate) fn store_records(connection: &Connection, records: Vec<Record>) -> Re
 
 // The table of applied migrations.
 
-pub(crate) fn migrations(connection: &Connection) -> Result<Vec<String>> {
+pub(crate) fn applied_migrations(connection: &Connection) -> Result<Vec<String>> {
     let mut select =
         connection.prepare("SELECT script FROM raft_sqlite_migrations ORDER BY number")?;
     let scripts = select.query_map([], |row| row.get(0))?;
     scripts.collect()
 }
 
-pub(crate) fn migration(connection: &Connection, number: u32) -> Result<Option<String>> {
+pub(crate) fn applied_migration(connection: &Connection, number: u32) -> Result<Option<String>> {
     let select = "SELECT script FROM raft_sqlite_migrations WHERE number = ?";
     connection
         .query_row(select, [number], |row| row.get(0))
@@ -103,11 +106,14 @@ pub(crate) fn add_migration(connection: &Connection, number: u32, script: &str) 
 
 // The table of enabled functions and collations.
 
-pub(crate) fn extensions(connection: &Connection) -> Result<BTreeSet<ExtensionName>> {
+pub(crate) fn enabled_extensions(connection: &Connection) -> Result<BTreeSet<ExtensionName>> {
     let mut select = connection.prepare("SELECT name, arguments FROM raft_sqlite_extensions")?;
     let names = select.query_map([], |row| {
-        let (name, arguments) = row.try_into()?;
-        Ok(ExtensionName { name, arguments })
+        let (name, argument_count) = row.try_into()?;
+        Ok(ExtensionName {
+            name,
+            argument_count,
+        })
     })?;
     names.collect()
 }
@@ -117,8 +123,12 @@ pub(crate) fn add_extensions(
     names: &BTreeSet<ExtensionName>,
 ) -> Result<()> {
     let insert = "INSERT INTO raft_sqlite_extensions VALUES (?, ?)";
-    for ExtensionName { name, arguments } in names.difference(&extensions(connection)?) {
-        connection.execute(insert, (name, arguments))?;
+    for ExtensionName {
+        name,
+        argument_count,
+    } in names.difference(&enabled_extensions(connection)?)
+    {
+        connection.execute(insert, (name, argument_count))?;
     }
     Ok(())
 }
@@ -170,7 +180,7 @@ pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
 }
 
 /// Whether any table can run out of ids, because it has `AUTOINCREMENT` or is a virtual table.
-pub(crate) fn has_counters(connection: &Connection) -> Result<bool> {
+pub(crate) fn can_run_out_of_ids(connection: &Connection) -> Result<bool> {
     let select = "SELECT 1 FROM sqlite_schema
                   WHERE type = 'table' AND (name = 'sqlite_sequence' OR rootpage = 0)";
     connection.prepare(select)?.exists([])
@@ -192,6 +202,6 @@ pub(crate) fn content_tables(connection: &Connection) -> Result<Vec<String>> {
     let names = select.query_map([], |row| row.get(0))?;
 
     let mut names = names.collect::<Result<Vec<String>>>()?;
-    names.retain(|name| !is_private(name));
+    names.retain(|name| !is_node_local_table(name));
     Ok(names)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rusqlite::types::FromSql;
 
-use crate::command::{BoundStatement, Effect, Value};
+use crate::command::{BoundStatement, StatementResult, Value};
 use crate::{Error, Params};
 
 /// One statement of a [transaction](crate::Sqlite::transaction).
@@ -58,16 +58,16 @@ pub struct Executed {
 }
 
 impl Executed {
-    pub(crate) fn new(effect: Effect) -> Self {
-        let columns: Arc<[String]> = effect.columns.into();
+    pub(crate) fn new(result: StatementResult) -> Self {
+        let columns: Arc<[String]> = result.columns.into();
         let row = |values| ReturnedRow {
             columns: columns.clone(),
             values,
         };
         Self {
-            rows_affected: effect.rows_affected,
-            last_insert_rowid: effect.last_insert_rowid,
-            rows: effect.rows.into_iter().map(row).collect(),
+            rows_affected: result.rows_affected,
+            last_insert_rowid: result.last_insert_rowid,
+            rows: result.rows.into_iter().map(row).collect(),
         }
     }
 }

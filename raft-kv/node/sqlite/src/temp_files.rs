@@ -14,19 +14,19 @@ use rusqlite::Connection;
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// Registers a directory for SQLite's temporary files, until this value is dropped.
-pub(crate) struct TempFiles(PathBuf);
+pub(crate) struct TempDirRegistration(PathBuf);
 
-impl TempFiles {
+impl TempDirRegistration {
     /// Adds `dir`, which must be an absolute path, to the directories that SQLite may use.
     pub(crate) fn register(dir: &Path) -> Self {
-        change(|directories| directories.push(dir.to_owned()));
+        update_directories(|directories| directories.push(dir.to_owned()));
         Self(dir.to_owned())
     }
 
     /// Makes SQLite use this directory, so that the full disk of another node in the same process
     /// does not stop this node.
-    pub(crate) fn prefer(&self) {
-        change(|directories| {
+    pub(crate) fn make_current(&self) {
+        update_directories(|directories| {
             let position = self.position(directories);
             directories.swap(0, position);
         });
@@ -40,15 +40,15 @@ impl TempFiles {
     }
 }
 
-impl Drop for TempFiles {
+impl Drop for TempDirRegistration {
     fn drop(&mut self) {
-        change(|directories| {
+        update_directories(|directories| {
             directories.remove(self.position(directories));
         });
     }
 }
 
-fn change(edit: impl FnOnce(&mut Vec<PathBuf>)) {
+fn update_directories(edit: impl FnOnce(&mut Vec<PathBuf>)) {
     let mut directories = directories();
     let before = directories.first().cloned();
     edit(&mut directories);
@@ -56,11 +56,11 @@ fn change(edit: impl FnOnce(&mut Vec<PathBuf>)) {
     if directories.first() != before.as_ref() {
         // This fails if the directory has been removed. SQLite then keeps the previous one, or uses
         // its default, and a statement that gets no file reports that.
-        let _ = tell_sqlite(directories.first().and_then(|dir| dir.to_str()));
+        let _ = set_temp_store_directory(directories.first().and_then(|dir| dir.to_str()));
     }
 }
 
-fn tell_sqlite(dir: Option<&str>) -> rusqlite::Result<()> {
+fn set_temp_store_directory(dir: Option<&str>) -> rusqlite::Result<()> {
     let connection = Connection::open_in_memory()?;
     connection.pragma_update(None, "temp_store_directory", dir.unwrap_or(""))
 }

@@ -17,7 +17,7 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use crate::failure::Failure;
-use crate::seal::Seal;
+use crate::wal_consistency::MarkerFile;
 
 pub(crate) const MAIN_FILE: &str = "data.sqlite";
 const WAL_FILE: &str = "data.sqlite-wal";
@@ -33,46 +33,47 @@ const CHECKPOINT_FRAMES: u64 = 2048;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(50);
 /// The WAL growth (32 MiB) after which the writer pauses, so that the reads that block a checkpoint
 /// can end.
-const PAUSE_FRAMES: u64 = 4 * CHECKPOINT_FRAMES;
+const WRITER_PAUSE_FRAMES: u64 = 4 * CHECKPOINT_FRAMES;
 /// The longest pause of the writer. It is half of the default request timeout, so that no read
 /// makes a write fail.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const WRITER_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The open files of a database, and the state of its checkpoints.
 ///
 /// It must be dropped after all connections: closing any descriptor of the main file releases the
 /// POSIX locks that SQLite holds on it.
-pub(crate) struct Files {
+pub(crate) struct DatabaseFiles {
     main: Arc<File>,
     wal: Arc<File>,
-    seal: Seal,
+    marker_file: MarkerFile,
     /// The failure of an earlier sync or checkpoint. It is permanent, because a retry could succeed
     /// although data is lost.
     failure: Option<Failure>,
     /// Counts the live images, each of which holds a clone. No checkpoint runs while an image
     /// exists.
-    pin: Arc<()>,
+    image_refs: Arc<()>,
     /// The number of frames in the WAL if a read has blocked the last checkpoint, or else 0.
-    blocked_at: u64,
+    blocked_at_frames: u64,
     /// Counts the running scans, each of which holds a clone.
-    scans: Arc<()>,
+    scan_refs: Arc<()>,
 }
 
 /// The result of `PRAGMA wal_checkpoint`, which counts the committed frames of the WAL.
-struct Frames {
-    total: u64,
+struct CheckpointResult {
+    total_frames: u64,
     /// The number of frames that have been copied to the main file.
-    copied: u64,
+    copied_frames: u64,
     was_blocked: bool,
 }
 
-pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
+pub(crate) fn enable_wal(connection: &Connection) -> Result<(), Failure> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     connection.pragma_update(None, "page_size", PAGE_BYTES.cast_signed())?;
     let mode: String = connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
     if mode != "wal" {
-        let why = "SQLite cannot use a write-ahead log here; put the data on a local file system";
-        return Err(Failure::new(Fault::Other, why));
+        let reason =
+            "SQLite cannot use a write-ahead log here; put the data on a local file system";
+        return Err(Failure::new(Fault::Other, reason));
     }
 
     connection.execute_batch(
@@ -83,18 +84,18 @@ pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
     Ok(connection.busy_timeout(CHECKPOINT_TIMEOUT)?)
 }
 
-impl Files {
+impl DatabaseFiles {
     /// Opens the main file and the WAL. The writer must be open, so that both files exist and stay.
-    pub(crate) fn open(dir: &Path, seal: Seal) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, marker_file: MarkerFile) -> io::Result<Self> {
         let open = |name| File::options().read(true).write(true).open(dir.join(name));
         let files = Self {
             main: Arc::new(open(MAIN_FILE)?),
             wal: Arc::new(open(WAL_FILE)?),
-            seal,
+            marker_file,
             failure: None,
-            pin: Arc::default(),
-            blocked_at: 0,
-            scans: Arc::default(),
+            image_refs: Arc::default(),
+            blocked_at_frames: 0,
+            scan_refs: Arc::default(),
         };
 
         // The WAL and the marker file may be new.
@@ -108,35 +109,37 @@ impl Files {
         self.check_writable()?;
 
         // An image or a read that has blocked a checkpoint may have ended since the last batch.
-        if checkpoint(writer, "NOOP")?.total >= CHECKPOINT_FRAMES {
+        if checkpoint(writer, "NOOP")?.total_frames >= CHECKPOINT_FRAMES {
             self.restart_wal(writer)?;
         }
 
         let synced = self.wal.sync_data().and_then(|()| self.main.sync_data());
-        synced
-            .map_err(|error| self.fail(Failure::new(Fault::Other, format!("cannot sync: {error}"))))
+        synced.map_err(|error| {
+            self.record_failure(Failure::new(Fault::Other, format!("cannot sync: {error}")))
+        })
     }
 
     pub(crate) fn checkpoint_if_due(&mut self, writer: &Connection) -> Result<(), Failure> {
-        let total = checkpoint(writer, "NOOP")?.total;
+        let total_frames = checkpoint(writer, "NOOP")?.total_frames;
         // While a long read blocks checkpoints, retry only after each 8 MiB, because each attempt
         // waits for the read.
-        let was_blocked_lately = total.abs_diff(self.blocked_at) < CHECKPOINT_FRAMES;
-        let has_grown = total / PAUSE_FRAMES > self.blocked_at / PAUSE_FRAMES;
-        if total < CHECKPOINT_FRAMES || (was_blocked_lately && !has_grown) {
+        let was_blocked_lately = total_frames.abs_diff(self.blocked_at_frames) < CHECKPOINT_FRAMES;
+        let has_grown =
+            total_frames / WRITER_PAUSE_FRAMES > self.blocked_at_frames / WRITER_PAUSE_FRAMES;
+        if total_frames < CHECKPOINT_FRAMES || (was_blocked_lately && !has_grown) {
             return Ok(());
         }
 
-        let has_scans = Arc::strong_count(&self.scans) > 1;
-        let has_images = Arc::strong_count(&self.pin) > 1;
-        let pauses = has_grown && !has_scans && !has_images;
+        let has_scans = Arc::strong_count(&self.scan_refs) > 1;
+        let has_images = Arc::strong_count(&self.image_refs) > 1;
+        let should_pause = has_grown && !has_scans && !has_images;
 
         // While the writer pauses, the reads of older states end, and new reads block nothing once
         // the main file is complete. Retry instead of waiting once, because new reads can keep the
         // awaited lock held.
-        let deadline = Instant::now() + PAUSE_MAX;
+        let deadline = Instant::now() + WRITER_PAUSE_MAX;
         self.restart_wal(writer)?;
-        while pauses && self.blocked_at > 0 && Instant::now() < deadline {
+        while should_pause && self.blocked_at_frames > 0 && Instant::now() < deadline {
             self.restart_wal(writer)?;
         }
         Ok(())
@@ -144,8 +147,8 @@ impl Files {
 
     /// Registers a running scan, until the result is dropped. The writer does not pause for reads
     /// meanwhile, because a scan would outlast the pause.
-    pub(crate) fn note_scan(&self) -> Arc<()> {
-        self.scans.clone()
+    pub(crate) fn register_scan(&self) -> Arc<()> {
+        self.scan_refs.clone()
     }
 
     fn restart_wal(&mut self, writer: &Connection) -> Result<(), Failure> {
@@ -161,16 +164,16 @@ impl Files {
 
         let image = Image::new()
             .with_file(MAIN_FILE, self.main.clone(), self.main.metadata()?.len())
-            .with_guard(self.pin.clone());
+            .with_guard(self.image_refs.clone());
 
         // A WAL that was copied completely is not needed, and the next commit may overwrite it.
         let frames = checkpoint(writer, "NOOP")?;
-        if frames.copied == frames.total {
+        if frames.copied_frames == frames.total_frames {
             return Ok(image);
         }
-        let bytes = WAL_HEADER_BYTES + frames.total * FRAME_BYTES;
+        let bytes = WAL_HEADER_BYTES + frames.total_frames * FRAME_BYTES;
         let image = image.with_file(WAL_FILE, self.wal.clone(), bytes);
-        Ok(self.seal.add_to(image))
+        Ok(self.marker_file.add_to_image(image))
     }
 
     /// Fails if an earlier sync or checkpoint has failed.
@@ -178,7 +181,7 @@ impl Files {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    fn fail(&mut self, failure: Failure) -> Failure {
+    fn record_failure(&mut self, failure: Failure) -> Failure {
         self.failure.insert(failure).clone()
     }
 
@@ -189,7 +192,7 @@ impl Files {
         if committed_frames(writer)? == 0 {
             // SQLite removes the WAL and its index only if it may checkpoint on close.
             writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
-            self.seal.remove()?;
+            self.marker_file.remove()?;
         }
         Ok(())
     }
@@ -202,49 +205,56 @@ impl Files {
         mode: &str,
     ) -> Result<(), Failure> {
         self.check_writable()?;
-        let has_images = Arc::get_mut(&mut self.pin).is_none();
+        let has_images = Arc::get_mut(&mut self.image_refs).is_none();
         if has_images {
             return Ok(());
         }
 
-        match self.sealed_checkpoint(writer, mode) {
-            Ok(frames) if frames.was_blocked => self.blocked_at = frames.total,
-            Ok(_) => self.blocked_at = 0,
-            Err(failure) if failure.fault == Fault::Full => self.blocked_at = 0,
-            Err(failure) => return Err(self.fail(failure)),
+        match self.checkpoint_with_marker(writer, mode) {
+            Ok(frames) if frames.was_blocked => self.blocked_at_frames = frames.total_frames,
+            Ok(_) => self.blocked_at_frames = 0,
+            Err(failure) if failure.fault == Fault::Full => self.blocked_at_frames = 0,
+            Err(failure) => return Err(self.record_failure(failure)),
         }
         Ok(())
     }
 
-    fn sealed_checkpoint(&mut self, writer: &Connection, mode: &str) -> Result<Frames, Failure> {
+    fn checkpoint_with_marker(
+        &mut self,
+        writer: &Connection,
+        mode: &str,
+    ) -> Result<CheckpointResult, Failure> {
         let before = checkpoint(writer, "NOOP")?;
-        if before.copied < before.total {
-            // `FULL` copies the frames without resetting the WAL, which must stay until the marker
+        if before.copied_frames < before.total_frames {
+            // `APPEND_DISK_FULL` copies the frames without resetting the WAL, which must stay until the marker
             // is complete.
-            let target = self
-                .seal
-                .begin_checkpoint(writer, &self.wal, before.total)?;
+            let target =
+                self.marker_file
+                    .begin_checkpoint(writer, &self.wal, before.total_frames)?;
             let frames = checkpoint(writer, "FULL")?;
-            if frames.copied < frames.total {
+            if frames.copied_frames < frames.total_frames {
                 return Ok(frames);
             }
-            self.seal.end_checkpoint(target)?;
+            self.marker_file.end_checkpoint(target)?;
         }
         checkpoint(writer, mode)
     }
 }
 
 pub(crate) fn committed_frames(connection: &Connection) -> Result<u64, Failure> {
-    Ok(checkpoint(connection, "NOOP")?.total)
+    Ok(checkpoint(connection, "NOOP")?.total_frames)
 }
 
 /// Removes the frames after the last commit, which a rollback leaves in the file. Returns the
 /// highest page among them, or 0. No transaction may be open.
-pub(crate) fn trim(writer: &Connection, main_file: &Path) -> Result<u64, Failure> {
+pub(crate) fn trim_uncommitted_frames(
+    writer: &Connection,
+    main_file: &Path,
+) -> Result<u64, Failure> {
     let path = main_file.with_file_name(WAL_FILE);
     let mut wal = File::options().read(true).write(true).open(path)?;
     let frames = wal.metadata()?.len().saturating_sub(WAL_HEADER_BYTES) / FRAME_BYTES;
-    let committed = checkpoint(writer, "NOOP")?.total;
+    let committed = checkpoint(writer, "NOOP")?.total_frames;
 
     let mut highest_page = 0;
     for frame in committed..frames {
@@ -261,14 +271,14 @@ pub(crate) fn trim(writer: &Connection, main_file: &Path) -> Result<u64, Failure
 }
 
 /// Runs `PRAGMA wal_checkpoint` in this mode. The mode `NOOP` only counts the frames.
-fn checkpoint(writer: &Connection, mode: &str) -> Result<Frames, Failure> {
+fn checkpoint(writer: &Connection, mode: &str) -> Result<CheckpointResult, Failure> {
     let frames = writer.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
         // The counts are -1 if another process blocks the checkpoint.
         let count = |column| row.get::<_, u32>(column).map(u64::from);
-        Ok(Frames {
+        Ok(CheckpointResult {
             was_blocked: row.get(0)?,
-            total: count(1)?,
-            copied: count(2)?,
+            total_frames: count(1)?,
+            copied_frames: count(2)?,
         })
     });
     Ok(frames?)

@@ -15,22 +15,23 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, StatementStatus};
 
-use crate::authorizer::{SchemaChange, check_keyword};
+use crate::authorizer::{SchemaChange, check_statement_kind};
 use crate::command::{
-    BoundStatement, Command, Effect, Rejection, Value, Work, decode, encode, size_of_value,
+    BoundStatement, Command, Operation, Rejection, StatementResult, Value, decode, encode,
+    encoded_bytes_max,
 };
-use crate::extensions::Enabled;
-use crate::failure::{Abort, Failure, shorten};
-use crate::functions::Functions;
-use crate::guard::{self, Guard, Role};
+use crate::content_scan::quote_identifier;
+use crate::deterministic_functions::DeterministicFunctions;
+use crate::extensions::EnabledExtensions;
+use crate::failure::{ExecutionError, Failure, truncate_message};
 use crate::quota::Quota;
-use crate::scan::quote;
-use crate::seal::Stamper;
-use crate::{Constraint, Extensions, fts5, migration, schema, to_sql, tokens};
-use attempts::Attempt;
+use crate::sql_guard::{self, ConnectionRole, SqlGuard};
+use crate::wal_consistency::TransactionStamper;
+use crate::{Constraint, Extensions, fts5, migration, rusqlite_compat, schema, tokenizer};
+use command_retries::Attempt;
 
-mod attempts;
-mod weight;
+mod command_retries;
+mod step_weight;
 
 /// The size limit for a value, and for a row.
 pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
@@ -38,38 +39,38 @@ pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
 /// MiB that a node allows.
 const OUTPUT_BYTES_MAX: usize = (2 << 20) - 64;
 /// An upper bound on the size of an encoded statement result without rows.
-const EFFECT_BYTES: usize = 32;
+const EMPTY_RESULT_BYTES_MAX: usize = 32;
 /// The step limit for preparing a statement. It is separate from the command's limit, because a
 /// node that has cached the statement takes no steps to prepare it.
 const PREPARE_STEPS_MAX: u64 = 10_000_000;
 /// The most steps of a command that is undone by rolling back to its savepoint. A command with more
 /// steps may have changed more pages than fit in memory.
 const SMALL_COMMAND_STEPS_MAX: u64 = 10_000;
-const CACHED_STATEMENTS: usize = 256;
+const STATEMENT_CACHE_CAPACITY: usize = 256;
 /// The number of schema reloads after which the transaction ends. Each reload makes FTS5's table
 /// objects obsolete, but only a commit frees them.
-const RELOADS_PER_TRANSACTION: u32 = 32;
+const SCHEMA_RELOADS_PER_TRANSACTION_MAX: u32 = 32;
 
 /// A callback that applies an encoded command, and returns its output. `Break` asks the caller to
 /// end the transaction.
-type Apply<'a> = &'a mut dyn FnMut(&[u8]) -> Result<ControlFlow<Vec<u8>, Vec<u8>>, Failure>;
+type ApplyCommand<'a> = &'a mut dyn FnMut(&[u8]) -> Result<ControlFlow<Vec<u8>, Vec<u8>>, Failure>;
 
 /// Applies commands through the database's only writing connection.
 pub(crate) struct Writer {
     pub(crate) connection: Connection,
-    pub(crate) stamper: Stamper,
-    guard: Guard,
-    functions: Functions,
-    extensions: Enabled,
+    pub(crate) stamper: TransactionStamper,
+    guard: SqlGuard,
+    functions: DeterministicFunctions,
+    extensions: EnabledExtensions,
     pub(crate) sqlite_version: &'static str,
     may_have_deferred_keys: bool,
     /// Whether a command of this batch has changed the schema. Each later rollback in the batch
     /// then makes SQLite discard its cached schema.
     batch_has_changed_schema: bool,
     /// Whether the transaction was rolled back, and has run its commands again.
-    has_repeated_commands: bool,
-    reloads_in_transaction: u32,
-    file: PathBuf,
+    has_replayed_commands: bool,
+    schema_reloads_in_transaction: u32,
+    main_file: PathBuf,
     quota: Quota,
     attempt: Attempt,
     /// The settings for a retry of the current command. A statement sets them if it has failed only
@@ -78,7 +79,7 @@ pub(crate) struct Writer {
 }
 
 /// The remaining budgets of the running command, and whether it has changed the schema.
-struct Progress {
+struct CommandProgress {
     steps_left: u64,
     /// The remaining space for results. `None` in a migration, which returns no rows.
     output_bytes_left: Option<usize>,
@@ -93,7 +94,7 @@ impl Writer {
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection = Connection::open_with_flags(file, flags)?;
 
-        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         // Without stable query plans, SQLite would prepare a statement again when the values of its
         // parameters change.
@@ -103,26 +104,26 @@ impl Writer {
         // A scan selects the rowid too, and must stay within SQLite's limit of 2,000 columns.
         connection.set_limit(Limit::SQLITE_LIMIT_COLUMN, 1999)?;
 
-        let guard = Guard::install(&mut connection, Role::Writer)?;
-        let functions = Functions::install(&connection, &guard)?;
+        let guard = SqlGuard::install(&mut connection, ConnectionRole::Writer)?;
+        let functions = DeterministicFunctions::install(&connection, &guard)?;
 
         // The first statement loads the schema, which may need the functions installed above.
-        crate::wal::enable(&connection)?;
-        schema::create(&connection)?;
-        crate::metered::install(&connection, &guard)?;
+        crate::wal::enable_wal(&connection)?;
+        schema::create_internal_tables(&connection)?;
+        crate::metered_functions::install(&connection, &guard)?;
 
         let mut writer = Self {
-            extensions: Enabled::new(extensions, &connection)?,
+            extensions: EnabledExtensions::new(extensions, &connection)?,
             sqlite_version: rusqlite::version(),
             connection,
-            stamper: Stamper::default(),
+            stamper: TransactionStamper::default(),
             guard,
             functions,
             may_have_deferred_keys: false,
             batch_has_changed_schema: false,
-            has_repeated_commands: false,
-            reloads_in_transaction: 0,
-            file: file.to_owned(),
+            has_replayed_commands: false,
+            schema_reloads_in_transaction: 0,
+            main_file: file.to_owned(),
             quota: Quota::default(),
             attempt: Attempt::FIRST,
             next_attempt: Cell::default(),
@@ -135,7 +136,7 @@ impl Writer {
     /// returns, all in one transaction.
     pub(crate) fn apply(
         &mut self,
-        run_part: impl FnOnce(Apply<'_>) -> Result<Vec<Record>, Failure>,
+        run_part: impl FnOnce(ApplyCommand<'_>) -> Result<Vec<Record>, Failure>,
     ) -> Result<(), Failure> {
         let applied = self.apply_and_commit(run_part);
         if applied.is_err() {
@@ -145,47 +146,48 @@ impl Writer {
         // Only a change of `temp_store` closes the temporary database, and frees its file.
         if self
             .guard
-            .authorizer(|authorizer| std::mem::take(&mut authorizer.has_temporary_objects))
+            .with_authorizer(|authorizer| std::mem::take(&mut authorizer.has_temporary_objects))
         {
-            self.configure("PRAGMA temp_store = MEMORY; PRAGMA temp_store = DEFAULT")?;
+            self.set_pragmas("PRAGMA temp_store = MEMORY; PRAGMA temp_store = DEFAULT")?;
         }
         applied
     }
 
     fn apply_and_commit(
         &mut self,
-        run_part: impl FnOnce(Apply<'_>) -> Result<Vec<Record>, Failure>,
+        run_part: impl FnOnce(ApplyCommand<'_>) -> Result<Vec<Record>, Failure>,
     ) -> Result<(), Failure> {
         self.begin()?;
 
-        let mut done = Vec::new();
+        let mut succeeded = Vec::new();
         let records = run_part(&mut |command| {
-            let command = decode(command).map_err(unknown_command)?;
-            let output = self.apply_command(command, &mut done)?;
+            let command = decode(command).map_err(undecodable_command)?;
+            let output = self.apply_command(command, &mut succeeded)?;
 
             // Without a commit, each further rollback would repeat the same commands.
-            if self.has_repeated_commands || self.reloads_in_transaction >= RELOADS_PER_TRANSACTION
+            if self.has_replayed_commands
+                || self.schema_reloads_in_transaction >= SCHEMA_RELOADS_PER_TRANSACTION_MAX
             {
                 return Ok(ControlFlow::Break(encode(&output)));
             }
             Ok(ControlFlow::Continue(encode(&output)))
         })?;
 
-        self.quota.lift(&self.connection)?;
+        self.quota.disable(&self.connection)?;
         schema::store_records(&self.connection, records)?;
         Ok(self.commit()?)
     }
 
     pub(crate) fn begin(&mut self) -> rusqlite::Result<()> {
         self.batch_has_changed_schema = false;
-        self.has_repeated_commands = false;
-        self.reloads_in_transaction = 0;
-        self.run_own("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
+        self.has_replayed_commands = false;
+        self.schema_reloads_in_transaction = 0;
+        self.run_internal("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
     }
 
     pub(crate) fn commit(&self) -> rusqlite::Result<()> {
         self.stamper.stamp(&self.connection)?;
-        self.run_own("COMMIT TRANSACTION raft_sqlite_batch")
+        self.run_internal("COMMIT TRANSACTION raft_sqlite_batch")
     }
 
     pub(crate) fn roll_back(&mut self) -> Result<(), Failure> {
@@ -195,7 +197,7 @@ impl Writer {
         self.reload_schema()
     }
 
-    fn configure(&mut self, pragmas: &str) -> Result<(), Failure> {
+    fn set_pragmas(&mut self, pragmas: &str) -> Result<(), Failure> {
         self.connection.execute_batch(pragmas)?;
         // `temp_store` closes the temporary database. Reopen it now, because SQLite would prepare
         // the first statement that uses it twice.
@@ -207,30 +209,30 @@ impl Writer {
     /// Discards cached statements and reloads the schema now, so that loading it costs no command
     /// any steps.
     fn reload_schema(&mut self) -> Result<(), Failure> {
-        self.reloads_in_transaction += 1;
-        self.extensions.update(&self.connection)?;
-        self.guard.authorizer(|authorizer| {
-            authorizer.enabled_functions = self.extensions.function_names()
+        self.schema_reloads_in_transaction += 1;
+        self.extensions.sync_with_database(&self.connection)?;
+        self.guard.with_authorizer(|authorizer| {
+            authorizer.enabled_functions = self.extensions.function_names();
         });
 
-        self.quota.note_schema_change();
+        self.quota.on_schema_change();
         self.connection.flush_prepared_statement_cache();
         self.connection
             .execute_batch("PRAGMA writable_schema = RESET")?;
         self.may_have_deferred_keys = schema::may_have_deferred_keys(&self.connection)?;
         self.guard
-            .authorizer(|authorizer| authorizer.has_used_fts5 = false);
-        Ok(self.list_virtual_tables()?)
+            .with_authorizer(|authorizer| authorizer.has_used_fts5 = false);
+        Ok(self.refresh_virtual_tables()?)
     }
 
-    fn list_virtual_tables(&self) -> rusqlite::Result<()> {
+    fn refresh_virtual_tables(&self) -> rusqlite::Result<()> {
         let tables = schema::virtual_tables(&self.connection)?;
         self.guard
-            .authorizer(|authorizer| authorizer.virtual_tables = tables);
+            .with_authorizer(|authorizer| authorizer.virtual_tables = tables);
         Ok(())
     }
 
-    fn run_own(&self, sql: &str) -> rusqlite::Result<()> {
+    fn run_internal(&self, sql: &str) -> rusqlite::Result<()> {
         schema::run_cached(&self.connection, sql)
     }
 }
@@ -239,21 +241,25 @@ impl Writer {
 impl Writer {
     /// Runs one command in a savepoint. A rejected command changes nothing, but may have rolled
     /// back the whole batch.
-    fn run(&mut self, command: &Command, progress: &mut Progress) -> Result<Vec<Effect>, Abort> {
-        self.functions.begin(command);
+    fn run_command(
+        &mut self,
+        command: &Command,
+        progress: &mut CommandProgress,
+    ) -> Result<Vec<StatementResult>, ExecutionError> {
+        self.functions.begin_command(command);
         schema::reset_counters(&self.connection)?;
-        self.run_own("SAVEPOINT raft_sqlite_command")?;
+        self.run_internal("SAVEPOINT raft_sqlite_command")?;
 
-        let result = match &command.work {
-            Work::Transaction(statements) => self.run_transaction(statements, progress),
-            Work::Migration {
+        let result = match &command.operation {
+            Operation::Transaction(statements) => self.run_transaction(statements, progress),
+            Operation::Migration {
                 number,
                 script,
-                sqlite,
-            } => (self.run_migration(*number, script, sqlite, progress))
+                sqlite_version,
+            } => (self.run_migration(*number, script, sqlite_version, progress))
                 .map(|()| Vec::new())
-                .map_err(|abort| abort.within(&format!("migration {number}"))),
-            Work::Enable(names) => {
+                .map_err(|error| error.with_context(&format!("migration {number}"))),
+            Operation::EnableExtensions(names) => {
                 progress.has_changed_schema = true;
                 schema::add_extensions(&self.connection, names)?;
                 Ok(Vec::new())
@@ -266,19 +272,23 @@ impl Writer {
         let steps = u64::from(command.steps_max).saturating_sub(progress.steps_left);
         let may_be_large = steps > SMALL_COMMAND_STEPS_MAX || progress.has_changed_schema;
         match &result {
-            Ok(_) => self.run_own("RELEASE raft_sqlite_command")?,
-            Err(Abort::Rejected(_)) if self.connection.is_autocommit() => {}
+            Ok(_) => self.run_internal("RELEASE raft_sqlite_command")?,
+            Err(ExecutionError::Rejected(_)) if self.connection.is_autocommit() => {}
             // A rollback to a savepoint holds all changed pages in memory.
-            Err(Abort::Rejected(_)) if may_be_large => self.connection.execute_batch("ROLLBACK")?,
-            Err(Abort::Rejected(_)) => {
-                self.run_own("ROLLBACK TO raft_sqlite_command")?;
-                self.run_own("RELEASE raft_sqlite_command")?;
+            Err(ExecutionError::Rejected(_)) if may_be_large => {
+                self.connection.execute_batch("ROLLBACK")?;
             }
-            Err(Abort::Failed(_)) => return result,
+            Err(ExecutionError::Rejected(_)) => {
+                self.run_internal("ROLLBACK TO raft_sqlite_command")?;
+                self.run_internal("RELEASE raft_sqlite_command")?;
+            }
+            Err(ExecutionError::Failed(_)) => return result,
         }
 
         self.batch_has_changed_schema |= progress.has_changed_schema;
-        let has_used_fts5 = self.guard.authorizer(|authorizer| authorizer.has_used_fts5);
+        let has_used_fts5 = self
+            .guard
+            .with_authorizer(|authorizer| authorizer.has_used_fts5);
         if has_used_fts5
             || progress.has_changed_schema
             || (result.is_err() && self.batch_has_changed_schema)
@@ -291,37 +301,42 @@ impl Writer {
     fn run_transaction(
         &self,
         statements: &[BoundStatement],
-        progress: &mut Progress,
-    ) -> Result<Vec<Effect>, Abort> {
-        let mut effects = Vec::new();
+        progress: &mut CommandProgress,
+    ) -> Result<Vec<StatementResult>, ExecutionError> {
+        let mut statement_results = Vec::new();
         for (index, statement) in statements.iter().enumerate() {
             match self.run_statement(index, statement, progress) {
-                Ok(effect) => effects.push(effect),
-                Err(abort) if statements.len() == 1 => return Err(abort),
-                Err(abort) => return Err(abort.within(&format!("the statement at index {index}"))),
+                Ok(statement_result) => statement_results.push(statement_result),
+                Err(error) if statements.len() == 1 => return Err(error),
+                Err(error) => {
+                    return Err(error.with_context(&format!("the statement at index {index}")));
+                }
             }
         }
         self.flush_fts5(progress)?;
 
         let may_be_violated = self.may_have_deferred_keys || progress.has_changed_schema;
         if may_be_violated && schema::has_deferred_violation(&self.connection)? {
-            let why = "FOREIGN KEY constraint failed at the end of the transaction";
-            return Err(Rejection::Constraint(Constraint::ForeignKey, why.into()).into());
+            let reason = "FOREIGN KEY constraint failed at the end of the transaction";
+            return Err(Rejection::Constraint(Constraint::ForeignKey, reason.into()).into());
         }
-        Ok(effects)
+        Ok(statement_results)
     }
 
     fn run_statement(
         &self,
         index: usize,
         statement: &BoundStatement,
-        progress: &mut Progress,
-    ) -> Result<Effect, Abort> {
-        guard::check_text(&statement.sql)?;
-        let mut prepared = self.prepare(|| self.connection.prepare_cached(&statement.sql))?;
-        let effect = self
+        progress: &mut CommandProgress,
+    ) -> Result<StatementResult, ExecutionError> {
+        sql_guard::check_reserved_names(&statement.sql)?;
+        let mut prepared =
+            self.prepare_guarded(|| self.connection.prepare_cached(&statement.sql))?;
+        let statement_result = self
             .check_statement(&prepared, &statement.sql)
-            .and_then(|()| self.step(&mut prepared, &statement.sql, &statement.params, progress));
+            .and_then(|()| {
+                self.run_prepared(&mut prepared, &statement.sql, &statement.params, progress)
+            });
         let is_query = prepared.readonly();
         if self.guard.shape().may_be_cached() {
             // Return the statement to the cache now, because a schema change empties the cache
@@ -331,23 +346,23 @@ impl Writer {
             prepared.discard();
         }
 
-        let effect = effect?;
-        let found = if is_query {
-            effect.rows.len() as u64
+        let statement_result = statement_result?;
+        let actual_rows = if is_query {
+            statement_result.rows.len() as u64
         } else {
-            effect.rows_affected
+            statement_result.rows_affected
         };
         self.finish_schema_change(&statement.sql, progress)?;
 
         match statement.expected_rows {
-            Some(expected) if expected != found => {
-                Err(Abort::Rejected(Rejection::UnexpectedRows {
+            Some(expected) if expected != actual_rows => {
+                Err(ExecutionError::Rejected(Rejection::UnexpectedRows {
                     index,
                     expected,
-                    found,
+                    found: actual_rows,
                 }))
             }
-            _ => Ok(effect),
+            _ => Ok(statement_result),
         }
     }
 
@@ -355,16 +370,16 @@ impl Writer {
         &self,
         number: u32,
         script: &str,
-        sqlite: &str,
-        progress: &mut Progress,
-    ) -> Result<(), Abort> {
+        sqlite_version: &str,
+        progress: &mut CommandProgress,
+    ) -> Result<(), ExecutionError> {
         // Several nodes may propose the same migration.
-        match schema::migration(&self.connection, number)? {
-            Some(applied) if migration::is_same(&applied, script) => return Ok(()),
+        match schema::applied_migration(&self.connection, number)? {
+            Some(applied) if migration::is_same_script(&applied, script) => return Ok(()),
             Some(_) => return Err(Rejection::EditedMigration(number).into()),
-            None => migration::check_version(number, sqlite, self.sqlite_version)?,
+            None => migration::check_sqlite_version(number, sqlite_version, self.sqlite_version)?,
         }
-        migration::check_text(script)?;
+        migration::check_reserved_names(script)?;
 
         // Unlike `PRAGMA foreign_keys`, this setting can change within a transaction. The change
         // invalidates all prepared statements.
@@ -372,68 +387,77 @@ impl Writer {
         progress.has_changed_schema = true;
         self.connection.set_db_config(foreign_keys, false)?;
         self.guard
-            .authorizer(|authorizer| authorizer.is_migrating = true);
+            .with_authorizer(|authorizer| authorizer.is_migrating = true);
 
-        let ran = self.run_script(script, progress);
+        let script_result = self.run_script(script, progress);
 
         self.guard
-            .authorizer(|authorizer| authorizer.is_migrating = false);
+            .with_authorizer(|authorizer| authorizer.is_migrating = false);
         self.connection
             .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
         self.connection.set_db_config(foreign_keys, true)?;
-        ran?;
+        script_result?;
 
         self.check_foreign_keys()?;
         Ok(schema::add_migration(&self.connection, number, script)?)
     }
 
-    fn run_script(&self, script: &str, progress: &mut Progress) -> Result<(), Abort> {
+    fn run_script(
+        &self,
+        script: &str,
+        progress: &mut CommandProgress,
+    ) -> Result<(), ExecutionError> {
         progress.output_bytes_left = None;
 
         // Without the zero byte, SQLite would copy the rest of the script for each statement.
         let script = format!("{script}\0");
         let mut statements = rusqlite::Batch::new(&self.connection, &script);
-        while let Some(mut prepared) = self.prepare(|| statements.next())? {
+        while let Some(mut prepared) = self.prepare_guarded(|| statements.next())? {
             let sql = prepared
                 .expanded_sql()
                 .ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
-            if migration::skips(&sql) {
+            if migration::skips_statement(&sql) {
                 self.guard.take_schema_change();
                 continue;
             }
 
             // The authorizer has already checked each pragma.
-            if tokens::keyword(&sql) != "PRAGMA" {
+            if tokenizer::first_keyword(&sql) != "PRAGMA" {
                 self.check_statement(&prepared, &sql)?;
             }
-            self.step(&mut prepared, &sql, &[], progress)?;
+            self.run_prepared(&mut prepared, &sql, &[], progress)?;
             self.finish_schema_change(&sql, progress)?;
         }
 
         self.flush_fts5(progress)?;
         if self
             .guard
-            .authorizer(|authorizer| authorizer.has_temporary_objects)
+            .with_authorizer(|authorizer| authorizer.has_temporary_objects)
         {
-            migration::drop_temporary_objects(&self.connection).map_err(Abort::of_statement)?;
+            migration::drop_temporary_objects(&self.connection)
+                .map_err(ExecutionError::from_user_sql)?;
         }
         Ok(())
     }
 
-    fn check_foreign_keys(&self) -> Result<(), Abort> {
+    fn check_foreign_keys(&self) -> Result<(), ExecutionError> {
         let select = "SELECT parent FROM pragma_foreign_key_check(?)";
         for table in schema::content_tables(&self.connection)? {
             let parent: Option<String> = self
                 .connection
                 .query_row(select, [&table], |row| row.get(0))
                 .optional()
-                .map_err(Abort::of_statement)?;
+                .map_err(ExecutionError::from_user_sql)?;
 
             if let Some(parent) = parent {
-                let why = format!(
+                let reason = format!(
                     "FOREIGN KEY constraint failed: a row of {table} refers to none of {parent}"
                 );
-                return Err(Rejection::Constraint(Constraint::ForeignKey, shorten(&why)).into());
+                return Err(Rejection::Constraint(
+                    Constraint::ForeignKey,
+                    truncate_message(&reason),
+                )
+                .into());
             }
         }
         Ok(())
@@ -442,30 +466,37 @@ impl Writer {
 
 /// Preparing, checking and running one statement.
 impl Writer {
-    fn prepare<T>(&self, prepare: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, Abort> {
+    fn prepare_guarded<T>(
+        &self,
+        prepare: impl FnOnce() -> rusqlite::Result<T>,
+    ) -> Result<T, ExecutionError> {
         let mut steps_left = PREPARE_STEPS_MAX;
         let prepared = self
             .guard
-            .watch(&mut steps_left, || self.guard.observe(prepare));
-        self.check_nesting()?;
-        prepared?.map_err(Abort::of_statement)
+            .run_guarded(&mut steps_left, || self.guard.observe_prepare(prepare));
+        self.check_view_depth()?;
+        prepared?.map_err(ExecutionError::from_user_sql)
     }
 
     /// Rejects a prepared statement for reasons that the authorizer cannot see: its kind, its
     /// column names, or a read of FTS5's hidden columns.
-    fn check_statement(&self, prepared: &rusqlite::Statement<'_>, sql: &str) -> Result<(), Abort> {
+    fn check_statement(
+        &self,
+        prepared: &rusqlite::Statement<'_>,
+        sql: &str,
+    ) -> Result<(), ExecutionError> {
         // A cached statement that has already run has passed these checks.
         if prepared.get_status(StatementStatus::Run) > 0 {
             return Ok(());
         }
 
         self.guard
-            .authorizer(|authorizer| check_keyword(sql, &authorizer.enabled_functions))
-            .map_err(|why| Rejection::Refused(why.into()))?;
-        guard::check_column_names(prepared)?;
+            .with_authorizer(|authorizer| check_statement_kind(sql, &authorizer.enabled_functions))
+            .map_err(|reason| Rejection::NotAllowed(reason.into()))?;
+        sql_guard::check_column_names(prepared)?;
         let tables = self
             .guard
-            .authorizer(|authorizer| authorizer.virtual_tables.clone());
+            .with_authorizer(|authorizer| authorizer.virtual_tables.clone());
 
         // Restore `changes()` afterwards. The check may reset it, and a node that has cached the
         // statement skips the check.
@@ -474,28 +505,31 @@ impl Writer {
         Ok(schema::set_changes(&self.connection, changes)?)
     }
 
-    fn flush_fts5(&self, progress: &mut Progress) -> Result<(), Abort> {
-        if !self.guard.authorizer(|authorizer| authorizer.has_used_fts5) {
+    fn flush_fts5(&self, progress: &mut CommandProgress) -> Result<(), ExecutionError> {
+        if !self
+            .guard
+            .with_authorizer(|authorizer| authorizer.has_used_fts5)
+        {
             return Ok(());
         }
 
-        let mut flush = self.connection.prepare(fts5::FLUSH)?;
+        let mut flush = self.connection.prepare(fts5::BEGIN_FLUSH)?;
         let flushed = self
             .guard
-            .watch(&mut progress.steps_left, || flush.raw_execute())?;
-        flushed.map_err(Abort::of_statement)?;
+            .run_guarded(&mut progress.steps_left, || flush.raw_execute())?;
+        flushed.map_err(ExecutionError::from_user_sql)?;
         self.connection.execute_batch(fts5::END_FLUSH)?;
         self.quota.check(&self.connection)
     }
 
     /// Runs a prepared statement to its end.
-    fn step(
+    fn run_prepared(
         &self,
         statement: &mut rusqlite::Statement<'_>,
         sql: &str,
         params: &[Value],
-        progress: &mut Progress,
-    ) -> Result<Effect, Abort> {
+        progress: &mut CommandProgress,
+    ) -> Result<StatementResult, ExecutionError> {
         // `ALTER TABLE` has no step limit, because its steps depend on the page layout of each
         // node's file. It reads each row only once.
         let mut unlimited = u64::MAX;
@@ -511,44 +545,52 @@ impl Writer {
             Some(bytes_left) => collect_rows(statement, params, bytes_left),
             None => skip_rows(statement, params).map(Some),
         };
-        let effect = self.run_weighted(sql, params, steps_left, run)?;
-        let repeats = statement.get_status(StatementStatus::RePrepare);
-        debug_assert_eq!(repeats, 0, "the steps of preparing again were counted");
+        let statement_result = self.run_weighted(sql, params, steps_left, run)?;
+        let reprepare_count = statement.get_status(StatementStatus::RePrepare);
+        debug_assert_eq!(
+            reprepare_count, 0,
+            "the steps of preparing again were counted"
+        );
 
-        let Some(mut effect) = effect.map_err(Abort::of_statement)? else {
-            let why = "the result is larger than 2 MiB; return fewer rows, or use `query`";
-            return Err(Rejection::Limit(why.into()).into());
+        let Some(mut statement_result) = statement_result.map_err(ExecutionError::from_user_sql)?
+        else {
+            let reason = "the result is larger than 2 MiB; return fewer rows, or use `query`";
+            return Err(Rejection::Limit(reason.into()).into());
         };
 
         let changes_schema = self.guard.schema_change().is_some();
         if changes_schema {
-            self.quota.note_schema_change();
+            self.quota.on_schema_change();
         }
         self.quota.check(&self.connection)?;
 
         // If the statement has not written rows, `changes()` still describes the previous
         // statement, or FTS5's internal writes.
         if !changes_schema && self.connection.total_changes() != changes_before {
-            effect.rows_affected = self.connection.changes();
+            statement_result.rows_affected = self.connection.changes();
         }
-        effect.last_insert_rowid = self.connection.last_insert_rowid();
-        Ok(effect)
+        statement_result.last_insert_rowid = self.connection.last_insert_rowid();
+        Ok(statement_result)
     }
 
-    fn finish_schema_change(&self, sql: &str, progress: &mut Progress) -> Result<(), Abort> {
+    fn finish_schema_change(
+        &self,
+        sql: &str,
+        progress: &mut CommandProgress,
+    ) -> Result<(), ExecutionError> {
         let Some(change) = self.guard.take_schema_change() else {
             return Ok(());
         };
         progress.has_changed_schema = true;
         self.connection.flush_prepared_statement_cache();
-        self.list_virtual_tables()?;
+        self.refresh_virtual_tables()?;
         // A new table of FTS5 takes part in rollbacks only after its first savepoint.
         self.flush_fts5(progress)?;
 
         let (SchemaChange::AlterTable(table) | SchemaChange::CreateTable(table)) = &change else {
             return Ok(());
         };
-        let may_compute_columns = guard::words(sql).any(|word| word.eq_ignore_ascii_case("AS"));
+        let may_compute_columns = sql_guard::words(sql).any(|word| word.eq_ignore_ascii_case("AS"));
         if !may_compute_columns
             || !self
                 .connection
@@ -556,24 +598,32 @@ impl Writer {
         {
             return Ok(());
         }
-        let select = format!("SELECT * FROM {}.{}", table.database, quote(&table.name));
+        let select = format!(
+            "SELECT * FROM {}.{}",
+            table.database,
+            quote_identifier(&table.name)
+        );
         let mut select = self
             .connection
             .prepare(&select)
-            .map_err(Abort::of_statement)?;
-        guard::check_column_names(&select)?;
+            .map_err(ExecutionError::from_user_sql)?;
+        sql_guard::check_column_names(&select)?;
 
         // SQLite adds a generated column without computing it. If that fails for a row, so would
         // each later scan of the database.
         if matches!(change, SchemaChange::AlterTable(_)) {
             let mut rows = select.raw_query();
-            while rows.next().map_err(Abort::of_statement)?.is_some() {}
+            while rows
+                .next()
+                .map_err(ExecutionError::from_user_sql)?
+                .is_some()
+            {}
         }
         Ok(())
     }
 }
 
-impl Progress {
+impl CommandProgress {
     fn new(steps_max: u64) -> Self {
         Self {
             steps_left: steps_max,
@@ -585,9 +635,9 @@ impl Progress {
 
 /// The failure for a command that this node cannot decode. It is not a rejection, because the
 /// leader has validated the command, and other members may have applied it.
-fn unknown_command(why: String) -> Failure {
-    let why = format!("the command is {why}; start the release that has written it");
-    Failure::new(Fault::Other, why)
+fn undecodable_command(reason: String) -> Failure {
+    let reason = format!("the command is {reason}; start the release that has written it");
+    Failure::new(Fault::Other, reason)
 }
 
 /// Runs a statement and collects its rows. Returns `None` if they do not fit in `bytes_left`.
@@ -595,29 +645,29 @@ fn collect_rows(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Value],
     bytes_left: &mut usize,
-) -> rusqlite::Result<Option<Effect>> {
-    let mut effect = Effect::default();
-    let mut bytes = EFFECT_BYTES;
+) -> rusqlite::Result<Option<StatementResult>> {
+    let mut statement_result = StatementResult::default();
+    let mut bytes = EMPTY_RESULT_BYTES_MAX;
     let columns = statement.column_count();
 
-    let mut rows = bind(statement, params)?;
+    let mut rows = bind_and_query(statement, params)?;
     while let Some(row) = rows.next()? {
         let mut values = Vec::with_capacity(columns);
         for column in 0..columns {
             let value = row.get_ref(column)?;
-            bytes += size_of_value(value);
+            bytes += encoded_bytes_max(value);
             if bytes > *bytes_left {
                 return Ok(None);
             }
             values.push(value.into());
         }
-        effect.rows.push(values);
+        statement_result.rows.push(values);
     }
     drop(rows);
 
-    if !effect.rows.is_empty() {
-        effect.columns = statement.column_names().map(str::to_owned).collect();
-        bytes += effect
+    if !statement_result.rows.is_empty() {
+        statement_result.columns = statement.column_names().map(str::to_owned).collect();
+        bytes += statement_result
             .columns
             .iter()
             .map(|name| 4 + name.len())
@@ -627,21 +677,21 @@ fn collect_rows(
         return Ok(None);
     };
     *bytes_left = left;
-    Ok(Some(effect))
+    Ok(Some(statement_result))
 }
 
 fn skip_rows(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Value],
-) -> rusqlite::Result<Effect> {
-    let mut rows = bind(statement, params)?;
+) -> rusqlite::Result<StatementResult> {
+    let mut rows = bind_and_query(statement, params)?;
     while rows.next()?.is_some() {}
-    Ok(Effect::default())
+    Ok(StatementResult::default())
 }
 
 /// Binds the parameters and starts the statement. Unlike rusqlite, it reports how many parameters
 /// were given if there are too many.
-pub(crate) fn bind<'a>(
+pub(crate) fn bind_and_query<'a>(
     statement: &'a mut rusqlite::Statement<'_>,
     params: &[Value],
 ) -> rusqlite::Result<rusqlite::Rows<'a>> {
@@ -649,6 +699,9 @@ pub(crate) fn bind<'a>(
     if params.len() != needed {
         return Err(rusqlite::Error::InvalidParameterCount(params.len(), needed));
     }
-    let params = params.iter().map(Value::as_sql).map(to_sql::parameter);
+    let params = params
+        .iter()
+        .map(Value::as_sql)
+        .map(rusqlite_compat::to_parameter);
     statement.query(rusqlite::params_from_iter(params))
 }

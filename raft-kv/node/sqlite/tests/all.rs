@@ -6,14 +6,14 @@
     reason = "a test may fail so"
 )]
 
-mod nodes;
+mod helpers;
 
 mod backups;
-mod bounds;
 mod cluster;
-mod damage;
+mod corruption;
 mod extensions;
-mod files;
-mod hostile;
+mod hostile_sql;
+mod import_export;
 mod migrations;
+mod resource_limits;
 mod statements;

@@ -6,11 +6,11 @@ use std::io::{Seek, SeekFrom, Write};
 use raft_sqlite::Sqlite;
 use raft_sqlite::testing::Cluster;
 
-use crate::nodes::single;
+use crate::helpers::start_single_node;
 
 #[tokio::test]
 async fn each_restore_has_higher_fencing_tokens() {
-    let (cluster, old) = single("CREATE TABLE t (x)").await;
+    let (cluster, old) = start_single_node("CREATE TABLE t (x)").await;
     let backup = cluster.path().join("backup");
     old.backup(&backup).await.unwrap();
     let mut before = old.leadership().await.unwrap().fencing_token();
@@ -27,8 +27,9 @@ async fn each_restore_has_higher_fencing_tokens() {
 }
 
 #[tokio::test]
-async fn a_damaged_page_that_nobody_reads_is_not_saved() {
-    let (cluster, db) = single("CREATE TABLE cold AS SELECT zeroblob(500000) AS x").await;
+async fn backup_fails_if_an_unread_page_is_corrupt() {
+    let (cluster, db) =
+        start_single_node("CREATE TABLE cold AS SELECT zeroblob(500000) AS x").await;
     // This also moves the pages from the write-ahead log to the main file.
     db.backup(cluster.path().join("good")).await.unwrap();
     let main = cluster.config(1).data_dir.join("database/data.sqlite");

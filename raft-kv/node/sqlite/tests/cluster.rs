@@ -6,7 +6,7 @@ use raft_sqlite::testing::Cluster;
 use raft_sqlite::{Error, NodeError, Sqlite};
 use tokio::task::JoinSet;
 
-use crate::nodes::{numbers, single};
+use crate::helpers::{query_integers, start_single_node};
 
 const SCHEMA: &str = "
     CREATE TABLE events (
@@ -22,7 +22,7 @@ const SCHEMA: &str = "
 ";
 
 /// Inserts each number twice at the same time, so that half of the commands roll their batch back.
-async fn insert(nodes: &[Sqlite], numbers: std::ops::Range<i64>) {
+async fn insert_each_twice(nodes: &[Sqlite], numbers: std::ops::Range<i64>) {
     let mut inserts = JoinSet::new();
     let twice = numbers.clone().flat_map(|n| [n, n]);
     for (n, db) in twice.zip(nodes.iter().cloned().cycle()) {
@@ -39,31 +39,31 @@ async fn nodes_agree_after_a_restart_and_after_an_image() {
     let mut cluster = Cluster::new(3);
     let mut nodes = cluster.start_all(Sqlite::start).await.unwrap();
     nodes[0].migrate(&[SCHEMA]).await.unwrap();
-    insert(&nodes, 0..20).await;
+    insert_each_twice(&nodes, 0..20).await;
 
     // The others compact their logs meanwhile.
     nodes.pop();
     cluster.stop(3).await;
     for start in [20, 40, 60] {
-        insert(&nodes, start..start + 20).await;
+        insert_each_twice(&nodes, start..start + 20).await;
     }
     cluster.snapshot().await.unwrap();
     nodes.push(cluster.start(3, Sqlite::start).await.unwrap());
 
     nodes[0] = cluster.start(1, Sqlite::start).await.unwrap();
-    insert(&nodes, 80..100).await;
+    insert_each_twice(&nodes, 80..100).await;
 
     for db in &nodes {
         let tokens = "SELECT count(DISTINCT token) FROM events";
-        assert_eq!(numbers(db, tokens).await, [100]);
+        assert_eq!(query_integers(db, tokens).await, [100]);
     }
     cluster.check().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_backup_starts_a_new_cluster() {
-    let (cluster, old) = single(SCHEMA).await;
-    insert(std::slice::from_ref(&old), 0..5).await;
+    let (cluster, old) = start_single_node(SCHEMA).await;
+    insert_each_twice(std::slice::from_ref(&old), 0..5).await;
     let backup = cluster.path().join("backup");
     old.backup(&backup).await.unwrap();
 
@@ -73,7 +73,10 @@ async fn a_backup_starts_a_new_cluster() {
 
     new.migrate(&[SCHEMA]).await.unwrap();
     let noise = "SELECT noise FROM audit";
-    assert_eq!(numbers(&new, noise).await, numbers(&old, noise).await);
+    assert_eq!(
+        query_integers(&new, noise).await,
+        query_integers(&old, noise).await
+    );
 }
 
 #[tokio::test]
@@ -97,9 +100,9 @@ async fn a_node_starts_and_reads_without_a_majority() {
 }
 
 #[tokio::test]
-async fn a_leader_writes_only_in_its_term() {
+async fn as_leader_rejects_writes_after_the_term_has_ended() {
     let insert = "INSERT INTO t VALUES (1)";
-    let (mut cluster, old) = single("CREATE TABLE t (x)").await;
+    let (mut cluster, old) = start_single_node("CREATE TABLE t (x)").await;
     let term = old.leadership().await.unwrap().term();
     old.as_leader(term).execute(insert, ()).await.unwrap();
 
@@ -109,12 +112,12 @@ async fn a_leader_writes_only_in_its_term() {
     assert!(matches!(late, Err(Error::Node(NodeError::NotLeader(_)))));
     let late = old.execute(insert, ()).await;
     assert!(matches!(late, Err(Error::Node(NodeError::NotApplied(_)))));
-    assert_eq!(numbers(&new, "SELECT x FROM t").await, [1]);
+    assert_eq!(query_integers(&new, "SELECT x FROM t").await, [1]);
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_its_condition_or_with_the_error_of_its_query() {
-    let (_cluster, db) = single(SCHEMA).await;
+async fn wait_until_returns_when_the_condition_holds_or_the_query_fails() {
+    let (_cluster, db) = start_single_node(SCHEMA).await;
     let nodes = [db.timeout(Duration::MAX).step_limit(u32::MAX)];
     let until = |sql: &'static str| {
         db.wait_until(move |connection| connection.query_row(sql, (), |row| row.get(0)))
@@ -122,9 +125,9 @@ async fn a_wait_ends_with_its_condition_or_with_the_error_of_its_query() {
 
     let wait = async {
         until("SELECT count(*) = 5 FROM events").await.unwrap();
-        numbers(&nodes[0], "SELECT count(*) FROM events").await
+        query_integers(&nodes[0], "SELECT count(*) FROM events").await
     };
-    let (count, ()) = tokio::join!(wait, insert(&nodes, 0..5));
+    let (count, ()) = tokio::join!(wait, insert_each_twice(&nodes, 0..5));
     assert_eq!(count, [5]);
 
     let failed = until("SELECT 1 FROM missing").await;

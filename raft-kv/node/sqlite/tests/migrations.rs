@@ -3,34 +3,37 @@
 use raft_sqlite::testing::Cluster;
 use raft_sqlite::{Constraint, Error, Sqlite};
 
-use crate::nodes::{numbers, single};
+use crate::helpers::{query_integers, start_single_node};
 
-const FIRST: &str = "
+const FIRST_MIGRATION: &str = "
     CREATE TABLE users (id INTEGER PRIMARY KEY);
     CREATE TABLE posts (user REFERENCES users ON DELETE CASCADE);
     INSERT INTO users VALUES (1);
     INSERT INTO posts VALUES (1);
 ";
-const SECOND: &str = "INSERT INTO users VALUES (NULL)";
+const SECOND_MIGRATION: &str = "INSERT INTO users VALUES (NULL)";
 
 #[tokio::test]
-async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
+async fn concurrent_migrate_calls_apply_each_migration_once() {
     let mut cluster = Cluster::new(3);
     let nodes = cluster.start_all(Sqlite::start).await.unwrap();
 
     let migrated = tokio::try_join!(
-        nodes[0].migrate(&[FIRST, SECOND]),
-        nodes[1].migrate(&[FIRST]),
-        nodes[2].migrate(&[FIRST, SECOND]),
+        nodes[0].migrate(&[FIRST_MIGRATION, SECOND_MIGRATION]),
+        nodes[1].migrate(&[FIRST_MIGRATION]),
+        nodes[2].migrate(&[FIRST_MIGRATION, SECOND_MIGRATION]),
     );
     migrated.unwrap();
-    nodes[1].migrate(&[FIRST]).await.unwrap();
-    assert_eq!(numbers(&nodes[1], "SELECT id FROM users").await, [1, 2]);
+    nodes[1].migrate(&[FIRST_MIGRATION]).await.unwrap();
+    assert_eq!(
+        query_integers(&nodes[1], "SELECT id FROM users").await,
+        [1, 2]
+    );
 
     // If two applications propose different migrations with the same number, one fails.
     let (one, other) = tokio::join!(
-        nodes[0].migrate(&[FIRST, SECOND, "SELECT 1"]),
-        nodes[1].migrate(&[FIRST, SECOND, "SELECT 2"]),
+        nodes[0].migrate(&[FIRST_MIGRATION, SECOND_MIGRATION, "SELECT 1"]),
+        nodes[1].migrate(&[FIRST_MIGRATION, SECOND_MIGRATION, "SELECT 2"]),
     );
     assert_ne!(one.is_ok(), other.is_ok());
     assert!(matches!(
@@ -41,26 +44,35 @@ async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
 
 #[tokio::test]
 async fn an_edited_or_failing_migration_changes_nothing() {
-    let (_cluster, db) = single(FIRST).await;
+    let (_cluster, db) = start_single_node(FIRST_MIGRATION).await;
 
-    let edited = db.migrate(&["CREATE TABLE other (x)", SECOND]).await;
+    let edited = db
+        .migrate(&["CREATE TABLE other (x)", SECOND_MIGRATION])
+        .await;
     assert!(matches!(edited, Err(Error::EditedMigration { number: 1 })));
 
-    let failing = format!("{SECOND}; DROP TABLE missing");
-    let error = db.migrate(&[FIRST, &failing]).await.unwrap_err();
+    let failing = format!("{SECOND_MIGRATION}; DROP TABLE missing");
+    let error = db.migrate(&[FIRST_MIGRATION, &failing]).await.unwrap_err();
     assert_eq!(error.to_string(), "migration 2: no such table: missing");
-    let escaping = db.migrate(&[FIRST, &format!("{SECOND}; ROLLBACK")]).await;
-    assert!(matches!(escaping, Err(Error::Refused(_))));
-    let error = db.migrate(&[FIRST, "DELETE FROM users"]).await.unwrap_err();
+    let escaping = db
+        .migrate(&[FIRST_MIGRATION, &format!("{SECOND_MIGRATION}; ROLLBACK")])
+        .await;
+    assert!(matches!(escaping, Err(Error::Rejected(_))));
+    let error = db
+        .migrate(&[FIRST_MIGRATION, "DELETE FROM users"])
+        .await
+        .unwrap_err();
     assert_eq!(error.constraint(), Some(Constraint::ForeignKey));
 
-    db.migrate(&[FIRST, SECOND]).await.unwrap();
-    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+    db.migrate(&[FIRST_MIGRATION, SECOND_MIGRATION])
+        .await
+        .unwrap();
+    assert_eq!(query_integers(&db, "SELECT id FROM users").await, [1, 2]);
 }
 
 #[tokio::test]
 async fn rebuilding_a_table_keeps_the_rows_that_refer_to_it() {
-    let (_cluster, db) = single(FIRST).await;
+    let (_cluster, db) = start_single_node(FIRST_MIGRATION).await;
     let rebuild = "
         CREATE TABLE new (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
         INSERT INTO new SELECT id, 'nobody' FROM users;
@@ -68,26 +80,30 @@ async fn rebuilding_a_table_keeps_the_rows_that_refer_to_it() {
         ALTER TABLE new RENAME TO users;
     ";
 
-    db.migrate(&[FIRST, rebuild]).await.unwrap();
-    assert_eq!(numbers(&db, "SELECT user FROM posts").await, [1]);
+    db.migrate(&[FIRST_MIGRATION, rebuild]).await.unwrap();
+    assert_eq!(query_integers(&db, "SELECT user FROM posts").await, [1]);
 
     db.execute("DELETE FROM users", ()).await.unwrap();
-    assert!(numbers(&db, "SELECT user FROM posts").await.is_empty());
+    assert!(
+        query_integers(&db, "SELECT user FROM posts")
+            .await
+            .is_empty()
+    );
 }
 
 #[tokio::test]
-async fn line_ends_do_not_make_a_migration_edited() {
-    let (_cluster, db) = single(FIRST).await;
-    let checked_out = format!("\u{feff}{}", FIRST.replace('\n', "\r\n"));
+async fn changed_line_endings_do_not_count_as_an_edited_migration() {
+    let (_cluster, db) = start_single_node(FIRST_MIGRATION).await;
+    let checked_out = format!("\u{feff}{}", FIRST_MIGRATION.replace('\n', "\r\n"));
 
-    db.migrate(&[&checked_out, SECOND]).await.unwrap();
+    db.migrate(&[&checked_out, SECOND_MIGRATION]).await.unwrap();
 
-    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+    assert_eq!(query_integers(&db, "SELECT id FROM users").await, [1, 2]);
 }
 
 #[tokio::test]
-async fn a_script_for_plain_sqlite_is_still_one_transaction() {
-    let (_cluster, db) = single(FIRST).await;
+async fn migration_with_begin_and_commit_still_runs_as_one_transaction() {
+    let (_cluster, db) = start_single_node(FIRST_MIGRATION).await;
     let script = "
         PRAGMA FOREIGN_KEYS = OFF; -- See sqlite_master.
         PRAGMA journal_mode = DELETE;
@@ -108,17 +124,19 @@ async fn a_script_for_plain_sqlite_is_still_one_transaction() {
         "PRAGMA writable_schema = ON",
         "SELECT '--' FROM dbstat",
     ] {
-        let refused = db.migrate(&[FIRST, &format!("{script} {end}")]).await;
+        let rejected = db
+            .migrate(&[FIRST_MIGRATION, &format!("{script} {end}")])
+            .await;
         assert!(
-            matches!(refused, Err(Error::Refused(_))),
-            "{end}: {refused:?}"
+            matches!(rejected, Err(Error::Rejected(_))),
+            "{end}: {rejected:?}"
         );
     }
-    assert_eq!(numbers(&db, "PRAGMA user_version").await, [0]);
-    db.migrate(&[FIRST, script]).await.unwrap();
+    assert_eq!(query_integers(&db, "PRAGMA user_version").await, [0]);
+    db.migrate(&[FIRST_MIGRATION, script]).await.unwrap();
 
-    assert_eq!(numbers(&db, "PRAGMA user_version").await, [7]);
-    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+    assert_eq!(query_integers(&db, "PRAGMA user_version").await, [7]);
+    assert_eq!(query_integers(&db, "SELECT id FROM users").await, [1, 2]);
     let statistics = "SELECT 1 FROM sqlite_schema WHERE name LIKE 'sqlite_stat%'";
-    assert!(numbers(&db, statistics).await.is_empty());
+    assert!(query_integers(&db, statistics).await.is_empty());
 }

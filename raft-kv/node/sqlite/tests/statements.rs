@@ -4,9 +4,9 @@ use raft_sqlite::rusqlite::named_params;
 use raft_sqlite::rusqlite::types::Value;
 use raft_sqlite::{Constraint, Error, Params, Statement};
 
-use crate::nodes::{numbers, single};
+use crate::helpers::{query_integers, start_single_node};
 
-const BANK: &str = "
+const BANK_SCHEMA: &str = "
     CREATE TABLE accounts (
         id INTEGER PRIMARY KEY,
         name TEXT NOT NULL UNIQUE,
@@ -19,8 +19,8 @@ const BANK: &str = "
 ";
 
 #[tokio::test]
-async fn values_and_results_come_back() {
-    let (_cluster, db) = single("CREATE TABLE t (a, b, c, d, e)").await;
+async fn values_of_all_types_round_trip_through_writes_and_queries() {
+    let (_cluster, db) = start_single_node("CREATE TABLE t (a, b, c, d, e)").await;
 
     let insert = "INSERT INTO t VALUES (?, ?, ?, ?, :last) RETURNING b AS text, a";
     let values = (7, "sieben", 0.5, vec![0_u8, 255], None::<i64>);
@@ -55,8 +55,8 @@ async fn values_and_results_come_back() {
 }
 
 #[tokio::test]
-async fn constraints_are_told_apart() {
-    let (_cluster, db) = single(BANK).await;
+async fn constraint_errors_report_the_kind_of_constraint() {
+    let (_cluster, db) = start_single_node(BANK_SCHEMA).await;
     let cases = [
         ("UPDATE accounts SET name = 'ann'", Constraint::Unique),
         ("UPDATE accounts SET id = 1", Constraint::Unique),
@@ -76,7 +76,7 @@ async fn constraints_are_told_apart() {
 
 #[tokio::test]
 async fn a_transaction_does_all_or_nothing() {
-    let (_cluster, db) = single(BANK).await;
+    let (_cluster, db) = start_single_node(BANK_SCHEMA).await;
     let transfer = |amount: i64| {
         let add = "UPDATE accounts SET balance = balance + ? WHERE id = 2";
         let take = "UPDATE accounts SET balance = balance - ?1 WHERE id = 1 AND balance >= ?1";
@@ -97,7 +97,10 @@ async fn a_transaction_does_all_or_nothing() {
             found: 0
         }
     ));
-    assert_eq!(numbers(&db, "SELECT balance FROM accounts").await, [4, 6]);
+    assert_eq!(
+        query_integers(&db, "SELECT balance FROM accounts").await,
+        [4, 6]
+    );
 
     // A deferred key may be violated in between, and statements see the rowids of earlier ones.
     let opened = db.transaction([
@@ -106,13 +109,13 @@ async fn a_transaction_does_all_or_nothing() {
         Statement::new("INSERT INTO cards VALUES (last_insert_rowid())", ()),
     ]);
     assert_eq!(opened.await.unwrap().len(), 3);
-    assert_eq!(numbers(&db, "SELECT * FROM cards").await, [3]);
+    assert_eq!(query_integers(&db, "SELECT * FROM cards").await, [3]);
 }
 
 #[tokio::test]
 async fn ordinary_sql_is_allowed() {
     let (_cluster, db) =
-        single("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) STRICT").await;
+        start_single_node("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) STRICT").await;
     let statements = [
         "INSERT INTO t SELECT value FROM json_each('[1, 2]')",
         "INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET id = 3; -- a comment",
@@ -135,19 +138,19 @@ async fn ordinary_sql_is_allowed() {
         assert!(executed.is_ok(), "{sql}: {executed:?}");
     }
 
-    assert_eq!(numbers(&db, "SELECT id FROM copy").await, [2, 3]);
-    assert_eq!(numbers(&db, "PRAGMA table_info(copy)").await, [0, 1]);
+    assert_eq!(query_integers(&db, "SELECT id FROM copy").await, [2, 3]);
+    assert_eq!(query_integers(&db, "PRAGMA table_info(copy)").await, [0, 1]);
     let columns = "SELECT cid FROM pragma_table_info('copy')";
-    assert_eq!(numbers(&db, columns).await, [0, 1]);
+    assert_eq!(query_integers(&db, columns).await, [0, 1]);
     assert_eq!(
-        numbers(&db, "SELECT value FROM json_each('[5]')").await,
+        query_integers(&db, "SELECT value FROM json_each('[5]')").await,
         [5]
     );
 }
 
 #[tokio::test]
 async fn parameters_bind_by_name() {
-    let (_cluster, db) = single("CREATE TABLE t (a$b, [:c], d)").await;
+    let (_cluster, db) = start_single_node("CREATE TABLE t (a$b, [:c], d)").await;
     let insert = "INSERT INTO t (a$b, [:c], d) -- :no?
                   VALUES (:a - @b, /* $no */ :a, 'it''s :no' || $é)";
     let params = || Params::new().named("$é", "!").named("@b", 1);
@@ -172,8 +175,8 @@ async fn parameters_bind_by_name() {
 }
 
 #[tokio::test]
-async fn a_change_of_the_schema_affects_no_rows() {
-    let (_cluster, db) = single("CREATE TABLE t (a)").await;
+async fn schema_change_reports_zero_affected_rows() {
+    let (_cluster, db) = start_single_node("CREATE TABLE t (a)").await;
 
     // FTS5 inserts rows into its own tables.
     let created = db.execute("CREATE VIRTUAL TABLE f USING fts5(x)", ()).await;

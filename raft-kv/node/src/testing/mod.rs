@@ -5,7 +5,7 @@
 //! with connections in memory instead of ports. They use threads and files, so do not pause tokio's
 //! clock.
 
-mod checks;
+mod consistency_checks;
 mod network;
 
 use std::collections::BTreeMap;
@@ -18,16 +18,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::OpenError;
 use crate::{
-    Comparison, DirectoryError, Exit, NodeConfig, NodeConfigError, NodeControl, NodeError, NodeId,
-    RestoreError, StartError,
+    DirectoryError, DivergenceReport, Exit, NodeConfig, NodeConfigError, NodeControl, NodeError,
+    NodeId, RestoreError, StartError,
 };
 use network::{Network, address_of};
 
 /// The timeout of every wait of the test cluster. Only a hanging test reaches it, even on a busy
 /// machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the test cluster polls a condition or retries a start.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 10;
 
@@ -85,7 +85,7 @@ pub enum ClusterError {
     },
     /// The replicas have diverged: the nodes have different states.
     #[error("the nodes differ, so `apply` is not deterministic: {}", describe_divergence(.0))]
-    Different(Box<Comparison>),
+    Diverged(Box<DivergenceReport>),
     /// Not all running nodes could be compared. Contains the reason.
     #[error("the nodes could not be compared: {0}")]
     NotCompared(String),
@@ -96,7 +96,7 @@ pub enum ClusterError {
 
 raft_node_protocol::debug_like_display!(ClusterError);
 
-fn describe_divergence(difference: &Comparison) -> String {
+fn describe_divergence(difference: &DivergenceReport) -> String {
     match difference.reported.first() {
         Some(problem) => problem.to_string(),
         None => format!("their states differ after entry {}", difference.at),
@@ -121,7 +121,7 @@ impl Cluster {
             let members = (1..=size).map(|id| (id, address_of(NodeId(id))));
             let mut config = NodeConfig::new(id, cluster.path().join(id.to_string()), members);
             config.transport = Some(cluster.network.attach(NodeId(id)));
-            config.request_timeout = TIMEOUT;
+            config.request_timeout = WAIT_TIMEOUT;
             config.election_timeout = Duration::from_millis(500);
             config.heartbeat = Duration::from_millis(50);
             config.segment_bytes = 1 << 20;
@@ -197,7 +197,7 @@ impl Cluster {
     /// Returns the first error of any node. The other nodes then stop too.
     pub async fn start_all<H, F>(
         &mut self,
-        program: impl Fn(NodeConfig) -> F,
+        application: impl Fn(NodeConfig) -> F,
     ) -> Result<Vec<H>, ClusterError>
     where
         H: AsRef<NodeControl>,
@@ -208,7 +208,7 @@ impl Cluster {
 
         let mut starts = Vec::new();
         for config in self.configs.values() {
-            starts.push(start_node(config, &program));
+            starts.push(start_node(config, &application));
         }
         let handles = try_join_all(starts).await?;
 
@@ -228,7 +228,7 @@ impl Cluster {
     pub async fn start<H, F>(
         &mut self,
         id: impl Into<NodeId>,
-        program: impl Fn(NodeConfig) -> F,
+        application: impl Fn(NodeConfig) -> F,
     ) -> Result<H, ClusterError>
     where
         H: AsRef<NodeControl>,
@@ -240,7 +240,7 @@ impl Cluster {
             return Err(ClusterError::Ended { node: id, exit });
         }
 
-        let handle = start_node(self.config(id), &program).await?;
+        let handle = start_node(self.config(id), &application).await?;
         self.running.insert(id, handle.as_ref().clone());
         Ok(handle)
     }
@@ -253,14 +253,14 @@ impl Cluster {
     pub async fn restart<H, F>(
         &mut self,
         id: impl Into<NodeId>,
-        program: impl Fn(NodeConfig) -> F,
+        application: impl Fn(NodeConfig) -> F,
     ) -> Result<H, ClusterError>
     where
         H: AsRef<NodeControl>,
         F: Future<Output = Result<H, StartError>>,
     {
         self.snapshot_if_possible().await?;
-        self.start(id, program).await
+        self.start(id, application).await
     }
 
     /// Stops a node cleanly, unless it is down already. If it has ended by itself, this returns the
@@ -314,18 +314,18 @@ impl Drop for Cluster {
 /// hold them a moment longer.
 async fn start_node<H, F>(
     config: &NodeConfig,
-    program: &impl Fn(NodeConfig) -> F,
+    application: &impl Fn(NodeConfig) -> F,
 ) -> Result<H, ClusterError>
 where
     F: Future<Output = Result<H, StartError>>,
 {
     wait_for("the start of a node", async {
         loop {
-            match program(config.clone()).await {
+            match application(config.clone()).await {
                 Err(error) if is_in_use(&error) => {}
                 started => return Ok(started?),
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     })
     .await
@@ -345,6 +345,6 @@ async fn wait_for<T>(
     what: &'static str,
     work: impl Future<Output = Result<T, ClusterError>>,
 ) -> Result<T, ClusterError> {
-    let result = timeout(TIMEOUT, work).await;
+    let result = timeout(WAIT_TIMEOUT, work).await;
     result.unwrap_or(Err(ClusterError::Timeout(what)))
 }

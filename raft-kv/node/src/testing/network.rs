@@ -22,7 +22,7 @@ struct Topology {
     /// The id and the transport of each node, keyed by its address.
     nodes: BTreeMap<String, (NodeId, CustomTransport)>,
     /// The links that are cut. Each appears in both directions.
-    cuts: BTreeSet<(NodeId, NodeId)>,
+    cut_links: BTreeSet<(NodeId, NodeId)>,
 }
 
 pub(super) fn address_of(node: NodeId) -> String {
@@ -57,42 +57,45 @@ impl Network {
 
     pub(super) fn cut(&self, one: NodeId, other: NodeId) {
         let links = [(one, other), (other, one)];
-        self.0.send_modify(|topology| topology.cuts.extend(links));
+        self.0
+            .send_modify(|topology| topology.cut_links.extend(links));
     }
 
     /// Returns a guard that reverts all later changes of the links.
     pub(super) fn save_links(&self) -> SavedLinks<'_> {
         SavedLinks {
             network: self,
-            cuts: self.0.borrow().cuts.clone(),
+            cut_links: self.0.borrow().cut_links.clone(),
         }
     }
 
     pub(super) fn heal(&self) {
-        self.0.send_modify(|topology| topology.cuts.clear());
+        self.0.send_modify(|topology| topology.cut_links.clear());
     }
 
     pub(super) fn is_cut(&self, one: NodeId, other: NodeId) -> bool {
-        self.0.borrow().cuts.contains(&(one, other))
+        self.0.borrow().cut_links.contains(&(one, other))
     }
 }
 
 /// Restores the links of a network when it is dropped.
 pub(super) struct SavedLinks<'a> {
     network: &'a Network,
-    cuts: BTreeSet<(NodeId, NodeId)>,
+    cut_links: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Drop for SavedLinks<'_> {
     fn drop(&mut self) {
-        let cuts = std::mem::take(&mut self.cuts);
-        self.network.0.send_modify(|topology| topology.cuts = cuts);
+        let cuts = std::mem::take(&mut self.cut_links);
+        self.network
+            .0
+            .send_modify(|topology| topology.cut_links = cuts);
     }
 }
 
 impl Topology {
     fn is_cut(&self, caller: &Remote, callee: NodeId) -> bool {
-        matches!(caller, Remote::Node(id) if self.cuts.contains(&(NodeId(*id), callee)))
+        matches!(caller, Remote::Node(id) if self.cut_links.contains(&(NodeId(*id), callee)))
     }
 }
 
@@ -103,22 +106,22 @@ fn connect(
     address: &str,
 ) -> io::Result<Tunnel> {
     let mut topology = topology.subscribe();
-    let found = topology.borrow().nodes.get(address).cloned();
-    let (callee, transport) = found.ok_or(io::ErrorKind::HostUnreachable)?;
+    let attached_node = topology.borrow().nodes.get(address).cloned();
+    let (callee, transport) = attached_node.ok_or(io::ErrorKind::HostUnreachable)?;
     if topology.borrow().is_cut(&caller, callee) {
         return Err(io::Error::other("the test has cut this link"));
     }
 
-    let (near, mut from_near) = duplex(BUFFER_BYTES);
-    let (far, mut from_far) = duplex(BUFFER_BYTES);
-    transport.accept(Tunnel::new(far, caller.clone()));
+    let (caller_stream, mut caller_relay) = duplex(BUFFER_BYTES);
+    let (callee_stream, mut callee_relay) = duplex(BUFFER_BYTES);
+    transport.accept(Tunnel::new(callee_stream, caller.clone()));
     tokio::spawn(async move {
         tokio::select! {
             // Check for a cut first, so that no bytes pass after it.
             biased;
             _ = topology.wait_for(|now| now.is_cut(&caller, callee)) => {}
-            _ = copy_bidirectional(&mut from_near, &mut from_far) => {}
+            _ = copy_bidirectional(&mut caller_relay, &mut callee_relay) => {}
         }
     });
-    Ok(Tunnel::new(near, Remote::Node(callee.0)))
+    Ok(Tunnel::new(caller_stream, Remote::Node(callee.0)))
 }

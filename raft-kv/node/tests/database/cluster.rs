@@ -14,17 +14,17 @@ use raft_node::{Exit, NodeConfig, NodeInfo, Problem, ProblemKind};
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::example::{COUNTS, FILE};
-use super::faulty::{Faults, Faulty};
-use crate::nodes::{found, soon, use_ports};
+use super::faulty_database::{Faults, FaultyDatabase};
+use crate::helpers::{use_ports, wait_for_some, with_timeout};
 
-pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<Faulty<VERSION>>;
+pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<FaultyDatabase<VERSION>>;
 
 pub(super) struct Cluster {
     running: BTreeMap<usize, Handle>,
     pub(super) nodes: testing::Cluster,
     pub(super) faults: Vec<Arc<Faults>>,
     /// How often [`Cluster::increment`] was called.
-    pub(super) count: u64,
+    pub(super) expected_count: u64,
 }
 
 impl Cluster {
@@ -37,7 +37,7 @@ impl Cluster {
             nodes: testing::Cluster::new(size),
             running: BTreeMap::new(),
             faults: (0..size).map(|_| Arc::default()).collect(),
-            count: 0,
+            expected_count: 0,
         }
     }
 
@@ -92,12 +92,12 @@ impl Cluster {
         &mut self,
         node: usize,
     ) -> Result<Handle<VERSION>, ClusterError> {
-        let program = |config| {
+        let start_node = |config| {
             let faults = self.faults[node].clone();
-            let open = move |dir: &Path| Faulty::open(dir, &faults);
+            let open = move |dir: &Path| FaultyDatabase::open(dir, &faults);
             DatabaseHandle::start_without_waiting(config, open)
         };
-        self.nodes.start(id_of(node), program).await
+        self.nodes.start(id_of(node), start_node).await
     }
 
     pub(super) async fn start(&mut self, node: usize) {
@@ -113,13 +113,13 @@ impl Cluster {
 
     pub(super) async fn stop(&mut self, node: usize) {
         self.node(node).stop();
-        assert_eq!(self.ended(node).await, Exit::Stopped);
+        assert_eq!(self.wait_for_exit(node).await, Exit::Stopped);
     }
 
     /// Simulates a power cut: stops a node, and discards the unsynced changes of its database.
     pub(super) async fn cut_power(&mut self, node: usize) {
         self.stop(node).await;
-        let synced = self.faults[node].synced.lock().unwrap();
+        let synced = self.faults[node].synced_content.lock().unwrap();
         fs::write(self.database_file(node), &*synced).unwrap();
     }
 
@@ -129,8 +129,8 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn ended(&mut self, node: usize) -> Exit {
-        soon(self.running.remove(&node).unwrap().ended()).await;
+    pub(super) async fn wait_for_exit(&mut self, node: usize) -> Exit {
+        with_timeout(self.running.remove(&node).unwrap().ended()).await;
         self.nodes.stop(id_of(node)).await
     }
 
@@ -138,7 +138,7 @@ impl Cluster {
 
     /// Sends an HTTP GET request to a node, and returns the status code and the body.
     #[cfg(feature = "http")]
-    pub(super) async fn get(&self, node: usize, path: &str) -> (u16, String) {
+    pub(super) async fn http_get(&self, node: usize, path: &str) -> (u16, String) {
         let address = self.node(node).control().local_addr();
         let http = xtask_http::Http::plain(&address.to_string());
         let path = path.to_owned();
@@ -155,14 +155,14 @@ impl Cluster {
     }
 
     /// Waits until the status of a node satisfies `wanted`.
-    pub(super) async fn until(&self, node: usize, wanted: impl Fn(&NodeInfo) -> bool) {
-        found(async || wanted(&self.status(node).await).then_some(())).await;
+    pub(super) async fn wait_until(&self, node: usize, wanted: impl Fn(&NodeInfo) -> bool) {
+        wait_for_some(async || wanted(&self.status(node).await).then_some(())).await;
     }
 
     /// Waits until a node reports no problem, apart from a slow disk. One stall can cause that.
-    pub(super) async fn until_well(&self, node: usize) {
+    pub(super) async fn wait_until_healthy(&self, node: usize) {
         let is_slow_disk = |problem: &Problem| problem.kind == ProblemKind::DiskSlow;
-        self.until(node, |status| status.problems.iter().all(is_slow_disk))
+        self.wait_until(node, |status| status.problems.iter().all(is_slow_disk))
             .await;
     }
 
@@ -178,9 +178,9 @@ impl Cluster {
 
     /// Increments the counter `n` through a node, and checks the output.
     pub(super) async fn increment(&mut self, node: usize) {
-        self.count += 1;
+        self.expected_count += 1;
         let output = self.node(node).propose("n").await.unwrap();
-        assert_eq!(output, self.count.to_string());
+        assert_eq!(output, self.expected_count.to_string());
     }
 
     /// Increments the counter until all running nodes have compacted the current entries of the
@@ -189,7 +189,7 @@ impl Cluster {
         let last = self.status(through).await.last;
         let running: Vec<usize> = self.running.keys().copied().collect();
         for node in running {
-            soon(async {
+            with_timeout(async {
                 while self.status(node).await.first <= last + 2 {
                     self.increment(through).await;
                 }
@@ -202,12 +202,12 @@ impl Cluster {
     pub(super) async fn assert_counts(&self) {
         for (node, handle) in &self.running {
             let found = handle.read(count).await.unwrap();
-            assert_eq!(found, self.count, "on node {}", node + 1);
+            assert_eq!(found, self.expected_count, "on node {}", node + 1);
         }
     }
 
     /// Checks the counts, and that all running nodes have the same content and sessions.
-    pub(super) async fn assert_equal(&self) {
+    pub(super) async fn assert_replicas_equal(&self) {
         self.assert_counts().await;
         self.nodes.compare().await.unwrap();
     }

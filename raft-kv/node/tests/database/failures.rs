@@ -7,8 +7,8 @@ use raft_node::testing::ClusterError;
 use raft_node::{Exit, Fatal, NodeInfo};
 
 use super::cluster::Cluster;
-use super::faulty::Apply;
-use crate::nodes::soon;
+use super::faulty_database::ApplyFault;
+use crate::helpers::with_timeout;
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -19,38 +19,38 @@ async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
         .started()
         .await;
     let full = cluster.leader().await;
-    cluster.faults[full].set_apply(Some(Apply::Fails(Fault::Full)));
+    cluster.faults[full].set_apply_fault(Some(ApplyFault::Fails(Fault::Full)));
 
     // These commands can only succeed after another node has become the leader.
     cluster.increment(full).await;
     cluster.increment(full).await;
-    cluster.until(full, |status| status.has_no_space).await;
+    cluster.wait_until(full, |status| status.has_no_space).await;
     let status = cluster.status(full).await;
     assert!(
         status.problems_text().contains("free some space"),
         "{status:?}"
     );
     #[cfg(feature = "http")]
-    assert_eq!(cluster.get(full, "/health").await.0, 503);
+    assert_eq!(cluster.http_get(full, "/health").await.0, 503);
 
-    cluster.faults[full].set_apply(None);
-    cluster.assert_equal().await;
-    cluster.until_well(full).await;
+    cluster.faults[full].set_apply_fault(None);
+    cluster.assert_replicas_equal().await;
+    cluster.wait_until_healthy(full).await;
     assert_eq!(cluster.images_made(), 0);
 }
 
 #[tokio::test]
 async fn a_command_waits_while_the_only_disk_is_full() {
     let mut cluster = Cluster::new(1).started().await;
-    cluster.faults[0].set_apply(Some(Apply::Fails(Fault::Full)));
+    cluster.faults[0].set_apply_fault(Some(ApplyFault::Fails(Fault::Full)));
     let node = cluster.node(0).clone();
     let waiting = tokio::spawn(async move { node.propose("n").await });
-    cluster.until(0, |status| status.has_no_space).await;
+    cluster.wait_until(0, |status| status.has_no_space).await;
     assert!(!waiting.is_finished());
 
-    cluster.faults[0].set_apply(None);
-    assert_eq!(soon(waiting).await.unwrap().unwrap(), "2");
-    cluster.count += 1;
+    cluster.faults[0].set_apply_fault(None);
+    assert_eq!(with_timeout(waiting).await.unwrap().unwrap(), "2");
+    cluster.expected_count += 1;
     cluster.increment(0).await;
 }
 
@@ -63,7 +63,7 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
 
     cluster.start(0).await;
     let asks_for_space = |status: &NodeInfo| status.problems_text().contains("free some space");
-    cluster.until(0, asks_for_space).await;
+    cluster.wait_until(0, asks_for_space).await;
     let status = cluster.status(0).await;
     assert!(status.has_no_space, "{status:?}");
     assert!(
@@ -73,55 +73,62 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
 
     faults.is_too_full_to_open.store(false, Ordering::Relaxed);
     cluster.increment(0).await;
-    cluster.until(0, |status| !status.has_no_space).await;
+    cluster.wait_until(0, |status| !status.has_no_space).await;
 }
 
 #[tokio::test]
-async fn a_commit_that_has_succeeded_after_all_is_not_repeated() {
+async fn a_batch_that_commits_despite_an_error_is_not_applied_again() {
     let mut cluster = Cluster::new(1).started().await;
-    cluster.faults[0].set_apply(Some(Apply::CommitsAndFails));
+    cluster.faults[0].set_apply_fault(Some(ApplyFault::CommitsAndFails));
     cluster.increment(0).await;
     cluster.increment(0).await;
-    cluster.until_well(0).await;
+    cluster.wait_until_healthy(0).await;
 }
 
 #[tokio::test]
-async fn a_failure_stops_the_node_and_its_next_start_continues() {
+async fn a_database_failure_stops_the_node_and_a_restart_resumes() {
     let mut cluster = Cluster::new(1).started().await;
     let failures = [
-        (Apply::Panics, "it panicked: a bug in the program"),
-        (Apply::IgnoresBatch, "`apply` has not called `Batch::run`"),
-        (Apply::Fails(Fault::Other), "the disk is gone"),
+        (ApplyFault::Panics, "it panicked: a bug in the program"),
+        (
+            ApplyFault::IgnoresBatch,
+            "`apply` has not called `Batch::run`",
+        ),
+        (ApplyFault::Fails(Fault::Other), "the disk is gone"),
     ];
 
     for (failure, reason) in failures {
-        cluster.faults[0].set_apply(Some(failure));
+        cluster.faults[0].set_apply_fault(Some(failure));
         cluster.node(0).propose("n").await.unwrap_err();
-        let exit = cluster.ended(0).await;
-        let says_it = matches!(&exit, Exit::Fatal(Fatal::Database(why)) if why.contains(reason));
-        assert!(says_it, "{exit}");
+        let exit = cluster.wait_for_exit(0).await;
+        let has_expected_error =
+            matches!(&exit, Exit::Fatal(Fatal::Database(why)) if why.contains(reason));
+        assert!(has_expected_error, "{exit}");
 
         // The command was committed.
-        cluster.count += 1;
-        cluster.faults[0].set_apply(None);
+        cluster.expected_count += 1;
+        cluster.faults[0].set_apply_fault(None);
         cluster.start(0).await;
         cluster.increment(0).await;
     }
 }
 
 #[tokio::test]
-async fn a_database_that_forgets_the_records_is_refused_at_its_first_start() {
+async fn a_database_that_forgets_the_records_is_rejected_at_its_first_start() {
     let mut cluster = Cluster::new(1);
-    cluster.faults[0].set_apply(Some(Apply::ForgetsRecords));
-    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
-    assert!(refusal.contains("has not stored the records"), "{refusal}");
+    cluster.faults[0].set_apply_fault(Some(ApplyFault::ForgetsRecords));
+    let rejection = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(
+        rejection.contains("has not stored the records"),
+        "{rejection}"
+    );
 
-    cluster.faults[0].set_apply(None);
+    cluster.faults[0].set_apply_fault(None);
     cluster.started().await;
 }
 
 #[tokio::test]
-async fn a_panic_of_a_read_ends_only_the_caller() {
+async fn a_panic_in_a_read_does_not_stop_the_node() {
     let mut cluster = Cluster::new(1).started().await;
     let node = cluster.node(0).clone();
     let read = tokio::spawn(async move { node.read::<(), _>(|_| panic!("a bug")).await });
@@ -132,7 +139,7 @@ async fn a_panic_of_a_read_ends_only_the_caller() {
 }
 
 #[tokio::test]
-async fn a_check_finds_an_image_that_does_not_restore() {
+async fn cluster_check_detects_an_image_that_cannot_be_restored() {
     let cluster = Cluster::new(1).started().await;
     *cluster.faults[0].image.lock().unwrap() = Some(b"not a database".to_vec());
 
@@ -141,7 +148,7 @@ async fn a_check_finds_an_image_that_does_not_restore() {
 }
 
 #[tokio::test]
-async fn a_check_lets_a_follower_install_an_image() {
+async fn cluster_check_makes_a_follower_install_an_image() {
     let cluster = Cluster::new(3).started().await;
     let before = [0, 1, 2].map(|node| cluster.copies_opened(node));
 

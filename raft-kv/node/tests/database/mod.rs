@@ -4,11 +4,11 @@ mod cluster;
 #[path = "../../examples/redb.rs"]
 #[allow(dead_code, reason = "the tests have their own `main`")]
 mod example;
-mod faulty;
+mod faulty_database;
 
-mod damage;
+mod backup_upgrade_divergence;
+mod corruption;
 mod failures;
 mod images;
-mod operations;
 mod restart;
-mod slow;
+mod slow_commands;

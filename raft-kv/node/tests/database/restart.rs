@@ -10,7 +10,7 @@ use raft_node::{DirectoryError, StartError, StateKind};
 
 use super::cluster::{Cluster, Handle};
 use super::example;
-use crate::nodes::{Count, found, soon};
+use crate::helpers::{CounterNode, wait_for_some, with_timeout};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -22,13 +22,13 @@ async fn a_restart_continues_and_applies_nothing_twice() {
 
     cluster.start_all().await;
     cluster.increment(2).await;
-    cluster.assert_equal().await;
+    cluster.assert_replicas_equal().await;
 }
 
 /// Uses a single node, which cannot fetch an image, to show that the log and the database suffice.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn after_a_power_cut_the_log_has_what_the_database_has_lost() {
+async fn unsynced_database_changes_are_replayed_from_the_log_after_a_power_cut() {
     let mut cluster = Cluster::new(1).started().await;
     for _ in 0..3 {
         cluster.compact(0).await;
@@ -53,7 +53,7 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
     for node in [1, 2, 1, 2] {
         let id = node as u64 + 1;
         // The transfer is rejected until the node has caught up, or if it leads already.
-        found(async || {
+        wait_for_some(async || {
             _ = cluster
                 .node(0)
                 .control()
@@ -64,7 +64,7 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
         .await;
         let applied = cluster.status(node).await.applied;
         cluster
-            .until(node, |status| status.applied > applied + 20)
+            .wait_until(node, |status| status.applied > applied + 20)
             .await;
 
         cluster.cut_power(node).await;
@@ -74,12 +74,12 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
     is_over.store(true, Ordering::Relaxed);
     let mut outputs = Vec::new();
     for client in clients {
-        outputs.extend(soon(client).await.unwrap());
+        outputs.extend(with_timeout(client).await.unwrap());
     }
     outputs.sort_unstable();
-    cluster.count += outputs.len() as u64;
-    assert!(outputs.into_iter().eq(2..=cluster.count));
-    cluster.assert_equal().await;
+    cluster.expected_count += outputs.len() as u64;
+    assert!(outputs.into_iter().eq(2..=cluster.expected_count));
+    cluster.assert_replicas_equal().await;
 }
 
 /// Increments the counter until `is_over` is set, and returns the output of each command.
@@ -107,30 +107,30 @@ async fn a_database_that_is_ahead_of_its_log_waits_for_the_log() {
     cluster.start(2).await;
     cluster.start(1).await;
     cluster.increment(2).await;
-    cluster.assert_equal().await;
+    cluster.assert_replicas_equal().await;
     assert_eq!(cluster.images_made(), 0);
 }
 
 #[tokio::test]
-async fn the_database_of_another_cluster_is_refused() {
+async fn the_database_of_another_cluster_is_rejected() {
     let mut ours = Cluster::new(1).started().await;
     let mut theirs = Cluster::new(1).started().await;
     ours.stop(0).await;
     theirs.stop(0).await;
 
     fs::copy(theirs.database_file(0), ours.database_file(0)).unwrap();
-    let refusal = refusal(&mut ours).await;
-    assert!(refusal.contains("it belongs to cluster"), "{refusal}");
+    let rejection = start_error(&mut ours).await;
+    assert!(rejection.contains("it belongs to cluster"), "{rejection}");
 
     // The advice in the error message works.
-    assert!(refusal.contains("move the database away"), "{refusal}");
+    assert!(rejection.contains("move the database away"), "{rejection}");
     fs::remove_dir_all(ours.database_dir(0)).unwrap();
     ours.start(0).await;
     ours.assert_counts().await;
 }
 
 #[tokio::test]
-async fn a_database_whose_log_is_gone_is_refused() {
+async fn a_database_whose_log_is_gone_is_rejected() {
     let mut cluster = Cluster::new(1).started().await;
     cluster.stop(0).await;
 
@@ -139,45 +139,45 @@ async fn a_database_whose_log_is_gone_is_refused() {
     fs::create_dir_all(cluster.database_dir(0)).unwrap();
     fs::write(cluster.database_file(0), database).unwrap();
 
-    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
-    assert!(refusal.contains("holds no log"), "{refusal}");
+    let rejection = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(rejection.contains("holds no log"), "{rejection}");
 }
 
 #[tokio::test]
-async fn a_database_that_no_node_has_created_is_refused() {
+async fn a_database_that_no_node_has_created_is_rejected() {
     let mut cluster = Cluster::new(1).started().await;
     cluster.stop(0).await;
     fs::remove_file(cluster.database_file(0)).unwrap();
     example::open(&cluster.database_dir(0)).unwrap();
 
-    let refusal = refusal(&mut cluster).await;
-    assert!(refusal.contains("no node has created"), "{refusal}");
+    let rejection = start_error(&mut cluster).await;
+    assert!(rejection.contains("no node has created"), "{rejection}");
 }
 
 #[tokio::test]
-async fn the_snapshot_of_a_state_in_memory_is_refused_and_kept() {
+async fn the_snapshot_of_a_state_in_memory_is_rejected_and_kept() {
     let mut cluster = Cluster::new(1);
-    let node = cluster.nodes.start(1, Count::start).await.unwrap();
+    let node = cluster.nodes.start(1, CounterNode::start).await.unwrap();
     node.apply(7).await.unwrap();
     cluster.nodes.snapshot().await.unwrap();
 
-    let refused = cluster.try_start::<1>(0).await.unwrap_err();
-    let ClusterError::Start(StartError::Directory(refused)) = refused else {
-        panic!("{refused}");
+    let rejected = cluster.try_start::<1>(0).await.unwrap_err();
+    let ClusterError::Start(StartError::Directory(rejected)) = rejected else {
+        panic!("{rejected}");
     };
-    let DirectoryError::OtherKind { stored, given, .. } = refused else {
-        panic!("{refused}");
+    let DirectoryError::OtherKind { stored, given, .. } = rejected else {
+        panic!("{rejected}");
     };
     assert_eq!((stored, given), (StateKind::Machine, StateKind::Database));
 
-    let node = cluster.nodes.start(1, Count::start).await.unwrap();
+    let node = cluster.nodes.start(1, CounterNode::start).await.unwrap();
     assert_eq!(node.read(|state| state.0).await, Ok(7));
 }
 
 /// Returns the error with which the first node fails to start. It must name the database directory.
-async fn refusal(cluster: &mut Cluster) -> String {
-    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+async fn start_error(cluster: &mut Cluster) -> String {
+    let rejection = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     let dir = cluster.database_dir(0).display().to_string();
-    assert!(refusal.contains(&dir), "{refusal}");
-    refusal
+    assert!(rejection.contains(&dir), "{rejection}");
+    rejection
 }

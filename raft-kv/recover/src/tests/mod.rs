@@ -1,5 +1,5 @@
 //! Recovers corrupt directories on a simulated disk, and compares the results with a model.
 
-mod cases;
-mod cluster;
-mod random;
+mod corruption_scenarios;
+mod model_cluster;
+mod random_corruption;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The steps of transactions, and the grants that each needs.
-fn steps() -> Vec<(&'static str, Step, &'static [&'static str])> {
+fn steps_with_needed_grants() -> Vec<(&'static str, Step, &'static [&'static str])> {
     let key = || KeyRange::Key("/s".into());
     let keep = |keep_value, keep_lease, want_previous| Put {
         keep_value,
@@ -52,7 +52,7 @@ fn steps() -> Vec<(&'static str, Step, &'static [&'static str])> {
 }
 
 /// Puts a step into transactions: in both branches, and nested.
-fn within(step: &Step) -> Vec<Transaction> {
+fn transactions_containing(step: &Step) -> Vec<Transaction> {
     let then = Transaction {
         then: vec![step.clone()],
         ..Transaction::default()
@@ -87,16 +87,16 @@ fn within(step: &Step) -> Vec<Transaction> {
 }
 
 /// Every operation on keys, with the grants that it needs.
-fn operations() -> Vec<(String, Operation, Vec<&'static str>)> {
+fn operations_with_needed_grants() -> Vec<(String, Operation, Vec<&'static str>)> {
     let mut all = Vec::new();
-    for (name, step, needs) in steps() {
+    for (name, step, needs) in steps_with_needed_grants() {
         let alone = match &step {
             Step::Put(put) => Some(Operation::Put(put.clone(), vec![])),
             Step::Delete(delete) => Some(Operation::Delete(delete.clone(), vec![])),
             _ => None,
         };
         all.extend(alone.map(|operation| (name.to_owned(), operation, needs.to_vec())));
-        for (number, transaction) in within(&step).into_iter().enumerate() {
+        for (number, transaction) in transactions_containing(&step).into_iter().enumerate() {
             let name = format!("{name}, in transaction {number}");
             all.push((name, Operation::Transaction(transaction), needs.to_vec()));
         }
@@ -139,60 +139,64 @@ fn operations() -> Vec<(String, Operation, Vec<&'static str>)> {
 }
 
 #[test]
-fn a_command_needs_the_rights_to_all_of_its_parts() {
-    for (name, operation, needs) in operations() {
+fn command_needs_permissions_for_all_its_steps_and_conditions() {
+    for (name, operation, needs) in operations_with_needed_grants() {
         // The user may read and write everything around the needed keys.
         let others = ["rw:/a*", "rw:/t*"];
         let all: Vec<&str> = needs.iter().chain(&others).copied().collect();
-        let allowed = Node::closed(&all).write("web", operation.clone());
+        let allowed = Node::with_auth_enabled(&all).write("web", operation.clone());
         assert!(allowed.is_ok(), "{name}: {allowed:?}");
-        assert!(Node::closed(&[]).write(ADMIN, operation.clone()).is_ok());
+        assert!(
+            Node::with_auth_enabled(&[])
+                .write(ADMIN, operation.clone())
+                .is_ok()
+        );
         for missing in &needs {
             let less: Vec<&str> = all
                 .iter()
                 .filter(|need| *need != missing)
                 .copied()
                 .collect();
-            let mut answers = Vec::new();
+            let mut replies = Vec::new();
             for exists in [false, true] {
-                let mut node = Node::closed(&less);
+                let mut node = Node::with_auth_enabled(&less);
                 if exists {
                     for key in ["/s", "/c"] {
                         node.write(ADMIN, Operation::Put(put(key), vec![])).unwrap();
                     }
                 }
                 let before = node.backend.machine.revision();
-                let refused = node.write("web", operation.clone());
+                let rejected = node.write("web", operation.clone());
                 assert!(
-                    is_forbidden(&refused),
-                    "{name} without {missing}: {refused:?}"
+                    is_forbidden(&rejected),
+                    "{name} without {missing}: {rejected:?}"
                 );
                 assert_eq!(node.backend.machine.revision(), before, "{name}");
-                answers.push(refused);
+                replies.push(rejected);
             }
             assert_eq!(
-                answers[0], answers[1],
+                replies[0], replies[1],
                 "{name}: the refusal tells whether a key exists"
             );
         }
-        for stranger in ["other", "stranger", ""] {
-            let mut node = Node::closed(&all);
+        for outsider in ["other", "stranger", ""] {
+            let mut node = Node::with_auth_enabled(&all);
             // An unknown user gets no session. The leader's own commands have none either.
-            let refused = node.backend.machine.execute_for(
+            let rejected = node.backend.machine.execute_as_user(
                 raft_core::Index(99),
-                stranger.as_bytes(),
+                outsider.as_bytes(),
                 &operation,
             );
-            let refused = matches!(refused, CommandReply::Refused(Refusal::Forbidden(_)));
-            assert!(refused, "{name}, by {stranger:?}");
+            let rejected = matches!(rejected, CommandReply::Rejected(Rejection::Forbidden(_)));
+            assert!(rejected, "{name}, by {outsider:?}");
         }
     }
 }
 
 /// A command of a client without TLS may be applied after authentication was enabled.
 #[test]
-fn after_closing_only_leaders_need_no_name() {
-    let mut node = Node::closed(&[]);
+fn with_auth_enabled_only_internal_leader_commands_need_no_user() {
+    let mut node = Node::with_auth_enabled(&[]);
     let own = |operation: Operation| {
         wire::encode_command(&Command {
             operation: Some(operation),
@@ -201,7 +205,7 @@ fn after_closing_only_leaders_need_no_name() {
     };
     let expire = own(Operation::Expire(Expire {
         leases: vec![1],
-        granted_until: 1,
+        granted_until_index: 1,
     }));
     assert!(matches!(node.apply(&expire), CommandReply::Revoked(_)));
     let raise = own(Operation::SetClusterVersion(SetClusterVersion {
@@ -217,7 +221,7 @@ fn after_closing_only_leaders_need_no_name() {
         let reply = node.apply(&own(operation));
         assert!(matches!(
             reply,
-            CommandReply::Refused(Refusal::Forbidden(_))
+            CommandReply::Rejected(Rejection::Forbidden(_))
         ));
     }
     for sequence in [0, 1] {
@@ -226,10 +230,13 @@ fn after_closing_only_leaders_need_no_name() {
             ..Command::register_session()
         };
         let expired = Reply::Session(SessionReply::Expired);
-        assert_eq!(node.apply_any(&wire::encode_command(&command)), expired);
+        assert_eq!(
+            node.apply_for_any_reply(&wire::encode_command(&command)),
+            expired
+        );
     }
     // While authentication is disabled, only the access document is protected.
-    let mut open = Node::open();
+    let mut open = Node::with_auth_disabled();
     let reply = open.apply(&own(Operation::Compact(Compact { revision: 1 })));
     assert!(matches!(reply, CommandReply::Compacted(_)));
 }

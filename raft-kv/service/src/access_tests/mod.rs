@@ -8,9 +8,9 @@
 //! - CVE-2026-33413, CVE-2021-38698, CVE-2019-12291, CVE-2020-7955: single requests were not.
 //! - CVE-2023-32082: the keys of a lease were shown to others.
 
+mod access_document;
 mod commands;
-mod document;
-mod owners;
+mod lease_and_session_owners;
 mod requests;
 
 use std::collections::BTreeMap;
@@ -23,8 +23,10 @@ use raft_kv_files::StoreBackend;
 use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
 use raft_node_machine::StateMachine;
 use raft_node_protocol::release::FormatVersions;
-use raft_node_replica::View;
-use raft_node_runtime::{Admission, Admitted, Observed, Right, Service, decode};
+use raft_node_replica::NodeView;
+use raft_node_runtime::{
+    Admission, Admitted, NodePermission, ObservedState, Service, decode_client_request,
+};
 
 use crate::reads::read_store;
 use crate::watchers::Watchers;
@@ -65,9 +67,9 @@ fn user(grants: &[&str]) -> User {
 }
 
 /// A document with these users and their grants.
-fn access<const N: usize>(closed: bool, users: [(&str, &[&str]); N]) -> Access {
+fn access<const N: usize>(is_auth_enabled: bool, users: [(&str, &[&str]); N]) -> Access {
     Access {
-        closed,
+        auth_enabled: is_auth_enabled,
         users: users
             .map(|(name, grants)| (name.to_owned(), user(grants)))
             .into(),
@@ -88,13 +90,13 @@ fn command(user: &str, operation: Operation) -> Request {
 
 impl Node {
     /// A node with authentication enabled. The user `other` may do what `web` may not.
-    fn closed(web: &[&str]) -> Self {
-        let mut node = Self::open();
+    fn with_auth_enabled(web: &[&str]) -> Self {
+        let mut node = Self::with_auth_disabled();
         node.set_access(access(true, [("web", web), ("other", &["rw:/other/*"])]));
         node
     }
 
-    fn open() -> Self {
+    fn with_auth_disabled() -> Self {
         Self {
             backend: backend(),
             sessions: BTreeMap::new(),
@@ -108,38 +110,38 @@ impl Node {
         self.write(ADMIN, set).unwrap()
     }
 
-    fn view(&self) -> View {
-        View {
+    fn view(&self) -> NodeView {
+        NodeView {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
             term: Term(1),
             role: RoleName::Leader,
             applied: self.backend.machine.applied(),
-            hears_leader: true,
+            has_live_leader: true,
         }
     }
 
-    fn apply_any(&mut self, command: &Bytes) -> Reply {
+    fn apply_for_any_reply(&mut self, command: &Bytes) -> Reply {
         let at = LogId::new(self.backend.machine.applied().0 + 1, 1);
         decode_reply(&self.backend.machine.apply(at, command).unwrap()).unwrap()
     }
 
     /// Applies a command that must reach the store.
     fn apply(&mut self, command: &Bytes) -> CommandReply {
-        match self.apply_any(command) {
+        match self.apply_for_any_reply(command) {
             Reply::Command(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
 
     /// Opens a session for a user, and returns its number for the next command.
-    fn session(&mut self, user: &str) -> (u64, u64) {
+    fn next_session_sequence(&mut self, user: &str) -> (u64, u64) {
         if !self.sessions.contains_key(user) {
             let register = Command {
                 principal: caller(user).user,
                 ..Command::register_session()
             };
-            let reply = self.apply_any(&wire::encode_command(&register));
+            let reply = self.apply_for_any_reply(&wire::encode_command(&register));
             if let Reply::Session(SessionReply::Registered { session }) = reply {
                 self.sessions.insert(user.to_owned(), (session, 0));
             }
@@ -150,7 +152,7 @@ impl Node {
     }
 
     fn write(&mut self, user: &str, operation: Operation) -> Result<CommandReply, RequestError> {
-        let (session, sequence) = self.session(user);
+        let (session, sequence) = self.next_session_sequence(user);
         let command = Command {
             session,
             sequence,
@@ -161,7 +163,7 @@ impl Node {
         // The leader's early check has a test of its own. Here, the replicas have to reject the
         // command.
         match self.apply(&wire::encode_command(&command)) {
-            CommandReply::Refused(Refusal::Forbidden(denied)) => {
+            CommandReply::Rejected(Rejection::Forbidden(denied)) => {
                 Err(RequestError::App(KvError::Forbidden(denied)))
             }
             reply => Ok(reply),
@@ -196,18 +198,21 @@ impl Node {
             rules: &KvRules(self.backend.machine.rules().clone()),
             observed: observed(leads),
         };
-        admission.admit(wire::command_in(&body), decode(&body)?)
+        admission.admit(
+            wire::command_of_request(&body),
+            decode_client_request(&body)?,
+        )
     }
 
     /// Sends any request. Returns none for what needs a whole node.
-    fn ask(
+    fn send_request(
         &mut self,
         caller: Option<&Caller>,
         request: &Request,
     ) -> Result<Option<Reply>, RequestError> {
         match self.admit(caller, request, false)? {
-            Admitted::Write(command) => match self.apply_any(&command) {
-                Reply::Command(CommandReply::Refused(Refusal::Forbidden(denied))) => {
+            Admitted::Write(command) => match self.apply_for_any_reply(&command) {
+                Reply::Command(CommandReply::Rejected(Rejection::Forbidden(denied))) => {
                     Err(RequestError::App(KvError::Forbidden(denied)))
                 }
                 reply => Ok(Some(reply)),
@@ -225,12 +230,14 @@ impl Node {
                 .map(Some)
             }
             Admitted::Confirm { .. } => {
-                KvService::authorize(&self.backend, caller.unwrap(), Right::User)?;
+                KvService::authorize(&self.backend, caller.unwrap(), NodePermission::User)?;
                 Ok(Some(Reply::Confirmed))
             }
             Admitted::OpenStream(WatchRequest::Begin(watch)) => {
                 let store: &Store = &self.backend.machine;
-                let begun = self.watchers.begin((1, 1), caller.unwrap(), watch, store);
+                let begun = self
+                    .watchers
+                    .start_watch((1, 1), caller.unwrap(), watch, store);
                 begun.map(|()| None)
             }
             _ => Ok(None),
@@ -238,17 +245,17 @@ impl Node {
     }
 
     fn read(&mut self, user: &str, request: &Request) -> Result<Reply, RequestError> {
-        self.ask(Some(&caller(user)), request)
+        self.send_request(Some(&caller(user)), request)
             .map(|reply| reply.unwrap())
     }
 }
 
 /// The view of a node that has just heard from its leader.
-fn observed(leads: bool) -> Observed {
-    Observed {
+fn observed(is_established_leader: bool) -> ObservedState {
+    ObservedState {
         header: Header::default(),
         versions: FormatVersions::FIRST,
-        leads,
+        is_established_leader,
         hears_leader: true,
         has_caught_up: true,
     }

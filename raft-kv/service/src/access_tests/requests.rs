@@ -6,8 +6,8 @@ use super::*;
 
 /// What a user needs for a request that is not a command.
 #[derive(Clone, Copy, PartialEq)]
-enum Needs {
-    Known,
+enum RequiredPermission {
+    KnownUser,
     Read(&'static str),
     Admin,
 }
@@ -21,14 +21,14 @@ fn read_transaction(transaction: Transaction, freshness: Freshness) -> Request {
 }
 
 /// A transaction with a step that is never executed.
-fn otherwise(step: Step) -> Transaction {
+fn transaction_with_else_step(step: Step) -> Transaction {
     Transaction {
         otherwise: vec![step],
         ..Transaction::default()
     }
 }
 
-fn requests() -> Vec<(&'static str, Request, Needs)> {
+fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPermission)> {
     let read = |keys, freshness| {
         Request::App(KvRequest::Read {
             query: Query::new(keys),
@@ -50,59 +50,77 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         conditions: vec![Condition::exists("/s")],
         ..Transaction::default()
     };
-    let nested = otherwise(Step::Transaction(otherwise(Step::Get(Query::new(key())))));
+    let nested = transaction_with_else_step(Step::Transaction(transaction_with_else_step(
+        Step::Get(Query::new(key())),
+    )));
     let mut all = vec![
         (
             "read",
             read(key(), Freshness::Linearizable),
-            Needs::Read("r:/s"),
+            RequiredPermission::Read("r:/s"),
         ),
         (
             "read anywhere",
             read(key(), Freshness::LinearizableUnlessLagging),
-            Needs::Read("r:/s"),
+            RequiredPermission::Read("r:/s"),
         ),
         (
             "stale read",
             read(key(), Freshness::Stale),
-            Needs::Read("r:/s"),
+            RequiredPermission::Read("r:/s"),
         ),
         (
             "read to the end",
             read(rest(), Freshness::Linearizable),
-            Needs::Read("r:*"),
+            RequiredPermission::Read("r:*"),
         ),
         (
             "compare",
             read_transaction(compares, Freshness::Linearizable),
-            Needs::Read("r:/s"),
+            RequiredPermission::Read("r:/s"),
         ),
         (
             "nested read",
             read_transaction(nested, Freshness::Stale),
-            Needs::Read("r:/s"),
+            RequiredPermission::Read("r:/s"),
         ),
-        ("watch", watch(key(), 0), Needs::Read("r:/s")),
-        ("watch the past", watch(key(), 1), Needs::Read("r:/s")),
-        ("watch to the end", watch(rest(), 0), Needs::Read("r:*")),
-        ("open a session", session, Needs::Known),
-        ("stale confirmation", confirm(true), Needs::Known),
-        ("status", Request::Status, Needs::Known),
+        ("watch", watch(key(), 0), RequiredPermission::Read("r:/s")),
+        (
+            "watch the past",
+            watch(key(), 1),
+            RequiredPermission::Read("r:/s"),
+        ),
+        (
+            "watch to the end",
+            watch(rest(), 0),
+            RequiredPermission::Read("r:*"),
+        ),
+        ("open a session", session, RequiredPermission::KnownUser),
+        (
+            "stale confirmation",
+            confirm_request(true),
+            RequiredPermission::KnownUser,
+        ),
+        ("status", Request::Status, RequiredPermission::KnownUser),
         (
             "list leases",
             Request::App(KvRequest::Lease(LeaseRequest::List { after: 0, limit: 0 })),
-            Needs::Known,
+            RequiredPermission::KnownUser,
         ),
-        ("access", Request::App(KvRequest::Access), Needs::Admin),
-        ("backup", backup(0), Needs::Admin),
-        ("next chunk", backup(7), Needs::Admin),
+        (
+            "access",
+            Request::App(KvRequest::Access),
+            RequiredPermission::Admin,
+        ),
+        ("backup", backup_request(0), RequiredPermission::Admin),
+        ("next chunk", backup_request(7), RequiredPermission::Admin),
     ];
     all.extend(admin_requests());
     all
 }
 
-fn admin_requests() -> Vec<(&'static str, Request, Needs)> {
-    let admin = |name, admin| (name, Request::Admin(admin), Needs::Admin);
+fn admin_requests() -> Vec<(&'static str, Request, RequiredPermission)> {
+    let admin = |name, admin| (name, Request::Admin(admin), RequiredPermission::Admin);
     let address = || "127.0.0.1:1".to_owned();
     vec![
         admin(
@@ -136,60 +154,60 @@ fn admin_requests() -> Vec<(&'static str, Request, Needs)> {
         admin("member priority", Admin::SetPriority { id: 1, priority: 1 }),
         admin("leader move", Admin::TransferLeadership { to: 0 }),
         admin("check", Admin::HashState),
-        admin("check files", Admin::CheckFiles { start: true }),
-        admin("last check", Admin::CheckFiles { start: false }),
+        admin("check files", Admin::Scrub { start: true }),
+        admin("last check", Admin::Scrub { start: false }),
     ]
 }
 
 /// etcd CVE-2026-33413: members, alarms and leases without login.
 #[test]
-fn every_request_is_checked_for_every_user() {
-    for (name, request, needs) in requests() {
+fn permissions_are_checked_for_every_kind_of_request_and_user() {
+    for (name, request, needs) in requests_with_required_permission() {
         let grants = match needs {
-            Needs::Read(grant) => vec![grant],
+            RequiredPermission::Read(grant) => vec![grant],
             // Grants on keys do not help with these.
-            Needs::Known | Needs::Admin => vec!["rw:*"],
+            RequiredPermission::KnownUser | RequiredPermission::Admin => vec!["rw:*"],
         };
-        let mut node = Node::closed(&grants);
+        let mut node = Node::with_auth_enabled(&grants);
         let mut ask = |user: Option<&str>| {
             let caller = user.map(caller);
             let mut request = request.clone();
             if let (Request::Write(command), Some(caller)) = (&mut request, &caller) {
                 command.principal = caller.user.clone();
             }
-            node.ask(caller.as_ref(), &request)
+            node.send_request(caller.as_ref(), &request)
         };
         // No proof, and no TLS.
         for nobody in [None, Some("")] {
             assert_eq!(ask(nobody), Err(RequestError::Unauthenticated), "{name}");
         }
-        assert!(is_refused(&ask(Some("stranger"))), "{name}");
-        assert!(!is_refused(&ask(Some(ADMIN))), "{name}");
+        assert!(is_rejected(&ask(Some("stranger"))), "{name}");
+        assert!(!is_rejected(&ask(Some(ADMIN))), "{name}");
         assert_eq!(
-            is_refused(&ask(Some("web"))),
-            needs == Needs::Admin,
+            is_rejected(&ask(Some("web"))),
+            needs == RequiredPermission::Admin,
             "{name}"
         );
         // A node that acts for no user has no permissions either.
-        for no_rights in ["other", NODE] {
+        for unprivileged in ["other", NODE] {
             assert_eq!(
-                is_refused(&ask(Some(no_rights))),
-                needs != Needs::Known,
-                "{name}, by {no_rights}"
+                is_rejected(&ask(Some(unprivileged))),
+                needs != RequiredPermission::KnownUser,
+                "{name}, by {unprivileged}"
             );
         }
     }
 }
 
 #[test]
-fn a_common_name_can_end_a_watch_before_the_node_has_caught_up() {
+fn common_name_user_can_end_a_watch_before_the_node_has_caught_up() {
     let admission = Admission {
         caller: &Caller {
             by_common_name: true,
             ..caller("web")
         },
-        rules: &KvRules(Node::open().backend.machine.rules().clone()),
-        observed: Observed {
+        rules: &KvRules(Node::with_auth_disabled().backend.machine.rules().clone()),
+        observed: ObservedState {
             has_caught_up: false,
             ..observed(false)
         },
@@ -203,8 +221,8 @@ fn a_common_name_can_end_a_watch_before_the_node_has_caught_up() {
 }
 
 #[test]
-fn a_common_name_cannot_administer_while_access_is_open() {
-    let node = Node::open();
+fn common_name_user_cannot_administer_even_with_auth_disabled() {
+    let node = Node::with_auth_disabled();
     let web = Caller {
         by_common_name: true,
         ..caller("web")
@@ -214,8 +232,12 @@ fn a_common_name_cannot_administer_while_access_is_open() {
         matches!(admitted, Err(RequestError::App(KvError::Forbidden(_))))
     };
 
-    for (name, request, needs) in requests() {
-        assert_eq!(is_denied(&request), needs == Needs::Admin, "{name}");
+    for (name, request, needs) in requests_with_required_permission() {
+        assert_eq!(
+            is_denied(&request),
+            needs == RequiredPermission::Admin,
+            "{name}"
+        );
     }
 
     let raise = Operation::SetAlarm(SetAlarm {
@@ -237,7 +259,7 @@ fn a_common_name_cannot_administer_while_access_is_open() {
 
 /// Whether a request was denied. A session command that is denied when it is applied gets the reply
 /// for an unknown session.
-fn is_refused(result: &Result<Option<Reply>, RequestError>) -> bool {
+fn is_rejected(result: &Result<Option<Reply>, RequestError>) -> bool {
     let expired = Reply::Session(SessionReply::Expired);
     is_forbidden(result) || *result == Ok(Some(expired))
 }
@@ -245,36 +267,38 @@ fn is_refused(result: &Result<Option<Reply>, RequestError>) -> bool {
 /// Until the new permissions are known, a command that was admitted with the old ones may be in the
 /// log.
 #[test]
-fn a_leader_refuses_early_what_its_state_forbids() {
-    let node = Node::closed(&["rw:/a"]);
+fn leader_rejects_a_forbidden_write_before_proposing_it() {
+    let node = Node::with_auth_enabled(&["rw:/a"]);
     let command = |user, key| command(user, Operation::Put(put(key), vec![]));
     let web = caller("web");
     assert!(node.admit(Some(&web), &command("web", "/a"), true).is_ok());
-    let refused = node.admit(Some(&web), &command("web", "/b"), true);
+    let rejected = node.admit(Some(&web), &command("web", "/b"), true);
     assert!(matches!(
-        refused,
+        rejected,
         Err(RequestError::App(KvError::Forbidden(_)))
     ));
     // A follower may not know the newest permissions.
     assert!(node.admit(Some(&web), &command("web", "/b"), false).is_ok());
     // The name in the command has to be that of the connection.
     for other in ["other", ADMIN, ""] {
-        let refused = node.admit(Some(&web), &command(other, "/a"), false);
-        assert!(matches!(refused, Err(RequestError::Invalid(_))), "{other}");
+        let rejected = node.admit(Some(&web), &command(other, "/a"), false);
+        assert!(matches!(rejected, Err(RequestError::Invalid(_))), "{other}");
     }
 }
 
 #[test]
-fn a_transaction_that_writes_is_refused_as_a_read() {
-    let writes = otherwise(Step::Transaction(otherwise(Step::Put(put("/a")))));
+fn read_only_transaction_with_a_write_is_rejected() {
+    let writes = transaction_with_else_step(Step::Transaction(transaction_with_else_step(
+        Step::Put(put("/a")),
+    )));
     let request = read_transaction(writes, Freshness::Linearizable);
-    let refused = Node::open().admit(Some(&caller(ADMIN)), &request, true);
-    assert!(matches!(refused, Err(RequestError::Invalid(_))));
+    let rejected = Node::with_auth_disabled().admit(Some(&caller(ADMIN)), &request, true);
+    assert!(matches!(rejected, Err(RequestError::Invalid(_))));
 }
 
 /// A node may start with a state from before authentication was enabled.
 #[test]
-fn a_node_that_may_not_know_all_rights_reveals_nothing() {
+fn node_with_possibly_stale_permissions_rejects_stale_reads_and_watches() {
     let read = |freshness| {
         Request::App(KvRequest::Read {
             query: Query::new(KeyRange::Key("/a".into())),
@@ -287,7 +311,7 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         from: 0,
         want_previous: false,
     }));
-    let refuses = |node: &Node, observed, user: &str, request: &Request| {
+    let rejects = |node: &Node, observed, user: &str, request: &Request| {
         let admission = Admission {
             caller: &caller(user),
             rules: &KvRules(node.backend.machine.rules().clone()),
@@ -296,41 +320,49 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         let admitted = admission.authorize(request);
         matches!(admitted, Err(RequestError::NotNow(_)))
     };
-    let started = Observed {
+    let started = ObservedState {
         has_caught_up: false,
         ..observed(false)
     };
-    let isolated = Observed {
+    let isolated = ObservedState {
         hears_leader: false,
         ..observed(false)
     };
     let transaction = read_transaction(Transaction::default(), Freshness::Stale);
-    for node in [Node::open(), Node::closed(&["rw:/a"])] {
+    for node in [
+        Node::with_auth_disabled(),
+        Node::with_auth_enabled(&["rw:/a"]),
+    ] {
         for request in [
             &read(Freshness::Stale),
             &transaction,
             &watch,
-            &backup(0),
-            &confirm(true),
+            &backup_request(0),
+            &confirm_request(true),
         ] {
-            assert!(refuses(&node, started, ADMIN, request), "{request:?}");
-            assert!(!refuses(&node, observed(false), ADMIN, request));
-            let is_closed = node.backend.machine.rules().is_closed();
-            assert_eq!(refuses(&node, isolated, ADMIN, request), is_closed);
+            assert!(rejects(&node, started, ADMIN, request), "{request:?}");
+            assert!(!rejects(&node, observed(false), ADMIN, request));
+            let is_auth_enabled = node.backend.machine.rules().is_auth_enabled();
+            assert_eq!(rejects(&node, isolated, ADMIN, request), is_auth_enabled);
         }
         // These requests are checked against the state that serves them.
-        assert!(!refuses(
+        assert!(!rejects(
             &node,
             started,
             ADMIN,
             &read(Freshness::Linearizable)
         ));
-        assert!(!refuses(&node, started, ADMIN, &backup(1)));
+        assert!(!rejects(&node, started, ADMIN, &backup_request(1)));
     }
     // A node that changes to TLS also has clients without it.
-    assert!(refuses(&Node::open(), started, "", &read(Freshness::Stale)));
-    assert!(!refuses(
-        &Node::open(),
+    assert!(rejects(
+        &Node::with_auth_disabled(),
+        started,
+        "",
+        &read(Freshness::Stale)
+    ));
+    assert!(!rejects(
+        &Node::with_auth_disabled(),
         observed(false),
         "",
         &read(Freshness::Stale)
@@ -338,14 +370,14 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
 }
 
 #[test]
-fn a_watch_ends_when_its_right_is_taken_away() {
-    let mut node = Node::closed(&["rw:/a*"]);
+fn watch_ends_when_its_permission_is_revoked() {
+    let mut node = Node::with_auth_enabled(&["rw:/a*"]);
     let watch = Request::App(KvRequest::Watch(Watch {
         keys: KeyRange::Prefix("/a".into()),
         from: 0,
         want_previous: false,
     }));
-    node.ask(Some(&caller("web")), &watch).unwrap();
+    node.send_request(Some(&caller("web")), &watch).unwrap();
     let notifications = |node: &mut Node| {
         let (notifications, _) = node
             .watchers
@@ -382,33 +414,37 @@ fn a_watch_ends_when_its_right_is_taken_away() {
     assert_eq!(node.watchers.count(), 0);
 }
 
-fn confirm(stale: bool) -> Request {
+fn confirm_request(stale: bool) -> Request {
     let min_applied = 0;
     Request::Confirm { stale, min_applied }
 }
 
 #[test]
-fn a_leader_confirms_only_for_known_users() {
-    let mut node = Node::closed(&[]);
+fn leader_confirms_reads_only_for_known_users() {
+    let mut node = Node::with_auth_enabled(&[]);
     let is_admitted = |user, leads| {
-        node.admit(Some(&caller(user)), &confirm(false), leads)
+        node.admit(Some(&caller(user)), &confirm_request(false), leads)
             .is_ok()
     };
     assert!(is_admitted("web", true) && !is_admitted("stranger", true));
 
     // A follower names the leader. A new leader checks the state that it serves from.
     assert!(is_admitted("stranger", false));
-    assert_eq!(node.read("web", &confirm(false)), Ok(Reply::Confirmed));
-    let refused = node.read("stranger", &confirm(false)).unwrap_err();
-    assert!(refused.is_about_stranger());
+    assert_eq!(
+        node.read("web", &confirm_request(false)),
+        Ok(Reply::Confirmed)
+    );
+    let rejected = node.read("stranger", &confirm_request(false)).unwrap_err();
+    assert!(rejected.is_authentication_failure());
 }
 
 #[test]
-fn the_user_backup_saves_backups_if_it_may_read_all_keys() {
+fn backup_user_may_save_backups_only_with_read_access_to_all_keys() {
     let may_save = |user: &str, grant: &str| {
-        let mut node = Node::open();
+        let mut node = Node::with_auth_disabled();
         node.set_access(access(true, [(user, &[grant][..])]));
-        node.admit(Some(&caller(user)), &backup(0), true).is_ok()
+        node.admit(Some(&caller(user)), &backup_request(0), true)
+            .is_ok()
     };
 
     assert!(may_save("backup", "r:*"));
@@ -416,11 +452,11 @@ fn the_user_backup_saves_backups_if_it_may_read_all_keys() {
     assert!(!may_save("web", "rw:*"));
 }
 
-fn backup(id: u64) -> Request {
+fn backup_request(id: u64) -> Request {
     let offset = 0;
     Request::Backup {
         id,
         offset,
-        here: false,
+        on_this_node: false,
     }
 }

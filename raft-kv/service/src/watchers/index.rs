@@ -9,43 +9,43 @@ use raft_kv_api::{Event, KeyRange};
 use super::MESSAGE_WORK;
 
 /// How many ranges can be compared with a key in one unit of work.
-const RANGES_PER_WORK: usize = 8;
+const RANGES_PER_WORK_UNIT: usize = 8;
 
 /// Maps a changed key to its watchers: those of the key itself, of a prefix, or of a range.
 #[derive(Debug)]
-pub(super) struct Index<K> {
+pub(super) struct WatcherIndex<K> {
     keys: BTreeMap<Bytes, BTreeSet<K>>,
     prefixes: BTreeMap<Bytes, BTreeSet<K>>,
     /// The number of prefixes of each length.
-    lengths: BTreeMap<usize, usize>,
+    prefix_lengths: BTreeMap<usize, usize>,
     ranges: BTreeMap<K, KeyRange>,
 }
 
-impl<K> Default for Index<K> {
+impl<K> Default for WatcherIndex<K> {
     fn default() -> Self {
         Self {
             keys: BTreeMap::new(),
             prefixes: BTreeMap::new(),
-            lengths: BTreeMap::new(),
+            prefix_lengths: BTreeMap::new(),
             ranges: BTreeMap::new(),
         }
     }
 }
 
-impl<K: Ord + Copy> Index<K> {
+impl<K: Ord + Copy> WatcherIndex<K> {
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.prefixes.is_empty() && self.ranges.is_empty()
     }
 
     pub(super) fn insert(&mut self, watcher: K, watched: &KeyRange) {
         match watched {
-            KeyRange::Key(key) => add(&mut self.keys, key, watcher),
+            KeyRange::Key(key) => add_to_set(&mut self.keys, key, watcher),
             KeyRange::Prefix(prefix) => {
                 // A lookup tries each length once, however many prefixes have it.
                 if !self.prefixes.contains_key(prefix) {
-                    *self.lengths.entry(prefix.len()).or_default() += 1;
+                    *self.prefix_lengths.entry(prefix.len()).or_default() += 1;
                 }
-                add(&mut self.prefixes, prefix, watcher);
+                add_to_set(&mut self.prefixes, prefix, watcher);
             }
             // An empty range is not indexed. Every user may watch one, so it must cost no time.
             range if range_ends(range).is_none() => {}
@@ -58,15 +58,15 @@ impl<K: Ord + Copy> Index<K> {
     pub(super) fn remove(&mut self, watcher: K, watched: &KeyRange) {
         match watched {
             KeyRange::Key(key) => {
-                take(&mut self.keys, key, watcher);
+                remove_from_set(&mut self.keys, key, watcher);
             }
             KeyRange::Prefix(prefix) => {
-                if take(&mut self.prefixes, prefix, watcher)
-                    && let Some(count) = self.lengths.get_mut(&prefix.len())
+                if remove_from_set(&mut self.prefixes, prefix, watcher)
+                    && let Some(count) = self.prefix_lengths.get_mut(&prefix.len())
                 {
                     *count -= 1;
                     if *count == 0 {
-                        self.lengths.remove(&prefix.len());
+                        self.prefix_lengths.remove(&prefix.len());
                     }
                 }
             }
@@ -77,9 +77,9 @@ impl<K: Ord + Copy> Index<K> {
     }
 
     /// Calls `each` for every watcher of the event's key.
-    pub(super) fn concerned(&self, event: &Event, mut each: impl FnMut(K)) {
-        let key = key(event);
-        for &watcher in self.sets(key).flatten() {
+    pub(super) fn for_each_match(&self, event: &Event, mut each: impl FnMut(K)) {
+        let key = event_key(event);
+        for &watcher in self.key_and_prefix_watchers(key).flatten() {
             each(watcher);
         }
 
@@ -92,15 +92,18 @@ impl<K: Ord + Copy> Index<K> {
     }
 
     /// Estimates the work to copy an event to all of its watchers.
-    pub(super) fn work(&self, event: &Event) -> usize {
-        let watchers = self.sets(key(event)).map(BTreeSet::len).sum::<usize>();
-        watchers * MESSAGE_WORK + self.ranges.len() / RANGES_PER_WORK
+    pub(super) fn fan_out_cost(&self, event: &Event) -> usize {
+        let watchers = self
+            .key_and_prefix_watchers(event_key(event))
+            .map(BTreeSet::len)
+            .sum::<usize>();
+        watchers * MESSAGE_WORK + self.ranges.len() / RANGES_PER_WORK_UNIT
     }
 
     /// The watchers that may match an event: those of its key and prefixes, and all range watchers.
-    pub(super) fn close(&self, event: &Event) -> Vec<K> {
+    pub(super) fn candidates(&self, event: &Event) -> Vec<K> {
         let ranges = self.ranges.keys();
-        self.sets(key(event))
+        self.key_and_prefix_watchers(event_key(event))
             .flatten()
             .chain(ranges)
             .copied()
@@ -108,39 +111,49 @@ impl<K: Ord + Copy> Index<K> {
     }
 
     /// The watchers of a key and of its prefixes.
-    fn sets<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a BTreeSet<K>> {
-        let lengths = self.lengths.keys();
+    fn key_and_prefix_watchers<'a>(
+        &'a self,
+        key: &'a [u8],
+    ) -> impl Iterator<Item = &'a BTreeSet<K>> {
+        let lengths = self.prefix_lengths.keys();
         let prefixes = lengths.filter_map(|&length| self.prefixes.get(key.get(..length)?));
         self.keys.get(key).into_iter().chain(prefixes)
     }
 }
 
-fn key(event: &Event) -> &Bytes {
+fn event_key(event: &Event) -> &Bytes {
     match event {
         Event::Put { kv, .. } => &kv.key,
         Event::Deleted { previous } => &previous.key,
     }
 }
 
-fn add<K: Ord>(sets: &mut BTreeMap<Bytes, BTreeSet<K>>, name: &Bytes, watcher: K) {
+fn add_to_set<K: Ord>(sets: &mut BTreeMap<Bytes, BTreeSet<K>>, key_or_prefix: &Bytes, watcher: K) {
     // Copy the key: it is a slice of a received frame, and would keep the whole frame in memory.
-    if let Some(set) = sets.get_mut(name) {
+    if let Some(set) = sets.get_mut(key_or_prefix) {
         set.insert(watcher);
     } else {
-        sets.insert(Bytes::copy_from_slice(name), BTreeSet::from([watcher]));
+        sets.insert(
+            Bytes::copy_from_slice(key_or_prefix),
+            BTreeSet::from([watcher]),
+        );
     }
 }
 
 /// Removes a watcher. Returns whether it was the last one of this key or prefix.
-fn take<K: Ord>(sets: &mut BTreeMap<Bytes, BTreeSet<K>>, name: &Bytes, watcher: K) -> bool {
-    let Some(set) = sets.get_mut(name) else {
+fn remove_from_set<K: Ord>(
+    sets: &mut BTreeMap<Bytes, BTreeSet<K>>,
+    key_or_prefix: &Bytes,
+    watcher: K,
+) -> bool {
+    let Some(set) = sets.get_mut(key_or_prefix) else {
         return false;
     };
     set.remove(&watcher);
 
-    let last = set.is_empty();
-    if last {
-        sets.remove(name);
+    let was_last = set.is_empty();
+    if was_last {
+        sets.remove(key_or_prefix);
     }
-    last
+    was_last
 }

@@ -23,55 +23,55 @@ pub(super) fn split_into_messages(
     is_unfinished: bool,
 ) -> Vec<(WatchReply, u64)> {
     let mut messages = Vec::new();
-    let mut open = Vec::new();
-    let mut open_bytes = 0;
+    let mut message_changes = Vec::new();
+    let mut message_bytes = 0;
 
     for change in changes {
         let revision = change.revision;
         // Most changes have one event.
-        let mut part: Vec<Event> = Vec::with_capacity(1);
+        let mut revision_events: Vec<Event> = Vec::with_capacity(1);
         for event in change.events {
-            let event = shown(event, want_previous);
+            let event = strip_unwanted_previous(event, want_previous);
             let bytes = event_bytes(&event);
 
             // A single event may be larger than the limit.
-            if open_bytes + bytes > message_bytes_max && open_bytes > 0 {
+            if message_bytes + bytes > message_bytes_max && message_bytes > 0 {
                 // The rest of this revision follows in the next message.
-                let unfinished = !part.is_empty();
+                let unfinished = !revision_events.is_empty();
                 if unfinished {
-                    let events = std::mem::take(&mut part);
-                    open.push(Change { revision, events });
+                    let events = std::mem::take(&mut revision_events);
+                    message_changes.push(Change { revision, events });
                 }
-                let changes = std::mem::take(&mut open);
+                let changes = std::mem::take(&mut message_changes);
                 let reply = WatchReply::Changes {
                     changes,
                     unfinished,
                 };
-                messages.push((reply, std::mem::take(&mut open_bytes)));
+                messages.push((reply, std::mem::take(&mut message_bytes)));
             }
 
-            open_bytes += bytes;
-            part.push(event);
+            message_bytes += bytes;
+            revision_events.push(event);
         }
 
-        open.push(Change {
+        message_changes.push(Change {
             revision,
-            events: part,
+            events: revision_events,
         });
     }
 
-    if !open.is_empty() {
+    if !message_changes.is_empty() {
         let reply = WatchReply::Changes {
-            changes: open,
+            changes: message_changes,
             unfinished: is_unfinished,
         };
-        messages.push((reply, open_bytes));
+        messages.push((reply, message_bytes));
     }
     messages
 }
 
 /// Removes the previous value from an event, unless the watcher wants it.
-fn shown(mut event: Event, want_previous: bool) -> Event {
+fn strip_unwanted_previous(mut event: Event, want_previous: bool) -> Event {
     if !want_previous {
         match &mut event {
             Event::Put { previous, .. } => *previous = None,

@@ -9,16 +9,16 @@ use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
-use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, Host};
+use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, DatabaseHost};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::encode_command;
-use raft_node_protocol::{Command, Custom, SessionId, SessionReply};
+use raft_node_protocol::{Command, OpaqueCommand, SessionId, SessionReply};
 use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
-use raft_node_runtime::Inspection;
+use raft_node_runtime::StatusInputs;
 
 use super::{DatabaseWorkload, Input, Output};
 use crate::app::{
-    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, SimContext, concurrent,
 };
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -26,9 +26,9 @@ use crate::invariants::{LINEARIZABILITY, Violation};
 use crate::linearizability::{History, OperationId, Verdict, check};
 use crate::network::LinkId;
 use crate::node::host::dir;
-use crate::random::until_next;
+use crate::random::random_delay;
 use crate::setup::Setup;
-use crate::workload::{BUDGET, nanos};
+use crate::workload::{SEARCH_STEPS_MAX, nanos};
 
 /// The mean time between the requests of a client.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ enum Request<W: DatabaseWorkload> {
     OpenSession,
     EndSession,
     /// Lets all nodes hash their databases, as `raft-cli check` does.
-    Compare,
+    CheckDivergence,
     Write(OperationId, Input<W>, Bytes),
     Read(OperationId, Input<W>),
 }
@@ -53,20 +53,20 @@ struct Client<W: DatabaseWorkload> {
     /// The number of the last command in the session.
     sequence: u64,
     /// The number of requests that have ended.
-    finished: u64,
+    finished_count: u64,
     request: Option<Request<W>>,
     /// The time at which the current request began.
-    began: Time,
+    began_at: Time,
     /// The time of the current request's last attempt.
-    sent: Time,
+    sent_at: Time,
     /// The time of the next request or retry.
-    due: Time,
+    due_at: Time,
     /// The node that has replied to the last command.
     leader: usize,
     /// The node for the next attempt, if there is a reason to prefer one.
     hint: Option<usize>,
     /// The round-robin counter that selects a node if there is no hint.
-    turn: usize,
+    round_robin_counter: usize,
 }
 
 /// Identifies one attempt of a client's request.
@@ -84,10 +84,10 @@ pub(super) struct Waiter {
 pub(super) struct Clients<W: DatabaseWorkload> {
     workload: W,
     hosts: usize,
-    all: Vec<Client<W>>,
+    clients: Vec<Client<W>>,
     history: History<Input<W>, Output<W>>,
     acknowledged: u64,
-    resting: bool,
+    is_paused: bool,
     marks: Marks,
     /// The first reply that a session must not give.
     wrong_reply: Option<String>,
@@ -98,36 +98,36 @@ impl<W: DatabaseWorkload> Clients<W> {
         let client = |number| Client {
             session: None,
             sequence: 0,
-            finished: 0,
+            finished_count: 0,
             request: None,
-            began: Time::ZERO,
-            sent: Time::ZERO,
-            due: Time::ZERO,
+            began_at: Time::ZERO,
+            sent_at: Time::ZERO,
+            due_at: Time::ZERO,
             leader: number % setup.nodes,
             hint: None,
-            turn: number,
+            round_robin_counter: number,
         };
         Self {
             workload,
             hosts: setup.hosts(),
-            all: (0..setup.clients).map(client).collect(),
+            clients: (0..setup.clients).map(client).collect(),
             history: History::new(),
             acknowledged: 0,
-            resting: false,
+            is_paused: false,
             marks: Marks::default(),
             wrong_reply: None,
         }
     }
 
-    fn begin_request(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
-        let client = &mut self.all[number];
-        client.began = sim.now;
+    fn begin_request(&mut self, number: usize, sim: &mut SimContext<'_, Self>) {
+        let client = &mut self.clients[number];
+        client.began_at = sim.now;
         client.hint = Some(client.leader);
 
         client.request = Some(match sim.rng.u8(0..50) {
             _ if client.session.is_none() => Request::OpenSession,
             0 => Request::EndSession,
-            1 => Request::Compare,
+            1 => Request::CheckDivergence,
             _ => {
                 let ask = self.workload.ask(sim.rng);
                 let id = (self.history).invoke(number as u64, ask.clone(), nanos(sim.now));
@@ -143,17 +143,17 @@ impl<W: DatabaseWorkload> Clients<W> {
         });
     }
 
-    fn send(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
-        let client = &mut self.all[number];
-        client.sent = sim.now;
+    fn send(&mut self, number: usize, sim: &mut SimContext<'_, Self>) {
+        let client = &mut self.clients[number];
+        client.sent_at = sim.now;
         let hint = client.hint.take();
         if hint.is_none() {
-            client.turn += 1;
+            client.round_robin_counter += 1;
         }
-        let host = hint.unwrap_or(client.turn) % self.hosts;
+        let host = hint.unwrap_or(client.round_robin_counter) % self.hosts;
         let waiter = Waiter {
             client: number,
-            request: client.finished,
+            request: client.finished_count,
             host,
             follows_hint: hint.is_some(),
         };
@@ -173,19 +173,19 @@ impl<W: DatabaseWorkload> Clients<W> {
         self.continue_in(number, TIMEOUT, sim);
     }
 
-    fn continue_in(&mut self, client: usize, delay: Duration, sim: &mut Sim<'_, Self>) {
-        self.all[client].due = sim.now + delay;
+    fn continue_in(&mut self, client: usize, delay: Duration, sim: &mut SimContext<'_, Self>) {
+        self.clients[client].due_at = sim.now + delay;
         sim.wake_in(client, delay);
     }
 
     /// The request of an attempt, unless another attempt has ended it.
     fn request(&self, waiter: Waiter) -> Option<&Request<W>> {
-        let client = &self.all[waiter.client];
-        let is_current = client.finished == waiter.request;
+        let client = &self.clients[waiter.client];
+        let is_current = client.finished_count == waiter.request;
         client.request.as_ref().filter(|_| is_current)
     }
 
-    fn retry(&mut self, waiter: Waiter, why: Option<&NotApplied>, sim: &mut Sim<'_, Self>) {
+    fn retry(&mut self, waiter: Waiter, why: Option<&NotApplied>, sim: &mut SimContext<'_, Self>) {
         if self.request(waiter).is_none() {
             return;
         }
@@ -195,16 +195,16 @@ impl<W: DatabaseWorkload> Clients<W> {
         }) = why
             && !waiter.follows_hint
         {
-            self.all[waiter.client].hint = Some((node.0 - 1) as usize);
+            self.clients[waiter.client].hint = Some((node.0 - 1) as usize);
         }
         self.continue_in(waiter.client, BACKOFF, sim);
     }
 
-    fn on_reply(&mut self, waiter: Waiter, reply: EntryReply, sim: &mut Sim<'_, Self>) {
+    fn on_reply(&mut self, waiter: Waiter, reply: EntryReply, sim: &mut SimContext<'_, Self>) {
         use EntryReply::{Machine, Session};
         use SessionReply::{Ended, Expired, Hashed, Registered};
 
-        let client = &mut self.all[waiter.client];
+        let client = &mut self.clients[waiter.client];
         client.leader = waiter.host;
 
         match (client.request.take(), reply) {
@@ -213,49 +213,49 @@ impl<W: DatabaseWorkload> Clients<W> {
                 client.sequence = 0;
             }
             (Some(Request::EndSession), Session(Ended | Expired)) => client.session = None,
-            (Some(Request::Compare), Session(Hashed)) => {}
+            (Some(Request::CheckDivergence), Session(Hashed)) => {}
             (Some(Request::Write(id, ask, _)), Machine(output)) => {
-                let answer = self.workload.written(&ask, &output.whole());
-                self.acknowledge(id, answer, sim.now);
+                let response = self.workload.written(&ask, &output.whole());
+                self.acknowledge(id, response, sim.now);
             }
             (_, reply) => {
                 let client = waiter.client;
                 let what = format!("client {client} got {reply:?} at {:?}", sim.now);
                 self.wrong_reply.get_or_insert(what);
-                self.all[client].session = None;
+                self.clients[client].session = None;
             }
         }
         self.finish_request(waiter.client, sim);
     }
 
-    fn acknowledge(&mut self, id: OperationId, answer: Output<W>, now: Time) {
-        self.history.complete(id, answer, nanos(now));
+    fn acknowledge(&mut self, id: OperationId, response: Output<W>, now: Time) {
+        self.history.complete(id, response, nanos(now));
         self.acknowledged += 1;
     }
 
-    fn finish_request(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
-        self.all[client].request = None;
-        self.all[client].finished += 1;
+    fn finish_request(&mut self, client: usize, sim: &mut SimContext<'_, Self>) {
+        self.clients[client].request = None;
+        self.clients[client].finished_count += 1;
 
-        let pause = until_next(sim.rng, PAUSE);
+        let pause = random_delay(sim.rng, PAUSE);
         self.continue_in(client, pause, sim);
     }
 }
 
 impl<W: DatabaseWorkload> Client<W> {
     /// The command for the open request. None for a read.
-    fn command(&self) -> Option<Command<Custom>> {
+    fn command(&self) -> Option<Command<OpaqueCommand>> {
         let mut command = Command::register_session();
         match self.request.as_ref()? {
             Request::Read(..) => return None,
             Request::OpenSession => {}
             Request::EndSession => command.session = self.session?,
-            Request::Compare => command.sequence = 1,
+            Request::CheckDivergence => command.sequence = 1,
             Request::Write(.., bytes) => {
                 command.session = self.session?;
                 command.sequence = self.sequence;
                 command.first_outstanding = self.sequence;
-                command.operation = Some(Custom {
+                command.operation = Some(OpaqueCommand {
                     version: 1,
                     command: bytes.clone(),
                 });
@@ -276,7 +276,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     fn new_backend(&self, setup: &Setup, host: usize, disk: &SimDisk, _: u16) -> Self::Backend {
         let disk = disk.clone();
         let random = setup.seed.rotate_left(8) ^ host as u64;
-        let host = Host::new(move |dir| W::open(&disk, dir, random));
+        let host = DatabaseHost::new(move |dir| W::open(&disk, dir, random));
         DatabaseBackend::new(host)
     }
 
@@ -291,7 +291,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     fn applied_on_disk(disk: &SimDisk) -> Option<Result<Index, String>> {
         let read = || {
             let copy = disk.fork();
-            copy.forgive();
+            copy.cancel_faults();
             W::open(&copy, &dir().join(DATABASE_DIR), 0)?.records()
         };
         let records = read().map_err(|error| error.to_string());
@@ -304,16 +304,16 @@ impl<W: DatabaseWorkload> App for Clients<W> {
         Some(records.map(|records| applied(records).unwrap_or_default()))
     }
 
-    fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
-        let is_idle = self.all[client].request.is_none();
-        if sim.now < self.all[client].due || (is_idle && self.resting) {
+    fn wake_client(&mut self, client: usize, sim: &mut SimContext<'_, Self>) {
+        let is_idle = self.clients[client].request.is_none();
+        if sim.now < self.clients[client].due_at || (is_idle && self.is_paused) {
             return;
         }
 
         if is_idle {
             self.begin_request(client, sim);
-        } else if self.resting && sim.now > self.all[client].began + GIVE_UP_TIMEOUT {
-            self.all[client].session = None;
+        } else if self.is_paused && sim.now > self.clients[client].began_at + GIVE_UP_TIMEOUT {
+            self.clients[client].session = None;
             return self.finish_request(client, sim);
         }
         self.send(client, sim);
@@ -324,16 +324,16 @@ impl<W: DatabaseWorkload> App for Clients<W> {
             call;
         // Do not retry at once, or each earlier timer would start an attempt, and that two further
         // timers.
-        let client = &mut self.all[waiter.client];
-        client.due = client.sent + BACKOFF;
+        let client = &mut self.clients[waiter.client];
+        client.due_at = client.sent_at + BACKOFF;
     }
 
-    fn written(
+    fn on_write_result(
         &mut self,
         _: &AppReplica<Self>,
         waiter: Waiter,
         result: Result<(LogId, EntryReply), WriteFailure>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         if self.request(waiter).is_none() {
             return;
@@ -348,12 +348,12 @@ impl<W: DatabaseWorkload> App for Clients<W> {
         }
     }
 
-    fn read(
+    fn on_read_result(
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Waiter,
         result: Result<(), NotApplied>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         let Some(Request::Read(id, ask)) = self.request(waiter) else {
             return;
@@ -361,21 +361,22 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
         let access = replica.backend().read_access().filter(|_| result.is_ok());
         let read = |reader: &_| self.workload.read(reader, ask);
-        let Some(Ok(answer)) = access.and_then(|access| access.read::<W::Database, _>(read)) else {
+        let Some(Ok(response)) = access.and_then(|access| access.read::<W::Database, _>(read))
+        else {
             return self.retry(waiter, result.as_ref().err(), sim);
         };
 
-        self.acknowledge(*id, answer, sim.now);
+        self.acknowledge(*id, response, sim.now);
         self.finish_request(waiter.client, sim);
     }
 
     // These clients have no connections.
 
-    fn connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut Sim<'_, Self>) {}
+    fn on_connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut SimContext<'_, Self>) {}
 
-    fn disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut Sim<'_, Self>) {}
+    fn on_disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut SimContext<'_, Self>) {}
 
-    fn answered(&mut self, _: usize, _: LinkId, _: Frame, _: &mut Sim<'_, Self>) {}
+    fn on_response(&mut self, _: usize, _: LinkId, _: Frame, _: &mut SimContext<'_, Self>) {}
 
     fn on_request(&mut self, _: &mut AppReplica<Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
         ClientRequest::HangUp
@@ -383,29 +384,29 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn report_status(
         &mut self,
-        _: &Inspection<'_, DatabaseBackend, Waiter, Waiter>,
+        _: &StatusInputs<'_, DatabaseBackend, Waiter, Waiter>,
         (): (),
-        _: &mut Sim<'_, Self>,
+        _: &mut SimContext<'_, Self>,
     ) {
     }
 
-    fn set_resting(&mut self, rest: bool) {
-        self.resting = rest;
+    fn set_clients_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
-    fn acknowledged(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.acknowledged
     }
 
-    fn concurrent(&self) -> u64 {
+    fn concurrent_count(&self) -> u64 {
         concurrent(self.history.operations().map(|operation| {
             let end = operation.returned().unwrap_or(u64::MAX);
             (operation.invoked, end)
         }))
     }
 
-    fn open(&self) -> usize {
-        self.all
+    fn open_operation_count(&self) -> usize {
+        self.clients
             .iter()
             .filter(|client| client.request.is_some())
             .count()
@@ -415,12 +416,12 @@ impl<W: DatabaseWorkload> App for Clients<W> {
         marks.add(&std::mem::take(&mut self.marks));
         if let Some(what) = self.wrong_reply.take() {
             let invariant = "a session keeps its replies until its client ends it";
-            return HistoryResult::Bad(Violation { invariant, what });
+            return HistoryResult::Violated(Violation { invariant, what });
         }
 
-        match check(&self.workload.model(), &self.history, BUDGET) {
-            Verdict::Linearizable => HistoryResult::Good,
-            Verdict::NotLinearizable(violation) => HistoryResult::Bad(Violation {
+        match check(&self.workload.model(), &self.history, SEARCH_STEPS_MAX) {
+            Verdict::Linearizable => HistoryResult::Passed,
+            Verdict::NotLinearizable(violation) => HistoryResult::Violated(Violation {
                 invariant: LINEARIZABILITY,
                 what: violation.to_string(),
             }),

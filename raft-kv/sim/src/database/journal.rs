@@ -55,7 +55,7 @@ impl Journal {
         let (transactions, end) = read_transactions(&salt, &file, file.len()?)?;
         // The node syncs the first transaction before it uses a new database.
         if transactions.is_empty() {
-            return Err(damaged("the journal has no transaction"));
+            return Err(corruption_error("the journal has no transaction"));
         }
         Ok((Self { salt, file, end }, transactions))
     }
@@ -99,7 +99,7 @@ impl Journal {
     pub(super) fn verify(&self) -> io::Result<()> {
         let (_, end) = read_transactions(&self.salt, &self.file, self.end.offset)?;
         if end != self.end {
-            return Err(damaged("a transaction has a wrong checksum"));
+            return Err(corruption_error("a transaction has a wrong checksum"));
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ fn read_transactions(
     let salt = read(salt, 4)?.try_into();
     let mut end = End {
         offset: 0,
-        checksum: u32::from_le_bytes(salt.map_err(|_| damaged("the salt is incomplete"))?),
+        checksum: u32::from_le_bytes(salt.map_err(|_| corruption_error("the salt is incomplete"))?),
     };
 
     let content = read(file, bytes)?;
@@ -145,7 +145,7 @@ fn read(file: &SimFile, bytes: u64) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-fn damaged(why: &str) -> io::Error {
+fn corruption_error(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
@@ -153,7 +153,7 @@ fn damaged(why: &str) -> io::Error {
 pub(super) fn fault_of(error: &io::Error) -> Fault {
     let is_bad_sector = error.raw_os_error() == Some(EIO);
     if is_bad_sector || matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) {
-        Fault::Damaged
+        Fault::Corrupt
     } else {
         Fault::of_io(error)
     }

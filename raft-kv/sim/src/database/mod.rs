@@ -1,8 +1,8 @@
 //! Simulates state machines on disk. Each node has its database on its simulated disk, beside its
 //! log, so a power cut can leave either of them ahead.
 
-mod chain;
 mod clients;
+mod hash_chain;
 mod journal;
 
 use std::path::Path;
@@ -15,8 +15,8 @@ use raft_node_database::Database;
 use crate::linearizability::Model;
 use crate::run::{Report, run};
 use crate::setup::{Coordination, Setup};
-pub use chain::{Chain, ChainDatabase};
 use clients::Clients;
+pub use hash_chain::{Chain, ChainDatabase};
 
 type Input<W> = <<W as DatabaseWorkload>::Model as Model>::Input;
 type Output<W> = <<W as DatabaseWorkload>::Model as Model>::Output;

@@ -12,19 +12,19 @@ use raft_node_replica::wire::HashReport;
 use super::Faults;
 use crate::app::App;
 use crate::coverage::Mark;
-use crate::invariants::hold;
+use crate::invariants::check_invariant;
 use crate::world::{Checked, World};
 
 /// The shortest time between two scans of a database, in election timeouts.
-pub(crate) const COMPARE_TIMEOUTS: u32 = 10;
+pub(crate) const DIVERGENCE_CHECK_TIMEOUTS: u32 = 10;
 
 /// What the simulator knows about the divergence checks.
 #[derive(Debug, Default)]
-pub(crate) struct Comparisons {
+pub(crate) struct DivergenceChecks {
     falsified: Option<Falsified>,
-    may_differ: bool,
+    may_diverge: bool,
     /// The newest entry after which two members have compared their states.
-    compared: Index,
+    compared_index: Index,
     /// The sender and the receiver of each report since the last check, without duplicates.
     reports: BTreeSet<(MemberId, MemberId)>,
 }
@@ -38,7 +38,7 @@ struct Falsified {
     is_output: bool,
 }
 
-impl Comparisons {
+impl DivergenceChecks {
     /// Records a hash report before its delivery, and falsifies it if it is from or to the chosen
     /// member.
     pub(crate) fn on_report(&mut self, from: MemberId, to: MemberId, report: &mut HashReport) {
@@ -50,9 +50,9 @@ impl Comparisons {
         };
 
         let hashes = if falsified.is_output {
-            &mut report.outputs
+            &mut report.output_sums
         } else {
-            &mut report.states
+            &mut report.state_hashes
         };
         for (_, hash) in hashes.iter_mut().filter(|(at, _)| *at >= falsified.entry) {
             *hash = hash.wrapping_add_signed(offset);
@@ -68,15 +68,15 @@ impl<A: App> World<A> {
     /// Checks I30 at the end of a round.
     pub(crate) fn check_no_divergence(&mut self, host: usize) -> Checked {
         if let Some(process) = &self.hosts[host].process
-            && process.replica.states_compared() > self.comparisons.compared
+            && process.replica.last_compared_index() > self.divergence_checks.compared_index
         {
-            self.comparisons.compared = process.replica.states_compared();
-            self.hit(Mark::StatesCompared);
+            self.divergence_checks.compared_index = process.replica.last_compared_index();
+            self.hit_mark(Mark::StatesCompared);
         }
 
         let divergence = self.divergence(host);
-        hold(
-            divergence.is_none() || self.comparisons.may_differ,
+        check_invariant(
+            divergence.is_none() || self.divergence_checks.may_diverge,
             "I30 no member reports a difference",
             || format!("node {} reports {divergence:?}", host + 1),
         )
@@ -90,21 +90,23 @@ impl<A: App> World<A> {
         }
         // A copy of a database is a witness only after a divergence check.
         if self.setup.has_database {
-            self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
+            self.run_election_timeouts(3 * DIVERGENCE_CHECK_TIMEOUTS)?;
         }
         let Some((leader, voters)) = self.running_voters() else {
             return Ok(());
         };
 
-        let odd = voters[self.rngs.nodes.usize(..voters.len())];
+        let diverged_host = voters[self.rngs.nodes.usize(..voters.len())];
         let falsified = Falsified {
-            member: self.hosts[odd].member.expect("a voter is a member"),
+            member: self.hosts[diverged_host]
+                .member
+                .expect("a voter is a member"),
             entry: self.checks.committed() + 1,
             is_output: self.rngs.nodes.bool(),
         };
         self.record_fault(format!("{falsified:?}"));
-        self.comparisons.falsified = Some(falsified);
-        self.comparisons.may_differ = true;
+        self.divergence_checks.falsified = Some(falsified);
+        self.divergence_checks.may_diverge = true;
 
         // The next leader appends the falsified entry, as its no-op.
         let installed = self.marks.count(Mark::SnapshotInstalled);
@@ -112,32 +114,37 @@ impl<A: App> World<A> {
             let _ = process.replica.transfer_leadership(None);
             self.schedule_round(leader);
         }
-        self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
+        self.run_election_timeouts(3 * DIVERGENCE_CHECK_TIMEOUTS)?;
 
         let have_all_applied = self.checks.committed() >= falsified.entry
             && self.marks.count(Mark::SnapshotInstalled) == installed;
         if have_all_applied {
-            self.check_reported(falsified, odd, &voters)?;
+            self.check_divergence_reported(falsified, diverged_host, &voters)?;
         }
-        self.end_divergence(odd)?;
-        self.check_rest(&voters)
+        self.end_divergence(diverged_host)?;
+        self.check_idle_members_send_no_hashes(&voters)
     }
 
-    fn check_reported(&mut self, falsified: Falsified, odd: usize, voters: &[usize]) -> Checked {
+    fn check_divergence_reported(
+        &mut self,
+        falsified: Falsified,
+        diverged_host: usize,
+        voters: &[usize],
+    ) -> Checked {
         for &host in voters {
             let divergence = self.divergence(host);
             let is_right = divergence.is_some_and(|divergence| {
                 divergence.entries.contains(&falsified.entry)
                     && divergence.has_different_outputs == falsified.is_output
-                    && divergence.is_outvoted == (host == odd)
-                    && (host == odd || divergence.members == [falsified.member.node])
+                    && divergence.is_outvoted == (host == diverged_host)
+                    && (host == diverged_host || divergence.members == [falsified.member.node])
             });
-            hold(is_right, "L12 all voters report a difference", || {
+            check_invariant(is_right, "L12 all voters report a difference", || {
                 format!("node {} reports {divergence:?} for {falsified:?}", host + 1)
             })?;
         }
 
-        self.hit(if falsified.is_output {
+        self.hit_mark(if falsified.is_output {
             Mark::OutputsDiffered
         } else {
             Mark::StatesDiffered
@@ -146,48 +153,48 @@ impl<A: App> World<A> {
     }
 
     /// Restarts the diverged node with true hashes, and waits until no node reports a divergence.
-    fn end_divergence(&mut self, odd: usize) -> Checked {
-        self.kill_process(odd, "killed");
+    fn end_divergence(&mut self, diverged_host: usize) -> Checked {
+        self.kill_process(diverged_host, "killed");
         // Its last reports are still on their way.
-        self.run_timeouts(1)?;
-        self.comparisons.falsified = None;
-        self.start(odd)?;
+        self.run_election_timeouts(1)?;
+        self.divergence_checks.falsified = None;
+        self.start(diverged_host)?;
 
-        let timeout = self.setup.tuning.election_timeout * 10 * COMPARE_TIMEOUTS;
+        let timeout = self.setup.tuning.election_timeout * 10 * DIVERGENCE_CHECK_TIMEOUTS;
         self.wait_for(timeout, "L12 a difference ends with its cause", |world| {
             (0..world.hosts.len()).all(|host| world.divergence(host).is_none())
         })?;
-        self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
-        self.comparisons.may_differ = false;
+        self.run_election_timeouts(3 * DIVERGENCE_CHECK_TIMEOUTS)?;
+        self.divergence_checks.may_diverge = false;
         Ok(())
     }
 
     /// Waits for a time without reports between these nodes. The last leases may still expire.
-    fn check_rest(&mut self, hosts: &[usize]) -> Checked {
+    fn check_idle_members_send_no_hashes(&mut self, hosts: &[usize]) -> Checked {
         let members: Vec<_> = hosts
             .iter()
             .filter_map(|&host| self.hosts[host].member)
             .collect();
         for _ in 0..10 {
-            self.comparisons.reports.clear();
-            self.run_timeouts(2 * COMPARE_TIMEOUTS)?;
+            self.divergence_checks.reports.clear();
+            self.run_election_timeouts(2 * DIVERGENCE_CHECK_TIMEOUTS)?;
 
-            let reports = &mut self.comparisons.reports;
+            let reports = &mut self.divergence_checks.reports;
             reports.retain(|(from, to)| members.contains(from) && members.contains(to));
             if reports.is_empty() {
                 break;
             }
         }
 
-        let reports = &self.comparisons.reports;
-        hold(
+        let reports = &self.divergence_checks.reports;
+        check_invariant(
             reports.is_empty(),
             "L12 idle members compare nothing",
             || format!("there are still reports between {reports:?}"),
         )
     }
 
-    fn run_timeouts(&mut self, count: u32) -> Checked {
+    fn run_election_timeouts(&mut self, count: u32) -> Checked {
         self.run_until(self.now() + self.setup.tuning.election_timeout * count)
     }
 }

@@ -1,23 +1,23 @@
 //! The kinds of faults. Each seed draws its own selection.
 
-pub(crate) mod damage;
-mod damage_aimed;
-mod damage_everywhere;
+mod cluster_wide_corruption;
+pub(crate) mod corruption;
 pub(crate) mod divergence;
-mod forgery;
-mod last_write;
+mod forged_messages;
+mod last_write_corruption;
 mod nemesis;
 mod operator;
-mod orchestration;
+mod readmission_and_priorities;
 pub(crate) mod rollback;
 mod slow_nodes;
 pub(crate) mod standby;
+mod targeted_corruption;
 pub(crate) mod upgrade;
 
 use std::fmt;
 use std::str::FromStr;
 
-use crate::random::{Purpose, stream};
+use crate::random::{Purpose, rng_stream};
 
 /// A class of faults. If a class is left out, the faults of the other classes stay the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -225,7 +225,7 @@ impl Faults {
     /// Only a quarter has standbys, because some checks need voters that stay the same.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let mut rng = stream(seed, Purpose::Faults, 63);
+        let mut rng = rng_stream(seed, Purpose::Faults, 63);
         if rng.u8(0..16) == 0 {
             return Self::NONE;
         }
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_are_written_as_they_are_read() {
+    fn fault_sets_round_trip_through_text() {
         for text in ["all", "none", "loss", "partition,power", "kill,wipe"] {
             let set: Faults = text.parse().unwrap();
             assert_eq!(set.to_string(), text);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn occurrences_are_written_as_they_are_read() {
+    fn fault_occurrences_round_trip_through_text() {
         for text in ["kill.0", "black-hole.12"] {
             assert_eq!(text.parse::<Occurrence>().unwrap().to_string(), text);
         }
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn every_class_is_in_about_half_of_the_mixes() {
+    fn each_fault_class_is_drawn_with_its_expected_frequency() {
         for fault in Fault::ALL {
             let with = (0..1000)
                 .filter(|&seed| Faults::draw(seed).has(fault))

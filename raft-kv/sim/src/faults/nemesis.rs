@@ -10,11 +10,11 @@ use raft_node_replica::convert;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
-use crate::faults::damage::Data;
+use crate::faults::corruption::DataState;
 use crate::faults::{Fault, Occurrence};
 use crate::network::{Endpoint, LinkId};
 use crate::node::process::Process;
-use crate::random::{Purpose, between, stream, until_next};
+use crate::random::{Purpose, random_delay, random_duration, rng_stream};
 use crate::world::{Checked, Event, Heal, World};
 
 const fn ms(count: u64) -> Duration {
@@ -22,7 +22,7 @@ const fn ms(count: u64) -> Duration {
 }
 
 /// Returns the mean time between faults of a class, or `None` if the class has no single faults.
-fn mean(fault: Fault) -> Option<Duration> {
+fn mean_interval(fault: Fault) -> Option<Duration> {
     Some(match fault {
         Fault::Loss | Fault::Duplicate | Fault::Reorder => return None,
         Fault::Replay => ms(2000),
@@ -55,9 +55,9 @@ impl<A: App> World<A> {
     pub(crate) fn schedule_faults(&mut self) {
         for fault in self.setup.faults.iter() {
             match fault {
-                Fault::Loss => self.loss = self.fault_rng(fault).u32(1..300_000),
-                Fault::Duplicate => self.duplicate = self.fault_rng(fault).u32(1..500_000),
-                Fault::Reorder => self.reorder = self.fault_rng(fault).u32(1..300_000),
+                Fault::Loss => self.loss_ppm = self.fault_rng(fault).u32(1..300_000),
+                Fault::Duplicate => self.duplicate_ppm = self.fault_rng(fault).u32(1..500_000),
+                Fault::Reorder => self.reorder_ppm = self.fault_rng(fault).u32(1..300_000),
                 _ => self.schedule_next_fault(fault),
             }
         }
@@ -68,8 +68,8 @@ impl<A: App> World<A> {
     }
 
     fn schedule_next_fault(&mut self, fault: Fault) {
-        if let Some(mean) = mean(fault) {
-            let delay = until_next(self.fault_rng(fault), mean);
+        if let Some(mean) = mean_interval(fault) {
+            let delay = random_delay(self.fault_rng(fault), mean);
             self.events.schedule_in(delay, Event::Fault(fault));
         }
     }
@@ -96,20 +96,20 @@ impl<A: App> World<A> {
         let part = (fault as u64) << 32 | u64::from(number);
         // Each fault has its own random numbers, so that leaving one out does not change the
         // others.
-        let mut rng = stream(self.setup.seed, Purpose::Fault, part);
+        let mut rng = rng_stream(self.setup.seed, Purpose::Fault, part);
         let host = rng.usize(0..self.hosts.len());
         let amount = rng.u64(0..1000);
-        let time = between(&mut rng, ms(100), ms(4000));
+        let time = random_duration(&mut rng, ms(100), ms(4000));
         let running = self.hosts[host].process.is_some();
 
         match fault {
             Fault::Loss | Fault::Duplicate | Fault::Reorder => {}
-            Fault::Replay => self.replay(amount),
+            Fault::Replay => self.replay_old_frames(amount),
             Fault::Partition => self.partition(time, &mut rng),
-            Fault::Reset => self.reset(amount)?,
-            Fault::BlackHole => self.black_hole(amount),
-            Fault::Stranger if running => self.stranger(host, amount)?,
-            Fault::Garble => self.garble(amount),
+            Fault::Reset => self.reset_random_connection(amount)?,
+            Fault::BlackHole => self.black_hole_random_connection(amount),
+            Fault::Stranger if running => self.connect_foreign_process(host, amount)?,
+            Fault::Garble => self.garble_random_connection(amount),
             Fault::Kill if running => {
                 self.kill_process(host, "killed");
                 self.start_in(host, time / 2);
@@ -136,11 +136,11 @@ impl<A: App> World<A> {
                 disk.fail(disk.operations() + 1 + amount % 12, DiskFault::Io);
             }
             Fault::FullDisk => self.fill_disk(host, amount, time),
-            Fault::Rot if running => self.rot(host, time, &mut rng),
+            Fault::Rot if running => self.corrupt_files(host, time, &mut rng),
             Fault::Wipe if running => self.wipe(host, time),
-            Fault::Membership => self.operate(amount, &mut rng),
+            Fault::Membership => self.inject_operator_action(amount, &mut rng),
             Fault::Upgrade if running => self.upgrade(host, amount, time),
-            Fault::Stop if running => self.tell_to_stop(host),
+            Fault::Stop if running => self.request_stop(host),
             Fault::Standby => self.provoke_replacement(host, amount),
             Fault::Rollback => self.plan_rollback(host, time, rng),
             Fault::StalledEntries => self.stall_entries(host, amount, time),
@@ -163,13 +163,13 @@ impl<A: App> World<A> {
             .as_ref()
             .is_some_and(Process::is_writing)
         {
-            self.hit(Mark::CrashAtRest);
+            self.hit_mark(Mark::CrashAtRest);
         }
 
         self.power_off(host);
     }
 
-    fn fill_disk(&mut self, host: usize, room: u64, time: Duration) {
+    fn fill_disk(&mut self, host: usize, free_bytes: u64, time: Duration) {
         self.record_fault(format!("node {}: full disk for {time:?}", host + 1));
 
         let disk = &self.hosts[host].disk;
@@ -178,7 +178,7 @@ impl<A: App> World<A> {
             .into_iter()
             .filter_map(|file| disk.content(&file));
         let used: usize = contents.map(|content| content.len()).sum();
-        disk.set_capacity(Some(used as u64 + room));
+        disk.set_capacity(Some(used as u64 + free_bytes));
 
         self.events
             .schedule_in(time * 2, Event::Heal(Heal::Disk { host }));
@@ -188,7 +188,7 @@ impl<A: App> World<A> {
         match heal {
             Heal::Links => {
                 self.record_fault("the network heals");
-                self.net.cut.clear();
+                self.net.partitioned_pairs.clear();
                 self.release_packets();
             }
             Heal::Resume { host, epoch } => {
@@ -196,13 +196,13 @@ impl<A: App> World<A> {
                     self.resume(host);
                 }
             }
-            Heal::Entries { host } => {
+            Heal::StalledEntries { host } => {
                 self.net.stalled_entries.remove(&Endpoint::Host(host));
             }
-            Heal::Files { host, epoch } => self.check_files(host, epoch),
-            Heal::Process { host } => self.hosts[host].wakes_late = Duration::ZERO,
+            Heal::Scrub { host, epoch } => self.scrub(host, epoch),
+            Heal::Process { host } => self.hosts[host].cpu_wait = Duration::ZERO,
             Heal::Disk { host } => {
-                self.hosts[host].slow = 1;
+                self.hosts[host].disk_slowdown = 1;
                 self.hosts[host].disk.set_capacity(None);
             }
         }
@@ -220,9 +220,9 @@ impl<A: App> World<A> {
     }
 
     /// Sends old messages again.
-    fn replay(&mut self, amount: u64) {
-        let count = (amount as usize % 8).min(self.recorded.len());
-        let frames: Vec<_> = self.recorded.drain(..count).collect();
+    fn replay_old_frames(&mut self, amount: u64) {
+        let count = (amount as usize % 8).min(self.frames_to_replay.len());
+        let frames: Vec<_> = self.frames_to_replay.drain(..count).collect();
         for (host, to, frame) in frames {
             self.send_frame(host, to, frame);
         }
@@ -240,7 +240,7 @@ impl<A: App> World<A> {
         client_sides.extend((clients..self.setup.clients()).map(|_| rng.bool()));
 
         let mut cut = |from: Endpoint, to: Endpoint| {
-            self.net.cut.insert((from, to));
+            self.net.partitioned_pairs.insert((from, to));
         };
         let pairs = |a: usize, b: usize| (Endpoint::Host(a), Endpoint::Host(b));
         let what = match kind {
@@ -282,16 +282,16 @@ impl<A: App> World<A> {
     }
 
     /// Partitions a node from all other nodes, until the network heals.
-    pub(super) fn cut_off(&mut self, host: usize) {
+    pub(super) fn isolate_node(&mut self, host: usize) {
         self.record_fault(format!("node {} is cut off from all nodes", host + 1));
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
             let a = Endpoint::Host(host);
             let b = Endpoint::Host(other);
-            self.net.cut.extend([(a, b), (b, a)]);
+            self.net.partitioned_pairs.extend([(a, b), (b, a)]);
         }
     }
 
-    fn some_link(&self, amount: u64) -> Option<LinkId> {
+    fn pick_link(&self, amount: u64) -> Option<LinkId> {
         let count = self.net.links.len();
         self.net
             .links
@@ -300,17 +300,17 @@ impl<A: App> World<A> {
             .copied()
     }
 
-    fn reset(&mut self, amount: u64) -> Checked {
-        let Some(link) = self.some_link(amount) else {
+    fn reset_random_connection(&mut self, amount: u64) -> Checked {
+        let Some(link) = self.pick_link(amount) else {
             return Ok(());
         };
         self.record_fault("a connection is reset");
         self.reset_connection(link)
     }
 
-    fn black_hole(&mut self, amount: u64) {
+    fn black_hole_random_connection(&mut self, amount: u64) {
         let Some(link) = self
-            .some_link(amount)
+            .pick_link(amount)
             .and_then(|link| self.net.links.get_mut(&link))
         else {
             return;
@@ -335,12 +335,12 @@ impl<A: App> World<A> {
         self.record_fault(format!("node {}: its entries stall for {time:?}", host + 1));
         self.net.stalled_entries.insert(Endpoint::Host(host));
         self.events
-            .schedule_in(time, Event::Heal(Heal::Entries { host }));
+            .schedule_in(time, Event::Heal(Heal::StalledEntries { host }));
     }
 
-    fn garble(&mut self, amount: u64) {
+    fn garble_random_connection(&mut self, amount: u64) {
         let Some(link) = self
-            .some_link(amount)
+            .pick_link(amount)
             .and_then(|link| self.net.links.get_mut(&link))
         else {
             return;
@@ -355,7 +355,7 @@ impl<A: App> World<A> {
         self.record_fault("a connection changes a byte");
     }
 
-    fn stranger(&mut self, host: usize, amount: u64) -> Checked {
+    fn connect_foreign_process(&mut self, host: usize, amount: u64) -> Checked {
         let Some(process) = &self.hosts[host].process else {
             return Ok(());
         };
@@ -372,7 +372,7 @@ impl<A: App> World<A> {
         let formed = process.replica.raft().is_some_and(knows);
 
         match amount % 5 {
-            4 => return self.forge(host, amount / 5),
+            4 => return self.send_forged_message(host, amount / 5),
             0 if formed => {
                 identity.cluster[0] ^= 1;
                 identity.node = identity.node % self.hosts.len() as u64 + 1;
@@ -385,12 +385,12 @@ impl<A: App> World<A> {
             2 => {}
             // Random bytes instead of a hello.
             _ => {
-                self.dial_stranger(host, None);
+                self.dial_as_foreign_process(host, None);
                 return Ok(());
             }
         }
 
-        self.dial_stranger(host, Some(identity));
+        self.dial_as_foreign_process(host, Some(identity));
         Ok(())
     }
 
@@ -420,7 +420,7 @@ impl<A: App> World<A> {
     pub(super) fn may_lose_data(&self, host: usize) -> bool {
         let node = NodeId(host as u64 + 1);
         self.hosts[host].member.is_some()
-            && self.rollbacks.forgetful_host().is_none()
+            && self.rollbacks.rolled_back_host().is_none()
             && self.checks.committed() > 0
             && self.checks.possible_memberships().all(|membership| {
                 // A learner may soon become a voter.
@@ -459,7 +459,7 @@ impl<A: App> World<A> {
         self.record_fault(format!("node {}: its disk is wiped", host + 1));
         self.hosts[host].wiped = true;
         self.hosts[host].member = None;
-        self.hosts[host].data = Data::Whole;
+        self.hosts[host].data_state = DataState::Intact;
         self.hosts[host].disk = raft_log_sim::SimDisk::new();
 
         // If there is an operator, the node starts as a new member. Otherwise it starts with its
@@ -473,19 +473,19 @@ impl<A: App> World<A> {
     /// Ends all faults. Lost data stays lost.
     pub(crate) fn heal_all(&mut self) {
         self.faults_active = false;
-        self.loss = 0;
-        self.duplicate = 0;
-        self.reorder = 0;
-        self.net.cut.clear();
+        self.loss_ppm = 0;
+        self.duplicate_ppm = 0;
+        self.reorder_ppm = 0;
+        self.net.partitioned_pairs.clear();
         self.net.stalled_entries.clear();
 
         let now = self.now();
         for host in 0..self.hosts.len() {
-            self.hosts[host].slow = 1;
-            self.hosts[host].wakes_late = Duration::ZERO;
+            self.hosts[host].disk_slowdown = 1;
+            self.hosts[host].cpu_wait = Duration::ZERO;
             self.hosts[host].stalled_until = Time::ZERO;
             self.hosts[host].disk.set_capacity(None);
-            self.hosts[host].disk.forgive();
+            self.hosts[host].disk.cancel_faults();
             self.hosts[host].clock.set_rate(now, 1000);
             self.clock_changed(host);
             if self.hosts[host].paused {

@@ -13,7 +13,7 @@ use crate::world::World;
 
 impl<A: App> World<A> {
     /// Requests a membership change or a leadership transfer from the leader.
-    pub(crate) fn operate(&mut self, amount: u64, rng: &mut Rng) {
+    pub(crate) fn inject_operator_action(&mut self, amount: u64, rng: &mut Rng) {
         let leads = |host: &usize| {
             let process = self.hosts[*host].process.as_ref();
             !self.hosts[*host].paused && process.is_some_and(crate::node::process::Process::leads)
@@ -36,18 +36,23 @@ impl<A: App> World<A> {
             let voters = status.membership.voters();
             let to = rng.bool().then(|| voters[rng.usize(0..voters.len())]);
             if process.replica.transfer_leadership(to).is_ok() {
-                self.hit(Mark::Transfer);
+                self.hit_mark(Mark::Transfer);
             }
         } else if let Some((what, change)) = self.draw_change(&status.membership, amount, rng) {
-            return self.ask_for_change(leader, &what, change);
+            return self.request_membership_change(leader, &what, change);
         }
 
         self.schedule_round(leader);
     }
 
     /// Requests a membership change from the leader.
-    pub(super) fn ask_for_change(&mut self, leader: usize, what: &str, change: MembershipChange) {
-        let heard = self.newcomers(&change);
+    pub(super) fn request_membership_change(
+        &mut self,
+        leader: usize,
+        what: &str,
+        change: MembershipChange,
+    ) {
+        let heard = self.releases_of_added_nodes(&change);
         let Some(process) = &mut self.hosts[leader].process else {
             return;
         };
@@ -57,7 +62,7 @@ impl<A: App> World<A> {
 
         // The leader knows the release of a new node from their connection.
         for (member, boot, release) in heard {
-            process.replica.hear_release(member, boot, release);
+            process.replica.record_peer_release(member, boot, release);
         }
 
         let taken = process
@@ -76,7 +81,7 @@ impl<A: App> World<A> {
     }
 
     /// Returns the releases of the nodes that a change adds.
-    fn newcomers(&self, change: &MembershipChange) -> Vec<(MemberId, Boot, Release)> {
+    fn releases_of_added_nodes(&self, change: &MembershipChange) -> Vec<(MemberId, Boot, Release)> {
         let added = change.steps.iter().filter_map(|step| match step {
             ChangeStep::Add { member, .. } => Some((member.node.0 - 1) as usize),
             _ => None,
@@ -171,9 +176,9 @@ impl<A: App> World<A> {
     }
 
     /// A membership change has ended.
-    pub(crate) fn changed(&mut self, outcome: Outcome) {
+    pub(crate) fn on_membership_change_outcome(&mut self, outcome: Outcome) {
         if matches!(outcome, Outcome::Committed(_)) {
-            self.hit(Mark::MembershipChanged);
+            self.hit_mark(Mark::MembershipChanged);
         }
     }
 }

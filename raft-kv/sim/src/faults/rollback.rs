@@ -17,15 +17,15 @@ use raft_core::{LogId, MemberId, Membership};
 use raft_log_sim::SimDisk;
 
 use super::Fault;
-use super::damage::Data;
-use super::last_write::{LastWrite, verified_log};
+use super::corruption::DataState;
+use super::last_write_corruption::{LastWrite, verified_log};
 use super::standby::host_of;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
-use crate::invariants::{ExpectedDisk, hold};
+use crate::invariants::{ExpectedDisk, check_invariant};
 use crate::node::process::Process;
-use crate::random::between;
+use crate::random::random_duration;
 use crate::world::{Checked, Event, Heal, World};
 
 /// The default timeout of a survey, in election timeouts.
@@ -34,26 +34,26 @@ const SURVEY_TIMEOUTS: u32 = 5;
 /// The old disk copies of a run, and the node that is currently rolled back.
 #[derive(Default)]
 pub(crate) struct Rollbacks {
-    copies: Vec<OldCopy>,
-    forgetful: Option<Forgetful>,
+    copies: Vec<OldDiskCopy>,
+    rolled_back: Option<RolledBackNode>,
 }
 
 impl Rollbacks {
     /// Returns the rolled-back machine, which depends on its survey to keep its promises.
-    pub(crate) fn forgetful_host(&self) -> Option<usize> {
-        self.forgetful.map(|node| node.host)
+    pub(crate) fn rolled_back_host(&self) -> Option<usize> {
+        self.rolled_back.map(|node| node.host)
     }
 
     /// Returns the last entry that a node must still have or claim, if it may have forgotten later
     /// entries.
-    pub(crate) fn kept_by(&self, host: usize) -> Option<LogId> {
-        let node = self.forgetful.filter(|node| node.host == host)?;
-        Some(node.keeps)
+    pub(crate) fn last_required_entry(&self, host: usize) -> Option<LogId> {
+        let node = self.rolled_back.filter(|node| node.host == host)?;
+        Some(node.last_required)
     }
 
     /// Notes that a node starts, and so begins a new survey.
     pub(crate) fn on_start(&mut self, host: usize, faults_active: bool) {
-        if let Some(node) = self.forgetful.as_mut().filter(|node| node.host == host) {
+        if let Some(node) = self.rolled_back.as_mut().filter(|node| node.host == host) {
             node.has_started_under_faults = faults_active;
         }
     }
@@ -61,7 +61,7 @@ impl Rollbacks {
 
 /// The disk of a running node, as a snapshot of its virtual machine would have it.
 #[derive(Clone)]
-struct OldCopy {
+struct OldDiskCopy {
     member: MemberId,
     taken_at: Time,
     disk: SimDisk,
@@ -69,14 +69,14 @@ struct OldCopy {
 }
 
 #[derive(Clone, Copy)]
-struct Forgetful {
+struct RolledBackNode {
     host: usize,
     member: MemberId,
     /// The entry that the node's log must reach before the node counts as recovered.
-    until: LogId,
+    recovered_at: LogId,
     /// The last entry that the node must still have or claim, because it is older than the
     /// corrupted write.
-    keeps: LogId,
+    last_required: LogId,
     has_started_under_faults: bool,
 }
 
@@ -95,9 +95,9 @@ impl<A: App> World<A> {
         for (host, machine) in self.hosts.iter().enumerate() {
             if let Some(member) = machine.member
                 && machine.process.is_some()
-                && machine.data == Data::Whole
+                && machine.data_state == DataState::Intact
             {
-                self.rollbacks.copies.push(OldCopy {
+                self.rollbacks.copies.push(OldDiskCopy {
                     member,
                     taken_at: self.events.now(),
                     disk: machine.disk.fork(),
@@ -114,7 +114,7 @@ impl<A: App> World<A> {
                 .collect();
             rng.shuffle(&mut others);
             for &lagging in &others[..others.len() / 2] {
-                self.cut_off(lagging);
+                self.isolate_node(lagging);
             }
         }
 
@@ -137,24 +137,29 @@ impl<A: App> World<A> {
         }
 
         let machine = &self.hosts[host];
-        if machine.process.is_some() && machine.data == Data::Whole && self.has_witnesses(host) {
+        if machine.process.is_some()
+            && machine.data_state == DataState::Intact
+            && self.has_witnesses(host)
+        {
             let leads = machine.process.as_ref().is_some_and(Process::leads);
             // After a power cut, the others still have its connections.
-            self.hosts[host].on = rng.bool();
+            self.hosts[host].has_power = rng.bool();
             for other in 0..self.hosts.len() {
                 if other == host || (is_aimed && self.hosts[other].process.is_some()) {
                     self.kill_process(other, "killed");
                     let most = self.setup.tuning.election_timeout * 2;
-                    self.start_in(other, between(&mut rng, Duration::ZERO, most));
+                    self.start_in(other, random_duration(&mut rng, Duration::ZERO, most));
                 }
             }
 
             match LastWrite::find(&self.hosts[host].disk) {
-                Some(last_write) if rng.bool() => self.corrupt(host, &last_write, &mut rng),
+                Some(last_write) if rng.bool() => {
+                    self.corrupt_last_write(host, &last_write, &mut rng);
+                }
                 _ => self.restore_old_copy(host, &mut rng),
             }
-            if leads && self.rollbacks.forgetful.is_some() {
-                self.hit(Mark::LeaderForgot);
+            if leads && self.rollbacks.rolled_back.is_some() {
+                self.hit_mark(Mark::LeaderForgot);
             }
         }
 
@@ -164,16 +169,18 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    fn corrupt(&mut self, host: usize, last_write: &LastWrite, rng: &mut Rng) {
+    fn corrupt_last_write(&mut self, host: usize, last_write: &LastWrite, rng: &mut Rng) {
         last_write.corrupt(&self.hosts[host].disk, rng);
         // Other files may show that the write was complete. Then the start repairs the log.
-        self.hosts[host].data = Data::Damaged { may_refuse: false };
-        self.follow_last_write(host, last_write);
+        self.hosts[host].data_state = DataState::Corrupt {
+            may_reject_start: false,
+        };
+        self.track_last_write_corruption(host, last_write);
     }
 
     /// Notes that a node may forget its last write, if corruption has hit it. Undoes that
     /// corruption where nothing is promised.
-    pub(super) fn follow_last_write(&mut self, host: usize, last_write: &LastWrite) {
+    pub(super) fn track_last_write_corruption(&mut self, host: usize, last_write: &LastWrite) {
         let disk = &self.hosts[host].disk;
         if !last_write.is_corrupted(disk) {
             return;
@@ -184,10 +191,10 @@ impl<A: App> World<A> {
             return;
         }
 
-        let keeps = last_write.entry_before_damage(disk);
+        let keeps = last_write.entry_before_corruption(disk);
         self.record_fault(format!("node {}: its last write is corrupted", host + 1));
-        self.hit(Mark::LastWriteCorrupted);
-        self.begin_forgetting(host, keeps);
+        self.hit_mark(Mark::LastWriteCorrupted);
+        self.mark_rolled_back(host, keeps);
     }
 
     fn restore_old_copy(&mut self, host: usize, rng: &mut Rng) {
@@ -206,8 +213,8 @@ impl<A: App> World<A> {
             host + 1,
             copy.taken_at
         ));
-        self.hit(Mark::RolledBack);
-        self.begin_forgetting(host, LogId::ZERO);
+        self.hit_mark(Mark::RolledBack);
+        self.mark_rolled_back(host, LogId::ZERO);
 
         self.checks.on_rollback(host, copy.member, copy.expected);
         self.hosts[host].disk = copy.disk.fork();
@@ -238,7 +245,7 @@ impl<A: App> World<A> {
         let processes = self.hosts.iter().flat_map(|machine| &machine.process);
         let mut leaders = processes.filter(|process| process.leads());
 
-        self.rollbacks.forgetful.is_none()
+        self.rollbacks.rolled_back.is_none()
             && newest.contains(me)
             && newest.voters() != [me.node]
             && memberships.values().copied().all(has_only_witnesses)
@@ -257,22 +264,22 @@ impl<A: App> World<A> {
         !self.checks.current_memberships().into_keys().all(has)
     }
 
-    fn begin_forgetting(&mut self, host: usize, keeps: LogId) {
+    fn mark_rolled_back(&mut self, host: usize, last_required: LogId) {
         let member = self.hosts[host].member.expect("only members forget");
-        let until = self.checks.on_forgetting(host, member);
-        self.rollbacks.forgetful = Some(Forgetful {
+        let recovered_at = self.checks.before_rollback(host, member);
+        self.rollbacks.rolled_back = Some(RolledBackNode {
             host,
             member,
-            until,
-            keeps,
+            recovered_at,
+            last_required,
             has_started_under_faults: true,
         });
     }
 
     /// Ends the rollback of a running node once it has recovered its lost entries, or is no longer
     /// a member.
-    pub(crate) fn follow_forgetful_node(&mut self, host: usize) {
-        let Some(node) = self.rollbacks.forgetful else {
+    pub(crate) fn end_rollback_if_recovered(&mut self, host: usize) {
+        let Some(node) = self.rollbacks.rolled_back else {
             return;
         };
         if node.host != host {
@@ -283,8 +290,8 @@ impl<A: App> World<A> {
         let is_member = memberships
             .values()
             .any(|membership| membership.contains(node.member));
-        if !is_member || self.checks.last_on_disk(host) >= node.until {
-            self.rollbacks.forgetful = None;
+        if !is_member || self.checks.last_on_disk(host) >= node.recovered_at {
+            self.rollbacks.rolled_back = None;
         }
     }
 
@@ -299,14 +306,14 @@ impl<A: App> World<A> {
         let timeout = self.setup.tuning.election_timeout * SURVEY_TIMEOUTS;
         let started_at = self.now().saturating_sub(self.since_start(host));
         let before_start = self.now().saturating_sub(timeout)..started_at;
-        let answers = &self.replacements.answers;
+        let pongs = &self.replacements.pongs;
         let has_heard = |responder: usize| {
-            answers.iter().any(|&(at, to, from)| {
+            pongs.iter().any(|&(at, to, from)| {
                 before_start.contains(&at) && to == responder && from == voter
             })
         };
 
-        answers
+        pongs
             .iter()
             .any(|&(at, to, from)| at >= started_at && to == host && !has_heard(host_of(from)))
     }
@@ -320,18 +327,18 @@ impl<A: App> World<A> {
         } else {
             election_timeout * SURVEY_TIMEOUTS
         };
-        hold(
+        check_invariant(
             waited >= least,
             "I33 a survey waits for its timeout",
             || format!("node {} gives up after {waited:?}", host + 1),
         )?;
 
-        let forgetful = self.rollbacks.forgetful;
+        let forgetful = self.rollbacks.rolled_back;
         if forgetful.is_some_and(|node| node.host == host && node.has_started_under_faults) {
             self.kill_process(host, "killed, to repeat its survey");
             self.start_in(host, Duration::ZERO);
         } else {
-            self.hit(Mark::SurveyTimedOut);
+            self.hit_mark(Mark::SurveyTimedOut);
         }
         Ok(())
     }

@@ -7,17 +7,17 @@ use raft_node_replica::Backend;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
-use crate::invariants::hold;
+use crate::invariants::check_invariant;
 use crate::node::process::Process;
 use crate::world::{Checked, Event, Heal, World};
 
 /// The delay of a slow node in L7. It is well above what the leader notices, and well below every
 /// election timeout.
-const DELAY: Duration = Duration::from_millis(50);
+const SLOW_NODE_DELAY: Duration = Duration::from_millis(50);
 
 /// The number of syncs after which a node measures its disk again, and the leader confirms the
 /// result.
-const SYNCS: u64 = 50;
+const SYNCS_TO_MEASURE: u64 = 50;
 
 /// Which nodes are slow in L7.
 #[derive(Clone, Copy, Debug)]
@@ -32,14 +32,14 @@ enum Slow {
 impl<A: App> World<A> {
     pub(super) fn slow_down_disk(&mut self, host: usize, amount: u64, time: Duration) {
         self.record_fault(format!("node {}: slow disk for {time:?}", host + 1));
-        self.hosts[host].slow = 10 + amount as u32 % 100;
+        self.hosts[host].disk_slowdown = 10 + amount as u32 % 100;
         self.events
             .schedule_in(time, Event::Heal(Heal::Disk { host }));
     }
 
     pub(super) fn slow_down_process(&mut self, host: usize, amount: u64, time: Duration) {
         self.record_fault(format!("node {}: slow process for {time:?}", host + 1));
-        self.hosts[host].wakes_late = Duration::from_millis(1 + amount % 100);
+        self.hosts[host].cpu_wait = Duration::from_millis(1 + amount % 100);
         self.events
             .schedule_in(time, Event::Heal(Heal::Process { host }));
     }
@@ -60,15 +60,15 @@ impl<A: App> World<A> {
         }
 
         let waits = applied < self.checks.commit(host)
-            && !replica.has_work_left()
-            && !replica.backend().status().is_waiting;
+            && !replica.has_entries_to_apply()
+            && !replica.backend().status().is_waiting_for_job;
         // Durable entries may have left the memory, and reading them takes time.
         let reads = || {
             replica
                 .status()
                 .is_some_and(|status| applied < status.durable)
         };
-        hold(
+        check_invariant(
             !waits || reads(),
             "I22 a leader applies what is committed",
             || format!("node {} has applied only {applied}", host + 1),
@@ -116,13 +116,13 @@ impl<A: App> World<A> {
 
         let (least, most) = self.setup.tuning.write;
         // Slow down either the disk or the process. The factor makes an average write take about
-        // `DELAY`, so both have the same effect.
+        // `SLOW_NODE_DELAY`, so both have the same effect.
         let is_quota = matches!(slow, Slow::EachLeader);
         let (factor, late) = if self.rngs.nodes.bool() && !is_quota {
-            let factor = DELAY.div_duration_f64((least + most) / 2) as u32;
+            let factor = SLOW_NODE_DELAY.div_duration_f64((least + most) / 2) as u32;
             (factor, Duration::ZERO)
         } else {
-            (1, DELAY)
+            (1, SLOW_NODE_DELAY)
         };
 
         // Long enough for one transfer more than is right.
@@ -132,7 +132,7 @@ impl<A: App> World<A> {
         ));
 
         let follower = voters.iter().copied().find(|host| *host != leader);
-        let before = self.checks.elections();
+        let before = self.checks.election_count();
         let has_run = self.run_under_load(voters, timeouts, |world| {
             for (id, host) in world.hosts.iter_mut().enumerate() {
                 let is_slow = match slow {
@@ -141,8 +141,8 @@ impl<A: App> World<A> {
                     Slow::Leader => id == leader,
                     Slow::EachLeader => host.process.as_ref().is_some_and(Process::leads),
                 };
-                host.slow = if is_slow { factor } else { 1 };
-                host.wakes_late = if is_slow { late } else { Duration::ZERO };
+                host.disk_slowdown = if is_slow { factor } else { 1 };
+                host.cpu_wait = if is_slow { late } else { Duration::ZERO };
             }
         })?;
 
@@ -153,10 +153,10 @@ impl<A: App> World<A> {
             // Each successor is slow too. The second must stay, or leadership would circle.
             Slow::EachLeader => (1..=2, Mark::SlowSuccessorStayed),
         };
-        self.hit(mark);
+        self.hit_mark(mark);
 
-        let elections = self.checks.elections() - before;
-        hold(
+        let elections = self.checks.election_count() - before;
+        check_invariant(
             has_run && expected.contains(&elections),
             "L7 only a slow leader is replaced",
             || format!("slow: {slow:?}; {elections} elections; the writes went on: {has_run}"),
@@ -178,7 +178,7 @@ impl<A: App> World<A> {
         (voters.len() > membership.voters().len() / 2 + 1).then_some((leader, voters))
     }
 
-    /// Runs until each voter has made [`SYNCS`] syncs, and for at least this many election
+    /// Runs until each voter has made [`SYNCS_TO_MEASURE`] syncs, and for at least this many election
     /// timeouts. Calls `each_step` regularly. Returns false if the clients write too little.
     fn run_under_load(
         &mut self,
@@ -192,7 +192,7 @@ impl<A: App> World<A> {
         };
         let goals: Vec<u64> = voters
             .iter()
-            .map(|host| syncs(self, *host) + SYNCS)
+            .map(|host| syncs(self, *host) + SYNCS_TO_MEASURE)
             .collect();
 
         let began = self.now();

@@ -9,7 +9,7 @@ use crate::app::App;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::faults::Fault;
-use crate::invariants::hold;
+use crate::invariants::check_invariant;
 use crate::network::Endpoint;
 use crate::node::host::address;
 use crate::world::{Checked, Event, Heal, World};
@@ -21,11 +21,11 @@ pub(crate) const REPLACE_AFTER_TIMEOUTS: u32 = 6;
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
     /// Each response to a ping: when it arrived, on which machine, and its sender.
-    pub(crate) answers: Vec<(Time, usize, MemberId)>,
+    pub(crate) pongs: Vec<(Time, usize, MemberId)>,
     /// When each replacement began, and its entry. The entry may have been truncated since.
     begun: Vec<(Time, LogId)>,
     /// When each transfer to a voter with a higher priority began, and after how many elections.
-    pub(crate) returns: Vec<(Time, usize)>,
+    pub(crate) leadership_returns: Vec<(Time, usize)>,
 }
 
 pub(super) fn host_of(member: MemberId) -> usize {
@@ -70,7 +70,9 @@ impl<A: App> World<A> {
 
         let one = Endpoint::Host(one);
         let other = Endpoint::Host(other);
-        self.net.cut.extend([(one, other), (other, one)]);
+        self.net
+            .partitioned_pairs
+            .extend([(one, other), (other, one)]);
     }
 
     /// Returns whether there is a standby. If not, asks the leader to make a node one.
@@ -92,17 +94,18 @@ impl<A: App> World<A> {
         };
 
         let known = now.member(member.node);
-        let mut context =
-            known.map_or_else(Default::default, |member| convert::context(&member.context));
+        let mut context = known.map_or_else(Default::default, |member| {
+            convert::member_context(&member.context)
+        });
         context.address = address(host_of(member));
-        context.standby = true;
+        context.is_standby = true;
 
         let steps = vec![
             ChangeStep::add(member, context.encode(), MemberRole::Learner),
             ChangeStep::Context(member, context.encode()),
         ];
         let change = MembershipChange { steps };
-        self.ask_for_change(leader, &format!("make {member} a standby"), change);
+        self.request_membership_change(leader, &format!("make {member} a standby"), change);
         false
     }
 
@@ -113,21 +116,21 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        self.hit(Mark::VoterReplaced);
+        self.hit_mark(Mark::VoterReplaced);
         let old = status.membership.outgoing();
         let new = status.membership.voters();
-        hold(
+        check_invariant(
             old.len() == new.len(),
             "I26 a replacement keeps the number of voters",
             || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
         )?;
 
-        self.check_giving_up(leader, voter)
+        self.check_voter_was_silent(leader, voter)
     }
 
     /// Checks the rest of I26, when a leader has appended the first entry of a replacement or of a
     /// readmission.
-    pub(crate) fn check_giving_up(&mut self, leader: usize, voter: MemberId) -> Checked {
+    pub(crate) fn check_voter_was_silent(&mut self, leader: usize, voter: MemberId) -> Checked {
         let process = self.hosts[leader].process.as_ref();
         let Some(status) = process.and_then(|process| process.replica.status()) else {
             return Ok(());
@@ -149,14 +152,14 @@ impl<A: App> World<A> {
         // What the other voters have told the leader may be a third of that time old.
         let window = now.saturating_sub(after * 5 / 6)..now.saturating_sub(after / 2);
         let has_heard = |host: usize| {
-            let mut answers = self.replacements.answers.iter();
-            answers.any(|(at, to, from)| window.contains(at) && (*to, *from) == (host, voter))
+            let mut pongs = self.replacements.pongs.iter();
+            pongs.any(|(at, to, from)| window.contains(at) && (*to, *from) == (host, voter))
         };
         let others = old.iter().filter(|node| **node != voter.node);
         let witnesses = others
             .filter(|node| !has_heard((node.0 - 1) as usize))
             .count();
-        hold(
+        check_invariant(
             witnesses > old.len() / 2,
             "I26 only a voter that is silent for a majority is replaced",
             || format!("{voter} was silent for {witnesses} of {} voters", old.len()),
@@ -164,7 +167,7 @@ impl<A: App> World<A> {
 
         let mut begun = self.replacements.begun.iter();
         let recent = begun.find(|(at, id)| now - *at < after * 4 && self.checks.is_committed(*id));
-        hold(
+        check_invariant(
             recent.is_none(),
             "I26 replacements have a wait between them",
             || format!("{voter} is replaced too soon after {recent:?}"),
@@ -176,10 +179,10 @@ impl<A: App> World<A> {
 
     /// Checks L10 in a cluster that has recovered from all other faults. The leader loses its link
     /// to a voter. Then two voters die, one after the other.
-    pub(crate) fn check_dead_voters(&mut self, good: &[usize]) -> Checked {
+    pub(crate) fn check_dead_voters(&mut self, intact_hosts: &[usize]) -> Checked {
         const NAME: &str = "L10 a standby replaces a dead voter";
         let is_wanted = self.setup.faults.has(Fault::Standby);
-        let Some(leader) = self.leader(good).filter(|_| is_wanted) else {
+        let Some(leader) = self.leader(intact_hosts).filter(|_| is_wanted) else {
             return Ok(());
         };
 
@@ -187,7 +190,7 @@ impl<A: App> World<A> {
         self.ensure_standby(leader);
         self.run_until(self.now() + after)?;
 
-        let voters = self.replaceable_voters(good).unwrap_or_default();
+        let voters = self.replaceable_voters(intact_hosts).unwrap_or_default();
         let Some(follower) = voters.into_iter().map(host_of).find(|host| *host != leader) else {
             return Ok(());
         };
@@ -196,34 +199,37 @@ impl<A: App> World<A> {
         self.heal(Heal::Links)?;
 
         for _ in 0..2 {
-            self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))?;
-            let Some(voters) = self.replaceable_voters(good) else {
+            self.wait_for(after * 10, NAME, |world| world.have_caught_up(intact_hosts))?;
+            let Some(voters) = self.replaceable_voters(intact_hosts) else {
                 break;
             };
 
             let dead = voters[self.rngs.nodes.usize(..voters.len())];
             self.kill_process(host_of(dead), "killed until it is replaced");
-            self.hosts[host_of(dead)].abandoned = true;
+            self.hosts[host_of(dead)].is_abandoned = true;
 
             // A new leader may have to repeat a part of the wait after the last replacement.
             self.wait_for(after * 10, NAME, |world| {
-                let now = world.leading_raft(good).map(raft_core::Raft::membership);
+                let now = world
+                    .leading_raft(intact_hosts)
+                    .map(raft_core::Raft::membership);
                 now.is_some_and(|now| standbys(now).any(|standby| standby == dead))
             })?;
 
-            self.hosts[host_of(dead)].abandoned = false;
+            self.hosts[host_of(dead)].is_abandoned = false;
             self.start(host_of(dead))?;
         }
 
-        self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))
+        self.wait_for(after * 10, NAME, |world| world.have_caught_up(intact_hosts))
     }
 
     /// Returns the voters if each of them could be replaced: there are enough, and all members run.
-    fn replaceable_voters(&self, good: &[usize]) -> Option<Vec<MemberId>> {
-        let now = self.leading_raft(good)?.membership();
+    fn replaceable_voters(&self, intact_hosts: &[usize]) -> Option<Vec<MemberId>> {
+        let now = self.leading_raft(intact_hosts)?.membership();
         let members = now.members().map(|(member, _)| member);
         let voters: Vec<MemberId> = members.filter(|member| now.is_voter(*member)).collect();
         let has_standby = standbys(now).next().is_some();
-        (voters.len() >= 3 && has_standby && !self.is_member_missing(good)).then_some(voters)
+        (voters.len() >= 3 && has_standby && !self.is_member_missing(intact_hosts))
+            .then_some(voters)
     }
 }

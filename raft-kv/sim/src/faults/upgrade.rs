@@ -16,23 +16,23 @@ use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::random::{Purpose, stream};
+use crate::random::{Purpose, rng_stream};
 use crate::setup::Setup;
 use crate::world::{Checked, World};
 
 /// The cluster version that the older release supports.
-const OLDER: u16 = 1;
+const OLDER_VERSION: u16 = 1;
 /// The cluster version that the newer release supports.
-const NEWER: u16 = 2;
+const NEWER_VERSION: u16 = 2;
 
 /// Returns the cluster version that each node supports at the start. Without upgrades, this is the
 /// newest one.
-pub(crate) fn first_releases(setup: &Setup) -> Vec<u16> {
-    let mut rng = stream(setup.seed, Purpose::Setup, 7);
+pub(crate) fn initial_versions(setup: &Setup) -> Vec<u16> {
+    let mut rng = rng_stream(setup.seed, Purpose::Setup, 7);
     let draw = |_| match setup.faults.has(Fault::Upgrade) {
         false => CLUSTER_VERSION_MAX,
-        true if rng.u8(0..4) == 0 => NEWER,
-        true => OLDER,
+        true if rng.u8(0..4) == 0 => NEWER_VERSION,
+        true => OLDER_VERSION,
     };
     (0..setup.hosts()).map(draw).collect()
 }
@@ -40,12 +40,12 @@ pub(crate) fn first_releases(setup: &Setup) -> Vec<u16> {
 impl<A: App> World<A> {
     /// Stops a node and starts it with another release, usually a newer one.
     pub(crate) fn upgrade(&mut self, host: usize, amount: u64, time: Duration) {
-        let back = self.hosts[host].version_max == NEWER;
+        let back = self.hosts[host].version_max == NEWER_VERSION;
         if back && amount >= 300 {
             return;
         }
 
-        self.hosts[host].version_max = if back { OLDER } else { NEWER };
+        self.hosts[host].version_max = if back { OLDER_VERSION } else { NEWER_VERSION };
         self.hosts[host].downgraded |= back;
         let which = if back { "older" } else { "newer" };
 
@@ -76,8 +76,8 @@ impl<A: App> World<A> {
         }
 
         for host in 0..self.hosts.len() {
-            if self.hosts[host].version_max != NEWER {
-                self.hosts[host].version_max = NEWER;
+            if self.hosts[host].version_max != NEWER_VERSION {
+                self.hosts[host].version_max = NEWER_VERSION;
                 self.kill_process(host, "killed, to upgrade it");
             }
         }
@@ -85,7 +85,7 @@ impl<A: App> World<A> {
 
     /// A node has stopped because it does not know a command. This is correct after a downgrade, or
     /// if the node may not be a member. It is started again with the newer release.
-    pub(crate) fn too_old(&mut self, host: usize, why: &str) -> Checked {
+    pub(crate) fn on_release_too_old(&mut self, host: usize, why: &str) -> Checked {
         let member = self.hosts[host].member;
         let counts = member.is_some_and(|member| {
             let mut all = self.checks.possible_memberships();
@@ -93,9 +93,9 @@ impl<A: App> World<A> {
         });
 
         let machine = &mut self.hosts[host];
-        if machine.version_max == OLDER && (machine.downgraded || !counts) {
-            machine.version_max = NEWER;
-            self.hit(Mark::TooOldStopped);
+        if machine.version_max == OLDER_VERSION && (machine.downgraded || !counts) {
+            machine.version_max = NEWER_VERSION;
+            self.hit_mark(Mark::TooOldStopped);
             self.start_in(host, Duration::from_millis(500));
             return Ok(());
         }
@@ -136,12 +136,12 @@ impl<A: App> World<A> {
 
         self.app.sends_newer_commands()
             && self.is_member_missing(&running)
-            && processes.all(|process| process.replica.version() < NEWER)
+            && processes.all(|process| process.replica.cluster_version() < NEWER_VERSION)
     }
 
     /// Returns whether the cluster version is the newest one that all members support, or cannot be
     /// upgraded.
-    pub(crate) fn is_version_raised(&self, hosts: &[usize]) -> bool {
+    pub(crate) fn is_version_upgraded(&self, hosts: &[usize]) -> bool {
         let Some(raft) = self.leading_raft(hosts) else {
             return false;
         };
@@ -156,7 +156,7 @@ impl<A: App> World<A> {
             let process = self.hosts[host].process.as_ref();
             !self.hosts[host].member.is_some_and(belongs)
                 || process.is_some_and(|process| {
-                    process.replica.version() >= process.replica.release().version_max
+                    process.replica.cluster_version() >= process.replica.release().version_max
                 })
         })
     }

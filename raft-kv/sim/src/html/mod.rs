@@ -16,13 +16,13 @@
 //! The address may end in `#step=813` (select a step), `#step=813&span=40` (and show 40
 //! milliseconds), `#from=1000&to=2000`, `&heartbeats=1`, `&theme=dark`.
 
-mod pack;
+mod compress_trace;
 #[cfg(test)]
 mod tests;
 
 use crate::run::Report;
 use crate::trace_json::{Field, Lines};
-use pack::Packer;
+use compress_trace::Packer;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
@@ -46,8 +46,8 @@ pub fn page(report: &Report) -> String {
     // Inserted text may contain `{{`, so only the template is searched.
     while let Some((before, after)) = rest.split_once("{{") {
         page.push_str(before);
-        let (place, behind) = after.split_once("}}").unwrap_or((after, ""));
-        match place {
+        let (placeholder, behind) = after.split_once("}}").unwrap_or((after, ""));
+        match placeholder {
             "title" => page.push_str(&title),
             "style" => page.push_str(STYLE),
             "data" => page.push_str(&data(report)),

@@ -4,7 +4,7 @@ const Model = (() => {
   const { about, shapes, values } = data;
   const known = new Array(values.length);
 
-  // See pack.rs.
+  // See compress_trace.rs.
   function unpack(packed) {
     if (!Array.isArray(packed)) return packed;
     if (packed[0] === -1) return packed.slice(1).map(unpack);

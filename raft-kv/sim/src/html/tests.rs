@@ -55,7 +55,7 @@ fn data(page: &str) -> Value {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_whole_trace_has_every_step_and_changes_nothing() {
+fn complete_trace_has_every_step_and_does_not_change_the_run() {
     let plain = run_kv(&REPORT.setup, false);
     assert_eq!((plain.hash, plain.steps), (REPORT.hash, REPORT.steps));
     assert_eq!(REPORT.records.len() as u64, REPORT.steps);
@@ -64,7 +64,7 @@ fn a_whole_trace_has_every_step_and_changes_nothing() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn what_is_packed_is_every_line_of_the_trace() {
+fn packed_records_decode_to_the_json_trace() {
     let data = data(&page(&REPORT));
 
     let mut written = Vec::new();
@@ -103,7 +103,7 @@ fn what_is_packed_is_every_line_of_the_trace() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
+fn page_contains_the_violation_and_its_replay_command() {
     let mut report = REPORT.clone();
     report.violation = Some(Violation {
         invariant: "I0 nothing is wrong",
@@ -120,7 +120,7 @@ fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn the_page_needs_nothing_from_anywhere() {
+fn page_loads_no_external_resources() {
     let page = page(&REPORT);
 
     for outside in ["http:", "https:", "src=", "href=", "@import", "url(", "{{"] {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use raft_core::{MemberId, Membership, NodeId, Payload, PersistJob, Raft, RoleName};
 
-use super::{Checked, Checks, hold};
+use super::{Checked, InvariantChecker, check_invariant};
 
-impl Checks {
+impl InvariantChecker {
     /// Checks the memberships in a write (I11). Each has to follow from the previous one in the
     /// log, so that their majorities overlap. A leader appends a membership only when the previous
     /// one is committed.
@@ -15,7 +15,7 @@ impl Checks {
         let leads = raft.role() == RoleName::Leader;
 
         if let Some(from) = job.truncate_from {
-            self.images[host].truncate_memberships(from);
+            self.disk_images[host].truncate_memberships(from);
         }
 
         for entry in job.entries.iter() {
@@ -29,22 +29,22 @@ impl Checks {
                 self.memberships.push((at, next.clone()));
             }
 
-            let before = self.images[host].membership_before(at.index);
-            self.images[host].add_membership(at.index, next);
+            let before = self.disk_images[host].membership_before(at.index);
+            self.disk_images[host].add_membership(at.index, next);
             let Some((index, before)) = before else {
                 continue;
             };
 
             let committed = !leads || index <= raft.commit();
-            hold(committed, NAME, || {
+            check_invariant(committed, NAME, || {
                 format!(
                     "node {} appends {at}, but {index} is not committed",
                     host + 1
                 )
             })?;
 
-            let follows = follows(&before, next);
-            hold(follows, NAME, || {
+            let follows = is_valid_successor(&before, next);
+            check_invariant(follows, NAME, || {
                 format!(
                     "node {} appends {next:?} at {at} after {before:?}",
                     host + 1
@@ -58,7 +58,7 @@ impl Checks {
 
 /// Returns whether `next` may directly follow `before`. The voters have to be the same members, or
 /// `next` starts or ends a joint configuration.
-fn follows(before: &Membership, next: &Membership) -> bool {
+fn is_valid_successor(before: &Membership, next: &Membership) -> bool {
     let voters = |of: &Membership, ids: &[NodeId]| -> Option<BTreeSet<MemberId>> {
         let member = |id: &NodeId| {
             let incarnation = of.member(*id)?.incarnation;

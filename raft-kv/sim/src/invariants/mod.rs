@@ -54,7 +54,7 @@
 //! The core itself asserts what a leader knows about its followers (I9). The tests of each
 //! component check its other limits.
 
-mod damage;
+mod corruption_repair;
 mod disk_image;
 mod memberships;
 mod rollback;
@@ -66,7 +66,7 @@ use raft_core::{
     PersistJob, Raft, RoleName, Status, Term,
 };
 
-use crate::node::observed::AppliedEntry;
+use crate::node::recording_machine::AppliedEntry;
 use crate::world::Checked;
 pub(crate) use disk_image::StoredLog;
 use disk_image::{DiskImage, EntryDigest};
@@ -91,7 +91,11 @@ impl std::fmt::Display for Violation {
 pub(crate) const LINEARIZABILITY: &str = "I14 operations are linearizable";
 
 /// Returns a violation if the condition is false.
-pub(crate) fn hold(holds: bool, invariant: &'static str, what: impl FnOnce() -> String) -> Checked {
+pub(crate) fn check_invariant(
+    holds: bool,
+    invariant: &'static str,
+    what: impl FnOnce() -> String,
+) -> Checked {
     if holds {
         return Ok(());
     }
@@ -101,15 +105,15 @@ pub(crate) fn hold(holds: bool, invariant: &'static str, what: impl FnOnce() -> 
 
 /// An entry that some node considered committed.
 #[derive(Clone, Copy, Debug)]
-struct Committed {
+struct CommittedEntry {
     digest: EntryDigest,
     /// The term of the first node that considered it committed.
-    by: Term,
+    committed_in_term: Term,
 }
 
 /// The state of a running node after its last step.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct LastNodeState {
     /// The membership after the last step. A single step can commit an entry with it and then
     /// append the next membership.
     membership: Option<Membership>,
@@ -123,19 +127,19 @@ struct Seen {
 
 /// The checker of the safety invariants, with its record of every node's disk and state.
 #[derive(Debug)]
-pub(crate) struct Checks {
-    images: Vec<DiskImage>,
-    seen: Vec<Seen>,
+pub(crate) struct InvariantChecker {
+    disk_images: Vec<DiskImage>,
+    last_states: Vec<LastNodeState>,
     leaders: BTreeMap<Term, MemberId>,
     /// For each entry that was ever written, the hash of the log up to it.
-    prefixes: HashMap<LogId, u64>,
-    committed: Vec<Committed>,
+    prefix_hashes: HashMap<LogId, u64>,
+    committed: Vec<CommittedEntry>,
     /// The hash of the state after each entry.
-    states: Vec<Option<u64>>,
+    state_hashes: Vec<Option<u64>>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     /// The contents of disks before they were wiped, corrupted or rolled back. Entries on them
     /// still count as acknowledged.
-    wiped: Vec<(MemberId, DiskImage)>,
+    former_disks: Vec<(MemberId, DiskImage)>,
     /// The member on each machine.
     members: Vec<Option<MemberId>>,
     /// The newest membership that is certainly committed, and all that were appended after it. Each
@@ -145,17 +149,17 @@ pub(crate) struct Checks {
     boots: Vec<Boot>,
 }
 
-impl Checks {
+impl InvariantChecker {
     pub(crate) fn new(nodes: usize) -> Self {
         Self {
-            images: vec![DiskImage::default(); nodes],
-            seen: vec![Seen::default(); nodes],
+            disk_images: vec![DiskImage::default(); nodes],
+            last_states: vec![LastNodeState::default(); nodes],
             leaders: BTreeMap::new(),
-            prefixes: HashMap::new(),
+            prefix_hashes: HashMap::new(),
             committed: Vec::new(),
-            states: Vec::new(),
+            state_hashes: Vec::new(),
             votes: BTreeMap::new(),
-            wiped: Vec::new(),
+            former_disks: Vec::new(),
             members: vec![None; nodes],
             memberships: Vec::new(),
             boots: vec![Boot::ZERO; nodes],
@@ -175,12 +179,12 @@ impl Checks {
 
     /// Returns the last index on the disk of a node.
     pub(crate) fn durable(&self, host: usize) -> Index {
-        self.images[host].last()
+        self.disk_images[host].last()
     }
 
     /// Returns the last known commit index of a node.
     pub(crate) fn commit(&self, host: usize) -> Index {
-        self.seen[host].commit
+        self.last_states[host].commit
     }
 
     /// Returns the node that led in a term.
@@ -190,16 +194,16 @@ impl Checks {
     }
 
     /// Returns the number of terms that had a leader.
-    pub(crate) fn elections(&self) -> usize {
+    pub(crate) fn election_count(&self) -> usize {
         self.leaders.len()
     }
 
     /// Records that a node's disk was wiped.
     pub(crate) fn on_wipe(&mut self, host: usize) {
-        let former = std::mem::take(&mut self.images[host]);
+        let former = std::mem::take(&mut self.disk_images[host]);
         self.boots[host] = Boot::ZERO;
         if let Some(member) = self.members[host].take() {
-            self.wiped.push((member, former));
+            self.former_disks.push((member, former));
         }
     }
 
@@ -218,15 +222,15 @@ impl Checks {
         stored: &StoredLog,
     ) -> Checked {
         let before = std::mem::replace(&mut self.boots[host], boot);
-        hold(boot > before, "a boot number is never reused", || {
+        check_invariant(boot > before, "a boot number is never reused", || {
             format!("node {}: boot {} after {}", host + 1, boot.0, before.0)
         })?;
 
         // The commit index and the applied index may go back, because a node does not sync them.
-        self.seen[host] = Seen::default();
+        self.last_states[host] = LastNodeState::default();
         self.members[host] = Some(member);
 
-        let image = &mut self.images[host];
+        let image = &mut self.disk_images[host];
         let states = image.restart(stored).map_err(|what| Violation {
             invariant: "I8 durable data survives a crash",
             what: format!("node {}: {what}", host + 1),
@@ -241,9 +245,9 @@ impl Checks {
 
     /// A node has started. Its term and vote have to be those on its disk (I13).
     pub(crate) fn on_started(&self, host: usize, status: &Status) -> Checked {
-        let stored = self.images[host].hard_state().unwrap_or_default();
-        let good = (status.term, status.voted_for) == (stored.term, stored.voted_for);
-        hold(good, "I13 a node votes once per term", || {
+        let stored = self.disk_images[host].hard_state().unwrap_or_default();
+        let holds = (status.term, status.voted_for) == (stored.term, stored.voted_for);
+        check_invariant(holds, "I13 a node votes once per term", || {
             format!(
                 "node {} starts in term {} with the vote {:?}, and its disk has {stored:?}",
                 host + 1,
@@ -254,17 +258,17 @@ impl Checks {
     }
 
     /// A node requests a write. Logs that contain the same entry must be equal up to it (I3).
-    pub(crate) fn on_job(&mut self, host: usize, job: &PersistJob, raft: &Raft) -> Checked {
-        let commit = self.seen[host].commit;
+    pub(crate) fn on_persist_job(&mut self, host: usize, job: &PersistJob, raft: &Raft) -> Checked {
+        let commit = self.last_states[host].commit;
         if let Some(from) = job.truncate_from {
-            hold(from > commit, "I6 a committed entry never changes", || {
+            check_invariant(from > commit, "I6 a committed entry never changes", || {
                 format!(
                     "node {} truncates its log from {from}, but {commit} is committed",
                     host + 1
                 )
             })?;
             let leads = raft.role() == RoleName::Leader;
-            hold(!leads, "I2 a leader only appends to its log", || {
+            check_invariant(!leads, "I2 a leader only appends to its log", || {
                 format!("node {} leads and truncates its log from {from}", host + 1)
             })?;
         }
@@ -273,7 +277,7 @@ impl Checks {
             Some(_) => self.committed.iter().map(|known| known.digest).collect(),
             None => Vec::new(),
         };
-        let digests = self.images[host]
+        let digests = self.disk_images[host]
             .add_write(job, &committed)
             .map_err(|what| Violation {
                 invariant: "I10 a log has no gaps",
@@ -282,8 +286,8 @@ impl Checks {
 
         for (at, digest) in digests {
             // The first node with this entry decides what the others must have.
-            let known = *self.prefixes.entry(at).or_insert(digest.prefix);
-            hold(
+            let known = *self.prefix_hashes.entry(at).or_insert(digest.prefix);
+            check_invariant(
                 known == digest.prefix,
                 "I3 logs that agree in an entry agree before it",
                 || {
@@ -302,7 +306,7 @@ impl Checks {
 
     /// Writes up to this number are durable (I13).
     pub(crate) fn on_durable(&mut self, host: usize, member: MemberId, job: u64) -> Checked {
-        for state in self.images[host].durable(job) {
+        for state in self.disk_images[host].durable(job) {
             self.on_vote(member, state)?;
         }
         Ok(())
@@ -316,7 +320,7 @@ impl Checks {
 
         let term = state.term;
         let known = *self.votes.entry((member, term)).or_insert(vote);
-        hold(known == vote, "I13 a node votes once per term", || {
+        check_invariant(known == vote, "I13 a node votes once per term", || {
             format!("{member} voted for {known} and for {vote} in term {term}")
         })
     }
@@ -325,12 +329,12 @@ impl Checks {
     pub(crate) fn on_send(&self, host: usize, envelope: &Envelope) -> Checked {
         const NAME: &str = "I12 a node sends only what is durable";
 
-        let image = &self.images[host];
+        let image = &self.disk_images[host];
         let node = host + 1;
         let term = envelope.term;
         let disk = image.hard_state().unwrap_or_default();
 
-        hold(disk.term >= term, NAME, || {
+        check_invariant(disk.term >= term, NAME, || {
             format!(
                 "node {node} sends in term {term}, but its disk has term {}",
                 disk.term
@@ -343,16 +347,20 @@ impl Checks {
         };
 
         match &envelope.message {
-            Message::VoteResponse { granted: true, .. } => hold(voted(envelope.to), NAME, || {
-                format!(
-                    "node {node} votes for {} in term {term}, but its disk has {disk:?}",
-                    envelope.to
-                )
-            }),
-            Message::VoteRequest { .. } => hold(voted(envelope.from.member), NAME, || {
-                format!("node {node} requests votes in term {term}, but its disk has {disk:?}")
-            }),
-            Message::AppendResponse {
+            Message::RequestVoteResponse { granted: true, .. } => {
+                check_invariant(voted(envelope.to), NAME, || {
+                    format!(
+                        "node {node} votes for {} in term {term}, but its disk has {disk:?}",
+                        envelope.to
+                    )
+                })
+            }
+            Message::RequestVote { .. } => {
+                check_invariant(voted(envelope.from.member), NAME, || {
+                    format!("node {node} requests votes in term {term}, but its disk has {disk:?}")
+                })
+            }
+            Message::AppendEntriesResponse {
                 result: AppendResult::Matched(match_index) | AppendResult::Full(match_index),
                 ..
             }
@@ -361,7 +369,7 @@ impl Checks {
                     || (image.on_disk(*match_index).is_some()
                         && image.on_disk(*match_index) == image.requested(*match_index));
                 // In a later term, the entries may have been replaced since.
-                hold(there || disk.term > term, NAME, || {
+                check_invariant(there || disk.term > term, NAME, || {
                     format!(
                         "node {node} acknowledges entries up to {match_index}, but its disk ends at {}",
                         image.last()
@@ -376,16 +384,18 @@ impl Checks {
     /// it has received more messages in the same round.
     pub(crate) fn on_leader(&mut self, host: usize, member: MemberId, term: Term) -> Checked {
         let known = *self.leaders.entry(term).or_insert(member);
-        hold(known == member, "I1 a term has one leader", || {
+        check_invariant(known == member, "I1 a term has one leader", || {
             format!("{known} and {member} lead in term {term}")
         })?;
 
-        self.seen[host].leads = true;
+        self.last_states[host].leads = true;
         // The end of the log with which the leader was elected. Its no-op follows.
-        self.seen[host].led_from = self.images[host].requested_last();
+        self.last_states[host].led_from = self.disk_images[host].requested_last();
 
         // These are the entries that the leader must have (Raft paper §5.4, Leader Completeness).
-        let needed = self.committed.partition_point(|entry| entry.by < term);
+        let needed = self
+            .committed
+            .partition_point(|entry| entry.committed_in_term < term);
         let Some(last) = needed
             .checked_sub(1)
             .and_then(|last| self.committed.get(last))
@@ -394,15 +404,15 @@ impl Checks {
         };
 
         let index = Index(needed as u64);
-        let has = self.images[host].requested(index);
-        hold(
+        let has = self.disk_images[host].requested(index);
+        check_invariant(
             has == Some(last.digest),
             "I4 a leader has all committed entries",
             || {
                 format!(
                     "node {} leads in term {term} without entry {index}, which was committed in term {}",
                     host + 1,
-                    last.by
+                    last.committed_in_term
                 )
             },
         )
@@ -412,12 +422,12 @@ impl Checks {
     /// (I10). What it considers committed has to be committed (I6, I7).
     pub(crate) fn on_step(&mut self, host: usize, raft: &Raft, applied: Index) -> Checked {
         let node = host + 1;
-        let seen = &mut self.seen[host];
+        let seen = &mut self.last_states[host];
         let term = raft.term();
         let commit = raft.commit();
 
         let grows = term >= seen.term && commit >= seen.commit && applied >= seen.applied;
-        hold(
+        check_invariant(
             grows,
             "I8 term, commit index and applied index never decrease",
             || {
@@ -428,7 +438,7 @@ impl Checks {
         )?;
 
         let ordered = applied <= commit && commit <= raft.last().index;
-        hold(ordered, "I10 applied ≤ committed ≤ last index", || {
+        check_invariant(ordered, "I10 applied ≤ committed ≤ last index", || {
             format!(
                 "node {node}: applied {applied}, commit {commit}, last {}",
                 raft.last()
@@ -445,7 +455,7 @@ impl Checks {
             self.on_commit(host, raft, from)?;
         }
 
-        let seen = &mut self.seen[host];
+        let seen = &mut self.last_states[host];
         // Copied only after a change, because this runs after each step.
         if seen.membership.as_ref() != Some(raft.membership()) {
             seen.membership = Some(raft.membership().clone());
@@ -459,7 +469,7 @@ impl Checks {
 
         let first = Index(from.0.min(self.committed.len() as u64) + 1);
         for index in (first.0..=commit.0).map(Index) {
-            let Some(digest) = self.images[host].requested(index) else {
+            let Some(digest) = self.disk_images[host].requested(index) else {
                 let what = format!("node {node} considers {index} committed, but does not have it");
                 return Err(Violation {
                     invariant: "I6 a committed entry never changes",
@@ -467,9 +477,9 @@ impl Checks {
                 });
             };
 
-            let place = (index.0 - 1) as usize;
-            if let Some(known) = self.committed.get(place) {
-                hold(
+            let position = (index.0 - 1) as usize;
+            if let Some(known) = self.committed.get(position) {
+                check_invariant(
                     known.digest == digest,
                     "I6 a committed entry never changes",
                     || {
@@ -480,9 +490,9 @@ impl Checks {
                     },
                 )?;
             } else {
-                self.committed.push(Committed {
+                self.committed.push(CommittedEntry {
                     digest,
-                    by: raft.term(),
+                    committed_in_term: raft.term(),
                 });
                 let newest = self
                     .memberships
@@ -496,7 +506,7 @@ impl Checks {
                         .retain(|(other, _)| other.index >= at.index);
                 }
 
-                self.is_on_a_quorum(host, index, digest, raft.membership())?;
+                self.check_on_quorum_of_disks(host, index, digest, raft.membership())?;
             }
         }
 
@@ -504,20 +514,20 @@ impl Checks {
     }
 
     /// Checks I7: the entry is on the disks, not only in memory.
-    fn is_on_a_quorum(
+    fn check_on_quorum_of_disks(
         &self,
         host: usize,
         index: Index,
         digest: EntryDigest,
         membership: &Membership,
     ) -> Checked {
-        let before = self.seen[host].membership.as_ref();
+        let before = self.last_states[host].membership.as_ref();
         // The membership may have changed in the same step.
-        let good = self.has_quorum(index, digest, membership)
+        let holds = self.has_quorum(index, digest, membership)
             || before.is_some_and(|before| self.has_quorum(index, digest, before));
 
-        hold(
-            good,
+        check_invariant(
+            holds,
             "I7 a committed entry is on a majority of the disks",
             || {
                 format!(
@@ -545,10 +555,10 @@ impl Checks {
                 .members
                 .iter()
                 .position(|now| *now == member)
-                .and_then(|host| self.images.get(host));
+                .and_then(|host| self.disk_images.get(host));
             // A member that lost its disk had the entry when it acknowledged it.
             let former = self
-                .wiped
+                .former_disks
                 .iter()
                 .filter(|(wiped, _)| Some(*wiped) == member);
             let mut images = here.into_iter().chain(former.map(|(_, image)| image));
@@ -578,14 +588,14 @@ impl Checks {
 
     /// A node has a state with this hash after an entry (I5).
     pub(crate) fn on_state(&mut self, host: usize, index: Index, hash: u64) -> Checked {
-        let place = (index.0 - 1) as usize;
-        if self.states.len() <= place {
-            self.states.resize(place + 1, None);
+        let position = (index.0 - 1) as usize;
+        if self.state_hashes.len() <= position {
+            self.state_hashes.resize(position + 1, None);
         }
 
         // The first node that applies an entry decides which state the others must have.
-        let known = *self.states[place].get_or_insert(hash);
-        hold(known == hash, "I5 all nodes apply the same entries", || {
+        let known = *self.state_hashes[position].get_or_insert(hash);
+        check_invariant(known == hash, "I5 all nodes apply the same entries", || {
             let node = host + 1;
             format!(
                 "the state of node {node} after entry {index} differs from that of another node"
@@ -596,11 +606,11 @@ impl Checks {
     /// A node has applied entries (I5).
     pub(crate) fn on_applied(&mut self, host: usize, entries: &[AppliedEntry]) -> Checked {
         for entry in entries {
-            let place = (entry.at.index.0 - 1) as usize;
+            let position = (entry.at.index.0 - 1) as usize;
             let node = host + 1;
 
-            let committed = self.committed.get(place).map(|known| known.digest.term);
-            hold(
+            let committed = self.committed.get(position).map(|known| known.digest.term);
+            check_invariant(
                 committed == Some(entry.at.term),
                 "I5 all nodes apply the same entries",
                 || {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_core::{Boot, Index, LogId, MemberId, Membership};
 
 use super::disk_image::DiskImage;
-use super::{Checked, Checks, hold};
+use super::{Checked, InvariantChecker, check_invariant};
 
 /// The content that a node must find when it starts from an old copy of its disk.
 #[derive(Clone)]
@@ -14,25 +14,25 @@ pub(crate) struct ExpectedDisk {
     boot: Boot,
 }
 
-impl Checks {
+impl InvariantChecker {
     /// Returns what a copy of a node's disk would contain now.
     pub(crate) fn expected_disk(&self, host: usize) -> ExpectedDisk {
         ExpectedDisk {
-            image: self.images[host].clone(),
+            image: self.disk_images[host].clone(),
             boot: self.boots[host],
         }
     }
 
     /// An old copy replaces the disk of a member.
     pub(crate) fn on_rollback(&mut self, host: usize, member: MemberId, copy: ExpectedDisk) {
-        let before = std::mem::replace(&mut self.images[host], copy.image);
-        self.wiped.push((member, before));
+        let before = std::mem::replace(&mut self.disk_images[host], copy.image);
+        self.former_disks.push((member, before));
         self.boots[host] = copy.boot;
     }
 
     /// Records that a member is about to lose data in a rollback. Returns how up to date its log
     /// has to become, so that the log alone keeps all of its promises again.
-    pub(crate) fn on_forgetting(&mut self, host: usize, member: MemberId) -> LogId {
+    pub(crate) fn before_rollback(&mut self, host: usize, member: MemberId) -> LogId {
         // A vote for itself has promised nothing, unless the node has won. Its campaign is over.
         self.votes.retain(|&(voter, term), candidate| {
             voter != member || *candidate != member || self.leaders.get(&term) == Some(&member)
@@ -48,8 +48,8 @@ impl Checks {
 
     /// Returns the last durable entry of a node.
     pub(crate) fn last_on_disk(&self, host: usize) -> LogId {
-        let index = self.images[host].last();
-        let last = self.images[host].on_disk(index);
+        let index = self.disk_images[host].last();
+        let last = self.disk_images[host].on_disk(index);
         last.map_or(LogId::ZERO, |digest| LogId {
             index,
             term: digest.term,
@@ -70,8 +70,8 @@ impl Checks {
 
     /// A node reports that a member lacks entries that it has acknowledged (I31).
     pub(crate) fn on_loss_reported(&self, host: usize, member: MemberId) -> Checked {
-        let has_cause = self.wiped.iter().any(|(hit, _)| *hit == member);
-        hold(
+        let has_cause = self.former_disks.iter().any(|(hit, _)| *hit == member);
+        check_invariant(
             has_cause,
             "I31 no member loses acknowledged entries",
             || format!("node {} says that {member} has", host + 1),

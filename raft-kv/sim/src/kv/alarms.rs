@@ -18,7 +18,7 @@ impl Alarms {
     }
 
     /// Returns the kind of the alarm that rejects the command of a client, if there is one.
-    pub(super) fn against(&self, operation: &Operation) -> Option<AlarmKind> {
+    pub(super) fn rejecting_alarm(&self, operation: &Operation) -> Option<AlarmKind> {
         let needs_space = match operation {
             Operation::SetAlarm(_) | Operation::SetAccess(_) => return None,
             Operation::Put(..) | Operation::Grant(_) => true,

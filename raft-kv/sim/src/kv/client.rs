@@ -8,33 +8,35 @@ use raft_kv_api as api;
 use raft_kv_api::access::Caller;
 use raft_kv_api::wire::{self, kind};
 use raft_kv_client::ReadFrom;
-use raft_kv_client::raw::machine::{Ask, ConnectionId, End, Machine, Output, RequestKey};
+use raft_kv_client::raw::machine::{
+    ConnectionId, Machine, Output, RequestKey, RequestOutcome, Submission,
+};
 use raft_net_tcp::Frame;
 
-use super::balancer::{BALANCER, Balancer};
-use super::rights::{self, Governor};
+use super::load_balancer::{BALANCER, Balancer};
+use super::permissions::{self, PermissionsAdmin};
 use super::user::{NewRequest, User};
 use super::{Kv, Operation, trace_events};
-use crate::app::{Effect, OutgoingFrame, Sim};
+use crate::app::{Effect, OutgoingFrame, SimContext};
 use crate::event_queue::Time;
 use crate::faults::Fault;
 use crate::network::{LinkId, Path};
 use crate::node::host::address;
-use crate::random::{Purpose, stream};
+use crate::random::{Purpose, rng_stream};
 use crate::setup::Setup;
 
 /// The offset of the required cluster version in the body of a write. It is the same in both
 /// versions.
-const NEEDS_AT: usize = 4;
+const REQUIRED_VERSION_OFFSET: usize = 4;
 
 /// A client of the key-value store.
 pub(super) struct Client {
     machine: Machine,
     /// The connections, by the ids of the request machine and of the simulator.
     links: BTreeMap<ConnectionId, LinkId>,
-    names: BTreeMap<LinkId, ConnectionId>,
+    connections_by_link: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
-    given: Vec<String>,
+    given_addresses: Vec<String>,
     /// The load balancer, if the client cannot reach the nodes directly.
     balancer: Option<Balancer>,
     /// The connections that the client opens through another node.
@@ -42,38 +44,38 @@ pub(super) struct Client {
     /// The cluster that the client's last attempt to connect has expected.
     cluster: [u8; 16],
     /// The addresses that the client has connected to.
-    reached: BTreeSet<String>,
+    reached_addresses: BTreeSet<String>,
     /// Whether a node has sent the client the addresses of the members.
     knows_members: bool,
     /// Whether all nodes that the client knew were lost for good before one of them named the
     /// members.
     is_stranded: bool,
     /// The number of connections to addresses that the client was not given.
-    found: u64,
+    discovered_connections: u64,
     /// The operation in the history that each open request belongs to.
     open: BTreeMap<RequestKey, usize>,
     /// The user and its proof, for access control.
     caller: Caller,
     /// The admin who changes the users' permissions, if this client has that role.
-    governor: Option<Governor>,
+    permissions_admin: Option<PermissionsAdmin>,
     /// Generates the requests.
     user: User,
     woken_at: Option<Time>,
     /// The writes that were sent at least once, by session and number.
-    sent: BTreeSet<(u64, u64)>,
+    sent_writes: BTreeSet<(u64, u64)>,
     retries: u64,
     /// Whether some of the client's commands need the newer cluster version.
-    mixes: bool,
-    newer_open: BTreeSet<RequestKey>,
-    newer: u64,
+    sends_newer_commands: bool,
+    open_newer_commands: BTreeSet<RequestKey>,
+    newer_commands_executed: u64,
 }
 
 impl Client {
     pub(super) fn new(setup: &Setup, number: usize) -> Self {
-        let mut rng = stream(setup.seed, Purpose::Clients, 100 + number as u64);
+        let mut rng = rng_stream(setup.seed, Purpose::Clients, 100 + number as u64);
         // The first client stays direct, so that both kinds are mixed.
         let is_balanced = setup.is_orchestrated && number > 0;
-        let given = given(setup, if is_balanced { 0 } else { number });
+        let given = given_addresses(setup, if is_balanced { 0 } else { number });
         let endpoints = if is_balanced {
             vec![BALANCER.to_owned()]
         } else {
@@ -82,7 +84,7 @@ impl Client {
 
         let machine_seed = rng.u64(..);
         let user = User::new(setup, number, &mut rng);
-        let caller = rights::caller(setup, number);
+        let caller = permissions::caller(setup, number);
         let mut config = user.config();
         config.user = caller.user.clone();
         config.forwarding = setup.is_orchestrated;
@@ -96,31 +98,32 @@ impl Client {
             forwarded: BTreeSet::new(),
             cluster: [0; 16],
             caller,
-            governor: Governor::of(setup, number),
+            permissions_admin: PermissionsAdmin::of(setup, number),
             links: BTreeMap::new(),
-            names: BTreeMap::new(),
+            connections_by_link: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            given,
-            reached: BTreeSet::new(),
+            given_addresses: given,
+            reached_addresses: BTreeSet::new(),
             knows_members: false,
             is_stranded: false,
-            found: 0,
+            discovered_connections: 0,
             open: BTreeMap::new(),
             user,
             woken_at: None,
-            sent: BTreeSet::new(),
+            sent_writes: BTreeSet::new(),
             retries: 0,
-            mixes: setup.faults.has(Fault::Upgrade),
-            newer_open: BTreeSet::new(),
-            newer: 0,
+            sends_newer_commands: setup.faults.has(Fault::Upgrade),
+            open_newer_commands: BTreeSet::new(),
+            newer_commands_executed: 0,
         }
     }
 
     pub(super) fn connected(&mut self, now: Time, link: LinkId, cluster: [u8; 16]) {
-        if let Some(&connection) = self.names.get(&link) {
+        if let Some(&connection) = self.connections_by_link.get(&link) {
             let address = self.addresses.get(&connection);
-            self.found += u64::from(address.is_some_and(|address| !self.given.contains(address)));
-            self.reached.extend(address.cloned());
+            self.discovered_connections +=
+                u64::from(address.is_some_and(|address| !self.given_addresses.contains(address)));
+            self.reached_addresses.extend(address.cloned());
             if self.forwarded.remove(&connection) {
                 self.machine.set_forwarded(connection);
             }
@@ -129,15 +132,15 @@ impl Client {
     }
 
     pub(super) fn disconnected(&mut self, now: Time, link: LinkId, reason: &str) {
-        if let Some(connection) = self.names.remove(&link) {
+        if let Some(connection) = self.connections_by_link.remove(&link) {
             self.links.remove(&connection);
             self.addresses.remove(&connection);
             self.machine.disconnected(now, connection, reason);
         }
     }
 
-    pub(super) fn answered(&mut self, now: Time, link: LinkId, frame: Frame) {
-        let Some(&connection) = self.names.get(&link) else {
+    pub(super) fn on_response(&mut self, now: Time, link: LinkId, frame: Frame) {
+        let Some(&connection) = self.connections_by_link.get(&link) else {
             return;
         };
 
@@ -146,7 +149,7 @@ impl Client {
                 .expect("I27: a node sends only responses that can be decoded");
             self.knows_members |= matches!(response.body, Ok(api::Reply::Addresses(_)));
             self.machine
-                .received(now, connection, frame.request_id, response);
+                .on_response(now, connection, frame.request_id, response);
         }
     }
 
@@ -154,8 +157,9 @@ impl Client {
     /// machine, because an address that it forgets is a bug.
     pub(super) fn recovered(&mut self, hosts: &[usize]) {
         let mut remaining = hosts.iter().map(|&host| address(host));
-        let knows_one = remaining
-            .any(|address| self.given.contains(&address) || self.reached.contains(&address));
+        let knows_one = remaining.any(|address| {
+            self.given_addresses.contains(&address) || self.reached_addresses.contains(&address)
+        });
         self.is_stranded = !self.knows_members && !knows_one;
     }
 
@@ -172,8 +176,8 @@ impl Client {
     }
 
     /// Returns how often the client connected to an address that it was not given.
-    pub(super) fn found(&self) -> u64 {
-        self.found
+    pub(super) fn discovered_connections(&self) -> u64 {
+        self.discovered_connections
     }
 
     /// Returns how often a write was sent again.
@@ -182,21 +186,26 @@ impl Client {
     }
 
     /// Returns how many commands were executed that need the newer cluster version.
-    pub(super) fn newer(&self) -> u64 {
-        self.newer
+    pub(super) fn newer_commands_executed(&self) -> u64 {
+        self.newer_commands_executed
     }
 
     pub(super) fn sends_newer_commands(&self) -> bool {
-        self.mixes
+        self.sends_newer_commands
     }
 
     pub(super) fn stop_newer_commands(&mut self) {
-        self.mixes = false;
+        self.sends_newer_commands = false;
     }
 
     /// Declares that every third write needs the newer cluster version. All attempts of a write
     /// declare the same.
-    fn age(&mut self, request_id: u64, request: &api::Request, body: &mut [Bytes]) {
+    fn declare_newer_version(
+        &mut self,
+        request_id: u64,
+        request: &api::Request,
+        body: &mut [Bytes],
+    ) {
         let api::Request::Write(command) = request else {
             return;
         };
@@ -205,28 +214,35 @@ impl Client {
             command.operation,
             Some(api::Operation::Put(_, _) | api::Operation::Delete(_, _))
         );
-        if !self.mixes || !keys || !command.sequence.is_multiple_of(3) {
+        if !self.sends_newer_commands || !keys || !command.sequence.is_multiple_of(3) {
             return;
         }
 
-        self.newer_open.extend(self.machine.request_of(request_id));
+        self.open_newer_commands
+            .extend(self.machine.request_of(request_id));
         // No real command needs the newer version, so this one only says that it does.
         if let Some(first) = body.first_mut() {
             let mut bytes = first.to_vec();
-            bytes[NEEDS_AT] = 2;
+            bytes[REQUIRED_VERSION_OFFSET] = 2;
             *first = bytes.into();
 
-            let header = wire::command_header(&wire::command_in(first));
+            let header = wire::command_header(&wire::command_of_request(first));
             assert_eq!(header.map(|header| header.cluster_version), Ok(2));
         }
     }
 
     /// Schedules the next wake-up.
-    fn plan(&mut self, now: Time, number: usize, resting: bool, sim: &mut Sim<'_, Kv>) {
+    fn schedule_wake(
+        &mut self,
+        now: Time,
+        number: usize,
+        is_paused: bool,
+        sim: &mut SimContext<'_, Kv>,
+    ) {
         let next = self.machine.next_deadline();
-        let own = self.user.next_at(resting);
-        let governor = match &self.governor {
-            Some(governor) if !resting => Some(governor.next_at()),
+        let own = self.user.next_at(is_paused);
+        let governor = match &self.permissions_admin {
+            Some(governor) if !is_paused => Some(governor.next_at()),
             _ => None,
         };
         let Some(at) = next.into_iter().chain(own).chain(governor).min() else {
@@ -254,11 +270,11 @@ impl Client {
         connection: ConnectionId,
         address: String,
         path: Path,
-        sim: &mut Sim<'_, Kv>,
+        sim: &mut SimContext<'_, Kv>,
     ) -> LinkId {
-        let link = sim.fresh_link();
+        let link = sim.new_link_id();
         self.links.insert(connection, link);
-        self.names.insert(link, connection);
+        self.connections_by_link.insert(link, connection);
         self.addresses.insert(connection, address.clone());
         sim.emit(Effect::Connect {
             client: number,
@@ -276,7 +292,7 @@ impl Client {
         &mut self,
         number: usize,
         connection: ConnectionId,
-        sim: &mut Sim<'_, Kv>,
+        sim: &mut SimContext<'_, Kv>,
     ) -> Option<LinkId> {
         let path = Path::Through(self.balancer.as_mut()?.next_host());
         let address = self.addresses.get(&connection)?.clone();
@@ -286,10 +302,10 @@ impl Client {
         Some(self.dial(number, connection, address, path, sim))
     }
 
-    fn close(&mut self, connection: ConnectionId, sim: &mut Sim<'_, Kv>) {
+    fn close(&mut self, connection: ConnectionId, sim: &mut SimContext<'_, Kv>) {
         self.addresses.remove(&connection);
         if let Some(link) = self.links.remove(&connection) {
-            self.names.remove(&link);
+            self.connections_by_link.remove(&link);
             sim.emit(Effect::Disconnect { link });
         }
     }
@@ -301,18 +317,18 @@ impl Client {
         connection: ConnectionId,
         request_id: u64,
         request: &api::Request,
-        sim: &mut Sim<'_, Kv>,
+        sim: &mut SimContext<'_, Kv>,
     ) {
         let write = trace_events::write_id(request);
         // A command that is sent again keeps its number.
         if let Some(write) = write {
-            self.retries += u64::from(!self.sent.insert(write));
+            self.retries += u64::from(!self.sent_writes.insert(write));
         }
 
         if let Some(key) = self.machine.stream_of(request_id)
             && let Some(address) = self.addresses.get(&connection)
         {
-            self.user.sent(sim.now, key, address);
+            self.user.on_watch_requested(sim.now, key, address);
         }
 
         let Some(&link) = self.links.get(&connection) else {
@@ -326,7 +342,7 @@ impl Client {
         });
 
         let mut body = wire::encode_request(request, wire::ProtocolVersion::NEWEST);
-        self.age(request_id, request, &mut body);
+        self.declare_newer_version(request_id, request, &mut body);
         sim.emit(Effect::SendRequest {
             link,
             frame: OutgoingFrame {
@@ -340,12 +356,12 @@ impl Client {
 
 /// Returns the addresses that a client is given. The first client knows all nodes. The others know
 /// some of the initial members, and have to discover the rest.
-fn given(setup: &Setup, number: usize) -> Vec<String> {
+fn given_addresses(setup: &Setup, number: usize) -> Vec<String> {
     if number == 0 {
         return (0..setup.hosts()).map(address).collect();
     }
 
-    let mut rng = stream(setup.seed, Purpose::Clients, 1000 + number as u64);
+    let mut rng = rng_stream(setup.seed, Purpose::Clients, 1000 + number as u64);
     let one = rng.usize(0..setup.nodes);
     let initial_members = 0..setup.nodes;
     initial_members
@@ -356,9 +372,9 @@ fn given(setup: &Setup, number: usize) -> Vec<String> {
 
 impl Kv {
     /// Lets a client start operations, and lets its request machine handle timeouts.
-    pub(super) fn on_time(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
+    pub(super) fn on_client_timer(&mut self, number: usize, sim: &mut SimContext<'_, Self>) {
         let now = sim.now;
-        let resting = self.resting;
+        let is_paused = self.are_clients_paused;
         let Some(client) = self.clients.get_mut(number) else {
             return;
         };
@@ -368,11 +384,11 @@ impl Kv {
         }
 
         // At the end of a run, only the open operations continue.
-        if !resting {
+        if !is_paused {
             let open = client.open.len();
             let machine = &mut client.machine;
             let mut requests = client.user.next_requests(now, open, sim.rng, machine);
-            let governor = client.governor.as_mut();
+            let governor = client.permissions_admin.as_mut();
             let change = governor.and_then(|governor| governor.next_request(now));
             requests.extend(change.map(NewRequest::of));
 
@@ -394,18 +410,18 @@ impl Kv {
             }
         }
 
-        if let User::Watcher(watcher) = &mut client.user {
-            watcher.act(now, resting, &mut client.machine);
+        if let User::Watch(watcher) = &mut client.user {
+            watcher.act(now, is_paused, &mut client.machine);
         }
 
         client.machine.tick(now);
-        self.act(number, sim);
+        self.handle_client_outputs(number, sim);
     }
 
     /// Carries out the outputs of a client's request machine.
-    pub(super) fn act(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
+    pub(super) fn handle_client_outputs(&mut self, number: usize, sim: &mut SimContext<'_, Self>) {
         let now = sim.now;
-        let resting = self.resting;
+        let is_paused = self.are_clients_paused;
         let Some(client) = self.clients.get_mut(number) else {
             return;
         };
@@ -424,11 +440,11 @@ impl Kv {
                         None => (address, Path::Direct),
                     };
                     let link = client.dial(number, connection, address, path, sim);
-                    self.owners.insert(link, number);
+                    self.clients_by_link.insert(link, number);
                 }
                 Output::Forward { connection, .. } => {
                     if let Some(link) = client.forward(number, connection, sim) {
-                        self.owners.insert(link, number);
+                        self.clients_by_link.insert(link, number);
                     }
                 }
                 Output::Disconnect { connection } => client.close(connection, sim),
@@ -441,7 +457,7 @@ impl Kv {
                     if let Some(write) = trace_events::write_id(&request)
                         && let Some(operation) = client.operation_of(request_id)
                     {
-                        self.numbers.insert(write, operation);
+                        self.operations_by_write.insert(write, operation);
                     }
                     client.send(number, connection, request_id, &request, sim);
                 }
@@ -450,35 +466,43 @@ impl Kv {
                         .user
                         .on_watch_message(now, key, message, &mut client.machine);
                 }
-                Output::Complete { key, end } => {
+                Output::Complete { key, outcome } => {
                     if let Some(operation) = client.open.remove(&key) {
                         let Operation { ask, invoked, .. } = &self.history[operation];
                         let machine = &mut client.machine;
-                        match (ask, &mut client.governor) {
-                            (Ask::Write(api::Operation::SetAccess(_)), Some(governor)) => {
-                                governor.ended(&end);
+                        match (ask, &mut client.permissions_admin) {
+                            (Submission::Write(api::Operation::SetAccess(_)), Some(governor)) => {
+                                governor.on_request_ended(&outcome);
                             }
-                            _ => client.user.ended(ask, *invoked, &end, now, machine),
+                            _ => client
+                                .user
+                                .on_request_ended(ask, *invoked, &outcome, now, machine),
                         }
-                        let newer = client.newer_open.remove(&key);
-                        client.newer += u64::from(newer && matches!(end, End::Replied { .. }));
-                        ended.push((operation, end));
+                        let newer = client.open_newer_commands.remove(&key);
+                        client.newer_commands_executed +=
+                            u64::from(newer && matches!(outcome, RequestOutcome::Replied { .. }));
+                        ended.push((operation, outcome));
                     }
                 }
             }
         }
 
-        client.plan(now, number, resting, sim);
-        for (operation, end) in ended {
-            self.end(operation, end, sim);
+        client.schedule_wake(now, number, is_paused, sim);
+        for (operation, outcome) in ended {
+            self.end_operation(operation, outcome, sim);
         }
     }
 
     /// Records the end of an operation.
-    fn end(&mut self, operation: usize, end: End, sim: &mut Sim<'_, Self>) {
+    fn end_operation(
+        &mut self,
+        operation: usize,
+        end: RequestOutcome,
+        sim: &mut SimContext<'_, Self>,
+    ) {
         self.open -= 1;
-        self.acknowledged += u64::from(matches!(end, End::Replied { .. }));
-        self.unknown += u64::from(matches!(end, End::Unknown(_)));
+        self.acknowledged += u64::from(matches!(end, RequestOutcome::Replied { .. }));
+        self.unknown_outcomes += u64::from(matches!(end, RequestOutcome::Unknown(_)));
 
         let number = operation;
         let operation = &mut self.history[number];

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use raft_kv_api::{
-    self as api, CommandReply, KvError, KvReply, LeaseRequest, Refusal, RequestError,
+    self as api, CommandReply, KvError, KvReply, LeaseRequest, Rejection, RequestError,
     TransactionReply,
 };
-use raft_kv_client::raw::machine::{Ask, End, Read};
+use raft_kv_client::raw::machine::{Read, RequestOutcome, Submission};
 use raft_kv_client::{Cause, Failure};
 
 use super::Operation;
-use super::history::{input, nanos, output};
+use super::history_conversion::{input, nanos, output};
 use super::oracle::{Executed, LeaderCommand, Oracle};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -23,13 +23,13 @@ use crate::linearizability::kv::{Input, Output, StoreModel};
 use crate::linearizability::{self, OperationId, Outcome, check_order};
 
 /// The client number of commands that a leader proposed by itself.
-const NOBODY: u64 = u64::MAX;
+const NO_CLIENT: u64 = u64::MAX;
 
 /// The history of the clients.
 pub(super) struct HistoryChecker<'a> {
     pub(super) operations: &'a [Operation],
     /// The operation of each write, by session and number.
-    pub(super) numbers: &'a BTreeMap<(u64, u64), usize>,
+    pub(super) operations_by_write: &'a BTreeMap<(u64, u64), usize>,
 }
 
 /// The position of an operation in the order: the log index, then whether it only read the state
@@ -37,13 +37,13 @@ pub(super) struct HistoryChecker<'a> {
 type Position = (u64, bool, Time);
 
 /// An operation with its position in the linearization order.
-type Placed = (Position, linearizability::Operation<Input, Output>);
+type OrderedOperation = (Position, linearizability::Operation<Input, Output>);
 
 impl HistoryChecker<'_> {
-    pub(super) fn judge(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
-        let executed = self.executed(oracle)?;
-        self.order(oracle, &executed, marks)?;
-        self.older_reads(oracle, marks)?;
+    pub(super) fn check(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
+        let executed = self.check_executions(oracle)?;
+        self.check_linearizable(oracle, &executed, marks)?;
+        self.check_historical_reads(oracle, marks)?;
 
         for effect in executed.values() {
             match effect.reply {
@@ -60,10 +60,13 @@ impl HistoryChecker<'_> {
 
     /// Returns the expected reply to each executed operation. No operation may be executed twice,
     /// and none that ended as "not applied".
-    fn executed<'a>(&self, oracle: &'a Oracle) -> Result<BTreeMap<usize, &'a Executed>, Violation> {
+    fn check_executions<'a>(
+        &self,
+        oracle: &'a Oracle,
+    ) -> Result<BTreeMap<usize, &'a Executed>, Violation> {
         let mut executed: BTreeMap<usize, &Executed> = BTreeMap::new();
-        for (&write, &number) in self.numbers {
-            let Some(effect) = oracle.effect(write) else {
+        for (&write, &number) in self.operations_by_write {
+            let Some(effect) = oracle.execution_of(write) else {
                 continue;
             };
 
@@ -83,20 +86,20 @@ impl HistoryChecker<'_> {
         for (number, operation) in self.operations.iter().enumerate() {
             let end = operation.ended.as_ref().map(|(_, end)| end);
             let wrong = match (end, executed.get(&number)) {
-                (Some(End::NotApplied(_)), Some(effect)) => {
+                (Some(RequestOutcome::NotApplied(_)), Some(effect)) => {
                     format!(
                         "it was reported as not applied, but is entry {}",
                         effect.index
                     )
                 }
-                (Some(end @ End::Replied { .. }), None)
-                    if matches!(operation.ask, Ask::Write(_))
+                (Some(end @ RequestOutcome::Replied { .. }), None)
+                    if matches!(operation.ask, Submission::Write(_))
                         && matches!(output(end), Some(Output::Write(_) | Output::Session(_))) =>
                 {
                     "it was answered, but never applied".to_owned()
                 }
                 (
-                    Some(End::Replied {
+                    Some(RequestOutcome::Replied {
                         reply: api::Reply::Command(reply),
                         ..
                     }),
@@ -119,31 +122,31 @@ impl HistoryChecker<'_> {
     /// Checks I14. The writes are in the order of the log, and each read is where its node was.
     /// Every reply has to agree with the model. No operation may come after one that started only
     /// when the first had ended.
-    fn order(
+    fn check_linearizable(
         &self,
         oracle: &Oracle,
         executed: &BTreeMap<usize, &Executed>,
         marks: &mut Marks,
     ) -> Result<(), Violation> {
-        let mut all: Vec<Placed> = Vec::new();
+        let mut all: Vec<OrderedOperation> = Vec::new();
         for (number, operation) in self.operations.iter().enumerate() {
             let Some(mut input) = input(&operation.ask) else {
                 continue;
             };
 
-            let answer = operation
+            let response = operation
                 .ended
                 .as_ref()
                 .and_then(|(at, end)| Some((*at, end, output(end)?)));
 
             let effect = executed.get(&number).copied();
-            let output = answer.as_ref().map(|(_, _, output)| output);
-            if let Some(refusal) = self.refusal(number, effect, output)? {
-                marks.hit(refusal);
+            let output = response.as_ref().map(|(_, _, output)| output);
+            if let Some(rejection) = self.check_rejection(number, effect, output)? {
+                marks.hit(rejection);
                 continue;
             }
 
-            let (place, outcome) = match (answer, effect) {
+            let (position, outcome) = match (response, effect) {
                 (Some((at, _, output)), Some(effect)) => {
                     let at = nanos(at);
                     let outcome = Outcome::Returned { output, at };
@@ -151,14 +154,14 @@ impl HistoryChecker<'_> {
                 }
                 (None, Some(effect)) => ((effect.index, false), Outcome::Unknown),
                 // A read has no entry. It comes after the last one that its node had applied.
-                (Some((at, End::Replied { header, .. }, output)), None) => {
+                (Some((at, RequestOutcome::Replied { header, .. }, output)), None) => {
                     let at = nanos(at);
                     ((header.applied, true), Outcome::Returned { output, at })
                 }
                 _ => continue,
             };
 
-            let (index, is_read) = place;
+            let (index, is_read) = position;
             if let Input::Write(api::Operation::Transaction(transaction)) = &mut input {
                 if is_read {
                     marks.hit(Mark::ReadTransaction);
@@ -167,9 +170,9 @@ impl HistoryChecker<'_> {
                 oracle.decide_last_changes(transaction, before);
             }
 
-            let place = (index, is_read, operation.invoked);
+            let position = (index, is_read, operation.invoked);
             all.push((
-                place,
+                position,
                 linearizability::Operation {
                     id: OperationId(number as u64),
                     client: operation.client as u64,
@@ -185,11 +188,11 @@ impl HistoryChecker<'_> {
             oracle
                 .leader_commands
                 .iter()
-                .map(|command| of_leader(command, oracle)),
+                .map(|command| leader_operation(command, oracle)),
         );
 
-        self.add_refused_renewals(&mut all, oracle, marks);
-        all.sort_by_key(|(place, _)| *place);
+        self.add_rejected_renewals(&mut all, oracle, marks);
+        all.sort_by_key(|(position, _)| *position);
         let order: Vec<_> = all.iter().map(|(_, operation)| operation).collect();
         check_order(&StoreModel, &order).map_err(|violation| Violation {
             invariant: LINEARIZABILITY,
@@ -199,43 +202,54 @@ impl HistoryChecker<'_> {
 
     /// Adds the renewals that were told that their lease is gone. A rejection names no entry, so
     /// each gets the earliest position that could explain it.
-    fn add_refused_renewals(&self, all: &mut Vec<Placed>, oracle: &Oracle, marks: &mut Marks) {
+    fn add_rejected_renewals(
+        &self,
+        all: &mut Vec<OrderedOperation>,
+        oracle: &Oracle,
+        marks: &mut Marks,
+    ) {
         for (number, operation) in self.operations.iter().enumerate() {
-            let Some((at, End::NotApplied(failure))) = &operation.ended else {
+            let Some((at, RequestOutcome::NotApplied(failure))) = &operation.ended else {
                 continue;
             };
-            let Some(Input::Ask(LeaseRequest::KeepAlive { lease })) = input(&operation.ask) else {
+            let Some(Input::Lease(LeaseRequest::KeepAlive { lease })) = input(&operation.ask)
+            else {
                 continue;
             };
-            if failure.cause != Cause::Refused(RequestError::App(KvError::NoSuchLease)) {
+            if failure.cause != Cause::Rejected(RequestError::App(KvError::NoSuchLease)) {
                 continue;
             }
             marks.hit(Mark::RenewalRefused);
 
             let invoked = nanos(operation.invoked);
-            let has_ended = |(_, other): &&Placed| other.returned().is_some_and(|at| at < invoked);
+            let has_ended =
+                |(_, other): &&OrderedOperation| other.returned().is_some_and(|at| at < invoked);
             let earlier = all.iter().filter(has_ended).map(|((index, ..), _)| *index);
             let first = earlier.max().unwrap_or(0);
-            let gone_at = (first..=oracle.last()).find(|&index| !oracle.state(index).has(lease));
+            let gone_at = (first..=oracle.last_index())
+                .find(|&index| !oracle.state(index).contains_lease(lease));
 
-            let refused = linearizability::Operation {
+            let rejected = linearizability::Operation {
                 id: OperationId(number as u64),
                 client: operation.client as u64,
-                input: Input::Ask(LeaseRequest::KeepAlive { lease }),
+                input: Input::Lease(LeaseRequest::KeepAlive { lease }),
                 invoked,
                 outcome: Outcome::Returned {
                     output: Output::NoSuchLease,
                     at: nanos(*at),
                 },
             };
-            all.push(((gone_at.unwrap_or(first), true, operation.invoked), refused));
+            all.push((
+                (gone_at.unwrap_or(first), true, operation.invoked),
+                rejected,
+            ));
         }
     }
 
     /// Checks the permissions for an operation. Returns a mark if they or an alarm have rejected
     /// it, because the model includes neither. `check_executions` has compared the replies about
     /// alarms.
-    fn refusal(
+    fn check_rejection(
         &self,
         number: usize,
         effect: Option<&Executed>,
@@ -255,17 +269,17 @@ impl HistoryChecker<'_> {
         }
 
         Ok(match effect.map(|effect| &effect.reply) {
-            Some(CommandReply::Refused(Refusal::Forbidden(_))) => Some(Mark::Forbidden),
-            Some(CommandReply::Refused(Refusal::Alarm(_))) => Some(Mark::AlarmRefused),
+            Some(CommandReply::Rejected(Rejection::Forbidden(_))) => Some(Mark::Forbidden),
+            Some(CommandReply::Rejected(Rejection::Alarm(_))) => Some(Mark::AlarmRefused),
             _ => None,
         })
     }
 
     /// Checks reads at older revisions. They return the state at that revision, or an error if it
     /// is compacted.
-    fn older_reads(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
+    fn check_historical_reads(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
         for (number, operation) in self.operations.iter().enumerate() {
-            let Ask::Read {
+            let Submission::Read {
                 read: Read::Query(query),
                 ..
             } = &operation.ask
@@ -277,14 +291,14 @@ impl HistoryChecker<'_> {
                 continue;
             };
 
-            let good = match end {
-                End::Replied {
+            let verdict = match end {
+                RequestOutcome::Replied {
                     header,
                     reply: api::Reply::App(KvReply::Query(reply)),
                 } => {
                     marks.hit(Mark::OlderRead);
                     let then = oracle.at_revision(query.revision);
-                    let right = then.is_some_and(|then| then.answers(query, reply));
+                    let right = then.is_some_and(|then| then.is_correct_reply(query, reply));
                     let kept = oracle.is_kept(query.revision, header.applied);
                     match (right, kept) {
                         (true, true) => Ok(()),
@@ -292,17 +306,17 @@ impl HistoryChecker<'_> {
                         (_, false) => Err("the revision is compacted".to_owned()),
                     }
                 }
-                End::NotApplied(failure) => match compacted(failure) {
+                RequestOutcome::NotApplied(failure) => match revision_error(failure) {
                     Some(why) => {
                         marks.hit(Mark::ReadCompacted);
-                        oracle.is_compacted(query.revision, why, *at)
+                        oracle.check_compacted_error(query.revision, why, *at)
                     }
                     None => Ok(()),
                 },
                 _ => Ok(()),
             };
 
-            good.map_err(|why| Violation {
+            verdict.map_err(|why| Violation {
                 invariant: "I14 an older revision never changes",
                 what: format!("{why}: {}", self.describe(number)),
             })?;
@@ -318,7 +332,7 @@ impl HistoryChecker<'_> {
             Some((at, end)) => format!(
                 "operation {number} of client {}, [{asked:?}..{at:?}], {}",
                 operation.client,
-                super::history::describe(&operation.ask, end)
+                super::history_conversion::describe(&operation.ask, end)
             ),
             None => format!(
                 "operation {number} of client {}, [{asked:?}..?]",
@@ -328,11 +342,11 @@ impl HistoryChecker<'_> {
     }
 }
 
-fn of_leader(command: &LeaderCommand, oracle: &Oracle) -> Placed {
-    let when = oracle.when(command.index);
+fn leader_operation(command: &LeaderCommand, oracle: &Oracle) -> OrderedOperation {
+    let when = oracle.applied_time(command.index);
     let operation = linearizability::Operation {
-        id: OperationId(NOBODY),
-        client: NOBODY,
+        id: OperationId(NO_CLIENT),
+        client: NO_CLIENT,
         input: Input::Write(command.operation.clone()),
         invoked: nanos(when),
         outcome: Outcome::Unknown,
@@ -350,21 +364,21 @@ fn contradicts(oracle: &Oracle, expected: &CommandReply, reply: &CommandReply) -
         CommandReply::AlarmSet { .. }
         | CommandReply::AccessSet(_)
         | CommandReply::Compacted(_)
-        | CommandReply::Refused(
-            Refusal::Alarm(_) | Refusal::AccessChanged { .. } | Refusal::FutureRevision,
+        | CommandReply::Rejected(
+            Rejection::Alarm(_) | Rejection::AccessChanged { .. } | Rejection::FutureRevision,
         ) => reply != expected,
         _ => false,
     }
 }
 
 fn is_forbidden(reply: &CommandReply) -> bool {
-    matches!(reply, CommandReply::Refused(Refusal::Forbidden(_)))
+    matches!(reply, CommandReply::Rejected(Rejection::Forbidden(_)))
 }
 
 /// Returns the error if a request failed because its revision is not available.
-pub(super) fn compacted(failure: &Failure) -> Option<api::RevisionError> {
+pub(super) fn revision_error(failure: &Failure) -> Option<api::RevisionError> {
     match &failure.cause {
-        Cause::Refused(RequestError::App(KvError::Revision(why))) => Some(*why),
+        Cause::Rejected(RequestError::App(KvError::Revision(why))) => Some(*why),
         _ => None,
     }
 }

@@ -8,64 +8,64 @@ use raft_kv_api::{
     TransactionReply,
 };
 use raft_kv_client::raw::lock_queue::{self as queue, Position};
-use raft_kv_client::raw::machine::{Ask, End, Read, WatchMessage};
+use raft_kv_client::raw::machine::{Read, RequestOutcome, Submission, WatchMessage};
 
 use super::Operation;
-use super::held_leases::{Belief, Validity};
+use super::held_leases::{HoldPeriod, Validity};
 use super::lock_requests::{LOCKS, SEMAPHORE};
-use super::locker::Locker;
+use super::lock_user::LockUser;
 use super::oracle::Oracle;
 use super::watch_checker::key;
-use crate::clock::Clocks;
+use crate::clock::ClockHistory;
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
-use crate::invariants::hold;
+use crate::invariants::check_invariant;
 use crate::world::Checked;
 
-const NAME_HOLDER: &str = "I16 a lock has one holder";
-const NAME_TURN: &str = "I16 a holder had its turn in the queue";
-const NAME_LIMIT: &str = "I16 a semaphore has at most as many holders as its limit";
-const NAME_WAKES: &str = "I16 a waiting client learns of its turn";
-const NAME_TOKEN: &str = "I16 fencing tokens increase";
-const NAME_LEASE: &str = "I16 a lease lasts its full time";
-const NAME_END: &str = "I16 a lease expires if it is not renewed";
+const ONE_HOLDER: &str = "I16 a lock has one holder";
+const HOLDER_WAS_NEXT_IN_QUEUE: &str = "I16 a holder had its turn in the queue";
+const WITHIN_HOLDER_LIMIT: &str = "I16 a semaphore has at most as many holders as its limit";
+const WAITER_IS_WOKEN: &str = "I16 a waiting client learns of its turn";
+const TOKENS_INCREASE: &str = "I16 fencing tokens increase";
+const LEASE_LASTS_ITS_TTL: &str = "I16 a lease lasts its full time";
+const LEASE_EXPIRES: &str = "I16 a lease expires if it is not renewed";
 
 /// How a key in the queue of a lock lost its position or its lease.
-struct Loss {
+struct KeyLoss {
     revision: Revision,
     /// The kind of the change.
     mark: Mark,
     /// Whether the lease was alive afterwards. If not, the holder's clock had to warn it in time.
     lease_lives: bool,
     /// The revision at which the key lost its position. Only then can another client get the lock.
-    gone: Option<Revision>,
+    position_lost_at: Option<Revision>,
 }
 
 /// All clients that held leases, their requests, and the clocks of the nodes.
 pub(super) struct LockChecker<'a> {
-    pub(super) lockers: Vec<&'a Locker>,
+    pub(super) lockers: Vec<&'a LockUser>,
     pub(super) operations: &'a [Operation],
-    pub(super) clocks: &'a Clocks,
+    pub(super) clocks: &'a ClockHistory,
     /// Whether a new leader continues with the times of the leader before.
-    pub(super) keeps_times: bool,
+    pub(super) leases_keep_remaining_ttl: bool,
 }
 
 impl LockChecker<'_> {
-    pub(super) fn judge(&self, oracle: &Oracle, marks: &mut Marks) -> Checked {
-        self.lifetimes(oracle, marks)?;
+    pub(super) fn check(&self, oracle: &Oracle, marks: &mut Marks) -> Checked {
+        self.check_lease_lifetimes(oracle, marks)?;
         for lock in LOCKS.map(Bytes::from) {
-            let turns = turns(&lock, oracle);
-            self.holders(&lock, &turns, oracle, marks)?;
-            self.waiters(&lock, &turns, oracle, marks)?;
+            let acquired_at = acquire_revisions(&lock, oracle);
+            self.check_holders(&lock, &acquired_at, oracle, marks)?;
+            self.check_waiters(&lock, &acquired_at, oracle, marks)?;
             // The holders of a semaphore write in any order.
             if lock != SEMAPHORE {
-                guarded_writes(&lock, self.operations, marks)?;
+                check_guarded_writes(&lock, self.operations, marks)?;
             }
         }
 
-        let left: Vec<_> = oracle.state(oracle.last()).leases().collect();
+        let left: Vec<_> = oracle.state(oracle.last_index()).leases().collect();
         // The leases were not renewed for a long time, so they must have expired.
-        hold(left.is_empty(), NAME_END, || {
+        check_invariant(left.is_empty(), LEASE_EXPIRES, || {
             format!("leases {left:?} still exist at the end")
         })
     }
@@ -73,37 +73,47 @@ impl LockChecker<'_> {
     /// Checks that no lease expires too early. Since the last successful renewal was requested, its
     /// whole TTL must have passed on the clock of the leader that ended it, or of it and the
     /// leaders before.
-    fn lifetimes(&self, oracle: &Oracle, marks: &mut Marks) -> Checked {
+    fn check_lease_lifetimes(&self, oracle: &Oracle, marks: &mut Marks) -> Checked {
         for command in &oracle.leader_commands {
             let api::Operation::Expire(Expire { leases, .. }) = &command.operation else {
                 continue;
             };
 
-            let ended = oracle.when(command.index);
+            let ended = oracle.applied_time(command.index);
             // A lease that was revoked before does not expire.
             let there = oracle.state(command.index - 1);
             let lives = self.lockers.iter().flat_map(|locker| locker.leases());
-            let all = lives.filter(|held| leases.contains(&held.lease) && there.has(held.lease));
+            let all = lives
+                .filter(|held| leases.contains(&held.lease) && there.contains_lease(held.lease));
 
             for held in all {
                 marks.hit(Mark::LeaseExpired);
-                let Some(promise) = held.promises.iter().max_by_key(|promise| promise.asked) else {
+                let Some(renewal) = held
+                    .renewals
+                    .iter()
+                    .max_by_key(|renewal| renewal.requested_at)
+                else {
                     continue;
                 };
 
                 // Long leases keep their remaining time when the leader changes. So several clocks
                 // matter.
                 let passed = match command.leader {
-                    Some(host) if !self.keeps_times => {
-                        self.clocks.between(host, promise.asked, ended)
+                    Some(host) if !self.leases_keep_remaining_ttl => {
+                        self.clocks
+                            .elapsed_on_host(host, renewal.requested_at, ended)
                     }
-                    _ => self.clocks.most_between(promise.asked, ended),
+                    _ => self.clocks.max_elapsed(renewal.requested_at, ended),
                 };
-                hold(passed >= held.ttl, NAME_LEASE, || {
+                check_invariant(passed >= held.ttl, LEASE_LASTS_ITS_TTL, || {
                     format!(
                         "lease {} with TTL {:?} expired at {ended:?}, entry {}; its last renewal was requested at {:?} and \
                          answered at {:?}, {passed:?} before that on the leader's clock",
-                        held.lease, held.ttl, command.index, promise.asked, promise.answered
+                        held.lease,
+                        held.ttl,
+                        command.index,
+                        renewal.requested_at,
+                        renewal.replied_at
                     )
                 })?;
             }
@@ -115,22 +125,31 @@ impl LockChecker<'_> {
     /// Checks that no client waits beside a free slot for good: after each reply, its watches cover
     /// a change that leads to its acquiring the lock. The checks of the watches show that such
     /// changes arrive.
-    fn waiters(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
+    fn check_waiters(
+        &self,
+        lock: &Bytes,
+        acquired_at: &AcquireRevisions,
+        oracle: &Oracle,
+        marks: &mut Marks,
+    ) -> Checked {
         let all = self
             .lockers
             .iter()
             .flat_map(|locker| &locker.positions_read);
         for (_, position) in all.filter(|(name, _)| name == lock) {
-            let Some(&turn) = turns.get(&position.own().create_revision) else {
+            let Some(&acquire_revision) = acquired_at.get(&position.own_kv().create_revision)
+            else {
                 continue;
             };
             if position.watches().len() > 2 {
                 marks.hit(Mark::SemaphoreBack);
             }
 
-            hold(wakes_by(position.clone(), turn, oracle), NAME_WAKES, || {
-                format!("{position:?} misses its turn at revision {turn}")
-            })?;
+            check_invariant(
+                wakes_by(position.clone(), acquire_revision, oracle),
+                WAITER_IS_WOKEN,
+                || format!("{position:?} misses its turn at revision {acquire_revision}"),
+            )?;
         }
 
         Ok(())
@@ -142,35 +161,44 @@ impl LockChecker<'_> {
     /// There are two exceptions. A node's clock may run faster than the margin allows. And if
     /// another client changes the holder's key, the holder may believe that it has the lock until
     /// it receives that change.
-    fn holders(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
+    fn check_holders(
+        &self,
+        lock: &Bytes,
+        acquired_at: &AcquireRevisions,
+        oracle: &Oracle,
+        marks: &mut Marks,
+    ) -> Checked {
         let all = self
             .lockers
             .iter()
-            .flat_map(|locker| locker.beliefs())
+            .flat_map(|locker| locker.hold_periods())
             .filter(|belief| belief.lock == lock);
-        let mut beliefs: Vec<(&Belief, Option<Loss>)> =
-            all.map(|belief| (belief, loss(belief, oracle))).collect();
+        let mut beliefs: Vec<(&HoldPeriod, Option<KeyLoss>)> = all
+            .map(|belief| (belief, first_key_loss(belief, oracle)))
+            .collect();
         beliefs.sort_by_key(|(belief, _)| belief.token);
 
         for (at, (belief, lost)) in beliefs.iter().enumerate() {
             marks.hit(Mark::LockHeld);
 
-            let had_turn = turns.get(&belief.token).is_some_and(|&since| {
+            let was_next_in_queue = acquired_at.get(&belief.token).is_some_and(|&since| {
                 let had_key = lost.as_ref().is_none_or(|lost| since < lost.revision);
-                had_key && oracle.is_made(since, belief.from)
+                had_key && oracle.existed_at(since, belief.from)
             });
-            hold(had_turn, NAME_TURN, || format!("{belief:?} had not"))?;
+            check_invariant(was_next_in_queue, HOLDER_WAS_NEXT_IN_QUEUE, || {
+                format!("{belief:?} had not")
+            })?;
 
             if let Some(lost) = lost {
-                self.believes_no_news(belief, lost, marks)?;
+                self.check_holder_reacts_to_key_loss(belief, lost, marks)?;
             }
 
             if belief.limit > 1 {
-                self.within_limit(belief, &beliefs, oracle, marks)?;
+                self.check_holder_limit(belief, &beliefs, oracle, marks)?;
             }
 
             for (earlier, lost) in &beliefs[..at] {
-                hold(earlier.token < belief.token, NAME_TOKEN, || {
+                check_invariant(earlier.token < belief.token, TOKENS_INCREASE, || {
                     format!("{belief:?} and {earlier:?} have the same token")
                 })?;
                 if belief.limit > 1 && earlier.limit == belief.limit {
@@ -182,7 +210,7 @@ impl LockChecker<'_> {
                 } else {
                     (belief, earlier)
                 };
-                let both = self.believes(first, second.from);
+                let both = self.believes_it_holds(first, second.from);
 
                 // The holder has released the lock, or another client has deleted the key (the
                 // second exception above).
@@ -200,10 +228,10 @@ impl LockChecker<'_> {
                     continue;
                 }
 
-                hold(is_in_order, NAME_TOKEN, || {
+                check_invariant(is_in_order, TOKENS_INCREASE, || {
                     format!("{earlier:?} comes after {belief:?}")
                 })?;
-                hold(!both, NAME_HOLDER, || {
+                check_invariant(!both, ONE_HOLDER, || {
                     format!("{belief:?} and {earlier:?} hold the lock at the same time")
                 })?;
             }
@@ -217,16 +245,18 @@ impl LockChecker<'_> {
     }
 
     /// Counts the holders of a semaphore at the time when one of them acquires it.
-    fn within_limit(
+    fn check_holder_limit(
         &self,
-        new: &Belief,
-        beliefs: &[(&Belief, Option<Loss>)],
+        new: &HoldPeriod,
+        beliefs: &[(&HoldPeriod, Option<KeyLoss>)],
         oracle: &Oracle,
         marks: &mut Marks,
     ) -> Checked {
-        let holders: Vec<&Belief> = beliefs
+        let holders: Vec<&HoldPeriod> = beliefs
             .iter()
-            .filter(|(belief, _)| belief.from <= new.from && self.believes(belief, new.from))
+            .filter(|(belief, _)| {
+                belief.from <= new.from && self.believes_it_holds(belief, new.from)
+            })
             .filter(|(_, lost)| !is_deleted(lost.as_ref(), new.from, oracle))
             .map(|(belief, _)| *belief)
             .collect();
@@ -235,25 +265,30 @@ impl LockChecker<'_> {
             marks.hit(Mark::SemaphoreShared);
         }
         let is_within = holders.iter().all(|holder| holders.len() <= holder.limit);
-        hold(is_within, NAME_LIMIT, || {
+        check_invariant(is_within, WITHIN_HOLDER_LIMIT, || {
             format!("{holders:?} hold it at the same time")
         })
     }
 
     /// Checks that a client gives up the lock when it learns that it has lost its key.
-    fn believes_no_news(&self, belief: &Belief, lost: &Loss, marks: &mut Marks) -> Checked {
-        let Some(learned_at) = self.told_at(belief, lost.revision) else {
+    fn check_holder_reacts_to_key_loss(
+        &self,
+        belief: &HoldPeriod,
+        lost: &KeyLoss,
+        marks: &mut Marks,
+    ) -> Checked {
+        let Some(learned_at) = self.learned_at(belief, lost.revision) else {
             return Ok(());
         };
 
-        if lost.lease_lives && belief.given_up == Some(learned_at) {
+        if lost.lease_lives && belief.given_up_at == Some(learned_at) {
             marks.hit(lost.mark);
         }
 
         let gave_up = belief
-            .given_up
+            .given_up_at
             .is_some_and(|given_up| given_up <= learned_at);
-        hold(gave_up, NAME_HOLDER, || {
+        check_invariant(gave_up, ONE_HOLDER, || {
             format!(
                 "{belief:?} learned at {learned_at:?} that its key changed at revision {}",
                 lost.revision
@@ -263,9 +298,9 @@ impl LockChecker<'_> {
 
     /// Returns when a client learned about a change of its key: from its watch, or by reading its
     /// position after the watch missed some changes.
-    fn told_at(&self, belief: &Belief, revision: Revision) -> Option<Time> {
+    fn learned_at(&self, belief: &HoldPeriod, revision: Revision) -> Option<Time> {
         let own = &belief.key;
-        let client = |locker: &&&Locker| locker.number == belief.client;
+        let client = |locker: &&&LockUser| locker.number == belief.client;
         let locker = self.lockers.iter().find(client)?;
 
         let streams = locker.watches.streams().iter();
@@ -278,10 +313,12 @@ impl LockChecker<'_> {
         let read = self.operations.iter().filter_map(|operation| {
             let (at, end) = operation.ended.as_ref()?;
             let is_own = operation.client == belief.client
-                && matches!(&operation.ask, Ask::Read { read: Read::Query(query), .. }
+                && matches!(&operation.ask, Submission::Read { read: Read::Query(query), .. }
                     if query.max_create_revision == belief.token);
             match end {
-                End::Replied { header, .. } if is_own && header.revision >= revision => Some(*at),
+                RequestOutcome::Replied { header, .. } if is_own && header.revision >= revision => {
+                    Some(*at)
+                }
                 _ => None,
             }
         });
@@ -291,28 +328,28 @@ impl LockChecker<'_> {
 
     /// Returns whether a client believed at this time that it held the lock, and its lease
     /// justified that.
-    fn believes(&self, belief: &Belief, at: Time) -> bool {
-        belief.given_up.is_none_or(|given_up| at < given_up)
+    fn believes_it_holds(&self, belief: &HoldPeriod, at: Time) -> bool {
+        belief.given_up_at.is_none_or(|given_up| at < given_up)
             && self.lease_is(Validity::Valid, belief, at)
     }
 
-    fn lease_is(&self, validity: Validity, belief: &Belief, at: Time) -> bool {
+    fn lease_is(&self, validity: Validity, belief: &HoldPeriod, at: Time) -> bool {
         let mut leases = self.lockers.iter().flat_map(|locker| locker.leases());
         leases.any(|held| held.lease == belief.lease && held.validity(at, self.clocks) == validity)
     }
 }
 
 /// The revision at which each key of a lock acquired the lock, by its token.
-type Turns = BTreeMap<Token, Revision>;
+type AcquireRevisions = BTreeMap<Token, Revision>;
 
 /// Computes when each key acquired the lock, independently of the client library. A key holds the
 /// lock if fewer older keys exist than its limit, and all of them have that limit.
-fn turns(lock: &Bytes, oracle: &Oracle) -> Turns {
-    let keys = queue::keys(lock);
+fn acquire_revisions(lock: &Bytes, oracle: &Oracle) -> AcquireRevisions {
+    let keys = queue::queue_range(lock);
     let mut queue: BTreeMap<&Bytes, Token> = BTreeMap::new();
-    let mut turns = Turns::new();
+    let mut acquired_at = AcquireRevisions::new();
 
-    for revision in 1..=oracle.newest() {
+    for revision in 1..=oracle.newest_revision() {
         let events = oracle.changes(revision).iter();
         for event in events.filter(|event| keys.contains(key(event))) {
             match event {
@@ -329,11 +366,11 @@ fn turns(lock: &Bytes, oracle: &Oracle) -> Turns {
                 .map(|(other, _)| queue::limit(lock, other))
                 .collect();
             if older.len() < limit && older.iter().all(|other| *other == limit) {
-                turns.entry(token).or_insert(revision);
+                acquired_at.entry(token).or_insert(revision);
             }
         }
     }
-    turns
+    acquired_at
 }
 
 /// Returns whether a client stops waiting by a revision, or reads its position again, if it gets
@@ -342,23 +379,23 @@ fn wakes_by(mut position: Position, last: Revision, oracle: &Oracle) -> bool {
     let watches = position.watches();
     let is_watched = |event: &&Event| watches.iter().any(|watch| watch.keys.contains(key(event)));
 
-    for revision in position.seen() + 1..=last {
+    for revision in position.seen_revision() + 1..=last {
         let events = oracle.changes(revision).iter().filter(is_watched);
         position.on_events(revision, &events.cloned().collect::<Vec<_>>(), true);
     }
-    position.has_turn() || position.is_gone() || position.query().is_some()
+    position.holds_lock() || position.is_gone() || position.query().is_some()
 }
 
 /// Returns whether the holder's key was deleted by this time, although its lease lived on.
-fn is_deleted(lost: Option<&Loss>, at: Time, oracle: &Oracle) -> bool {
+fn is_deleted(lost: Option<&KeyLoss>, at: Time, oracle: &Oracle) -> bool {
     lost.filter(|lost| lost.lease_lives)
-        .and_then(|lost| lost.gone)
-        .is_some_and(|revision| oracle.is_made(revision, at))
+        .and_then(|lost| lost.position_lost_at)
+        .is_some_and(|revision| oracle.existed_at(revision, at))
 }
 
 /// Returns the first change by which the holder's key lost its position in the queue or its lease.
-fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
-    let mut changes = (belief.token + 1..=oracle.newest()).filter_map(|revision| {
+fn first_key_loss(belief: &HoldPeriod, oracle: &Oracle) -> Option<KeyLoss> {
+    let mut changes = (belief.token + 1..=oracle.newest_revision()).filter_map(|revision| {
         let mut events = oracle.changes(revision).iter();
         let mark = match events.find(|event| *key(event) == belief.key)? {
             Event::Deleted { .. } => Mark::LockKeyDeleted,
@@ -372,40 +409,40 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
     let (revision, mark) = changes.next()?;
 
     // Without its lease, the key still keeps its position in the queue.
-    let has_place = |mark: Mark| mark == Mark::LockLeaseRemoved;
-    let gone = if has_place(mark) {
-        changes.find(|(_, mark)| !has_place(*mark))
+    let keeps_position = |mark: Mark| mark == Mark::LockLeaseRemoved;
+    let gone = if keeps_position(mark) {
+        changes.find(|(_, mark)| !keeps_position(*mark))
     } else {
         Some((revision, mark))
     };
 
-    Some(Loss {
+    Some(KeyLoss {
         revision,
         mark,
-        lease_lives: oracle.at_revision(revision)?.has(belief.lease),
-        gone: gone.map(|(revision, _)| revision),
+        lease_lives: oracle.at_revision(revision)?.contains_lease(belief.lease),
+        position_lost_at: gone.map(|(revision, _)| revision),
     })
 }
 
 /// Checks that the tokens of successful guarded writes never decrease.
-fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> Checked {
+fn check_guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> Checked {
     let mut written: Vec<(Revision, Token)> = Vec::new();
     for operation in operations {
-        let Some((_, End::Replied { reply, .. })) = &operation.ended else {
+        let Some((_, RequestOutcome::Replied { reply, .. })) = &operation.ended else {
             continue;
         };
 
-        if let Ask::Read {
+        if let Submission::Read {
             read: Read::Query(query),
             ..
         } = &operation.ask
-            && query.keys == queue::keys(lock)
+            && query.keys == queue::queue_range(lock)
             && query.max_create_revision != 0
         {
             marks.hit(Mark::LockKeyRead);
         }
 
-        let Some(token) = guards(&operation.ask, lock) else {
+        let Some(token) = fencing_token(&operation.ask, lock) else {
             continue;
         };
         match reply {
@@ -428,7 +465,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
         let [(before, lower), (after, higher)] = *pair else {
             continue;
         };
-        hold(lower <= higher, NAME_TOKEN, || {
+        check_invariant(lower <= higher, TOKENS_INCREASE, || {
             format!(
                 "{lock:?}: the holder with token {lower} wrote at revision {before}, and the one with token {higher} at {after}"
             )
@@ -439,10 +476,10 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
 }
 
 /// Returns the fencing token of a write that is guarded by this lock.
-fn guards(ask: &Ask, lock: &Bytes) -> Option<Token> {
+fn fencing_token(ask: &Submission, lock: &Bytes) -> Option<Token> {
     let conditions = match ask {
-        Ask::Write(api::Operation::Put(_, conditions)) => conditions,
-        Ask::Write(api::Operation::Transaction(transaction)) => &transaction.conditions,
+        Submission::Write(api::Operation::Put(_, conditions)) => conditions,
+        Submission::Write(api::Operation::Transaction(transaction)) => &transaction.conditions,
         _ => return None,
     };
 
@@ -452,7 +489,7 @@ fn guards(ask: &Ask, lock: &Bytes) -> Option<Token> {
             keys: api::KeyRange::Key(key),
             field: Field::CreateRevision(token @ 1..),
             ..
-        } if queue::keys(lock).contains(key) => Some(*token),
+        } if queue::queue_range(lock).contains(key) => Some(*token),
         _ => None,
     })
 }

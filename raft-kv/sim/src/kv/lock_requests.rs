@@ -5,10 +5,10 @@ use raft_kv_api::{
     Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Query,
     Relation, Revoke, Step, Transaction,
 };
-use raft_kv_client::raw::lock_queue::{self as queue, Entry, Position};
-use raft_kv_client::raw::machine::{Ask, Machine, Read};
+use raft_kv_client::raw::lock_queue::{self as queue, EnqueueRequest, Position};
+use raft_kv_client::raw::machine::{Machine, Read, Submission};
 
-use super::locker::{Locker, Stage, Won};
+use super::lock_user::{AcquiredLock, LockUser, Stage};
 use super::user::NewRequest;
 use crate::event_queue::Time;
 
@@ -20,37 +20,37 @@ pub(super) const SEMAPHORE: &str = "job1";
 const PREFERENCE_SECONDS: u64 = 12;
 
 /// Returns the key that a lock protects.
-fn guarded(lock: &Bytes) -> Bytes {
+fn guarded_key(lock: &Bytes) -> Bytes {
     [b"guarded by ", &lock[..]].concat().into()
 }
 
-impl Locker {
+impl LockUser {
     /// Returns the client's next request, if there is one.
-    pub(super) fn step(&mut self, now: Time, machine: &mut Machine) -> Option<NewRequest> {
+    pub(super) fn next_request(&mut self, now: Time, machine: &mut Machine) -> Option<NewRequest> {
         let lease = self.lease();
-        let won = self.won.clone();
+        let won = self.last_acquired.clone();
 
         if let Some(query) = self.position.as_ref().and_then(Position::query) {
             let limit = self.read_limit();
             let read = Read::Query(Query { limit, ..query });
-            return Some(NewRequest::of(Ask::Read { read, stale: false }));
+            return Some(NewRequest::of(Submission::Read { read, stale: false }));
         }
 
         let ask = match self.stage {
             Stage::Idle => {
                 self.choose_lock(now);
-                Ask::Write(Operation::Grant(self.grant()))
+                Submission::Write(Operation::Grant(self.grant()))
             }
             // With the same lease, the client would keep its lock and its limit for the whole run.
             Stage::Leased if self.rng.u8(0..8) == 0 => {
-                Ask::Write(Operation::Revoke(Revoke { lease }))
+                Submission::Write(Operation::Revoke(Revoke { lease }))
             }
             Stage::Leased => match self.rng.u8(0..6) {
                 0 => self.leased_put(lease),
                 which => match won {
                     // A write as a former holder, with an outdated fencing token.
                     Some(won) if which == 1 => self.guarded_put(&won),
-                    _ => self.enter(),
+                    _ => self.enter_queue(),
                 },
             },
             Stage::Waiting => {
@@ -60,10 +60,10 @@ impl Locker {
                     0..=3 => self.leased_put(lease),
                     4..=7 => {
                         self.give_up(now, machine);
-                        Ask::Write(position.leave())
+                        Submission::Write(position.leave_operation())
                     }
                     // A key without a lease does not go away by itself.
-                    which if which == 8 || before.lease == 0 => self.tamper(before),
+                    which if which == 8 || before.lease == 0 => self.tamper_with_other_key(before),
                     _ => return None,
                 }
             }
@@ -82,7 +82,7 @@ impl Locker {
             },
         };
 
-        self.asked += 1;
+        self.request_count += 1;
         Some(NewRequest::of(ask))
     }
 
@@ -113,43 +113,43 @@ impl Locker {
     }
 
     /// Returns the client's request to join the queue.
-    pub(super) fn entry(&self) -> Entry {
-        Entry {
-            name: self.lock.clone(),
+    pub(super) fn entry(&self) -> EnqueueRequest {
+        EnqueueRequest {
+            lock_name: self.lock.clone(),
             key: queue::key(&self.lock, self.own_limit(), self.lease()),
             lease: self.lease(),
-            value: format!("{}.{}", self.number, self.asked).into(),
-            only_if_free: self.asked.is_multiple_of(8),
+            value: format!("{}.{}", self.number, self.request_count).into(),
+            only_if_free: self.request_count.is_multiple_of(8),
             limit: self.limit,
         }
     }
 
-    fn enter(&self) -> Ask {
+    fn enter_queue(&self) -> Submission {
         let mut transaction = self.entry().transaction();
         if let Some(Step::Get(query)) = transaction.then.last_mut() {
             query.limit = self.read_limit();
         }
-        Ask::Write(Operation::Transaction(transaction))
+        Submission::Write(Operation::Transaction(transaction))
     }
 
     fn grant(&mut self) -> Grant {
         Grant {
             ttl_ms: self.rng.u64(1000..4000),
             // No other request chooses this id.
-            lease: ((self.number as u64 + 1) << 40) + self.asked,
+            lease: ((self.number as u64 + 1) << 40) + self.request_count,
         }
     }
 
     /// Changes the key of another client, which loses the lock or its position in the queue by
     /// that. A key without a lease would block the lock for ever, so it is deleted.
-    fn tamper(&mut self, other: &KeyValue) -> Ask {
+    fn tamper_with_other_key(&mut self, other: &KeyValue) -> Submission {
         let delete = |key: Bytes| {
             Step::Delete(Delete {
                 keys: KeyRange::Key(key),
                 want_previous: false,
             })
         };
-        let value: Bytes = format!("{}.{}", self.number, self.asked).into();
+        let value: Bytes = format!("{}.{}", self.number, self.request_count).into();
         let put = |lease| {
             Step::Put(Put {
                 lease,
@@ -166,7 +166,7 @@ impl Locker {
         };
 
         let lease = Field::Lease(other.lease);
-        Ask::Write(Operation::Transaction(Transaction {
+        Submission::Write(Operation::Transaction(Transaction {
             conditions: vec![Condition::new(other.key.clone(), Relation::Equal, lease)],
             then,
             otherwise: Vec::new(),
@@ -174,23 +174,23 @@ impl Locker {
     }
 
     /// A write that only the holder may do. The value begins with the token.
-    pub(super) fn guarded_put(&mut self, won: &Won) -> Ask {
-        self.asked += 1;
-        Ask::Write(Operation::Put(
+    pub(super) fn guarded_put(&mut self, won: &AcquiredLock) -> Submission {
+        self.request_count += 1;
+        Submission::Write(Operation::Put(
             Put {
-                key: guarded(&won.lock),
-                value: format!("{} {}.{}", won.token, self.number, self.asked).into(),
+                key: guarded_key(&won.lock),
+                value: format!("{} {}.{}", won.token, self.number, self.request_count).into(),
                 lease: 0,
                 want_previous: self.rng.bool(),
                 ..Put::default()
             },
-            vec![won.holds()],
+            vec![won.fencing_condition()],
         ))
     }
 
-    fn guarded_transaction(&mut self, won: &Won, lease: u64) -> Ask {
-        let key = guarded(&won.lock);
-        let value: Bytes = format!("{} {}.{}", won.token, self.number, self.asked).into();
+    fn guarded_transaction(&mut self, won: &AcquiredLock, lease: u64) -> Submission {
+        let key = guarded_key(&won.lock);
+        let value: Bytes = format!("{} {}.{}", won.token, self.number, self.request_count).into();
         let put = |key: Bytes, lease| {
             Step::Put(Put {
                 key,
@@ -201,18 +201,18 @@ impl Locker {
             })
         };
 
-        Ask::Write(Operation::Transaction(Transaction {
-            conditions: vec![won.holds()],
-            then: vec![put(key, 0), put(self.member(), lease)],
+        Submission::Write(Operation::Transaction(Transaction {
+            conditions: vec![won.fencing_condition()],
+            then: vec![put(key, 0), put(self.member_key(), lease)],
             otherwise: Vec::new(),
         }))
     }
 
     /// Puts a key that is deleted with the lease.
-    fn leased_put(&mut self, lease: u64) -> Ask {
-        let key = self.member();
+    fn leased_put(&mut self, lease: u64) -> Submission {
+        let key = self.member_key();
         if self.rng.u8(0..6) == 0 {
-            return Ask::Write(Operation::Delete(
+            return Submission::Write(Operation::Delete(
                 Delete {
                     keys: KeyRange::Prefix("member".into()),
                     want_previous: true,
@@ -221,10 +221,10 @@ impl Locker {
             ));
         }
 
-        Ask::Write(Operation::Put(
+        Submission::Write(Operation::Put(
             Put {
                 key,
-                value: format!("{}.{}", self.number, self.asked).into(),
+                value: format!("{}.{}", self.number, self.request_count).into(),
                 lease: if self.rng.u8(0..6) == 0 { 0 } else { lease },
                 keep_lease: self.rng.u8(0..6) == 0,
                 want_previous: self.rng.bool(),
@@ -234,21 +234,21 @@ impl Locker {
         ))
     }
 
-    fn member(&self) -> Bytes {
+    fn member_key(&self) -> Bytes {
         format!("member{}", self.number % 3).into()
     }
 }
 
 /// Asks the leader about leases.
-pub(super) fn lease_request(request: LeaseRequest) -> Ask {
-    Ask::Read {
+pub(super) fn lease_request(request: LeaseRequest) -> Submission {
+    Submission::Read {
         read: Read::Lease(request),
         stale: false,
     }
 }
 
-impl Won {
-    fn holds(&self) -> Condition {
+impl AcquiredLock {
+    fn fencing_condition(&self) -> Condition {
         Condition::create_revision(self.key.clone(), self.token)
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use raft_kv_client::raw::lock_queue::Position;
 use raft_kv_client::raw::machine::{Machine, WatchKey, WatchMessage};
 
-use super::watcher::Stream;
+use super::watch_user::WatchRecord;
 use crate::event_queue::Time;
 
 /// The watches of a client, with everything that they received.
@@ -14,7 +14,7 @@ use crate::event_queue::Time;
 pub(super) struct QueueWatches {
     /// The open watches, with their indexes in `streams`.
     open: BTreeMap<WatchKey, usize>,
-    streams: Vec<Stream>,
+    streams: Vec<WatchRecord>,
 }
 
 impl QueueWatches {
@@ -23,7 +23,7 @@ impl QueueWatches {
         for watch in position.watches() {
             let key = machine.open_stream(now, watch.clone());
             self.open.insert(key, self.streams.len());
-            self.streams.push(Stream::new(watch));
+            self.streams.push(WatchRecord::new(watch));
         }
     }
 
@@ -36,14 +36,16 @@ impl QueueWatches {
     }
 
     /// Returns everything that the watches received.
-    pub(super) fn streams(&self) -> &[Stream] {
+    pub(super) fn streams(&self) -> &[WatchRecord] {
         &self.streams
     }
 
     /// Records that the request machine has sent a watch request to a node.
-    pub(super) fn sent(&mut self, now: Time, key: WatchKey, address: &str) {
+    pub(super) fn on_watch_requested(&mut self, now: Time, key: WatchKey, address: &str) {
         if let Some(&stream) = self.open.get(&key) {
-            self.streams[stream].at.push((now, address.to_owned()));
+            self.streams[stream]
+                .requests
+                .push((now, address.to_owned()));
         }
     }
 
@@ -71,7 +73,7 @@ impl QueueWatches {
             }
             WatchMessage::Ended(_) => {
                 self.open.remove(&key);
-                position.on_gap();
+                position.on_watch_gap();
             }
             WatchMessage::Started | WatchMessage::Progress { .. } => {}
         }

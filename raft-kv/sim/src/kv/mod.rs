@@ -2,26 +2,26 @@
 //! and the client library are the production code.
 
 mod alarms;
-mod balancer;
 mod client;
+mod command_coverage;
 mod held_leases;
-mod history;
 mod history_checker;
+mod history_conversion;
+mod history_files_checker;
+mod load_balancer;
 mod lock_checker;
 mod lock_requests;
+mod lock_user;
 mod lock_watches;
-mod locker;
 mod oracle;
-mod plain;
-mod rights;
+mod permissions;
 mod server;
-mod stored_history;
+mod single_key_user;
 mod trace_events;
-mod transactor;
-mod usage;
+mod transaction_user;
 mod user;
 mod watch_checker;
-mod watcher;
+mod watch_user;
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv_api::access::Caller;
 use raft_kv_api::{self as api, MemberAddresses, Reply, TTL_MS_MIN};
-use raft_kv_client::raw::machine::{Ask, End};
+use raft_kv_client::raw::machine::{RequestOutcome, Submission};
 use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
 use raft_kv_store::{Settings, Store};
@@ -37,25 +37,25 @@ use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{EntryReply, SessionSettings, Sessions};
 use raft_node_replica::{NotApplied, WriteFailure};
-use raft_node_runtime::{ClientRead, ClientWrite, Inspection, Responder, status_of_node};
+use raft_node_runtime::{ReadWaiter, Responder, StatusInputs, WriteWaiter, status_of_node};
 
-use crate::app::{App, AppReplica, ClientRequest, HistoryResult, Sim};
-use crate::clock::{Clock, Clocks};
+use crate::app::{App, AppReplica, ClientRequest, HistoryResult, SimContext};
+use crate::clock::{Clock, ClockHistory};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::LinkId;
-use crate::node::observed::Observed;
-use crate::random::{Purpose, stream};
+use crate::node::recording_machine::RecordingMachine;
+use crate::random::{Purpose, rng_stream};
 use crate::run::{Report, run};
 use crate::setup::Setup;
 use client::Client;
 use history_checker::HistoryChecker;
 use lock_checker::LockChecker;
-use oracle::{Applied, Oracle};
-use server::{Seen, Server, SimService, header, host};
+use oracle::{AppliedLog, Oracle};
+use server::{Observations, Server, SimService, header, host};
 use user::User;
-use watcher::Stream;
+use watch_user::WatchRecord;
 
 /// Simulates a cluster of the key-value store. With `whole_trace`, the report has all trace
 /// records.
@@ -68,9 +68,9 @@ pub fn run_kv(setup: &Setup, whole_trace: bool) -> Report {
 #[derive(Clone)]
 pub(crate) struct Operation {
     pub(crate) client: usize,
-    pub(crate) ask: Ask,
+    pub(crate) ask: Submission,
     pub(crate) invoked: Time,
-    pub(crate) ended: Option<(Time, End)>,
+    pub(crate) ended: Option<(Time, RequestOutcome)>,
 }
 
 /// The key-value store, its clients, and their history.
@@ -78,21 +78,21 @@ pub(crate) struct Kv {
     clients: Vec<Client>,
     history: Vec<Operation>,
     /// The operation of each write, by session and number.
-    numbers: BTreeMap<(u64, u64), usize>,
-    applied: Applied,
+    operations_by_write: BTreeMap<(u64, u64), usize>,
+    applied: AppliedLog,
     settings: Settings,
     /// Whether a node may lack history that nobody has compacted.
     may_lack_history: bool,
-    clocks: Clocks,
+    clocks: ClockHistory,
     /// The service of each node.
     servers: Vec<Server>,
-    seen: Seen,
+    observations: Observations,
     /// The client of each connection.
-    owners: BTreeMap<LinkId, usize>,
+    clients_by_link: BTreeMap<LinkId, usize>,
     acknowledged: u64,
     open: usize,
-    resting: bool,
-    unknown: u64,
+    are_clients_paused: bool,
+    unknown_outcomes: u64,
 }
 
 impl Kv {
@@ -102,8 +102,8 @@ impl Kv {
                 .map(|number| Client::new(setup, number))
                 .collect(),
             history: Vec::new(),
-            numbers: BTreeMap::new(),
-            applied: Applied::default(),
+            operations_by_write: BTreeMap::new(),
+            applied: AppliedLog::default(),
             settings: Settings {
                 history_revisions_max: setup.coordination.history_revisions_max,
                 long_ttl_ms: long_ttl_ms(setup),
@@ -112,69 +112,79 @@ impl Kv {
             // With several nodes, the members that have the history may be out of reach for too
             // long.
             may_lack_history: setup.hosts() > 1 || setup.may_lose_history(),
-            clocks: Clocks::new(setup.hosts()),
+            clocks: ClockHistory::new(setup.hosts()),
             servers: (0..setup.hosts())
                 .map(|host| Server::new(setup.seed, host))
                 .collect(),
-            seen: Seen::default(),
-            owners: BTreeMap::new(),
+            observations: Observations::default(),
+            clients_by_link: BTreeMap::new(),
             acknowledged: 0,
             open: 0,
-            resting: false,
-            unknown: 0,
+            are_clients_paused: false,
+            unknown_outcomes: 0,
         }
     }
 
     /// Passes an event to a client, then carries out the outputs of its request machine.
-    fn drive(
+    fn with_client(
         &mut self,
         number: usize,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
         act: impl FnOnce(&mut Client, Time),
     ) {
         let Some(client) = self.clients.get_mut(number) else {
             return;
         };
         act(client, sim.now);
-        self.act(number, sim);
+        self.handle_client_outputs(number, sim);
     }
 
     /// Compares what the clients saw and what the nodes have stored with the expected history.
-    fn judge(&self, stores: &[(Store, Archive)], marks: &mut Marks) -> Result<(), Violation> {
+    fn check_against_oracle(
+        &self,
+        stores: &[(Store, Archive)],
+        marks: &mut Marks,
+    ) -> Result<(), Violation> {
         let oracle = Oracle::of(&self.applied, &self.settings, self.may_lack_history, marks)?;
 
-        for shown in &self.seen.shown {
+        for shown in &self.observations.disclosures {
             shown.check(oracle.access(shown.applied))?;
         }
 
-        let answers = HistoryChecker {
+        let history_checker = HistoryChecker {
             operations: &self.history,
-            numbers: &self.numbers,
+            operations_by_write: &self.operations_by_write,
         };
-        answers.judge(&oracle, marks)?;
+        history_checker.check(&oracle, marks)?;
 
         let locker = |client| match Client::user(client) {
-            User::Locker(user) => Some(&**user),
+            User::Lock(user) => Some(&**user),
             _ => None,
         };
-        let holders = LockChecker {
+        let lock_checker = LockChecker {
             lockers: self.clients.iter().filter_map(locker).collect(),
             operations: &self.history,
             clocks: &self.clocks,
-            keeps_times: self.settings.long_ttl_ms == TTL_MS_MIN,
+            leases_keep_remaining_ttl: self.settings.long_ttl_ms == TTL_MS_MIN,
         };
-        holders.judge(&oracle, marks)?;
+        lock_checker.check(&oracle, marks)?;
 
         for client in &self.clients {
-            let refusals = &self.seen.unauthenticated;
-            let was_revoked = watch_checker::was_revoked(&client.caller(), refusals, &oracle)?;
+            let rejections = &self.observations.unauthenticated;
+            let was_revoked = watch_checker::was_revoked(&client.caller(), rejections, &oracle)?;
             for stream in client.user().streams() {
-                watch_checker::judge(stream, client.is_stranded(), was_revoked, &oracle, marks)?;
+                watch_checker::check_watch(
+                    stream,
+                    client.is_stranded(),
+                    was_revoked,
+                    &oracle,
+                    marks,
+                )?;
             }
         }
 
         for store in stores {
-            stored_history::check(store, &oracle, marks)?;
+            history_files_checker::check(store, &oracle, marks)?;
         }
         Ok(())
     }
@@ -183,7 +193,7 @@ impl Kv {
 /// The lowest time to live of leases that keep their remaining time when the leader changes. In
 /// half of the runs, that is all of them.
 fn long_ttl_ms(setup: &Setup) -> u64 {
-    let mut rng = stream(setup.seed, Purpose::Coordination, 1 << 18);
+    let mut rng = rng_stream(setup.seed, Purpose::Coordination, 1 << 18);
     if rng.bool() {
         TTL_MS_MIN
     } else {
@@ -192,17 +202,17 @@ fn long_ttl_ms(setup: &Setup) -> u64 {
 }
 
 impl App for Kv {
-    type Backend = StoreBackend<Observed<Sessions<Store>>>;
-    type Write = ClientWrite<api::Kv>;
-    type Read = ClientRead<SimService>;
+    type Backend = StoreBackend<RecordingMachine<Sessions<Store>>>;
+    type Write = WriteWaiter<api::Kv>;
+    type Read = ReadWaiter<SimService>;
     type Status = (Caller, Responder<api::Kv>);
 
     const HAS_SESSIONS: bool = true;
 
     fn new_backend(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> Self::Backend {
-        let store = Store::supporting(self.settings, version_max);
+        let store = Store::with_version_max(self.settings, version_max);
         let sessions = Sessions::new(store, SessionSettings::default());
-        let machine = Observed::new(sessions, Sessions::state_hash);
+        let machine = RecordingMachine::new(sessions, Sessions::state_hash);
         StoreBackend::new(machine, setup.tuning.history, setup.tuning.data)
     }
 
@@ -210,57 +220,80 @@ impl App for Kv {
         backend.machine.current_hash()
     }
 
-    fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
-        self.on_time(client, sim);
+    fn wake_client(&mut self, client: usize, sim: &mut SimContext<'_, Self>) {
+        self.on_client_timer(client, sim);
     }
 
-    fn connected(
+    fn on_connected(
         &mut self,
         client: usize,
         link: LinkId,
         cluster: [u8; 16],
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
-        self.drive(client, sim, |client, now| {
+        self.with_client(client, sim, |client, now| {
             client.connected(now, link, cluster);
         });
     }
 
-    fn disconnected(&mut self, client: usize, link: LinkId, reason: &str, sim: &mut Sim<'_, Self>) {
-        self.drive(client, sim, |client, now| {
+    fn on_disconnected(
+        &mut self,
+        client: usize,
+        link: LinkId,
+        reason: &str,
+        sim: &mut SimContext<'_, Self>,
+    ) {
+        self.with_client(client, sim, |client, now| {
             client.disconnected(now, link, reason);
         });
     }
 
-    fn answered(&mut self, client: usize, link: LinkId, frame: Frame, sim: &mut Sim<'_, Self>) {
+    fn on_response(
+        &mut self,
+        client: usize,
+        link: LinkId,
+        frame: Frame,
+        sim: &mut SimContext<'_, Self>,
+    ) {
         for server in &mut self.servers {
             server.delivered(link, frame.request_id, sim);
         }
-        self.drive(client, sim, |client, now| {
-            client.answered(now, link, frame);
+        self.with_client(client, sim, |client, now| {
+            client.on_response(now, link, frame);
         });
     }
 
-    fn applied(&mut self, now: Time, at: LogId, command: Option<&Bytes>, leader: Option<usize>) {
-        self.applied.note(now, at, command, leader);
+    fn on_entry_applied(
+        &mut self,
+        now: Time,
+        at: LogId,
+        command: Option<&Bytes>,
+        leader: Option<usize>,
+    ) {
+        self.applied.record(now, at, command, leader);
     }
 
     fn clock_changed(&mut self, now: Time, host: usize, clock: Clock) {
-        self.clocks.note(now, host, clock);
+        self.clocks.record_change(now, host, clock);
     }
 
-    fn accepted(&mut self, replica: &AppReplica<Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
-        let owner = self.owners.get(&link);
+    fn on_client_accepted(
+        &mut self,
+        replica: &AppReplica<Self>,
+        link: LinkId,
+        sim: &mut SimContext<'_, Self>,
+    ) {
+        let owner = self.clients_by_link.get(&link);
         let caller = owner.map_or_else(Caller::default, |&owner| self.clients[owner].caller());
         self.servers[host(replica)].accept(replica, link, caller);
-        self.servers[host(replica)].flush(&mut self.seen, sim);
+        self.servers[host(replica)].flush(&mut self.observations, sim);
     }
 
     fn members_changed(
         &mut self,
         replica: &AppReplica<Self>,
         members: MemberAddresses,
-        _: &mut Sim<'_, Self>,
+        _: &mut SimContext<'_, Self>,
     ) {
         self.servers[host(replica)].announce(replica, members);
     }
@@ -282,16 +315,16 @@ impl App for Kv {
         self.servers[host(replica)].select_writes(replica, batch);
     }
 
-    fn run_job(&mut self, host: usize, sim: &mut Sim<'_, Self>) {
-        self.servers[host].run_job(&mut self.seen, sim);
+    fn run_job(&mut self, host: usize, sim: &mut SimContext<'_, Self>) {
+        self.servers[host].run_job(&mut self.observations, sim);
     }
 
-    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
-        self.servers[host(replica)].poll(replica, &mut self.seen, sim);
+    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut SimContext<'_, Self>) {
+        self.servers[host(replica)].poll(replica, &mut self.observations, sim);
     }
 
-    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
-        self.servers[host(replica)].stop(replica, &mut self.seen, sim);
+    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut SimContext<'_, Self>) {
+        self.servers[host(replica)].stop(replica, &mut self.observations, sim);
     }
 
     fn client_closed(&mut self, host: usize, link: LinkId) {
@@ -302,37 +335,39 @@ impl App for Kv {
         self.servers[host].reset();
     }
 
-    fn written(
+    fn on_write_result(
         &mut self,
         replica: &AppReplica<Self>,
         waiter: Self::Write,
         result: Result<(LogId, EntryReply), WriteFailure>,
-        _: &mut Sim<'_, Self>,
+        _: &mut SimContext<'_, Self>,
     ) {
-        if matches!(waiter, ClientWrite::Holding(..)) {
-            self.seen.marks.hit(Mark::LongWrite);
+        if matches!(waiter, WriteWaiter::WithPermit(..)) {
+            self.observations.marks.hit(Mark::LongWrite);
         }
-        waiter.done(header(replica), result);
+        waiter.complete(header(replica), result);
     }
 
-    fn read(
+    fn on_read_result(
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Self::Read,
         result: Result<(), NotApplied>,
-        sim: &mut Sim<'_, Self>,
+        sim: &mut SimContext<'_, Self>,
     ) {
         match result {
-            Ok(()) => self.servers[host(replica)].read(replica, waiter, &mut self.seen, sim),
+            Ok(()) => {
+                self.servers[host(replica)].read(replica, waiter, &mut self.observations, sim);
+            }
             Err(why) => waiter.fail(header(replica), why),
         }
     }
 
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Self::Backend, Self::Write, Self::Read>,
+        inspection: &StatusInputs<'_, Self::Backend, Self::Write, Self::Read>,
         (caller, responder): Self::Status,
-        _: &mut Sim<'_, Self>,
+        _: &mut SimContext<'_, Self>,
     ) {
         let replica = inspection.replica;
         let mut node = status_of_node(inspection);
@@ -341,8 +376,8 @@ impl App for Kv {
         responder.send(header(replica), Ok(Reply::Status(Box::new(node))));
     }
 
-    fn set_resting(&mut self, rest: bool) {
-        self.resting = rest;
+    fn set_clients_paused(&mut self, is_paused: bool) {
+        self.are_clients_paused = is_paused;
     }
 
     fn sends_newer_commands(&self) -> bool {
@@ -355,15 +390,15 @@ impl App for Kv {
         }
     }
 
-    fn acknowledged(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.acknowledged
     }
 
-    fn concurrent(&self) -> u64 {
-        history::concurrent_on_a_key(&self.history)
+    fn concurrent_count(&self) -> u64 {
+        history_conversion::concurrent_on_a_key(&self.history)
     }
 
-    fn open(&self) -> usize {
+    fn open_operation_count(&self) -> usize {
         self.open
     }
 
@@ -372,36 +407,44 @@ impl App for Kv {
             .clients
             .iter()
             .flat_map(|client| client.user().streams());
-        streams.map(Stream::reached).sum()
+        streams.map(WatchRecord::next_revision).sum()
     }
 
-    fn recovered(&mut self, hosts: &[usize]) {
+    fn on_cluster_recovered(&mut self, hosts: &[usize]) {
         for client in &mut self.clients {
             client.recovered(hosts);
         }
     }
 
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {
-        marks.add(&self.seen.marks);
-        for _ in 0..self.unknown {
+        marks.add(&self.observations.marks);
+        for _ in 0..self.unknown_outcomes {
             marks.hit(Mark::Unknown);
         }
         let retries: u64 = self.clients.iter().map(Client::retries).sum();
         for _ in 0..retries {
             marks.hit(Mark::Retried);
         }
-        let found: u64 = self.clients.iter().map(Client::found).sum();
+        let found: u64 = self
+            .clients
+            .iter()
+            .map(Client::discovered_connections)
+            .sum();
         for _ in 0..found {
             marks.hit(Mark::MemberFound);
         }
-        let newer: u64 = self.clients.iter().map(Client::newer).sum();
+        let newer: u64 = self
+            .clients
+            .iter()
+            .map(Client::newer_commands_executed)
+            .sum();
         for _ in 0..newer {
             marks.hit(Mark::NewerCommand);
         }
 
-        match self.judge(stores, marks) {
-            Ok(()) => HistoryResult::Good,
-            Err(violation) => HistoryResult::Bad(violation),
+        match self.check_against_oracle(stores, marks) {
+            Ok(()) => HistoryResult::Passed,
+            Err(violation) => HistoryResult::Violated(violation),
         }
     }
 }

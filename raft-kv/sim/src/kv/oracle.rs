@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv_api::{
     Access, Command, CommandReply, Compact, CompactReply, Condition, Denied, DeniedAction, Event,
-    Field, KeyRange, KeyValue, Operation, Refusal, Relation, Revision, RevisionError, SessionId,
+    Field, KeyRange, KeyValue, Operation, Rejection, Relation, Revision, RevisionError, SessionId,
     SetAccess, Step, Transaction, wire,
 };
 use raft_kv_store::Settings;
@@ -15,11 +15,11 @@ use raft_node_machine::SessionSettings;
 
 use super::alarms::Alarms;
 use super::watch_checker::key;
-use super::{rights, usage};
+use super::{command_coverage, permissions};
 use crate::coverage::Marks;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
-use crate::linearizability::kv::{StoreState, relates};
+use crate::linearizability::kv::{StoreState, satisfies_relation};
 
 /// The expected reply to a command, and the log index of the command.
 pub(super) struct Executed {
@@ -40,19 +40,19 @@ pub(super) struct Oracle {
     /// The state after each entry. The first one is the empty store.
     states: Vec<StoreState>,
     /// The compacted revision after each entry.
-    oldest: Vec<Revision>,
+    oldest_revision: Vec<Revision>,
     /// The number of revisions in the replicated state.
-    replicated: u64,
+    replicated_revisions: u64,
     /// Whether a node may lack revisions that have left the replicated state, although nobody has
     /// compacted them.
-    may_lack: bool,
+    may_lack_history: bool,
     /// When the first node applied each entry.
-    whens: Vec<Time>,
+    applied_times: Vec<Time>,
     /// The replies to the commands of clients, by session and number.
     executed: BTreeMap<(u64, u64), Executed>,
     pub(super) leader_commands: Vec<LeaderCommand>,
     /// The entry that created each revision, from revision 2 on.
-    made: Vec<u64>,
+    revision_entries: Vec<u64>,
     /// The changes of each revision, from revision 2 on.
     changes: Vec<Vec<Event>>,
     /// Each version of the access document, with the entry that has set it.
@@ -64,52 +64,52 @@ pub(super) struct Oracle {
 
 impl Oracle {
     pub(super) fn of(
-        applied: &Applied,
+        applied: &AppliedLog,
         settings: &Settings,
-        may_lack: bool,
+        may_lack_history: bool,
         marks: &mut Marks,
     ) -> Result<Self, Violation> {
         let mut oracle = Self {
             states: vec![StoreState::default()],
-            oldest: vec![1],
-            replicated: settings.history_revisions_max,
-            may_lack,
-            whens: vec![Time::ZERO],
+            oldest_revision: vec![1],
+            replicated_revisions: settings.history_revisions_max,
+            may_lack_history,
+            applied_times: vec![Time::ZERO],
             executed: BTreeMap::new(),
             leader_commands: Vec::new(),
-            made: Vec::new(),
+            revision_entries: Vec::new(),
             changes: Vec::new(),
             access: vec![(0, Access::default())],
             alarms: Alarms::default(),
             was_full: false,
         };
 
-        let mut retries = Retries::default();
+        let mut retries = SessionModel::default();
         for entry in applied.entries() {
             let index = oracle.states.len() as u64;
             if entry.at.index != Index(index) {
-                return Err(wrong(format!(
+                return Err(apply_violation(format!(
                     "no node applied entry {index}, but {} was applied",
                     entry.at
                 )));
             }
 
             let mut state = oracle.state(index - 1).clone();
-            let mut oldest = oracle.oldest(index - 1);
+            let mut oldest = oracle.oldest_revision(index - 1);
             if let Some(payload) = &entry.command
-                && wire::raised_toolkit_version(payload).is_none()
+                && wire::decode_toolkit_upgrade(payload).is_none()
             {
                 let command = wire::decode_command(payload.clone())
-                    .map_err(|error| wrong(format!("entry {}: {error}", entry.at)))?;
+                    .map_err(|error| apply_violation(format!("entry {}: {error}", entry.at)))?;
                 if let Some(operation) = &command.operation {
-                    usage::note_operation(operation, marks);
+                    command_coverage::note_operation(operation, marks);
                 }
 
                 match (&command.operation, command.session) {
                     (None, 0) => retries.open(index),
                     (None, session) => retries.end(session),
                     (Some(operation @ Operation::Expire(_)), 0) => {
-                        state.carry_out(operation);
+                        state.execute(operation);
                         oracle.leader_commands.push(LeaderCommand {
                             index,
                             operation: operation.clone(),
@@ -120,8 +120,10 @@ impl Oracle {
                     // The other commands of leaders change nothing that clients see.
                     (Some(_), 0) => {}
                     (Some(operation), session)
-                        if retries
-                            .is_fresh(&command, SessionSettings::default().outstanding_max) =>
+                        if retries.should_execute(
+                            &command,
+                            SessionSettings::default().outstanding_max,
+                        ) =>
                     {
                         let reply = oracle.execute(
                             &command.principal,
@@ -145,16 +147,16 @@ impl Oracle {
 
     /// Records the state after the next entry.
     fn push(&mut self, state: StoreState, oldest: Revision, when: Time) {
-        let index = self.last() + 1;
-        if state.revision() > self.newest() {
-            self.made.push(index);
+        let index = self.last_index() + 1;
+        if state.revision() > self.newest_revision() {
+            self.revision_entries.push(index);
             let changes = self.state(index - 1).changes_to(&state);
             self.changes.push(changes);
         }
 
-        self.oldest.push(oldest);
+        self.oldest_revision.push(oldest);
         self.states.push(state);
-        self.whens.push(when);
+        self.applied_times.push(when);
     }
 
     /// Executes the command of a client as the next entry.
@@ -165,12 +167,12 @@ impl Oracle {
         state: &mut StoreState,
         oldest: &mut Revision,
     ) -> Result<CommandReply, Violation> {
-        let index = self.last() + 1;
-        if !rights::allows(self.access(index), user, operation) {
+        let index = self.last_index() + 1;
+        if !permissions::allows(self.access(index), user, operation) {
             return Ok(forbidden(user));
         }
-        if let Some(kind) = self.alarms.against(operation) {
-            return Ok(CommandReply::Refused(Refusal::Alarm(kind)));
+        if let Some(kind) = self.alarms.rejecting_alarm(operation) {
+            return Ok(CommandReply::Rejected(Rejection::Alarm(kind)));
         }
 
         match operation {
@@ -184,8 +186,8 @@ impl Oracle {
                 self.decide_last_changes(&mut transaction, index - 1);
                 Ok(state.transact(&transaction))
             }
-            _ => state.carry_out(operation).ok_or_else(|| {
-                wrong(format!(
+            _ => state.execute(operation).ok_or_else(|| {
+                apply_violation(format!(
                     "entry {index} has an unexpected command: {operation:?}"
                 ))
             }),
@@ -198,7 +200,7 @@ impl Oracle {
         for condition in &mut transaction.conditions {
             if let Field::LastChange(wanted) = condition.field {
                 let order = self.last_change(&condition.keys, index).cmp(&wanted);
-                let bound = if relates(order, condition.relation) {
+                let bound = if satisfies_relation(order, condition.relation) {
                     u64::MAX
                 } else {
                     0
@@ -227,8 +229,8 @@ impl Oracle {
     fn last_change(&self, keys: &KeyRange, index: u64) -> Revision {
         let newest = self.state(index).revision();
         let last_unknown = newest
-            .saturating_sub(self.replicated)
-            .max(self.oldest(index) - 1);
+            .saturating_sub(self.replicated_revisions)
+            .max(self.oldest_revision(index) - 1);
 
         let changes_keys = |revision: &Revision| {
             self.changes(*revision)
@@ -244,10 +246,12 @@ impl Oracle {
     fn set_access(&mut self, index: u64, set: &SetAccess) -> Result<CommandReply, Violation> {
         let version = self.access.len() as u64 - 1;
         if set.expected_version != version {
-            return Ok(CommandReply::Refused(Refusal::AccessChanged { version }));
+            return Ok(CommandReply::Rejected(Rejection::AccessChanged { version }));
         }
 
-        let access = set.access().map_err(|error| wrong(error.to_string()))?;
+        let access = set
+            .access()
+            .map_err(|error| apply_violation(error.to_string()))?;
         if access == *self.access(index) {
             return Ok(CommandReply::AccessSet(version));
         }
@@ -267,56 +271,56 @@ impl Oracle {
         &self.states[usize::try_from(index).map_or(last, |index| index.min(last))]
     }
 
-    fn oldest(&self, index: u64) -> Revision {
-        let last = self.oldest.len() - 1;
-        self.oldest[usize::try_from(index).map_or(last, |index| index.min(last))]
+    fn oldest_revision(&self, index: u64) -> Revision {
+        let last = self.oldest_revision.len() - 1;
+        self.oldest_revision[usize::try_from(index).map_or(last, |index| index.min(last))]
     }
 
     /// Returns when the first node applied an entry.
-    pub(super) fn when(&self, index: u64) -> Time {
-        let last = self.whens.len() - 1;
-        self.whens[usize::try_from(index).map_or(last, |index| index.min(last))]
+    pub(super) fn applied_time(&self, index: u64) -> Time {
+        let last = self.applied_times.len() - 1;
+        self.applied_times[usize::try_from(index).map_or(last, |index| index.min(last))]
     }
 
     /// Returns the last index.
-    pub(super) fn last(&self) -> u64 {
+    pub(super) fn last_index(&self) -> u64 {
         self.states.len() as u64 - 1
     }
 
     /// Returns the newest revision.
-    pub(super) fn newest(&self) -> Revision {
-        self.made.len() as u64 + 1
+    pub(super) fn newest_revision(&self) -> Revision {
+        self.revision_entries.len() as u64 + 1
     }
 
     /// Returns the expected reply to a write, or `None` if it was not executed.
-    pub(super) fn effect(&self, write: (u64, u64)) -> Option<&Executed> {
+    pub(super) fn execution_of(&self, write: (u64, u64)) -> Option<&Executed> {
         self.executed.get(&write)
     }
 
     /// Returns the state at a revision, or `None` if there is no such revision.
     pub(super) fn at_revision(&self, revision: Revision) -> Option<&StoreState> {
-        let index = match place(revision) {
+        let index = match revision_position(revision) {
             None => 0,
-            Some(place) => *self.made.get(place)?,
+            Some(position) => *self.revision_entries.get(position)?,
         };
         Some(self.state(index))
     }
 
     /// Returns the changes of a revision.
     pub(super) fn changes(&self, revision: Revision) -> &[Event] {
-        let changes = place(revision).and_then(|place| self.changes.get(place));
+        let changes = revision_position(revision).and_then(|position| self.changes.get(position));
         changes.map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether a node may report these events for the expected ones of a revision. A
     /// compaction at that revision discards the previous key-values, even between two events.
-    pub(super) fn are_events(
+    pub(super) fn events_match(
         &self,
         revision: Revision,
         found: &[Event],
         expected: &[Event],
     ) -> bool {
-        let is_compacted = self.oldest.binary_search(&revision).is_ok();
+        let is_compacted = self.oldest_revision.binary_search(&revision).is_ok();
         let is_right = |(found, expected): (&Event, &Event)| {
             found == expected || is_compacted && *found == without_previous(expected)
         };
@@ -324,19 +328,19 @@ impl Oracle {
     }
 
     /// Returns whether a revision existed at this time.
-    pub(super) fn is_made(&self, revision: Revision, by: Time) -> bool {
-        match place(revision) {
+    pub(super) fn existed_at(&self, revision: Revision, by: Time) -> bool {
+        match revision_position(revision) {
             None => true,
-            Some(place) => {
-                let made = self.made.get(place);
-                made.is_some_and(|index| self.when(*index) <= by)
+            Some(position) => {
+                let made = self.revision_entries.get(position);
+                made.is_some_and(|index| self.applied_time(*index) <= by)
             }
         }
     }
 
     /// Checks an error that says that a revision is compacted. The error has to be true at some
     /// time before `by`.
-    pub(super) fn is_compacted(
+    pub(super) fn check_compacted_error(
         &self,
         revision: Revision,
         why: RevisionError,
@@ -346,10 +350,10 @@ impl Oracle {
             return Err(format!("revision {revision}: {why}"));
         };
 
-        let then = self.whens.partition_point(|when| *when <= by);
-        let known = &self.oldest[..then];
+        let then = self.applied_times.partition_point(|when| *when <= by);
+        let known = &self.oldest_revision[..then];
         let newest = self.state(then as u64 - 1).revision();
-        let is_lacking = self.may_lack && oldest + self.replicated <= newest + 1;
+        let is_lacking = self.may_lack_history && oldest + self.replicated_revisions <= newest + 1;
         if revision < oldest && (known.contains(&oldest) || is_lacking) {
             return Ok(());
         }
@@ -362,20 +366,20 @@ impl Oracle {
 
     /// Returns whether a revision was not compacted after an entry.
     pub(super) fn is_kept(&self, revision: Revision, index: u64) -> bool {
-        revision >= self.oldest(index)
+        revision >= self.oldest_revision(index)
     }
 }
 
 /// Returns the index of a revision in `made` and `changes`. The revision of the empty store has
 /// none.
-fn place(revision: Revision) -> Option<usize> {
+fn revision_position(revision: Revision) -> Option<usize> {
     usize::try_from(revision.checked_sub(2)?).ok()
 }
 
 /// Returns the reply to a command that its user may not execute. The checks do not compare what it
 /// says in detail.
 fn forbidden(user: &[u8]) -> CommandReply {
-    CommandReply::Refused(Refusal::Forbidden(Denied {
+    CommandReply::Rejected(Rejection::Forbidden(Denied {
         user: String::from_utf8_lossy(user).into_owned(),
         action: DeniedAction::Anything,
     }))
@@ -402,7 +406,7 @@ fn without_previous(event: &Event) -> Event {
 
 fn compact(revision: Revision, newest: Revision, oldest: &mut Revision) -> CommandReply {
     if revision > newest {
-        return CommandReply::Refused(Refusal::FutureRevision);
+        return CommandReply::Rejected(Rejection::FutureRevision);
     }
 
     let compacted = revision > *oldest;
@@ -413,7 +417,7 @@ fn compact(revision: Revision, newest: Revision, oldest: &mut Revision) -> Comma
     })
 }
 
-fn wrong(what: String) -> Violation {
+fn apply_violation(what: String) -> Violation {
     Violation {
         invariant: "I5 all nodes apply the same entries",
         what,
@@ -433,12 +437,12 @@ pub(super) struct Entry {
 
 /// The applied entries by index.
 #[derive(Default)]
-pub(super) struct Applied(BTreeMap<u64, Entry>);
+pub(super) struct AppliedLog(BTreeMap<u64, Entry>);
 
-impl Applied {
+impl AppliedLog {
     /// Records an entry that a node has applied. Another check verifies that all nodes apply the
     /// same.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
         when: Time,
         at: LogId,
@@ -463,14 +467,14 @@ impl Applied {
 struct Session {
     first_outstanding: u64,
     done: BTreeSet<u64>,
-    refused: Option<(u64, u64)>,
+    rejected_range: Option<(u64, u64)>,
 }
 
 /// The model of the open sessions, which decides whether a command is a duplicate.
 #[derive(Default)]
-pub(super) struct Retries(BTreeMap<SessionId, Session>);
+pub(super) struct SessionModel(BTreeMap<SessionId, Session>);
 
-impl Retries {
+impl SessionModel {
     pub(super) fn open(&mut self, session: SessionId) {
         self.0.insert(session, Session::default());
     }
@@ -480,7 +484,7 @@ impl Retries {
     }
 
     /// Returns whether the command at this point of the log is executed.
-    pub(super) fn is_fresh(&mut self, command: &Command, outstanding_max: u64) -> bool {
+    pub(super) fn should_execute(&mut self, command: &Command, outstanding_max: u64) -> bool {
         let Some(session) = self.0.get_mut(&command.session) else {
             return false;
         };
@@ -494,12 +498,12 @@ impl Retries {
             return false;
         }
 
-        let refused = session
-            .refused
+        let is_rejected = session
+            .rejected_range
             .is_some_and(|(low, high)| (low..=high).contains(&sequence));
-        if refused || sequence - first >= outstanding_max {
-            let (low, high) = session.refused.unwrap_or((sequence, sequence));
-            session.refused = Some((low.min(sequence), high.max(sequence)));
+        if is_rejected || sequence - first >= outstanding_max {
+            let (low, high) = session.rejected_range.unwrap_or((sequence, sequence));
+            session.rejected_range = Some((low.min(sequence), high.max(sequence)));
             return false;
         }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raft_kv_api::access::Caller;
-use raft_kv_api::wire::{self, NOT_ASKED, kind};
+use raft_kv_api::wire::{self, UNSOLICITED_REQUEST_ID, kind};
 use raft_kv_api::{self as api, Header, KvReply, MemberAddresses, NodeStatus, Reply, Response};
-use raft_kv_service::watchers::Bounds;
+use raft_kv_service::watchers::WatchLimits;
 use raft_kv_service::{KvRules, KvService};
 use raft_kv_store::Store;
 use raft_net_tcp::Frame;
@@ -20,26 +20,26 @@ use raft_node_protocol::release::ProtocolVersion;
 use raft_node_replica::ReadRequest;
 use raft_node_runtime::testing::TestConnection;
 use raft_node_runtime::{
-    Admission, Admitted, BackgroundJob, ClientRead, ClientWrite, Context, Held, InFlight,
-    ManualDriver, Observed, PendingRead, PreparedResponse, Scheduler, Service, StreamRequest,
-    Viewer, Write, decode,
+    Admission, Admitted, BackgroundJob, Context, HeldResources, InFlight, ManualDriver,
+    ObservedState, PendingRead, PreparedResponse, ReadWaiter, Scheduler, Service, StatusViewer,
+    StreamRequest, Write, WriteWaiter, decode_client_request,
 };
 
 use super::Kv;
-use super::rights::Shown;
-use crate::app::{AppReplica, ClientRequest, Effect, OutgoingFrame, Sim};
+use super::permissions::DisclosedKeys;
+use crate::app::{AppReplica, ClientRequest, Effect, OutgoingFrame, SimContext};
 use crate::coverage::{Mark, Marks};
 use crate::network::LinkId;
-use crate::node::observed;
-use crate::random::{Purpose, stream};
+use crate::node::recording_machine;
+use crate::random::{Purpose, rng_stream};
 
-pub(super) type SimService = KvService<observed::Observed<Sessions<Store>>>;
+pub(super) type SimService = KvService<recording_machine::RecordingMachine<Sessions<Store>>>;
 
 /// What all nodes have done, for the checks at the end of a run.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     pub(super) marks: Marks,
-    pub(super) shown: Vec<Shown>,
+    pub(super) disclosures: Vec<DisclosedKeys>,
     /// The callers whose token a node has rejected, each with the last entry in that node's state.
     pub(super) unauthenticated: Vec<(Caller, u64)>,
 }
@@ -54,7 +54,7 @@ pub(super) struct Server {
     /// The queued background jobs, each with the coverage mark for the reads that it serves.
     jobs: VecDeque<(BackgroundJob, Mark)>,
     /// The rules and the node's state that the last round has published to the connections.
-    published: Option<(KvRules, Observed)>,
+    published: Option<(KvRules, ObservedState)>,
     members: Option<MemberAddresses>,
     connections: BTreeMap<LinkId, Connection>,
 }
@@ -69,8 +69,8 @@ struct Connection {
 
 impl Server {
     pub(super) fn new(seed: u64, host: usize) -> Self {
-        let mut rng = stream(seed, Purpose::Coordination, 1 << 16);
-        let bounds = bounds(&mut rng);
+        let mut rng = rng_stream(seed, Purpose::Coordination, 1 << 16);
+        let bounds = draw_watch_bounds(&mut rng);
         // In some runs, the few keys of the clients fill the store.
         let state_max = if rng.u8(0..8) == 0 {
             rng.u64(1000..4000)
@@ -99,7 +99,7 @@ impl Server {
 
     pub(super) fn accept(&mut self, replica: &AppReplica<Kv>, link: LinkId, caller: Caller) {
         let connection = Connection {
-            channel: TestConnection::of_user(caller.user.clone()),
+            channel: TestConnection::for_user(caller.user.clone()),
             caller,
             streams: Arc::default(),
             in_flight: VecDeque::new(),
@@ -144,10 +144,12 @@ impl Server {
             observed,
         };
 
-        let command = || wire::command_in(&frame.body);
-        match decode(&frame.body).and_then(|request| admission.admit(command(), request)) {
+        let command = || wire::command_of_request(&frame.body);
+        match decode_client_request(&frame.body)
+            .and_then(|request| admission.admit(command(), request))
+        {
             Ok(Admitted::Write(command)) => {
-                ClientRequest::Write(command, ClientWrite::Client(responder))
+                ClientRequest::Write(command, WriteWaiter::Client(responder))
             }
             Ok(Admitted::Read {
                 request,
@@ -157,7 +159,7 @@ impl Server {
             }) => ClientRequest::Read(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: ClientRead::Client(PendingRead {
+                waiter: ReadWaiter::Client(PendingRead {
                     request,
                     caller,
                     responder,
@@ -173,7 +175,7 @@ impl Server {
                     streams: Arc::downgrade(&connection.streams),
                 };
                 let mut context = context(replica, &self.scheduler);
-                self.service.change_stream(stream, &mut context);
+                self.service.on_stream_request(stream, &mut context);
                 ClientRequest::Handled
             }
             // No simulated client sends these.
@@ -199,17 +201,18 @@ impl Server {
     pub(super) fn read(
         &mut self,
         replica: &mut AppReplica<Kv>,
-        waiter: ClientRead<SimService>,
-        seen: &mut Seen,
-        sim: &mut Sim<'_, Kv>,
+        waiter: ReadWaiter<SimService>,
+        seen: &mut Observations,
+        sim: &mut SimContext<'_, Kv>,
     ) {
         let rules = replica.backend().store().rules();
-        if matches!(&waiter, ClientRead::Client(read) if rules.admit(&read.caller).is_err()) {
+        if matches!(&waiter, ReadWaiter::Client(read) if rules.check_credentials(&read.caller).is_err())
+        {
             seen.marks.hit(Mark::RevokedWhileReading);
         }
 
         let mut context = context(replica, &self.scheduler);
-        if let Some(read) = waiter.answer(&mut self.service, &mut context) {
+        if let Some(read) = waiter.serve(&mut self.service, &mut context) {
             seen.marks.hit(Mark::RenewalWaited);
             let host = self.host;
             sim.emit(Effect::ReadAgain { host, read });
@@ -223,7 +226,7 @@ impl Server {
         replica: &AppReplica<Kv>,
         caller: &Caller,
     ) {
-        let viewer = Viewer {
+        let viewer = StatusViewer {
             user: &caller.user,
             has_caught_up: replica.has_caught_up(),
         };
@@ -235,8 +238,8 @@ impl Server {
     pub(super) fn poll(
         &mut self,
         replica: &mut AppReplica<Kv>,
-        seen: &mut Seen,
-        sim: &mut Sim<'_, Kv>,
+        seen: &mut Observations,
+        sim: &mut SimContext<'_, Kv>,
     ) {
         self.driver.set_elapsed(sim.now);
         let polled = self.service.poll(&mut context(replica, &self.scheduler));
@@ -244,11 +247,11 @@ impl Server {
             sim.emit(Effect::WakeNode { host: self.host });
         }
 
-        let observed = Observed {
+        let observed = ObservedState {
             header: header(replica),
             versions: replica.format_versions(),
-            leads: polled.leads,
-            hears_leader: replica.view().hears_leader,
+            is_established_leader: polled.is_established_leader,
+            hears_leader: replica.view().has_live_leader,
             has_caught_up: replica.has_caught_up(),
         };
         self.published = Some((polled.rules, observed));
@@ -260,8 +263,8 @@ impl Server {
     pub(super) fn stop(
         &mut self,
         replica: &mut AppReplica<Kv>,
-        seen: &mut Seen,
-        sim: &mut Sim<'_, Kv>,
+        seen: &mut Observations,
+        sim: &mut SimContext<'_, Kv>,
     ) {
         self.service.stop(&context(replica, &self.scheduler));
         self.flush(seen, sim);
@@ -269,34 +272,39 @@ impl Server {
 
     /// Schedules the jobs that the service has just spawned. `path` is the coverage mark for the
     /// reads that they serve.
-    fn start_jobs(&mut self, path: Mark, sim: &mut Sim<'_, Kv>) {
+    fn start_jobs(&mut self, path: Mark, sim: &mut SimContext<'_, Kv>) {
         for job in self.driver.take_jobs() {
             self.jobs.push_back((job, path));
             sim.emit(Effect::StartJob { host: self.host });
         }
     }
 
-    pub(super) fn run_job(&mut self, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+    pub(super) fn run_job(&mut self, seen: &mut Observations, sim: &mut SimContext<'_, Kv>) {
         let (job, path) = self.jobs.pop_front().expect("each event has its job");
         job();
         self.send_responses(path, seen, sim);
     }
 
     /// Sends the responses that the node loop has created.
-    pub(super) fn flush(&mut self, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+    pub(super) fn flush(&mut self, seen: &mut Observations, sim: &mut SimContext<'_, Kv>) {
         self.send_responses(Mark::ReadInLoop, seen, sim);
     }
 
     /// Sends the queued responses. `path` is the coverage mark for the reads among them.
-    fn send_responses(&mut self, path: Mark, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+    fn send_responses(
+        &mut self,
+        path: Mark,
+        seen: &mut Observations,
+        sim: &mut SimContext<'_, Kv>,
+    ) {
         for (&link, connection) in &mut self.connections {
             while let Ok(outgoing) = connection.channel.responses.try_recv() {
                 if let PreparedResponse::Response(response) = &outgoing.response {
-                    seen.note(&connection.caller, response, path);
+                    seen.record_response(&connection.caller, response, path);
                 }
 
                 let request_id = outgoing.request_id;
-                if let Held::Stream(message) = outgoing.held {
+                if let HeldResources::Stream(message) = outgoing.held {
                     connection.in_flight.push_back((request_id, message));
                 }
 
@@ -312,7 +320,12 @@ impl Server {
     }
 
     /// A client has received a message, possibly from this node.
-    pub(super) fn delivered(&mut self, link: LinkId, request_id: u64, sim: &mut Sim<'_, Kv>) {
+    pub(super) fn delivered(
+        &mut self,
+        link: LinkId,
+        request_id: u64,
+        sim: &mut SimContext<'_, Kv>,
+    ) {
         if let Some(Connection { in_flight, .. }) = self.connections.get_mut(&link)
             && let Some(position) = in_flight.iter().position(|(id, _)| *id == request_id)
         {
@@ -321,7 +334,7 @@ impl Server {
         }
     }
 
-    fn wake_if_asked(&self, sim: &mut Sim<'_, Kv>) {
+    fn wake_if_asked(&self, sim: &mut SimContext<'_, Kv>) {
         if self.driver.take_wake() {
             sim.emit(Effect::WakeNode { host: self.host });
         }
@@ -332,13 +345,13 @@ impl Connection {
     fn announce(&self, replica: &AppReplica<Kv>, members: &MemberAddresses) {
         let body = Ok(Reply::Addresses(members.clone()));
         self.channel
-            .responder(NOT_ASKED)
+            .responder(UNSOLICITED_REQUEST_ID)
             .send(header(replica), body);
     }
 }
 
-impl Seen {
-    fn note(&mut self, caller: &Caller, response: &Response, path: Mark) {
+impl Observations {
+    fn record_response(&mut self, caller: &Caller, response: &Response, path: Mark) {
         if let Err(raft_kv_api::RequestError::Unauthenticated) = response.body {
             self.unauthenticated
                 .push((caller.clone(), response.header.applied));
@@ -353,16 +366,16 @@ impl Seen {
         }
         // Without users, authentication stays disabled.
         if !caller.user.is_empty() {
-            self.shown
-                .push(Shown::new(caller, response.header.applied, reply));
+            self.disclosures
+                .push(DisclosedKeys::new(caller, response.header.applied, reply));
         }
     }
 }
 
 /// Draws the limits for watchers. In half of the runs, they are small enough to be reached.
-fn bounds(rng: &mut Rng) -> Bounds {
+fn draw_watch_bounds(rng: &mut Rng) -> WatchLimits {
     if rng.bool() {
-        Bounds {
+        WatchLimits {
             window_bytes: rng.u64(600..6000),
             in_flight_bytes_max: rng.u64(3000..200_000),
             chunk_bytes: rng.u64(200..3000),
@@ -371,9 +384,9 @@ fn bounds(rng: &mut Rng) -> Bounds {
             progress_every_ms: rng.u64(500..3000),
         }
     } else {
-        Bounds {
+        WatchLimits {
             progress_every_ms: 3000,
-            ..Bounds::default()
+            ..WatchLimits::default()
         }
     }
 }
@@ -388,7 +401,7 @@ fn context<'a>(
 }
 
 pub(super) fn header(replica: &AppReplica<Kv>) -> Header {
-    raft_node_runtime::header::<SimService>(&replica.view(), replica.backend())
+    raft_node_runtime::response_header::<SimService>(&replica.view(), replica.backend())
 }
 
 pub(super) fn host(replica: &AppReplica<Kv>) -> usize {

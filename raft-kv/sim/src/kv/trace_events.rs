@@ -1,31 +1,31 @@
 //! Converts client events to trace records.
 
 use raft_kv_api::{Operation, Request};
-use raft_kv_client::raw::machine::{Ask, End, Read};
+use raft_kv_client::raw::machine::{Read, RequestOutcome, Submission};
 
-use super::history::describe;
+use super::history_conversion::describe;
 use crate::trace::{Outcome, TraceEvent};
 
 /// A client starts an operation.
-pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
+pub(super) fn asked(client: usize, operation: usize, ask: &Submission) -> TraceEvent {
     let what = match ask {
-        Ask::Write(write) => write_in_words(write),
-        Ask::EndSession => "end of the session".to_owned(),
-        Ask::Read {
+        Submission::Write(write) => write_in_words(write),
+        Submission::EndSession => "end of the session".to_owned(),
+        Submission::Read {
             read: Read::Query(query),
             ..
         } => format!("get {}", query.keys),
-        Ask::Read {
+        Submission::Read {
             read: Read::Lease(question),
             ..
         } => format!("{question:?}"),
-        Ask::Read {
+        Submission::Read {
             read: Read::Transaction(transaction),
             ..
         } => format!("read {transaction:?}"),
-        Ask::Status { address } => format!("status of {address}"),
-        Ask::Admin { address, admin } => format!("{admin:?} at {address}"),
-        Ask::Backup { address, .. } => format!("backup of {address}"),
+        Submission::Status { address } => format!("status of {address}"),
+        Submission::Admin { address, admin } => format!("{admin:?} at {address}"),
+        Submission::Backup { address, .. } => format!("backup of {address}"),
         _ => unreachable!("no client makes another request"),
     };
 
@@ -37,11 +37,16 @@ pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
 }
 
 /// An operation has ended.
-pub(super) fn ended(client: usize, operation: usize, ask: &Ask, end: &End) -> TraceEvent {
+pub(super) fn ended(
+    client: usize,
+    operation: usize,
+    ask: &Submission,
+    end: &RequestOutcome,
+) -> TraceEvent {
     let outcome = match end {
-        End::Replied { .. } => Outcome::Answered,
-        End::NotApplied(_) => Outcome::NotApplied,
-        End::Unknown(_) => Outcome::Unknown,
+        RequestOutcome::Replied { .. } => Outcome::Answered,
+        RequestOutcome::NotApplied(_) => Outcome::NotApplied,
+        RequestOutcome::Unknown(_) => Outcome::Unknown,
     };
 
     TraceEvent::Answered {

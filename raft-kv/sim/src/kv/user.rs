@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_kv_client::raw::machine::{Ask, Config, End, Machine, WatchKey, WatchMessage};
+use raft_kv_client::raw::machine::{
+    Config, Machine, RequestOutcome, Submission, WatchKey, WatchMessage,
+};
 
-use super::locker::Locker;
-use super::plain::Plain;
-use super::transactor::Transactor;
-use super::watcher::{Stream, Watcher};
+use super::lock_user::LockUser;
+use super::single_key_user::SingleKeyUser;
+use super::transaction_user::TransactionUser;
+use super::watch_user::{WatchRecord, WatchUser};
 use crate::event_queue::Time;
-use crate::random::{Purpose, stream};
+use crate::random::{Purpose, rng_stream};
 use crate::setup::{Coordination, Setup};
 
 /// The timeout of an operation.
@@ -18,13 +20,13 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A request with its timeout.
 pub(super) struct NewRequest {
-    pub(super) ask: Ask,
+    pub(super) ask: Submission,
     /// The timeout.
     pub(super) timeout: Duration,
 }
 
 impl NewRequest {
-    pub(super) fn of(ask: Ask) -> Self {
+    pub(super) fn of(ask: Submission) -> Self {
         let timeout = OPERATION_TIMEOUT;
         Self { ask, timeout }
     }
@@ -32,20 +34,24 @@ impl NewRequest {
 
 /// One of the four kinds of users.
 pub(super) enum User {
-    Plain(Plain),
-    Transactor(Transactor),
-    Locker(Box<Locker>),
-    Watcher(Box<Watcher>),
+    SingleKey(SingleKeyUser),
+    Transaction(TransactionUser),
+    Lock(Box<LockUser>),
+    Watch(Box<WatchUser>),
 }
 
 impl User {
     /// Creates the user of a client. `rng` belongs to the client.
     pub(super) fn new(setup: &Setup, number: usize, rng: &mut Rng) -> Self {
         if number < setup.clients {
-            return Self::Plain(Plain::new(number, setup.tuning.has_large_values, rng));
+            return Self::SingleKey(SingleKeyUser::new(
+                number,
+                setup.tuning.has_large_values,
+                rng,
+            ));
         }
 
-        let own = stream(setup.seed, Purpose::Coordination, 100 + number as u64);
+        let own = rng_stream(setup.seed, Purpose::Coordination, 100 + number as u64);
         let Coordination {
             transactors,
             lockers,
@@ -53,11 +59,11 @@ impl User {
         } = setup.coordination;
         let other = number - setup.clients;
         if other < transactors {
-            Self::Transactor(Transactor::new(setup, number, own))
+            Self::Transaction(TransactionUser::new(setup, number, own))
         } else if other < transactors + lockers {
-            Self::Locker(Box::new(Locker::new(number, own)))
+            Self::Lock(Box::new(LockUser::new(number, own)))
         } else {
-            Self::Watcher(Box::new(Watcher::new(own)))
+            Self::Watch(Box::new(WatchUser::new(own)))
         }
     }
 
@@ -71,10 +77,10 @@ impl User {
         machine: &mut Machine,
     ) -> Vec<NewRequest> {
         let asks = match self {
-            Self::Plain(user) => user.next_requests(now, open, rng),
-            Self::Transactor(user) => user.next_requests(now, open),
-            Self::Locker(user) => return user.next_requests(now, machine),
-            Self::Watcher(_) => return Vec::new(),
+            Self::SingleKey(user) => user.next_requests(now, open, rng),
+            Self::Transaction(user) => user.next_requests(now, open),
+            Self::Lock(user) => return user.next_requests(now, machine),
+            Self::Watch(_) => return Vec::new(),
         };
 
         asks.into_iter().map(NewRequest::of).collect()
@@ -82,21 +88,21 @@ impl User {
 
     /// Returns when the user acts next. While the clients are paused, most users have nothing to
     /// do.
-    pub(super) fn next_at(&self, resting: bool) -> Option<Time> {
+    pub(super) fn next_at(&self, is_paused: bool) -> Option<Time> {
         let next = match self {
-            Self::Watcher(user) => return Some(user.next_at(resting)),
-            Self::Plain(user) => user.next_at(),
-            Self::Transactor(user) => user.next_at(),
-            Self::Locker(user) => user.next_at(),
+            Self::Watch(user) => return Some(user.next_at(is_paused)),
+            Self::SingleKey(user) => user.next_at(),
+            Self::Transaction(user) => user.next_at(),
+            Self::Lock(user) => user.next_at(),
         };
-        (!resting).then_some(next)
+        (!is_paused).then_some(next)
     }
 
     /// Returns the settings of the user's request machine. Watches leave silent nodes sooner than
     /// by default.
     pub(super) fn config(&self) -> Config {
         let mut config = Config::default();
-        if let Self::Watcher(user) = self {
+        if let Self::Watch(user) = self {
             config.stream_bytes_max = user.bytes_max();
         }
 
@@ -106,20 +112,20 @@ impl User {
     }
 
     /// Returns the user's watches, with everything that they received.
-    pub(super) fn streams(&self) -> &[Stream] {
+    pub(super) fn streams(&self) -> &[WatchRecord] {
         match self {
-            Self::Locker(user) => user.watches.streams(),
-            Self::Watcher(user) => user.streams(),
-            Self::Plain(_) | Self::Transactor(_) => &[],
+            Self::Lock(user) => user.watches.streams(),
+            Self::Watch(user) => user.streams(),
+            Self::SingleKey(_) | Self::Transaction(_) => &[],
         }
     }
 
     /// Records that the request machine has sent a watch request to a node.
-    pub(super) fn sent(&mut self, now: Time, key: WatchKey, address: &str) {
+    pub(super) fn on_watch_requested(&mut self, now: Time, key: WatchKey, address: &str) {
         match self {
-            Self::Locker(user) => user.watches.sent(now, key, address),
-            Self::Watcher(user) => user.sent(now, key, address),
-            Self::Plain(_) | Self::Transactor(_) => {}
+            Self::Lock(user) => user.watches.on_watch_requested(now, key, address),
+            Self::Watch(user) => user.on_watch_requested(now, key, address),
+            Self::SingleKey(_) | Self::Transaction(_) => {}
         }
     }
 
@@ -132,26 +138,26 @@ impl User {
         machine: &mut Machine,
     ) {
         match self {
-            Self::Locker(user) => user.on_watch_message(now, key, message, machine),
-            Self::Watcher(user) => user.on_watch_message(now, key, message),
-            Self::Plain(_) | Self::Transactor(_) => {}
+            Self::Lock(user) => user.on_watch_message(now, key, message, machine),
+            Self::Watch(user) => user.on_watch_message(now, key, message),
+            Self::SingleKey(_) | Self::Transaction(_) => {}
         }
     }
 
     /// Handles the outcome of a request that the user sent at `sent_at`.
-    pub(super) fn ended(
+    pub(super) fn on_request_ended(
         &mut self,
-        ask: &Ask,
-        asked: Time,
-        end: &End,
+        ask: &Submission,
+        sent_at: Time,
+        end: &RequestOutcome,
         now: Time,
         machine: &mut Machine,
     ) {
         match self {
-            Self::Plain(user) => user.ended(end),
-            Self::Transactor(user) => user.ended(end),
-            Self::Locker(user) => user.ended(ask, asked, end, now, machine),
-            Self::Watcher(_) => {}
+            Self::SingleKey(user) => user.on_request_ended(end),
+            Self::Transaction(user) => user.on_request_ended(end),
+            Self::Lock(user) => user.on_request_ended(ask, sent_at, end, now, machine),
+            Self::Watch(_) => {}
         }
     }
 }

@@ -62,10 +62,10 @@
 //! [`check_order`] checks a given order, without a search. The simulator takes the order of the
 //! key-value store from its log, and checks it with the model in [`kv`].
 
-mod bits;
+mod bit_set;
 mod history;
+mod known_order;
 pub mod kv;
-mod order;
 mod search;
 mod verdict;
 
@@ -73,7 +73,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 pub use history::{History, Operation, OperationId, Outcome};
-pub use order::check_order;
+pub use known_order::check_order;
 pub use search::check;
 pub use verdict::{Line, Verdict, Violation};
 

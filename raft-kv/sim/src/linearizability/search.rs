@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use super::bits::Bits;
+use super::bit_set::BitSet;
 use super::verdict::{Line, Verdict, Violation};
 use super::{History, Model, Operation};
 
@@ -24,13 +24,13 @@ pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, budget
 #[derive(Clone, Copy)]
 enum Choice {
     /// An index into [`Search::completed`].
-    Answered(usize),
+    Completed(usize),
     /// An index into [`Search::pending`].
-    Open(usize),
+    Pending(usize),
 }
 
 /// An operation without a response.
-struct Open<'a, I, O> {
+struct PendingOperation<'a, I, O> {
     operation: &'a Operation<I, O>,
     /// An earlier operation with the same input, which has to be placed first.
     before: Option<usize>,
@@ -45,35 +45,35 @@ struct Frame<S> {
     /// cannot be next.
     deadline: u64,
     /// The completed operations that can be next. The last one is tried first.
-    answered: Vec<usize>,
+    completed_candidates: Vec<usize>,
     /// The first operation without a response that was not tried yet.
-    open: usize,
+    next_pending: usize,
     /// Further states that the last choice can lead to.
     next: Vec<(Choice, S)>,
 }
 
 /// The longest order that the search found before it got stuck.
-struct Stuck<S> {
+struct DeadEnd<S> {
     placed: Vec<Choice>,
-    answered: usize,
+    completed_count: usize,
     state: S,
-    refused: Vec<usize>,
+    rejected: Vec<usize>,
 }
 
 struct Search<'a, M: Model> {
     model: &'a M,
     /// The completed operations, sorted by the time of the request.
-    answered: Vec<&'a Operation<M::Input, M::Output>>,
-    open: Vec<Open<'a, M::Input, M::Output>>,
+    completed: Vec<&'a Operation<M::Input, M::Output>>,
+    pending: Vec<PendingOperation<'a, M::Input, M::Output>>,
     /// The completed operations that are placed, and their number.
-    placed: Bits,
+    placed: BitSet,
     placed_count: usize,
     /// The pending operations that are placed.
-    used: Bits,
+    placed_pending: BitSet,
     /// The visited states. The key has the completed operations that were placed. The value has the
     /// sets of pending ones.
-    visited: HashMap<(Bits, M::State), Vec<Bits>>,
-    stuck: Option<Stuck<M::State>>,
+    visited: HashMap<(BitSet, M::State), Vec<BitSet>>,
+    longest_dead_end: Option<DeadEnd<M::State>>,
     steps: u64,
     budget: u64,
 }
@@ -82,28 +82,28 @@ impl<'a, M: Model> Search<'a, M> {
     fn new(model: &'a M, history: &'a History<M::Input, M::Output>, budget: u64) -> Self {
         let mut operations: Vec<_> = history.operations().collect();
         operations.sort_by_key(|operation| operation.invoked);
-        let (answered, unknown): (Vec<_>, Vec<_>) = operations
+        let (completed, unknown): (Vec<_>, Vec<_>) = operations
             .into_iter()
             .partition(|operation| operation.output().is_some());
 
-        let mut open: Vec<Open<'a, M::Input, M::Output>> = Vec::new();
+        let mut pending: Vec<PendingOperation<'a, M::Input, M::Output>> = Vec::new();
         for operation in unknown {
             // Of equal operations, the search only tries the first unused one.
-            let before = open
+            let before = pending
                 .iter()
                 .rposition(|other| other.operation.input == operation.input);
-            open.push(Open { operation, before });
+            pending.push(PendingOperation { operation, before });
         }
 
         Self {
             model,
-            answered,
-            open,
-            placed: Bits::default(),
+            completed,
+            pending,
+            placed: BitSet::default(),
             placed_count: 0,
-            used: Bits::default(),
+            placed_pending: BitSet::default(),
             visited: HashMap::new(),
-            stuck: None,
+            longest_dead_end: None,
             steps: 0,
             budget,
         }
@@ -112,7 +112,7 @@ impl<'a, M: Model> Search<'a, M> {
     /// Returns whether there is an order, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut path = vec![self.frame(self.model.initial(), None)];
-        while self.placed_count < self.answered.len() {
+        while self.placed_count < self.completed.len() {
             let Some(top) = path.last_mut() else {
                 return Some(false);
             };
@@ -122,12 +122,12 @@ impl<'a, M: Model> Search<'a, M> {
                 if self.is_new(&state) {
                     path.push(self.frame(state, Some(choice)));
                 } else {
-                    self.take_back(choice);
+                    self.backtrack(choice);
                 }
             } else {
-                self.note_stuck(&path);
+                self.record_dead_end(&path);
                 if let Some(choice) = path.pop().and_then(|frame| frame.placed) {
-                    self.take_back(choice);
+                    self.backtrack(choice);
                 }
             }
         }
@@ -136,18 +136,23 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     fn frame(&self, state: M::State, placed: Option<Choice>) -> Frame<M::State> {
-        let (mut answered, deadline) = self.candidates();
+        let (mut completed_candidates, deadline) = self.candidates();
         // The last one is tried first. That is the one with the earliest response.
-        answered.sort_by_key(|&at| {
-            Reverse(self.answered.get(at).copied().and_then(Operation::returned))
+        completed_candidates.sort_by_key(|&at| {
+            Reverse(
+                self.completed
+                    .get(at)
+                    .copied()
+                    .and_then(Operation::returned),
+            )
         });
 
         Frame {
             placed,
             state,
             deadline,
-            answered,
-            open: 0,
+            completed_candidates,
+            next_pending: 0,
             next: Vec::new(),
         }
     }
@@ -158,7 +163,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut deadline = u64::MAX;
         let mut candidates = Vec::new();
         let mut at = self.placed.next_absent(0);
-        while let Some(operation) = self.answered.get(at)
+        while let Some(operation) = self.completed.get(at)
             && operation.invoked <= deadline
         {
             deadline = deadline.min(operation.returned().unwrap_or(u64::MAX));
@@ -193,7 +198,7 @@ impl<'a, M: Model> Search<'a, M> {
                 .step(&frame.state, &operation.input, operation.output())
                 .into_iter()
                 // A pending operation that changes nothing does not help to explain a response.
-                .filter(|state| matches!(choice, Choice::Answered(_)) || *state != frame.state);
+                .filter(|state| matches!(choice, Choice::Completed(_)) || *state != frame.state);
             frame.next = states.map(|state| (choice, state)).collect();
             frame.next.reverse();
         }
@@ -201,51 +206,53 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Chooses the next operation to try. Completed operations go first.
     fn choose(&self, frame: &mut Frame<M::State>) -> Option<Choice> {
-        if let Some(at) = frame.answered.pop() {
-            return Some(Choice::Answered(at));
+        if let Some(at) = frame.completed_candidates.pop() {
+            return Some(Choice::Completed(at));
         }
 
         loop {
-            let at = frame.open;
-            let open = self.open.get(at)?;
+            let at = frame.next_pending;
+            let open = self.pending.get(at)?;
             // The pending operations are sorted by their start, so none of the others can come next
             // either.
             if open.operation.invoked > frame.deadline {
                 return None;
             }
 
-            frame.open += 1;
-            let in_turn = open.before.is_none_or(|before| self.used.contains(before));
-            if in_turn && !self.used.contains(at) {
-                return Some(Choice::Open(at));
+            frame.next_pending += 1;
+            let is_earliest_equal = open
+                .before
+                .is_none_or(|before| self.placed_pending.contains(before));
+            if is_earliest_equal && !self.placed_pending.contains(at) {
+                return Some(Choice::Pending(at));
             }
         }
     }
 
     fn operation(&self, choice: Choice) -> Option<&'a Operation<M::Input, M::Output>> {
         match choice {
-            Choice::Answered(at) => self.answered.get(at).copied(),
-            Choice::Open(at) => self.open.get(at).map(|open| open.operation),
+            Choice::Completed(at) => self.completed.get(at).copied(),
+            Choice::Pending(at) => self.pending.get(at).map(|open| open.operation),
         }
     }
 
     fn place(&mut self, choice: Choice) {
         match choice {
-            Choice::Answered(at) => {
+            Choice::Completed(at) => {
                 self.placed.insert(at);
                 self.placed_count += 1;
             }
-            Choice::Open(at) => self.used.insert(at),
+            Choice::Pending(at) => self.placed_pending.insert(at),
         }
     }
 
-    fn take_back(&mut self, choice: Choice) {
+    fn backtrack(&mut self, choice: Choice) {
         match choice {
-            Choice::Answered(at) => {
+            Choice::Completed(at) => {
                 self.placed.remove(at);
                 self.placed_count -= 1;
             }
-            Choice::Open(at) => self.used.remove(at),
+            Choice::Pending(at) => self.placed_pending.remove(at),
         }
     }
 
@@ -256,33 +263,33 @@ impl<'a, M: Model> Search<'a, M> {
     fn is_new(&mut self, state: &M::State) -> bool {
         match self.visited.entry((self.placed.clone(), state.clone())) {
             Entry::Vacant(entry) => {
-                entry.insert(vec![self.used.clone()]);
+                entry.insert(vec![self.placed_pending.clone()]);
                 true
             }
             Entry::Occupied(mut entry) => {
                 let with = entry.get_mut();
-                if with.iter().any(|used| used.is_subset(&self.used)) {
+                if with.iter().any(|used| used.is_subset(&self.placed_pending)) {
                     return false;
                 }
-                with.retain(|used| !self.used.is_subset(used));
-                with.push(self.used.clone());
+                with.retain(|used| !self.placed_pending.is_subset(used));
+                with.push(self.placed_pending.clone());
                 true
             }
         }
     }
 
-    fn note_stuck(&mut self, path: &[Frame<M::State>]) {
-        let further = |stuck: &Stuck<M::State>| self.placed_count > stuck.answered;
-        if !self.stuck.as_ref().is_none_or(further) {
+    fn record_dead_end(&mut self, path: &[Frame<M::State>]) {
+        let further = |stuck: &DeadEnd<M::State>| self.placed_count > stuck.completed_count;
+        if !self.longest_dead_end.as_ref().is_none_or(further) {
             return;
         }
 
         if let Some(top) = path.last() {
-            self.stuck = Some(Stuck {
+            self.longest_dead_end = Some(DeadEnd {
                 placed: path.iter().filter_map(|frame| frame.placed).collect(),
-                answered: self.placed_count,
+                completed_count: self.placed_count,
                 state: top.state.clone(),
-                refused: self.candidates().0,
+                rejected: self.candidates().0,
             });
         }
     }
@@ -293,32 +300,32 @@ impl<'a, M: Model> Search<'a, M> {
             Some(Line::of(self.model, operation))
         };
 
-        let mut refused: Vec<Line> = self
-            .stuck
+        let mut rejected: Vec<Line> = self
+            .longest_dead_end
             .iter()
-            .flat_map(|stuck| &stuck.refused)
-            .filter_map(|&at| line(Choice::Answered(at)))
+            .flat_map(|stuck| &stuck.rejected)
+            .filter_map(|&at| line(Choice::Completed(at)))
             .collect();
         // Show the earliest response first, because it blocks all operations that started after it.
-        refused.sort_by_key(|line| line.returned);
+        rejected.sort_by_key(|line| line.returned);
 
-        let all = self.answered.len();
-        let reason = self.stuck.as_ref().map_or_else(String::new, |stuck| {
+        let all = self.completed.len();
+        let reason = self.longest_dead_end.as_ref().map_or_else(String::new, |stuck| {
             format!(
                 "at most {} of {all} answered operations can be put in order; then nothing that could come next fits {:?}",
-                stuck.answered, stuck.state
+                stuck.completed_count, stuck.state
             )
         });
 
         Violation {
             reason,
             placed: self
-                .stuck
+                .longest_dead_end
                 .iter()
                 .flat_map(|stuck| &stuck.placed)
                 .filter_map(|&choice| line(choice))
                 .collect(),
-            refused,
+            rejected,
         }
     }
 }

@@ -48,7 +48,7 @@ pub struct Violation {
     pub placed: Vec<Line>,
     /// The operations that could be next. None of them fits. The one with the earliest response is
     /// first.
-    pub refused: Vec<Line>,
+    pub rejected: Vec<Line>,
 }
 
 /// A description of an operation.
@@ -98,7 +98,7 @@ impl fmt::Display for Violation {
         }
 
         f.write_str("\nnone of these fits:")?;
-        for line in &self.refused {
+        for line in &self.rejected {
             write!(f, "\n  {line}")?;
         }
         Ok(())

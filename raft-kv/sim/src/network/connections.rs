@@ -18,28 +18,28 @@ use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::{Endpoint, LinkId, Packet, Path, Side};
-use crate::random::between;
+use crate::random::random_duration;
 use crate::world::{Checked, Event, World};
 
 impl<A: App> World<A> {
     /// Draws the latency of a packet.
-    pub(crate) fn delay(&mut self) -> Duration {
+    pub(crate) fn draw_latency(&mut self) -> Duration {
         let (least, most) = self.setup.tuning.latency;
-        between(&mut self.rngs.net, least, most)
+        random_duration(&mut self.rngs.net, least, most)
     }
 
     /// Returns the time that the clock of an endpoint shows.
-    pub(crate) fn local(&self, endpoint: Endpoint) -> Duration {
+    pub(crate) fn local_time(&self, endpoint: Endpoint) -> Duration {
         match endpoint {
-            Endpoint::Host(host) => self.hosts[host].clock.local(self.now()),
-            Endpoint::Client(_) | Endpoint::Stranger => self.now(),
+            Endpoint::Host(host) => self.hosts[host].clock.local_time(self.now()),
+            Endpoint::Client(_) | Endpoint::ForeignProcess => self.now(),
         }
     }
 
     pub(crate) fn virtual_time(&self, endpoint: Endpoint, local: Duration) -> Time {
         match endpoint {
             Endpoint::Host(host) => self.hosts[host].clock.virtual_time(local),
-            Endpoint::Client(_) | Endpoint::Stranger => local,
+            Endpoint::Client(_) | Endpoint::ForeignProcess => local,
         }
     }
 
@@ -50,7 +50,7 @@ impl<A: App> World<A> {
         };
 
         let endpoint = link.end(side).endpoint;
-        let local = self.local(endpoint);
+        let local = self.local_time(endpoint);
         let Some(connection) = self.connection(id, side) else {
             return;
         };
@@ -63,7 +63,7 @@ impl<A: App> World<A> {
 
         // The other side learns of the end after the last bytes.
         if over {
-            self.send_packet(id, side, Packet::End);
+            self.send_packet(id, side, Packet::Closed);
             if let Some(link) = self.net.links.get_mut(&id) {
                 link.end(side).machine = None;
             }
@@ -108,7 +108,7 @@ impl<A: App> World<A> {
             return;
         }
 
-        let delay = self.delay();
+        let delay = self.draw_latency();
         let now = self.now();
         let Some(link) = self.net.links.get_mut(&id) else {
             return;
@@ -159,12 +159,12 @@ impl<A: App> World<A> {
 
         let endpoint = link.end(side).endpoint;
         if let Endpoint::Host(host) = endpoint
-            && !self.hosts[host].on
+            && !self.hosts[host].has_power
         {
             return Ok(());
         }
 
-        let local = self.local(endpoint);
+        let local = self.local_time(endpoint);
         let Some(connection) = self.connection(id, side) else {
             // No process has this connection any more, so the operating system resets it.
             if matches!(packet, Packet::Bytes(_)) {
@@ -179,7 +179,7 @@ impl<A: App> World<A> {
                     connection.receive(&chunk, local);
                 }
             }
-            Packet::End => connection.handle_end(),
+            Packet::Closed => connection.handle_end(),
             Packet::Reset => connection.handle_error(std::io::ErrorKind::ConnectionReset),
         }
         self.handle_events(id, side)
@@ -206,7 +206,7 @@ impl<A: App> World<A> {
         self.events.schedule(at, Event::Timer { link: id, side });
     }
 
-    pub(crate) fn timer(&mut self, id: LinkId, side: Side) -> Checked {
+    pub(crate) fn on_connection_timer(&mut self, id: LinkId, side: Side) -> Checked {
         let now = self.now();
         let Some(link) = self.net.links.get_mut(&id) else {
             return Ok(());
@@ -218,7 +218,7 @@ impl<A: App> World<A> {
         }
 
         let endpoint = end.endpoint;
-        let local = self.local(endpoint);
+        let local = self.local_time(endpoint);
         // The deadline may have moved since the timer was set.
         if let Some(connection) = self.connection(id, side)
             && connection
@@ -286,7 +286,7 @@ impl<A: App> World<A> {
             return;
         };
 
-        let verified = process.handshake.0.verified();
+        let verified = process.handshake.0.verified_peers();
         let mut events = Vec::new();
         for link in self.net.links.values_mut() {
             let end = &mut link.acceptor;
@@ -295,7 +295,7 @@ impl<A: App> World<A> {
                 && end
                     .peer
                     .as_ref()
-                    .is_some_and(|peer| verified.contains(peer))
+                    .is_some_and(|peer| verified.is_verified(peer))
                 && let Some(unverified) = end.unverified.take()
             {
                 events.extend(unverified.into_events());
@@ -309,7 +309,7 @@ impl<A: App> World<A> {
 
     pub(super) fn queue_peer_event(&mut self, host: usize, event: PeerEvent) {
         if let Some(process) = &mut self.hosts[host].process {
-            process.inbox.heard.push(event);
+            process.inbox.peer_events.push(event);
             self.schedule_round(host);
         }
     }
@@ -319,16 +319,16 @@ impl<A: App> World<A> {
         let Some(process) = &self.hosts[host].process else {
             return;
         };
-        let local = process.handshake.0.local();
+        let local = process.handshake.0.local_hello();
         let mut admitted = process.handshake.admit(hello);
         if side == Side::Acceptor && hello.role != Role::Client && admitted.is_ok() {
             admitted = self.check_duplicates(host, &process.handshake, hello);
             if admitted.is_err() {
-                self.hit(Mark::SecondProcessRefused);
+                self.hit_mark(Mark::SecondProcessRefused);
             }
         }
 
-        let now = self.local(Endpoint::Host(host));
+        let now = self.local_time(Endpoint::Host(host));
         let Some(connection) = self.connection(id, side) else {
             return;
         };
@@ -358,7 +358,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
         if connection.close_reason().is_some() {
-            self.hit(Mark::HandshakeRefused);
+            self.hit_mark(Mark::HandshakeRefused);
             return Ok(());
         }
 
@@ -373,15 +373,15 @@ impl<A: App> World<A> {
                 if let Some(process) = &self.hosts[host].process
                     && hello.role == Role::Peer
                 {
-                    process.handshake.0.verified().record(hello);
+                    process.handshake.0.verified_peers().record(hello);
                     self.release_verified(host);
                 }
             }
             (Side::Dialer, Endpoint::Client(client)) => {
                 let cluster = hello.identity.cluster;
-                self.with_app(|app, sim| app.connected(client, id, cluster, sim))?;
+                self.with_app(|app, sim| app.on_connected(client, id, cluster, sim))?;
             }
-            (Side::Dialer, Endpoint::Stranger) => {
+            (Side::Dialer, Endpoint::ForeignProcess) => {
                 return Err(Violation {
                     invariant: "no foreign process is accepted",
                     what: format!(
@@ -394,7 +394,9 @@ impl<A: App> World<A> {
                 self.on_peer_accepted(host, id, hello);
             }
             (Side::Acceptor, Endpoint::Host(host)) => {
-                self.answer(host, |app, replica, sim| app.accepted(replica, id, sim))?;
+                self.with_app_and_replica(host, |app, replica, sim| {
+                    app.on_client_accepted(replica, id, sim);
+                })?;
             }
             (Side::Acceptor, _) => {}
         }
@@ -412,17 +414,17 @@ impl<A: App> World<A> {
         let remote = end.remote.unwrap_or_default();
 
         match (end.endpoint, role) {
-            (Endpoint::Stranger, _) => Ok(()),
+            (Endpoint::ForeignProcess, _) => Ok(()),
             (Endpoint::Client(client), _) => {
-                self.with_app(|app, sim| app.answered(client, id, frame, sim))
+                self.with_app(|app, sim| app.on_response(client, id, frame, sim))
             }
-            (Endpoint::Host(host), Role::Client) => self.client_asks(host, id, frame),
+            (Endpoint::Host(host), Role::Client) => self.on_client_request(host, id, frame),
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
                 let from = convert::member_from_net(&remote);
                 let event = match &mut end.unverified {
-                    Some(unverified) => unverified.hold(frame.clone()),
+                    Some(unverified) => unverified.buffer_frame(frame.clone()),
                     None => decode_frame(&remote, frame.clone())
                         .map(|message| PeerEvent::Message { from, message }),
                 };
@@ -437,7 +439,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn client_asks(&mut self, host: usize, id: LinkId, frame: Frame) -> Checked {
+    fn on_client_request(&mut self, host: usize, id: LinkId, frame: Frame) -> Checked {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
@@ -469,23 +471,23 @@ impl<A: App> World<A> {
 
     fn on_closed(&mut self, id: LinkId, side: Side, reason: &CloseReason) -> Checked {
         match reason {
-            CloseReason::Silence { .. } => self.hit(Mark::Silence),
+            CloseReason::Silence { .. } => self.hit_mark(Mark::Silence),
             CloseReason::HeaderChecksum | CloseReason::BodyChecksum { .. } => {
-                self.hit(Mark::FrameDamaged);
+                self.hit_mark(Mark::FrameDamaged);
             }
             CloseReason::WrongProtocol(_) | CloseReason::NoHello { .. } => {
-                self.hit(Mark::NotUnderstood);
+                self.hit_mark(Mark::NotUnderstood);
             }
             _ => {}
         }
 
-        self.report_farewell(id, side, reason);
+        self.report_peer_disconnect(id, side, reason);
         let why = reason.to_string();
         self.notify_closed(id, side, &why)
     }
 
     /// Tells a node that another node closed its connection.
-    fn report_farewell(&mut self, id: LinkId, side: Side, reason: &CloseReason) {
+    fn report_peer_disconnect(&mut self, id: LinkId, side: Side, reason: &CloseReason) {
         if let Some(end) = self.net.links.get(&id).map(|link| link.end_ref(side))
             && let Endpoint::Host(host) = end.endpoint
             && let Some(peer) = &end.peer
@@ -514,13 +516,13 @@ impl<A: App> World<A> {
                 Ok(())
             }
             (Side::Dialer, Endpoint::Client(client)) => {
-                self.with_app(|app, sim| app.disconnected(client, id, why, sim))
+                self.with_app(|app, sim| app.on_disconnected(client, id, why, sim))
             }
             (Side::Acceptor, Endpoint::Host(host)) if self.role_of(id) == Role::Client => {
                 self.app.client_closed(host, id);
                 Ok(())
             }
-            (Side::Acceptor, _) | (_, Endpoint::Stranger) => Ok(()),
+            (Side::Acceptor, _) | (_, Endpoint::ForeignProcess) => Ok(()),
         }
     }
 
@@ -572,8 +574,8 @@ impl<A: App> World<A> {
     /// Drops all connections of an endpoint whose process has ended. If the machine has power, the
     /// other ends get a reset.
     pub(crate) fn drop_connections(&mut self, endpoint: Endpoint) {
-        let told = !matches!(endpoint, Endpoint::Host(host) if !self.hosts[host].on);
-        for (id, side) in self.net.of(endpoint) {
+        let told = !matches!(endpoint, Endpoint::Host(host) if !self.hosts[host].has_power);
+        for (id, side) in self.net.connections_of(endpoint) {
             let Some(link) = self.net.links.get_mut(&id) else {
                 continue;
             };
@@ -643,7 +645,7 @@ impl<A: App> World<A> {
 
     /// Schedules all timers of a machine again, because its clock has changed.
     pub(crate) fn reschedule_timers(&mut self, host: usize) {
-        for (id, side) in self.net.of(Endpoint::Host(host)) {
+        for (id, side) in self.net.connections_of(Endpoint::Host(host)) {
             if let Some(link) = self.net.links.get_mut(&id) {
                 link.end(side).timer = None;
             }

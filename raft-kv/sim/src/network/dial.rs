@@ -8,7 +8,7 @@ use raft_kv_api::wire;
 use raft_net_tcp::{Connection, Local, ProcessIdentity, Role};
 
 use crate::app::App;
-use crate::network::{End, Endpoint, Link, LinkId, Packet, Path, Pipe, Side};
+use crate::network::{Endpoint, Link, LinkEnd, LinkId, Packet, Path, Pipe, Side};
 use crate::node::host::host_at;
 use crate::world::{Checked, Event, World};
 
@@ -34,7 +34,7 @@ impl<A: App> World<A> {
         role: Role,
     ) {
         let to = Endpoint::Host(to);
-        let end = |endpoint| End {
+        let end = |endpoint| LinkEnd {
             endpoint,
             machine: None,
             peer: None,
@@ -57,7 +57,7 @@ impl<A: App> World<A> {
 
         // Across a partition, the request is lost, and only the deadline below ends the attempt.
         if !is_cut {
-            let delay = self.delay();
+            let delay = self.draw_latency();
             self.events
                 .schedule_in(delay, Event::DialArrived { link: id });
         }
@@ -68,7 +68,7 @@ impl<A: App> World<A> {
             .backoff
             .max
             .max(Duration::from_millis(200));
-        let at = self.virtual_time(from, self.local(from) + timeout);
+        let at = self.virtual_time(from, self.local_time(from) + timeout);
         self.events.schedule(at, Event::DialDeadline { link: id });
     }
 
@@ -115,26 +115,26 @@ impl<A: App> World<A> {
         let (_, to) = link.route(Side::Dialer);
         let Endpoint::Host(host) = to else { return };
         // Nobody responds, so the dialer waits until its time limit.
-        if !self.hosts[host].on || self.net.is_link_cut(link, Side::Acceptor) {
+        if !self.hosts[host].has_power || self.net.is_link_cut(link, Side::Acceptor) {
             return;
         }
 
         let up = self.hosts[host].process.is_some();
         if up {
-            let local = self.local(to);
+            let local = self.local_time(to);
             if let Some(link) = self.net.links.get_mut(&id) {
                 link.acceptor.machine = Some(Connection::accept(now_config, local));
             }
             self.schedule_timer(id, Side::Acceptor);
         }
 
-        let delay = self.delay();
+        let delay = self.draw_latency();
         self.events
-            .schedule_in(delay, Event::DialAnswered { link: id, up });
+            .schedule_in(delay, Event::DialResponse { link: id, up });
     }
 
     /// The dialer learns whether it was accepted, and then sends its hello.
-    pub(crate) fn dial_answered(&mut self, id: LinkId, up: bool) -> Checked {
+    pub(crate) fn on_dial_response(&mut self, id: LinkId, up: bool) -> Checked {
         let config = Arc::new(self.net_config());
         let Some(link) = self.net.links.get(&id) else {
             return Ok(());
@@ -157,14 +157,14 @@ impl<A: App> World<A> {
                 let Some(process) = &self.hosts[host].process else {
                     return Ok(());
                 };
-                process.handshake.0.local()
+                process.handshake.0.local_hello()
             }
             Endpoint::Client(_) => {
                 let identity = link.dialer.remote.unwrap_or_default();
-                Local::new(wire::PROTOCOL, identity)
+                Local::new(wire::PROTOCOL_VERSIONS, identity)
             }
-            Endpoint::Stranger => match link.dialer.remote {
-                Some(identity) => Local::new(wire::PROTOCOL, identity),
+            Endpoint::ForeignProcess => match link.dialer.remote {
+                Some(identity) => Local::new(wire::PROTOCOL_VERSIONS, identity),
                 None => {
                     self.send_noise(id);
                     return Ok(());
@@ -172,7 +172,7 @@ impl<A: App> World<A> {
             },
         };
 
-        let now = self.local(endpoint);
+        let now = self.local_time(endpoint);
         let connection = Connection::dial(config, role, &local, expected.map(|node| node.0), now);
         if let Some(link) = self.net.links.get_mut(&id) {
             link.dialing = false;
@@ -198,9 +198,9 @@ impl<A: App> World<A> {
 
     /// Connects to a node from outside of the cluster, with a false `identity` or with random
     /// bytes.
-    pub(crate) fn dial_stranger(&mut self, to: usize, identity: Option<ProcessIdentity>) {
+    pub(crate) fn dial_as_foreign_process(&mut self, to: usize, identity: Option<ProcessIdentity>) {
         let id = self.net.fresh_id();
-        self.dial(id, Endpoint::Stranger, to, None, Role::Peer);
+        self.dial(id, Endpoint::ForeignProcess, to, None, Role::Peer);
         if let Some(link) = self.net.links.get_mut(&id) {
             link.dialer.remote = identity;
         }

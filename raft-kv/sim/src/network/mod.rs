@@ -51,7 +51,7 @@ pub(crate) enum Endpoint {
     Host(usize),
     Client(usize),
     /// A process that does not belong to the cluster.
-    Stranger,
+    ForeignProcess,
 }
 
 /// One end of a connection.
@@ -75,13 +75,13 @@ impl Side {
 pub(crate) enum Packet {
     Bytes(Vec<Bytes>),
     /// The sender has closed the connection.
-    End,
+    Closed,
     /// No process has the other end any more.
     Reset,
 }
 
 /// The state of one end of a connection.
-pub(crate) struct End {
+pub(crate) struct LinkEnd {
     pub(crate) endpoint: Endpoint,
     /// The state machine of this end. `None` after the connection is closed or the process has
     /// ended.
@@ -122,8 +122,8 @@ pub(crate) enum Path {
 /// A connection.
 pub(crate) struct Link {
     pub(crate) path: Path,
-    pub(crate) dialer: End,
-    pub(crate) acceptor: End,
+    pub(crate) dialer: LinkEnd,
+    pub(crate) acceptor: LinkEnd,
     pub(crate) to_acceptor: Pipe,
     pub(crate) to_dialer: Pipe,
     /// Whether the dialer still waits for a response.
@@ -135,14 +135,14 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn end(&mut self, side: Side) -> &mut End {
+    pub(crate) fn end(&mut self, side: Side) -> &mut LinkEnd {
         match side {
             Side::Dialer => &mut self.dialer,
             Side::Acceptor => &mut self.acceptor,
         }
     }
 
-    pub(crate) fn end_ref(&self, side: Side) -> &End {
+    pub(crate) fn end_ref(&self, side: Side) -> &LinkEnd {
         match side {
             Side::Dialer => &self.dialer,
             Side::Acceptor => &self.acceptor,
@@ -161,7 +161,7 @@ impl Link {
     pub(crate) fn node(&self) -> Option<u64> {
         match self.acceptor.endpoint {
             Endpoint::Host(host) => Some(host as u64 + 1),
-            Endpoint::Client(_) | Endpoint::Stranger => None,
+            Endpoint::Client(_) | Endpoint::ForeignProcess => None,
         }
     }
 
@@ -178,26 +178,26 @@ impl Link {
 #[derive(Default)]
 pub(crate) struct Net {
     pub(crate) links: BTreeMap<LinkId, Link>,
-    last: u64,
+    last_link_id: u64,
     /// Pairs of sender and receiver between which no packet arrives.
-    pub(crate) cut: BTreeSet<(Endpoint, Endpoint)>,
+    pub(crate) partitioned_pairs: BTreeSet<(Endpoint, Endpoint)>,
     /// The nodes whose connections for bulk data lose all data after the handshake.
     pub(crate) stalled_entries: BTreeSet<Endpoint>,
 }
 
 impl Net {
     pub(crate) fn fresh_id(&mut self) -> LinkId {
-        self.last += 1;
-        LinkId(self.last)
+        self.last_link_id += 1;
+        LinkId(self.last_link_id)
     }
 
     /// Returns the id of the newest connection, for code that creates ids itself.
     pub(crate) fn last_id(&mut self) -> &mut u64 {
-        &mut self.last
+        &mut self.last_link_id
     }
 
     pub(crate) fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
-        self.cut.contains(&(from, to))
+        self.partitioned_pairs.contains(&(from, to))
     }
 
     /// Returns whether a partition stops the packets of a connection that start at `from`.
@@ -213,7 +213,7 @@ impl Net {
     }
 
     /// Returns all connections of an endpoint.
-    pub(crate) fn of(&self, endpoint: Endpoint) -> Vec<(LinkId, Side)> {
+    pub(crate) fn connections_of(&self, endpoint: Endpoint) -> Vec<(LinkId, Side)> {
         self.links
             .iter()
             .filter_map(|(&id, link)| {

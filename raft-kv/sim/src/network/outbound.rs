@@ -12,23 +12,23 @@ use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
 use crate::network::Channel;
-use crate::random::{between, happens};
+use crate::random::{random_duration, with_probability};
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, NodeFrame, World};
 
 /// The number of frames that are kept for `replay` faults.
-const RECORDED_MAX: usize = 64;
+const REPLAY_FRAMES_MAX: usize = 64;
 
 impl<A: App> World<A> {
     pub(crate) fn send(&mut self, host: usize, envelope: Envelope) -> Checked {
         let checked = self.checks.on_send(host, &envelope);
 
-        if let Message::AppendResponse {
+        if let Message::AppendEntriesResponse {
             result: AppendResult::Conflict { .. },
             ..
         } = envelope.message
         {
-            self.hit(Mark::Conflict);
+            self.hit_mark(Mark::Conflict);
         }
 
         let channel = Channel {
@@ -54,7 +54,7 @@ impl<A: App> World<A> {
     ) -> Checked {
         match message {
             PeerMessage::Raft(envelope) => return self.send(host, envelope),
-            PeerMessage::Snapshot(ref message) => self.note_progress(host, to, message),
+            PeerMessage::Snapshot(ref message) => self.record_transfer_progress(host, to, message),
             _ => {}
         }
 
@@ -69,16 +69,16 @@ impl<A: App> World<A> {
         // The numbers are always drawn, so that a fault that is switched off does not change the
         // other numbers.
         let net = &mut self.rngs.net;
-        let lost = happens(net, self.loss);
-        let twice = happens(net, self.duplicate);
-        let late = happens(net, self.reorder);
-        let delay = between(net, Duration::ZERO, self.setup.tuning.election_timeout / 4);
+        let lost = with_probability(net, self.loss_ppm);
+        let twice = with_probability(net, self.duplicate_ppm);
+        let late = with_probability(net, self.reorder_ppm);
+        let delay = random_duration(net, Duration::ZERO, self.setup.tuning.election_timeout / 4);
 
         if self.setup.faults.has(Fault::Replay)
-            && happens(net, 20_000)
-            && self.recorded.len() < RECORDED_MAX
+            && with_probability(net, 20_000)
+            && self.frames_to_replay.len() < REPLAY_FRAMES_MAX
         {
-            self.recorded.push((host, channel, frame.clone()));
+            self.frames_to_replay.push((host, channel, frame.clone()));
         }
 
         if lost {
@@ -86,7 +86,7 @@ impl<A: App> World<A> {
         }
 
         let epoch = self.hosts[host].epoch;
-        let send = |frame| Event::Late {
+        let send = |frame| Event::SendDelayed {
             host,
             epoch,
             channel,
@@ -102,7 +102,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(crate) fn send_late(
+    pub(crate) fn send_delayed(
         &mut self,
         host: usize,
         epoch: u64,

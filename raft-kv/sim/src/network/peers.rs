@@ -10,7 +10,7 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use crate::app::App;
 use crate::network::{Channel, Endpoint, LinkId, Side};
 use crate::node::host::{address, host_at};
-use crate::random::between;
+use crate::random::random_duration;
 use crate::world::{Event, NodeFrame, World};
 
 /// A connection to another node, or the wait before the next attempt.
@@ -19,18 +19,18 @@ pub(crate) struct PeerLink {
     pub(crate) address: String,
     pub(crate) link: Option<LinkId>,
     pub(crate) open: bool,
-    pause: Duration,
+    backoff: Duration,
     /// The frames that wait until a connection for bulk data is open.
     queued: Vec<NodeFrame>,
 }
 
 impl PeerLink {
-    fn new(address: String, pause: Duration) -> Self {
+    fn new(address: String, backoff: Duration) -> Self {
         Self {
             address,
             link: None,
             open: false,
-            pause,
+            backoff,
             queued: Vec::new(),
         }
     }
@@ -39,7 +39,7 @@ impl PeerLink {
 impl<A: App> World<A> {
     pub(crate) fn net_config(&self) -> raft_net_tcp::NetworkConfig {
         let tuning = &self.setup.tuning;
-        raft_node_runtime::network(tuning.election_timeout, tuning.heartbeat)
+        raft_node_runtime::network_config_for_timeouts(tuning.election_timeout, tuning.heartbeat)
     }
 
     /// Connects to new members, and disconnects from those that are gone or have moved.
@@ -50,7 +50,10 @@ impl<A: App> World<A> {
         };
 
         let identity = process.replica.identity();
-        process.handshake.0.update(identity, Some(nodes.clone()));
+        process
+            .handshake
+            .0
+            .update_identity_and_members(identity, Some(nodes.clone()));
         let me = identity.member.node;
 
         // A member that has moved is disconnected, too.
@@ -142,10 +145,10 @@ impl<A: App> World<A> {
         peer.open = false;
         peer.queued.clear();
 
-        let full = peer.pause;
-        peer.pause = (full * 2).min(most);
+        let full = peer.backoff;
+        peer.backoff = (full * 2).min(most);
         // The delay is random, so that the nodes do not retry in step.
-        let delay = between(&mut self.rngs.net, full / 2, full);
+        let delay = random_duration(&mut self.rngs.net, full / 2, full);
         self.events.schedule_in(
             delay,
             Event::Redial {
@@ -180,7 +183,7 @@ impl<A: App> World<A> {
         };
 
         peer.open = true;
-        peer.pause = least;
+        peer.backoff = least;
 
         for frame in std::mem::take(&mut peer.queued) {
             self.send_frame(host, channel, frame);

@@ -4,7 +4,7 @@
 
 use raft_core::Index;
 use raft_kv_files::data::{Catalog, DataFiles};
-use raft_kv_files::history::Keeper;
+use raft_kv_files::history::HistoryKeeper;
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, StoreJob, StoreResult};
 use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
@@ -13,7 +13,7 @@ use raft_node_disk::{BackendFiles, MemoryFiles};
 use raft_node_machine::StateMachine;
 use raft_node_replica::{Backend, MemoryBackend};
 
-use super::observed::{AppliedEntry, Observed};
+use super::recording_machine::{AppliedEntry, RecordingMachine};
 
 /// The open files of a backend, on a simulated disk.
 pub(crate) type OpenFiles<B> = <B as SimBackend>::Files;
@@ -23,7 +23,7 @@ pub(crate) trait SimBackend: Backend {
     type Files: BackendFiles<SimDisk, Backend = Self>;
 
     /// Returns the entries that the node loop has applied since the last call.
-    fn take_fresh(&mut self) -> Vec<AppliedEntry>;
+    fn take_newly_applied(&mut self) -> Vec<AppliedEntry>;
 
     /// Returns the hash of a state that was read from a snapshot, if the snapshot contains it.
     fn hash_of(state: &Self::State) -> Option<u64>;
@@ -42,7 +42,7 @@ pub(crate) trait SimBackend: Backend {
         None
     }
 
-    fn history_keeper(&self) -> Option<&Keeper> {
+    fn history_keeper(&self) -> Option<&HistoryKeeper> {
         None
     }
 
@@ -63,14 +63,14 @@ pub(crate) trait SimBackend: Backend {
     }
 }
 
-impl<M: StateMachine> SimBackend for MemoryBackend<Observed<M>> {
-    type Files = MemoryFiles<Observed<M>>;
+impl<M: StateMachine> SimBackend for MemoryBackend<RecordingMachine<M>> {
+    type Files = MemoryFiles<RecordingMachine<M>>;
 
-    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
-        self.machine.take_fresh()
+    fn take_newly_applied(&mut self) -> Vec<AppliedEntry> {
+        self.machine.take_newly_applied()
     }
 
-    fn hash_of(state: &Observed<M>) -> Option<u64> {
+    fn hash_of(state: &RecordingMachine<M>) -> Option<u64> {
         Some(state.current_hash())
     }
 }
@@ -79,7 +79,7 @@ impl SimBackend for DatabaseBackend {
     type Files = DatabaseFiles<SimDisk>;
 
     /// Returns nothing, because another thread applies the entries.
-    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
+    fn take_newly_applied(&mut self) -> Vec<AppliedEntry> {
         Vec::new()
     }
 
@@ -96,14 +96,14 @@ impl SimBackend for DatabaseBackend {
     }
 }
 
-impl<M: HoldsStore> SimBackend for StoreBackend<Observed<M>> {
-    type Files = StoreFiles<SimDisk, Observed<M>>;
+impl<M: HoldsStore> SimBackend for StoreBackend<RecordingMachine<M>> {
+    type Files = StoreFiles<SimDisk, RecordingMachine<M>>;
 
-    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
-        self.machine.take_fresh()
+    fn take_newly_applied(&mut self) -> Vec<AppliedEntry> {
+        self.machine.take_newly_applied()
     }
 
-    fn hash_of(state: &Observed<M>) -> Option<u64> {
+    fn hash_of(state: &RecordingMachine<M>) -> Option<u64> {
         Some(state.current_hash())
     }
 
@@ -111,7 +111,7 @@ impl<M: HoldsStore> SimBackend for StoreBackend<Observed<M>> {
         Some(self.store())
     }
 
-    fn history_keeper(&self) -> Option<&Keeper> {
+    fn history_keeper(&self) -> Option<&HistoryKeeper> {
         Some(self.history())
     }
 

@@ -10,13 +10,13 @@ use std::time::Duration;
 use raft_core::{Index, LogId};
 use raft_log_sim::{Fault as DiskFault, Keep, Operation};
 use raft_node_database::DATABASE_DIR;
-use raft_node_disk::{BackendFiles, CheckDepth, Progress};
+use raft_node_disk::{BackendFiles, ScrubDepth, ScrubProgress};
 use raft_node_replica::{Backend, Fatal, WorkerResult};
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
-use crate::invariants::hold;
+use crate::invariants::check_invariant;
 use crate::node::backend::SimBackend;
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
@@ -26,7 +26,7 @@ const KEEPS_STATE: &str = "I28 a database is intact, and not behind the snapshot
 const REPLACES_SAFELY: &str = "I29 a fetched database is durable, and loses no applied entry";
 
 /// Returns whether a file belongs to the database in use.
-pub(crate) fn is_of_database(file: &Path) -> bool {
+pub(crate) fn is_database_file(file: &Path) -> bool {
     file.starts_with(dir().join(DATABASE_DIR))
 }
 
@@ -36,14 +36,14 @@ fn is_staged(file: &Path) -> bool {
 }
 
 /// Returns whether an injected fault of the disk explains an error.
-pub(crate) fn is_injected(why: &str) -> bool {
+pub(crate) fn is_injected_error(why: &str) -> bool {
     lost_power(why) || why.contains("simulated I/O error")
 }
 
 /// Lets a scrub run at full speed.
 struct Unpaced;
 
-impl Progress for Unpaced {
+impl ScrubProgress for Unpaced {
     fn add_bytes(&mut self, _: u64) -> bool {
         true
     }
@@ -54,8 +54,8 @@ impl Progress for Unpaced {
 impl<A: App> World<A> {
     /// May aim a fault at a thread that is about to replace the files of the database. The
     /// replacement takes about a dozen operations, which random faults would seldom hit.
-    pub(crate) fn disturb_replacement(&mut self, host: usize) {
-        self.hit(Mark::DatabaseFetched);
+    pub(crate) fn inject_fault_into_replacement(&mut self, host: usize) {
+        self.hit_mark(Mark::DatabaseFetched);
 
         let (class, fault) = match self.rngs.disk.u8(0..4) {
             0 | 1 => (Fault::Power, DiskFault::PowerLoss),
@@ -65,7 +65,7 @@ impl<A: App> World<A> {
         if !self.faults_active || !self.setup.faults.has(class) {
             return;
         }
-        self.hit(Mark::ReplacementDisturbed);
+        self.hit_mark(Mark::ReplacementDisturbed);
 
         let disk = &self.hosts[host].disk;
         let rng = &mut self.rngs.disk;
@@ -102,14 +102,14 @@ impl<A: App> World<A> {
         let durable = A::applied_on_disk(&after_power_cut);
         let installed = A::applied_on_disk(&machine.disk);
         let node = host + 1;
-        hold(durable == installed, REPLACES_SAFELY, || {
+        check_invariant(durable == installed, REPLACES_SAFELY, || {
             format!("node {node} has installed {installed:?}, and a power cut leaves {durable:?}")
         })?;
 
         // Any intact database is better than a corrupt one.
         let passed = process.replica.view().applied;
         let is_recent = matches!(installed, Some(Ok(index)) if index >= passed);
-        hold(is_recent || machine.damaged, REPLACES_SAFELY, || {
+        check_invariant(is_recent || machine.was_corrupted, REPLACES_SAFELY, || {
             format!("node {node} has applied entry {passed}, and installs {installed:?}")
         })
     }
@@ -126,9 +126,11 @@ impl<A: App> World<A> {
 
         // No engine could keep its promises if the next process saw what a failed sync has dropped.
         self.hosts[host].disk.evict();
-        hold(is_injected(why), "a node does not stop by itself", || {
-            format!("the database of node {} fails: {why}", host + 1)
-        })
+        check_invariant(
+            is_injected_error(why),
+            "a node does not stop by itself",
+            || format!("the database of node {} fails: {why}", host + 1),
+        )
     }
 
     /// Checks that the database of a starting node is not behind its snapshot (I28).
@@ -139,11 +141,11 @@ impl<A: App> World<A> {
         };
 
         let has_state = applied.as_ref().is_ok_and(|index| *index >= snapshot.index);
-        if !has_state && machine.damaged {
-            self.hit(Mark::DatabaseLostState);
+        if !has_state && machine.was_corrupted {
+            self.hit_mark(Mark::DatabaseLostState);
             return Ok(());
         }
-        hold(has_state, KEEPS_STATE, || {
+        check_invariant(has_state, KEEPS_STATE, || {
             let node = host + 1;
             format!("node {node} has a snapshot of {snapshot}, and its database {applied:?}")
         })
@@ -156,10 +158,12 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let damage = process.replica.backend().report().damaged_files;
-        hold(damage.is_empty() || machine.damaged, KEEPS_STATE, || {
-            format!("node {} reports {damage:?}", host + 1)
-        })?;
+        let corrupt_files = process.replica.backend().report().corrupt_files;
+        check_invariant(
+            corrupt_files.is_empty() || machine.was_corrupted,
+            KEEPS_STATE,
+            || format!("node {} reports {corrupt_files:?}", host + 1),
+        )?;
 
         for (index, hash) in process.replica.state_hashes() {
             self.checks.on_state(host, Index(index), hash)?;
@@ -175,9 +179,9 @@ impl<A: App> World<A> {
         };
 
         let backend = process.replica.backend();
-        let depth = CheckDepth::Content(&mut Unpaced);
-        process.snapshots.data.check(&backend.file_list(), depth);
-        backend.status().is_blocked || !backend.report().damaged_files.is_empty()
+        let depth = ScrubDepth::Content(&mut Unpaced);
+        process.snapshots.data.scrub(&backend.file_list(), depth);
+        backend.status().is_blocked || !backend.report().corrupt_files.is_empty()
     }
 
     /// Checks L11: the members among these nodes get intact databases with equal content.

@@ -11,18 +11,18 @@ use raft_node_replica::DiskEvent;
 
 use crate::app::App;
 use crate::coverage::Mark;
-use crate::faults::damage::Data;
+use crate::faults::corruption::DataState;
 use crate::node::process::Process;
-use crate::random::between;
+use crate::random::random_duration;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
 /// The maximum number of writes that one sync covers.
-const GROUP_MAX: usize = 64;
+const GROUP_COMMIT_WRITES_MAX: usize = 64;
 /// How long the log must be idle before it records its end. The writer thread waits as long.
-const REST: Duration = Duration::from_millis(50);
+const IDLE_DELAY: Duration = Duration::from_millis(50);
 /// The time between checks of a full disk.
-const RETRY_FULL: Duration = Duration::from_millis(500);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl<A: App> Process<A> {
     /// Reports whether the disk has space, if that has changed.
@@ -44,7 +44,9 @@ impl<A: App> World<A> {
         let (least, most) = self.setup.tuning.write;
         let machine = &self.hosts[host];
         let wait = machine.stalled_until.saturating_sub(self.events.now());
-        wait + between(&mut self.rngs.disk, least, most) * machine.slow * operations
+        wait + random_duration(&mut self.rngs.disk, least, most)
+            * machine.disk_slowdown
+            * operations
     }
 
     /// Starts to write everything that waits, if the disk is idle.
@@ -53,11 +55,11 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
-        if process.writing > 0 || process.jobs.is_empty() || process.full {
+        if process.writes_in_progress > 0 || process.jobs.is_empty() || process.is_disk_full {
             return;
         }
 
-        process.writing = process.jobs.len().min(GROUP_MAX);
+        process.writes_in_progress = process.jobs.len().min(GROUP_COMMIT_WRITES_MAX);
         process.write_began = self.events.now();
         let delay = self.disk_time(host);
         self.events
@@ -80,20 +82,20 @@ impl<A: App> World<A> {
         };
 
         let member = process.replica.identity().member;
-        let units: Vec<OwnedBatch> = process.jobs.drain(..process.writing).collect();
-        process.writing = 0;
-        let Some(last) = units.last().map(|unit| unit.job) else {
+        let batches: Vec<OwnedBatch> = process.jobs.drain(..process.writes_in_progress).collect();
+        process.writes_in_progress = 0;
+        let Some(last) = batches.last().map(|unit| unit.job) else {
             return Ok(());
         };
 
-        if units.len() > 1 {
-            self.hit(Mark::GroupCommit);
+        if batches.len() > 1 {
+            self.hit_mark(Mark::GroupCommit);
         }
 
-        match self.write(host, &units) {
+        match self.write(host, &batches) {
             Some(Ok(())) => self.writes_durable(host, member, last),
             Some(Err(WriteError::Full { .. })) => {
-                self.wait_for_space(host, units);
+                self.wait_for_space(host, batches);
                 Ok(())
             }
             Some(Err(error)) => self.write_failed(host, &error.to_string()),
@@ -102,9 +104,9 @@ impl<A: App> World<A> {
     }
 
     /// Writes and syncs the batches. Returns `None` if the process has ended.
-    fn write(&mut self, host: usize, units: &[OwnedBatch]) -> Option<Result<(), WriteError>> {
+    fn write(&mut self, host: usize, batches: &[OwnedBatch]) -> Option<Result<(), WriteError>> {
         let process = self.hosts[host].process.as_mut()?;
-        Some(commit(&mut process.log, units))
+        Some(commit(&mut process.log, batches))
     }
 
     /// Reports and checks that the writes up to `job` are durable.
@@ -117,25 +119,28 @@ impl<A: App> World<A> {
         process.commits += 1;
         let commits = process.commits;
         let full = process.log.space() == Space::Full;
-        process.full = false;
+        process.is_disk_full = false;
         let rotations = process.reader.counters().rotations;
-        let turned = std::mem::replace(&mut process.rotations, rotations) != rotations;
+        let has_rotated = std::mem::replace(&mut process.rotations, rotations) != rotations;
 
         process.inbox.disk.push(DiskEvent::Durable {
             job: JobId(job),
-            took: self.events.now() - process.write_began,
+            duration: self.events.now() - process.write_began,
         });
         process.report_full(full);
 
-        if turned {
-            self.hit(Mark::SegmentChanged);
+        if has_rotated {
+            self.hit_mark(Mark::SegmentChanged);
         }
 
         self.checks.on_durable(host, member, job)?;
-        if matches!(self.hosts[host].data, Data::Whole | Data::Claimed) {
-            self.note_claim(host);
+        if matches!(
+            self.hosts[host].data_state,
+            DataState::Intact | DataState::Claimed
+        ) {
+            self.update_claim_state(host);
         }
-        self.follow_forgetful_node(host);
+        self.end_rollback_if_recovered(host);
         self.record(Some(host), TraceEvent::Durable { job });
 
         // If nothing is written until then, the disk counts as idle.
@@ -144,7 +149,7 @@ impl<A: App> World<A> {
             epoch,
             commits,
         };
-        self.events.schedule_in(REST, rest);
+        self.events.schedule_in(IDLE_DELAY, rest);
 
         self.schedule_round(host);
         self.start_write(host);
@@ -152,17 +157,17 @@ impl<A: App> World<A> {
     }
 
     /// Queues these writes again until the full disk has space.
-    fn wait_for_space(&mut self, host: usize, units: Vec<OwnedBatch>) {
+    fn wait_for_space(&mut self, host: usize, batches: Vec<OwnedBatch>) {
         let epoch = self.hosts[host].epoch;
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
 
         // Put the writes back in their old order, before everything that has been queued since.
-        for unit in units.into_iter().rev() {
+        for unit in batches.into_iter().rev() {
             process.jobs.push_front(unit);
         }
-        process.full = true;
+        process.is_disk_full = true;
         process.report_full(true);
 
         let commits = process.commits;
@@ -171,14 +176,14 @@ impl<A: App> World<A> {
             epoch,
             commits,
         };
-        self.events.schedule_in(RETRY_FULL, retry);
+        self.events.schedule_in(FULL_DISK_RETRY_INTERVAL, retry);
         self.schedule_round(host);
     }
 
     /// A write has failed, because of a power loss or a disk error.
     pub(crate) fn write_failed(&mut self, host: usize, why: &str) -> Checked {
         if lost_power(why) {
-            self.hit(Mark::CrashInWrite);
+            self.hit_mark(Mark::CrashInWrite);
             self.power_off(host);
             return Ok(());
         }
@@ -197,7 +202,7 @@ impl<A: App> World<A> {
         }
 
         if process.log.first_index() > before {
-            self.hit(Mark::LogPurged);
+            self.hit_mark(Mark::LogPurged);
         }
         Ok(())
     }
@@ -207,7 +212,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        match raft_node_disk::fetch(&process.reader, job) {
+        match raft_node_disk::fetch_entries(&process.reader, job) {
             Ok(event) => {
                 process.inbox.disk.push(event);
                 self.schedule_round(host);
@@ -224,7 +229,7 @@ impl<A: App> World<A> {
         };
 
         // The disk was not idle after all: a write has started since this event was scheduled.
-        if process.commits != commits || process.writing > 0 {
+        if process.commits != commits || process.writes_in_progress > 0 {
             return Ok(());
         }
 
@@ -234,16 +239,16 @@ impl<A: App> World<A> {
             return self.write_failed(host, &why);
         }
 
-        if process.log.space() == Space::Full || process.full {
+        if process.log.space() == Space::Full || process.is_disk_full {
             process.log.retry_space();
             if process.log.space() == Space::Ready {
                 process.report_full(false);
             }
 
             // A vote is tried in any case: the reserve has space for it.
-            process.full = false;
+            process.is_disk_full = false;
             self.events.schedule_in(
-                RETRY_FULL,
+                FULL_DISK_RETRY_INTERVAL,
                 Event::DiskIdle {
                     host,
                     epoch,
@@ -260,14 +265,14 @@ impl<A: App> World<A> {
 }
 
 /// Writes all batches to the log with one sync.
-pub(crate) fn commit(log: &mut Log<SimDisk>, units: &[OwnedBatch]) -> Result<(), WriteError> {
+pub(crate) fn commit(log: &mut Log<SimDisk>, batches: &[OwnedBatch]) -> Result<(), WriteError> {
     let mut batch = Batch::new();
-    for unit in units {
+    for unit in batches {
         unit.add_to(&mut batch);
     }
 
     // Otherwise, the entries of other writes in the group would use up the reserve.
-    if units
+    if batches
         .iter()
         .all(|unit| unit.use_reserve || unit.records.is_empty())
     {

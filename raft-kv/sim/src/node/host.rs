@@ -13,23 +13,25 @@ use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::fetch::FetchConfig;
 use raft_node_replica::ticks::ticks_in;
-use raft_node_replica::{Backend, FormedDisk, Origin, Replica, ReplicaConfig, Start, convert};
+use raft_node_replica::{
+    Backend, ClusterOrigin, RecoveredDisk, Replica, ReplicaConfig, StartParams, convert,
+};
 use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
 use crate::app::App;
 use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
-use crate::faults::damage::Data;
-use crate::faults::divergence::COMPARE_TIMEOUTS;
+use crate::faults::corruption::DataState;
+use crate::faults::divergence::DIVERGENCE_CHECK_TIMEOUTS;
 use crate::faults::standby::REPLACE_AFTER_TIMEOUTS;
-use crate::invariants::{StoredLog, hold};
+use crate::invariants::{StoredLog, check_invariant};
 use crate::network::Endpoint;
 use crate::node::backend::{OpenFiles, SimBackend};
-use crate::node::database::is_injected;
+use crate::node::database::is_injected_error;
 use crate::node::disk::lost_power;
 use crate::node::process::Process;
-use crate::random::between;
+use crate::random::random_duration;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
@@ -57,7 +59,7 @@ pub(crate) struct Host<A: App> {
     pub(crate) disk: SimDisk,
     pub(crate) clock: Clock,
     /// Whether the machine has power.
-    pub(crate) on: bool,
+    pub(crate) has_power: bool,
     pub(crate) process: Option<Process<A>>,
     /// The number of processes that the machine has started. Events for an earlier process are
     /// ignored.
@@ -72,12 +74,12 @@ pub(crate) struct Host<A: App> {
     /// Whether the node starts as a new member, and not as an initial member.
     pub(crate) joins: bool,
     /// Whether the node is never started again, because its data was corrupted or lost.
-    pub(crate) abandoned: bool,
+    pub(crate) is_abandoned: bool,
     /// Whether a fault has ever corrupted the node's disk. Its history may have gaps then.
-    pub(crate) damaged: bool,
-    pub(crate) data: Data,
+    pub(crate) was_corrupted: bool,
+    pub(crate) data_state: DataState,
     /// Whether the last process closed its log.
-    pub(crate) closed: bool,
+    pub(crate) has_closed_log: bool,
     /// Whether a fault has left bytes after the end of the intact log, which the next start trims.
     pub(crate) has_garbage_after_log: bool,
     /// The member that the data directory belongs to.
@@ -86,9 +88,9 @@ pub(crate) struct Host<A: App> {
     /// member.
     pub(crate) wiped: bool,
     /// The factor by which disk operations are slowed down.
-    pub(crate) slow: u32,
+    pub(crate) disk_slowdown: u32,
     /// How long the process waits for a CPU before each round, on average.
-    pub(crate) wakes_late: Duration,
+    pub(crate) cpu_wait: Duration,
     /// The disk hangs until this time.
     pub(crate) stalled_until: Time,
 }
@@ -98,7 +100,7 @@ impl<A: App> Host<A> {
         Self {
             disk: SimDisk::new(),
             clock: Clock::new(Duration::ZERO),
-            on: true,
+            has_power: true,
             process: None,
             epoch: 0,
             paused: false,
@@ -106,15 +108,15 @@ impl<A: App> Host<A> {
             version_max,
             downgraded: false,
             joins,
-            abandoned: false,
-            damaged: false,
-            data: Data::Whole,
-            closed: false,
+            is_abandoned: false,
+            was_corrupted: false,
+            data_state: DataState::Intact,
+            has_closed_log: false,
             has_garbage_after_log: false,
             member: None,
             wiped: false,
-            slow: 1,
-            wakes_late: Duration::ZERO,
+            disk_slowdown: 1,
+            cpu_wait: Duration::ZERO,
             stalled_until: Time::ZERO,
         }
     }
@@ -123,7 +125,7 @@ impl<A: App> Host<A> {
 impl<A: App> Host<A> {
     /// Returns whether the machine is this member and still has all of its data.
     pub(crate) fn is_intact(&self, member: MemberId) -> bool {
-        self.data == Data::Whole && self.member == Some(member)
+        self.data_state == DataState::Intact && self.member == Some(member)
     }
 }
 
@@ -143,11 +145,11 @@ impl<A: App> World<A> {
     /// Starts the process of a node with the data on its disk.
     pub(crate) fn start(&mut self, host: usize) -> Checked {
         let machine = &mut self.hosts[host];
-        if machine.process.is_some() || machine.abandoned {
+        if machine.process.is_some() || machine.is_abandoned {
             return Ok(());
         }
 
-        machine.on = true;
+        machine.has_power = true;
         // Events for earlier processes are ignored from now on.
         machine.epoch += 1;
 
@@ -164,7 +166,7 @@ impl<A: App> World<A> {
             Ok(directory) => self.start_process(host, directory, backend),
             Err(error) if self.is_caused_by_garbage(host, &error) => {
                 // A real node repairs its log in this case.
-                self.note_damage(host, &[]);
+                self.mark_corrupt(host, &[]);
                 self.start(host)
             }
             Err(error) => self.on_open_error(host, &error),
@@ -182,7 +184,7 @@ impl<A: App> World<A> {
                 ..
             }
         );
-        is_corruption && host.has_garbage_after_log && host.data == Data::Whole
+        is_corruption && host.has_garbage_after_log && host.data_state == DataState::Intact
     }
 
     pub(crate) fn new_backend(&self, host: usize) -> A::Backend {
@@ -215,7 +217,7 @@ impl<A: App> World<A> {
         if io || lost_power(&why) {
             // The disk failed, was full or lost power while it was opened. Opening writes to the
             // log, so that may have left an incomplete write.
-            self.hosts[host].closed = false;
+            self.hosts[host].has_closed_log = false;
             if lost_power(&why) {
                 self.power_cycle(host);
             } else {
@@ -231,11 +233,11 @@ impl<A: App> World<A> {
         })
     }
 
-    fn origin(&self, host: usize) -> Origin {
+    fn origin(&self, host: usize) -> ClusterOrigin {
         if self.hosts[host].joins {
-            Origin::Join
+            ClusterOrigin::Join
         } else {
-            Origin::Bootstrap(self.initial_members())
+            ClusterOrigin::Bootstrap(self.initial_members())
         }
     }
 
@@ -245,24 +247,24 @@ impl<A: App> World<A> {
         directory: Directory<OpenFiles<A::Backend>, SimDisk>,
         mut backend: A::Backend,
     ) -> Checked {
-        self.check_end_of_log(host, directory.trimmed.is_some())?;
+        self.check_end_of_log(host, directory.trimmed_tail.is_some())?;
         let Directory {
             log,
             reader,
-            data,
+            backend_files,
             member,
             boot,
-            disk,
+            raft_state,
             ..
         } = directory;
 
-        let held = match self.read_log(host, &reader, disk.as_ref()) {
+        let held = match self.read_log(host, &reader, raft_state.as_ref()) {
             Ok(held) => held,
             Err(why) => return self.disk_failed(host, &why),
         };
 
-        if let Data::Damaged { .. } = self.hosts[host].data {
-            if let Some(kept) = self.rollbacks.kept_by(host) {
+        if let DataState::Corrupt { .. } = self.hosts[host].data_state {
+            if let Some(kept) = self.rollbacks.last_required_entry(host) {
                 self.checks.on_lost_write(host, member, &held, kept)?;
             } else {
                 self.checks.on_repair(host, member, &held)?;
@@ -270,37 +272,39 @@ impl<A: App> World<A> {
         }
         self.checks.on_start(host, member, boot, &held)?;
 
-        let before = self.hosts[host].data;
-        self.note_claim(host);
+        let before = self.hosts[host].data_state;
+        self.update_claim_state(host);
         self.rollbacks.on_start(host, self.faults_active);
-        self.follow_forgetful_node(host);
+        self.end_rollback_if_recovered(host);
         self.hosts[host].member = Some(member);
-        if disk.is_some() {
+        if raft_state.is_some() {
             self.rejoined(host);
         }
 
-        let snapshot = disk.as_ref().and_then(|disk| disk.snapshot.clone());
-        let held_log = disk.as_ref().map_or_else(Vec::new, starts_of_terms);
-        let start = Start {
+        let snapshot = raft_state
+            .as_ref()
+            .and_then(|raft_state| raft_state.snapshot.clone());
+        let held_log = raft_state.as_ref().map_or_else(Vec::new, starts_of_terms);
+        let start = StartParams {
             member,
             boot,
             origin: self.origin(host),
-            disk,
+            disk: raft_state,
         };
 
         let config = self.replica_config();
         let file = snapshot.map(|(file, _)| file);
-        let is_loaded = self.restore_state(host, &log, &data, file, &mut backend)?
-            && self.attach_files(host, &data, start.disk.as_ref(), &mut backend)?;
+        let is_loaded = self.restore_state(host, &log, &backend_files, file, &mut backend)?
+            && self.attach_files(host, &backend_files, start.disk.as_ref(), &mut backend)?;
         if !is_loaded {
             // Corruption of values or of a database would go unnoticed at the next start.
             if self.setup.tuning.has_large_values || self.setup.has_database {
-                self.hosts[host].data = before;
+                self.hosts[host].data_state = before;
             }
             return Ok(());
         }
 
-        self.follow_damaged_values(host, before, &data);
+        self.schedule_scrub_after_start(host, before, &backend_files);
         let replica = Replica::start(config, start, backend).map_err(|error| {
             crate::invariants::Violation {
                 invariant: "a node starts after a crash",
@@ -317,13 +321,19 @@ impl<A: App> World<A> {
             replica.release().clone(),
             self.hosts[host].epoch,
         )));
-        handshake.0.announce(address(host));
+        handshake.0.set_advertised_address(address(host));
 
         let now = self.now();
-        let started = self.hosts[host].clock.local(now);
-        let disk = self.hosts[host].disk.clone();
+        let started = self.hosts[host].clock.local_time(now);
+        let raft_state = self.hosts[host].disk.clone();
         self.hosts[host].process = Some(Process::new(
-            replica, log, data, disk, reader, handshake, started,
+            replica,
+            log,
+            backend_files,
+            raft_state,
+            reader,
+            handshake,
+            started,
         ));
 
         self.record(
@@ -338,11 +348,11 @@ impl<A: App> World<A> {
 
     /// Only a log that was not closed may end with an incomplete write.
     fn check_end_of_log(&mut self, host: usize, trimmed: bool) -> Checked {
-        let closed = std::mem::take(&mut self.hosts[host].closed);
+        let closed = std::mem::take(&mut self.hosts[host].has_closed_log);
         let has_garbage = std::mem::take(&mut self.hosts[host].has_garbage_after_log);
 
         if trimmed {
-            self.hit(Mark::TornTail);
+            self.hit_mark(Mark::TornTail);
         }
 
         if trimmed && closed && !has_garbage {
@@ -368,8 +378,9 @@ impl<A: App> World<A> {
             replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
             readmit_after_ticks: (self.setup.is_orchestrated)
                 .then_some(ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS)),
-            compare_ticks: A::HAS_SESSIONS
-                .then_some(ticks_in(tuning.election_timeout * COMPARE_TIMEOUTS)),
+            divergence_check_ticks: A::HAS_SESSIONS.then_some(ticks_in(
+                tuning.election_timeout * DIVERGENCE_CHECK_TIMEOUTS,
+            )),
             // A real store does not check its replay. Here it does in half of the starts, so that
             // all kinds of faults can show a false alarm.
             build: (self.setup.has_database || seed.is_multiple_of(2)).then(Default::default),
@@ -382,7 +393,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         data: &OpenFiles<A::Backend>,
-        log: Option<&FormedDisk>,
+        log: Option<&RecoveredDisk>,
         backend: &mut A::Backend,
     ) -> Checked<bool> {
         if let Err(error) = data.attach(backend, log) {
@@ -391,9 +402,11 @@ impl<A: App> World<A> {
             }
 
             let why = error.to_string();
-            hold(is_injected(&why), "a node starts after a crash", || {
-                format!("node {} does not start: {why}", host + 1)
-            })?;
+            check_invariant(
+                is_injected_error(&why),
+                "a node starts after a crash",
+                || format!("node {} does not start: {why}", host + 1),
+            )?;
             self.on_unreadable_disk(host, why);
             return Ok(false);
         }
@@ -433,7 +446,7 @@ impl<A: App> World<A> {
             if matches!(&error, LoadError::Io(error) if needs_newer_release(error)) {
                 self.record(Some(host), TraceEvent::Refused { why: why.clone() });
                 self.hosts[host].disk.kill();
-                self.too_old(host, &why)?;
+                self.on_release_too_old(host, &why)?;
             } else {
                 self.on_unreadable_disk(host, why);
             }
@@ -444,14 +457,14 @@ impl<A: App> World<A> {
             self.checks.on_restored(host, file.last, hash)?;
         }
         backend.install(state);
-        self.hit(Mark::SnapshotRestored);
+        self.hit_mark(Mark::SnapshotRestored);
         Ok(true)
     }
 
     /// A wiped node is in the cluster again, as a new member.
     pub(crate) fn rejoined(&mut self, host: usize) {
         if std::mem::take(&mut self.hosts[host].wiped) {
-            self.hit(Mark::Replaced);
+            self.hit_mark(Mark::Replaced);
         }
     }
 
@@ -463,7 +476,7 @@ impl<A: App> World<A> {
         if power {
             self.power_cycle(host);
         } else {
-            self.hit(Mark::DiskFailed);
+            self.hit_mark(Mark::DiskFailed);
             self.hosts[host].disk.kill();
         }
 
@@ -475,7 +488,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         reader: &raft_log::Reader<SimDisk>,
-        disk: Option<&FormedDisk>,
+        disk: Option<&RecoveredDisk>,
     ) -> Result<StoredLog, String> {
         let Some(disk) = disk else {
             return Ok(StoredLog::default());
@@ -487,7 +500,8 @@ impl<A: App> World<A> {
             let records = reader
                 .read(from, 1 << 20)
                 .map_err(|error| format!("node {}: {error}", host + 1))?;
-            entries.extend(convert::entries(records).map_err(|error| error.to_string())?);
+            entries
+                .extend(convert::entries_from_records(records).map_err(|error| error.to_string())?);
         }
 
         Ok(StoredLog {
@@ -564,18 +578,18 @@ impl<A: App> World<A> {
 
     /// Turns the machine off, and on again later.
     pub(crate) fn power_off(&mut self, host: usize) {
-        self.hosts[host].on = false;
+        self.hosts[host].has_power = false;
         self.kill_process(host, "power loss");
         self.power_cycle(host);
 
         let most = Duration::from_secs(4);
-        let delay = between(&mut self.rngs.disk, Duration::from_millis(50), most);
+        let delay = random_duration(&mut self.rngs.disk, Duration::from_millis(50), most);
         self.start_in(host, delay);
     }
 
     /// Ends the process after a disk failure, and starts it again.
     pub(crate) fn disk_failed(&mut self, host: usize, why: &str) -> Checked {
-        self.hit(Mark::DiskFailed);
+        self.hit_mark(Mark::DiskFailed);
         self.kill_process(host, why);
         self.start_in(host, Duration::from_millis(200));
         Ok(())
@@ -591,7 +605,7 @@ fn needs_newer_release(error: &std::io::Error) -> bool {
 }
 
 /// Returns the first entry of each term in the log, and the last entry.
-fn starts_of_terms(disk: &FormedDisk) -> Vec<LogId> {
+fn starts_of_terms(disk: &RecoveredDisk) -> Vec<LogId> {
     let starts = disk
         .term_starts
         .iter()

@@ -7,22 +7,25 @@ use raft_node_replica::{Fatal, Notice};
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
-use crate::node::database::is_injected;
+use crate::node::database::is_injected_error;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, World};
 
 impl<A: App> World<A> {
-    pub(crate) fn notice(&mut self, host: usize, notice: &Notice) -> Checked {
+    pub(crate) fn on_notice(&mut self, host: usize, notice: &Notice) -> Checked {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
 
-        process.handshake.0.update(process.replica.identity(), None);
+        process
+            .handshake
+            .0
+            .update_identity_and_members(process.replica.identity(), None);
 
         match notice {
             Notice::Core(CoreEvent::RoleChanged { term, role, .. }) => {
                 let leads = *role == RoleName::Leader;
-                let led = std::mem::replace(&mut process.led, leads);
+                let led = std::mem::replace(&mut process.was_leader, leads);
                 let deposed = led && !leads && process.replica.open_requests() > 0;
                 let member = process.replica.identity().member;
                 let role = *role;
@@ -33,25 +36,25 @@ impl<A: App> World<A> {
                     self.marks.hit(Mark::Election);
                 }
                 if deposed {
-                    self.hit(Mark::LeaderDeposed);
+                    self.hit_mark(Mark::LeaderDeposed);
                 }
 
                 self.record(Some(host), TraceEvent::Role { role, term });
             }
-            Notice::Core(CoreEvent::DiskStalled { .. }) => self.hit(Mark::StalledLeader),
+            Notice::Core(CoreEvent::DiskStalled { .. }) => self.hit_mark(Mark::StalledLeader),
             Notice::Core(CoreEvent::Paused { elapsed_ticks }) => {
                 let timeout = ticks_in(self.setup.tuning.election_timeout);
                 if u64::from(*elapsed_ticks) > timeout {
-                    self.hit(Mark::LongPause);
+                    self.hit_mark(Mark::LongPause);
                 }
             }
             Notice::Core(CoreEvent::EntriesLost { member }) => {
-                self.hit(Mark::EntriesSentAgain);
+                self.hit_mark(Mark::EntriesSentAgain);
                 return self.checks.on_loss_reported(host, *member);
             }
             Notice::Core(CoreEvent::EntriesForgotten { .. }) => {
                 let member = process.replica.identity().member;
-                self.hit(Mark::ForgettingProved);
+                self.hit_mark(Mark::ForgettingProved);
                 return self.checks.on_loss_reported(host, member);
             }
             Notice::Core(CoreEvent::VoterSilent { member }) => {
@@ -61,23 +64,27 @@ impl<A: App> World<A> {
                 return self.on_survey_timeout(host, None);
             }
             Notice::Core(CoreEvent::ReplicationStalled { .. }) => {
-                self.hit(Mark::ReplicationStalled);
+                self.hit_mark(Mark::ReplicationStalled);
             }
-            Notice::Core(CoreEvent::Removed { .. }) => self.hit(Mark::Removed),
-            Notice::Core(CoreEvent::MembershipCommitted { .. }) => self.settled(host),
-            Notice::Formed { .. } if self.hosts[host].joins => {
-                self.hit(Mark::Joined);
+            Notice::Core(CoreEvent::Removed { .. }) => self.hit_mark(Mark::Removed),
+            Notice::Core(CoreEvent::MembershipCommitted { .. }) => {
+                self.on_membership_committed(host);
+            }
+            Notice::ClusterFormed { .. } if self.hosts[host].joins => {
+                self.hit_mark(Mark::Joined);
                 self.rejoined(host);
             }
-            Notice::PartsRepaired { .. } => self.hit(Mark::ValuesRepaired),
-            Notice::Replacing { voter, .. } => return self.check_replacement(host, *voter),
-            Notice::Readmitting { old, .. } => return self.check_giving_up(host, *old),
-            Notice::ReturningLeadership { .. } => {
-                let begun = (self.now(), self.checks.elections());
-                self.replacements.returns.push(begun);
+            Notice::PartsRepaired { .. } => self.hit_mark(Mark::ValuesRepaired),
+            Notice::ReplacingVoter { voter, .. } => return self.check_replacement(host, *voter),
+            Notice::ReadmittingMember { old, .. } => {
+                return self.check_voter_was_silent(host, *old);
             }
-            Notice::VersionRaised { .. } => self.hit(Mark::VersionRaised),
-            Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),
+            Notice::ReturningLeadership { .. } => {
+                let begun = (self.now(), self.checks.election_count());
+                self.replacements.leadership_returns.push(begun);
+            }
+            Notice::VersionUpgraded { .. } => self.hit_mark(Mark::VersionRaised),
+            Notice::MemberWiped { .. } => self.hit_mark(Mark::WipedKeptOut),
             _ => {}
         }
 
@@ -85,22 +92,22 @@ impl<A: App> World<A> {
     }
 
     /// A node reports that it cannot continue. This is correct if its disk was wiped.
-    pub(crate) fn fatal(&mut self, host: usize, why: Fatal) -> Checked {
+    pub(crate) fn on_fatal_error(&mut self, host: usize, why: Fatal) -> Checked {
         let why_text = why.to_string();
-        if matches!(why, Fatal::Database(_)) && is_injected(&why_text) {
+        if matches!(why, Fatal::Database(_)) && is_injected_error(&why_text) {
             return self.disk_failed(host, &why_text);
         }
 
         self.kill_process(host, &why_text);
 
         if self.hosts[host].wiped && matches!(why, Fatal::CannotBootstrap(_)) {
-            self.hit(Mark::WipedKeptOut);
-            self.hosts[host].abandoned = true;
+            self.hit_mark(Mark::WipedKeptOut);
+            self.hosts[host].is_abandoned = true;
             return Ok(());
         }
 
         if matches!(why, Fatal::Apply { .. }) {
-            return self.too_old(host, &why_text);
+            return self.on_release_too_old(host, &why_text);
         }
 
         let invariant = match why {
@@ -114,13 +121,13 @@ impl<A: App> World<A> {
     }
 
     /// A node knows that its membership is committed.
-    fn settled(&mut self, host: usize) {
+    fn on_membership_committed(&mut self, host: usize) {
         let raft = self.hosts[host]
             .process
             .as_ref()
             .and_then(|process| process.replica.raft());
         if raft.is_some_and(|raft| raft.membership().is_joint()) {
-            self.hit(Mark::Joint);
+            self.hit_mark(Mark::Joint);
         }
     }
 }

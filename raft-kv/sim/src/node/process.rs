@@ -16,7 +16,7 @@ use raft_node_replica::{
     Action, Backend, DiskEvent, NotApplied, PeerEvent, PeerMessage, ReadRequest, Replica,
     WriteFailure,
 };
-use raft_node_runtime::{Inspection, SharedHandshakePolicy};
+use raft_node_runtime::{SharedHandshakePolicy, StatusInputs};
 
 use crate::app::{App, AppReplica};
 use crate::coverage::Mark;
@@ -25,10 +25,10 @@ use crate::invariants::Violation;
 use crate::network::Channel;
 use crate::network::peers::PeerLink;
 use crate::node::backend::{OpenFiles, SimBackend};
-use crate::node::observed::AppliedEntry;
-use crate::node::requests::Taken;
+use crate::node::recording_machine::AppliedEntry;
+use crate::node::requests::RequestCounts;
 use crate::node::snapshots::Snapshots;
-use crate::random::between;
+use crate::random::random_duration;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
@@ -37,7 +37,7 @@ pub(crate) struct Inbox<A: App> {
     pub(crate) disk: Vec<DiskEvent<A::Backend>>,
     /// Whether the process is told to stop.
     pub(crate) stop: bool,
-    pub(crate) heard: Vec<PeerEvent>,
+    pub(crate) peer_events: Vec<PeerEvent>,
     pub(crate) writes: Vec<(Bytes, A::Write)>,
     pub(crate) reads: Vec<ReadRequest<A::Read>>,
     pub(crate) statuses: Vec<A::Status>,
@@ -61,26 +61,26 @@ pub(crate) struct Process<A: App> {
     /// The time of the start, on the clock of the machine.
     started: Duration,
     round_scheduled: bool,
-    pub(crate) taken: Taken,
+    pub(crate) request_counts: RequestCounts,
     /// When the process was told to stop, if it was. The time counts from the start of the process.
-    pub(crate) told_to_stop: Option<Duration>,
+    pub(crate) stop_requested_at: Option<Duration>,
     /// Whether the node was the leader when it was told to stop.
-    pub(crate) led_when_told: bool,
-    pub(crate) awaited_snapshot_when_told: bool,
+    pub(crate) led_at_stop_request: bool,
+    pub(crate) awaited_snapshot_at_stop_request: bool,
     /// Set while the log is being closed. There are no more rounds then.
     pub(crate) is_closing: bool,
     wakes_at: Option<Time>,
     /// The writes for the disk, in order. The first `writing` of them are in progress.
     pub(crate) jobs: VecDeque<OwnedBatch>,
-    pub(crate) writing: usize,
+    pub(crate) writes_in_progress: usize,
     pub(crate) write_began: Time,
     pub(crate) commits: u64,
     /// Whether the disk was full. Then writes wait for the next check.
-    pub(crate) full: bool,
+    pub(crate) is_disk_full: bool,
     /// Whether the last report to the replica said that the disk is full.
     pub(crate) reported_full: bool,
     pub(crate) rotations: u64,
-    pub(crate) led: bool,
+    pub(crate) was_leader: bool,
     /// The oldest revision that the node had after the last round. None if it may have lost some
     /// since.
     pub(crate) oldest_revision: Option<u64>,
@@ -105,7 +105,7 @@ impl<A: App> Process<A> {
             inbox: Inbox {
                 disk: Vec::new(),
                 stop: false,
-                heard: Vec::new(),
+                peer_events: Vec::new(),
                 writes: Vec::new(),
                 reads: Vec::new(),
                 statuses: Vec::new(),
@@ -113,27 +113,27 @@ impl<A: App> Process<A> {
             peers: BTreeMap::new(),
             started,
             round_scheduled: false,
-            taken: Taken::default(),
-            told_to_stop: None,
-            led_when_told: false,
-            awaited_snapshot_when_told: false,
+            request_counts: RequestCounts::default(),
+            stop_requested_at: None,
+            led_at_stop_request: false,
+            awaited_snapshot_at_stop_request: false,
             is_closing: false,
             wakes_at: None,
             jobs: VecDeque::new(),
-            writing: 0,
+            writes_in_progress: 0,
             write_began: Time::ZERO,
             commits: 0,
-            full: false,
+            is_disk_full: false,
             reported_full: false,
             rotations: 0,
-            led: false,
+            was_leader: false,
             oldest_revision: None,
         }
     }
 
     /// Returns whether a write is in progress.
     pub(crate) fn is_writing(&self) -> bool {
-        self.writing > 0
+        self.writes_in_progress > 0
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -155,9 +155,9 @@ pub(crate) fn next_action<S: Backend, W, R>(
 
 /// The CPU wait that a process measures if it is always busy, and waits for `late` before each 5 ms
 /// of work.
-fn processor_wait(late: Duration) -> raft_core::ProcessorWait {
+fn measured_cpu_wait(late: Duration) -> raft_core::CpuWait {
     let slowdown_percent = late.as_millis() * 100 / 5;
-    raft_core::ProcessorWait {
+    raft_core::CpuWait {
         time_percent: (100 * slowdown_percent / (100 + slowdown_percent)) as u8,
         slowdown_percent: slowdown_percent as u16,
     }
@@ -178,9 +178,9 @@ impl<A: App> World<A> {
 
         // As in a real node, other events can arrive before the round begins.
         let most = Duration::from_micros(100);
-        let late = machine.wakes_late;
-        let delay = between(&mut self.rngs.node_loop, late / 2, late * 3 / 2 + most);
-        process.replica.set_processor_wait(processor_wait(late));
+        let late = machine.cpu_wait;
+        let delay = random_duration(&mut self.rngs.node_loop, late / 2, late * 3 / 2 + most);
+        process.replica.set_cpu_wait(measured_cpu_wait(late));
         self.events
             .schedule(now + delay, Event::Round { host, epoch });
     }
@@ -199,7 +199,7 @@ impl<A: App> World<A> {
     pub(crate) fn since_start(&self, host: usize) -> Duration {
         let machine = &self.hosts[host];
         let started = machine.process.as_ref().map(|process| process.started);
-        let local = machine.clock.local(self.now());
+        let local = machine.clock.local_time(self.now());
         local.saturating_sub(started.unwrap_or(local))
     }
 
@@ -216,11 +216,11 @@ impl<A: App> World<A> {
         process.round_scheduled = false;
 
         // Read these two first, because the events below may change both.
-        let takes_requests = process.replica.takes_requests();
+        let takes_requests = process.replica.accepts_requests();
         let leads = process.leads();
         let disk = std::mem::take(&mut process.inbox.disk);
         let stop = std::mem::take(&mut process.inbox.stop);
-        let heard = std::mem::take(&mut process.inbox.heard);
+        let peer_events = std::mem::take(&mut process.inbox.peer_events);
 
         // In the same order as in the loop of a real node.
         for event in disk {
@@ -229,7 +229,7 @@ impl<A: App> World<A> {
         if stop {
             self.begin_shutdown(host);
         }
-        for message in heard {
+        for message in peer_events {
             self.on_peer_message(host, message);
         }
 
@@ -263,7 +263,7 @@ impl<A: App> World<A> {
         }
 
         match restored {
-            Some((last, hash)) => self.installed(host, last, hash),
+            Some((last, hash)) => self.on_snapshot_installed(host, last, hash),
             None => Ok(()),
         }
     }
@@ -290,8 +290,8 @@ impl<A: App> World<A> {
                 message: PeerMessage::Ping(PingMessage::Pong { .. }),
             } => {
                 // I26 and I33 use these responses to check that a voter was really silent.
-                let answer = (self.events.now(), host, *from);
-                self.replacements.answers.push(answer);
+                let pong = (self.events.now(), host, *from);
+                self.replacements.pongs.push(pong);
                 None
             }
             PeerEvent::Message {
@@ -299,7 +299,7 @@ impl<A: App> World<A> {
                 message: PeerMessage::Hashes(report),
             } => {
                 let to = process.replica.identity().member;
-                self.comparisons.on_report(*from, to, report);
+                self.divergence_checks.on_report(*from, to, report);
                 None
             }
             _ => None,
@@ -318,14 +318,14 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let inspection = Inspection {
+        let inspection = StatusInputs {
             replica: &process.replica,
-            counters: process.reader.counters(),
+            log_counters: process.reader.counters(),
             problems: Vec::new(),
             activity: Activity::default(),
             certificate_days: None,
-            takes_plain: true,
-            share_percent: 0,
+            accepts_plaintext: true,
+            user_quota_percent: 0,
         };
 
         let result = self.with_app(|app, sim| app.report_status(&inspection, waiter, sim));
@@ -337,7 +337,7 @@ impl<A: App> World<A> {
     pub(crate) fn carry_out_actions(&mut self, host: usize) -> Checked {
         let begun = self.since_start(host);
         // While its disk is slow, a node also takes long to apply entries.
-        let pace = Duration::from_millis((self.hosts[host].slow - 1).into());
+        let pace = Duration::from_millis((self.hosts[host].disk_slowdown - 1).into());
         let clock = Cell::new(begun);
 
         while let Some(process) = &mut self.hosts[host].process {
@@ -353,7 +353,7 @@ impl<A: App> World<A> {
         self.check_no_divergence(host)?;
         self.check_leader_applies(host)?;
 
-        self.answer(host, A::after_round)?;
+        self.with_app_and_replica(host, A::after_round)?;
         self.schedule_next_round(host);
         self.downgrade_before_snapshot(host);
         Ok(())
@@ -378,12 +378,12 @@ impl<A: App> World<A> {
             return Vec::new();
         };
 
-        let fresh = process.replica.backend_mut().take_fresh();
+        let fresh = process.replica.backend_mut().take_newly_applied();
         let now = self.events.now();
         for entry in &fresh {
             let leader = self.checks.leader(entry.at.term);
             let command = entry.command.as_ref();
-            self.app.applied(now, entry.at, command, leader);
+            self.app.on_entry_applied(now, entry.at, command, leader);
         }
         fresh
     }
@@ -394,7 +394,9 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        process.taken.check(host, process.replica.open_requests())?;
+        process
+            .request_counts
+            .check(host, process.replica.open_requests())?;
         let Some(raft) = process.replica.raft() else {
             return Ok(());
         };
@@ -436,8 +438,8 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
-        let has_work_left = process.replica.has_work_left();
-        let takes_requests = process.replica.takes_requests();
+        let has_work_left = process.replica.has_entries_to_apply();
+        let takes_requests = process.replica.accepts_requests();
         let has_requests = process.inbox.has_requests();
 
         if has_work_left {
@@ -462,7 +464,7 @@ impl<A: App> World<A> {
             return;
         };
 
-        let wakes = process.started + process.replica.wakes_at(since_start);
+        let wakes = process.started + process.replica.next_wakeup(since_start);
         let at = machine.clock.virtual_time(wakes).max(now);
         if process.wakes_at.is_none_or(|planned| at < planned) {
             process.wakes_at = Some(at);
@@ -478,53 +480,55 @@ impl<A: App> World<A> {
         match action {
             Action::Send { to, message } => return self.send_message(host, to, message),
             Action::Persist(job) => return self.persist(host, job),
-            Action::Fetch(job) => {
-                self.hit(Mark::LogFetched);
+            Action::FetchLog(job) => {
+                self.hit_mark(Mark::LogFetched);
                 // Reading takes time, in which the log can change.
                 let epoch = self.hosts[host].epoch;
                 let delay = self.disk_time(host);
                 self.events
                     .schedule_in(delay, Event::ReadDone { host, epoch, job });
             }
-            Action::Work(job) => self.start_job(host, job),
+            Action::RunJob(job) => self.start_job(host, job),
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::RetireSegments => return self.retire_segments(host),
-            Action::Peers(nodes) => self.update_peers(host, nodes),
-            Action::Members(members) => {
-                return self.answer(host, |app, replica, sim| {
+            Action::UpdatePeerAddresses(nodes) => self.update_peers(host, nodes),
+            Action::AnnounceMembers(members) => {
+                return self.with_app_and_replica(host, |app, replica, sim| {
                     app.members_changed(replica, members.for_clients(), sim);
                 });
             }
-            Action::Written { waiter, at, output } => {
-                self.answered(host);
-                return self.answer(host, |app, replica, sim| {
-                    app.written(replica, waiter, Ok((at, output)), sim);
+            Action::WriteApplied { waiter, at, output } => {
+                self.count_response(host);
+                return self.with_app_and_replica(host, |app, replica, sim| {
+                    app.on_write_result(replica, waiter, Ok((at, output)), sim);
                 });
             }
-            Action::WriteFailed { waiter, why } => {
-                self.answered(host);
-                if why == WriteFailure::NotApplied(NotApplied::Busy) {
-                    self.hit(Mark::Busy);
+            Action::WriteFailed { waiter, reason } => {
+                self.count_response(host);
+                if reason == WriteFailure::NotApplied(NotApplied::Busy) {
+                    self.hit_mark(Mark::Busy);
                 }
-                return self.answer(host, |app, replica, sim| {
-                    app.written(replica, waiter, Err(why), sim);
+                return self.with_app_and_replica(host, |app, replica, sim| {
+                    app.on_write_result(replica, waiter, Err(reason), sim);
                 });
             }
             Action::ReadReady(waiter) => {
-                self.answered(host);
-                return self.answer(host, |app, replica, sim| {
-                    app.read(replica, waiter, Ok(()), sim);
+                self.count_response(host);
+                return self.with_app_and_replica(host, |app, replica, sim| {
+                    app.on_read_result(replica, waiter, Ok(()), sim);
                 });
             }
-            Action::ReadFailed { waiter, why } => {
-                self.answered(host);
-                return self.answer(host, |app, replica, sim| {
-                    app.read(replica, waiter, Err(why), sim);
+            Action::ReadFailed { waiter, reason } => {
+                self.count_response(host);
+                return self.with_app_and_replica(host, |app, replica, sim| {
+                    app.on_read_result(replica, waiter, Err(reason), sim);
                 });
             }
-            Action::Changed { outcome, .. } => self.changed(outcome),
-            Action::Notice(notice) => return self.notice(host, &notice),
-            Action::Fatal(why) => return self.fatal(host, why),
+            Action::MembershipChangeEnded { outcome, .. } => {
+                self.on_membership_change_outcome(outcome);
+            }
+            Action::Notice(notice) => return self.on_notice(host, &notice),
+            Action::Fatal(reason) => return self.on_fatal_error(host, reason),
         }
 
         Ok(())
@@ -537,14 +541,14 @@ impl<A: App> World<A> {
             .as_ref()
             .and_then(|process| process.replica.raft())
         {
-            self.checks.on_job(host, &job, raft)?;
+            self.checks.on_persist_job(host, &job, raft)?;
         }
 
         if job.snapshot.is_some() {
-            self.hit(Mark::SnapshotMarked);
+            self.hit_mark(Mark::SnapshotMarked);
         }
         if job.truncate_from.is_some() {
-            self.hit(Mark::LogCut);
+            self.hit_mark(Mark::LogCut);
         }
 
         let what = TraceEvent::Ordered {
@@ -565,17 +569,17 @@ impl<A: App> World<A> {
     }
 
     /// Lets the application act with a node's replica, then carries out its effects.
-    pub(crate) fn answer(
+    pub(crate) fn with_app_and_replica(
         &mut self,
         host: usize,
-        act: impl FnOnce(&mut A, &mut AppReplica<A>, &mut crate::app::Sim<'_, A>),
+        act: impl FnOnce(&mut A, &mut AppReplica<A>, &mut crate::app::SimContext<'_, A>),
     ) -> Checked {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
 
         let mut effects = Vec::new();
-        let mut sim = crate::app::Sim {
+        let mut sim = crate::app::SimContext {
             now: self.events.now(),
             rng: &mut self.rngs.clients,
             last_link: self.net.last_id(),

@@ -8,19 +8,19 @@ use crate::invariants::Violation;
 use crate::world::{Checked, World};
 
 /// The kind of a command in the log.
-const COMMAND: u8 = 0;
+const COMMAND_RECORD_KIND: u8 = 0;
 
 /// The numbers of requests that a process has taken, and has responded to.
 #[derive(Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct RequestCounts {
     taken: u64,
-    answered: u64,
+    responded: u64,
 }
 
-impl Taken {
+impl RequestCounts {
     /// Checks that the replica has one open request for each request without a response (I19).
     pub(crate) fn check(&self, host: usize, open: usize) -> Checked {
-        let expected = self.taken - self.answered;
+        let expected = self.taken - self.responded;
         if expected == open as u64 {
             return Ok(());
         }
@@ -31,7 +31,7 @@ impl Taken {
                 "node {} took {} requests and answered {}, but {open} are open",
                 host + 1,
                 self.taken,
-                self.answered
+                self.responded
             ),
         })
     }
@@ -49,11 +49,11 @@ impl<A: App> World<A> {
         self.app.select_writes(&mut process.replica, &mut writes);
         let reads = std::mem::take(&mut process.inbox.reads);
         let waiting = process.jobs.iter().flat_map(|job| &job.records);
-        let commands = waiting.filter(|record| record.kind == COMMAND);
+        let commands = waiting.filter(|record| record.kind == COMMAND_RECORD_KIND);
         let bytes: usize = commands.map(|record| record.payload.len()).sum();
         let limit = self.setup.tuning.backlog_bytes_max;
 
-        process.taken.taken += (writes.len() + reads.len()) as u64;
+        process.request_counts.taken += (writes.len() + reads.len()) as u64;
         let open_before = process.replica.open_requests();
         process.replica.write(writes);
         // A leader that stops, or whose disk hangs, takes writes only to reject them.
@@ -78,21 +78,21 @@ impl<A: App> World<A> {
         if let Some(process) = &mut self.hosts[host].process {
             let mut writes = Vec::new();
             self.app.select_writes(&mut process.replica, &mut writes);
-            process.taken.taken += writes.len() as u64;
+            process.request_counts.taken += writes.len() as u64;
             process.replica.write(writes);
         }
     }
 
     pub(crate) fn read_again(&mut self, host: usize, read: ReadRequest<A::Read>) {
         if let Some(process) = &mut self.hosts[host].process {
-            process.taken.taken += 1;
+            process.request_counts.taken += 1;
             process.replica.read(vec![read]);
         }
     }
 
-    pub(crate) fn answered(&mut self, host: usize) {
+    pub(crate) fn count_response(&mut self, host: usize) {
         if let Some(process) = &mut self.hosts[host].process {
-            process.taken.answered += 1;
+            process.request_counts.responded += 1;
         }
     }
 }

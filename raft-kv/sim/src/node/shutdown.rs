@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use raft_node_replica::ticks::tick_times;
+use raft_node_replica::ticks::ticks_to_duration;
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
-use crate::random::between;
+use crate::random::random_duration;
 use crate::world::{Checked, Event, World};
 
 /// How long a node may take to respond to its requests. If it leads, it may take an election
 /// timeout.
-const GRACE: Duration = Duration::from_millis(300);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// How much longer a shutdown may take if the snapshot of a new version is due.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(3);
 
 impl<A: App> World<A> {
-    pub(crate) fn tell_to_stop(&mut self, host: usize) {
+    pub(crate) fn request_stop(&mut self, host: usize) {
         self.record_fault(format!("node {} is told to stop", host + 1));
         if let Some(process) = &mut self.hosts[host].process {
             process.inbox.stop = true;
@@ -31,11 +31,11 @@ impl<A: App> World<A> {
             return;
         };
 
-        if process.told_to_stop.is_none() {
-            process.told_to_stop = Some(since_start);
-            process.awaited_snapshot_when_told = process.replica.awaits_upgrade_snapshot();
+        if process.stop_requested_at.is_none() {
+            process.stop_requested_at = Some(since_start);
+            process.awaited_snapshot_at_stop_request = process.replica.awaits_upgrade_snapshot();
         }
-        process.led_when_told = process.leads();
+        process.led_at_stop_request = process.leads();
         process.replica.begin_shutdown(since_start);
     }
 
@@ -45,14 +45,14 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
-        let Some(told_at) = process.told_to_stop else {
+        let Some(told_at) = process.stop_requested_at else {
             return Ok(());
         };
 
         if !process.replica.can_stop(now) {
-            let timeout = tick_times(process.replica.election_timeout_ticks().into());
-            let mut allowed = timeout.max(GRACE);
-            if process.awaited_snapshot_when_told {
+            let timeout = ticks_to_duration(process.replica.election_timeout_ticks().into());
+            let mut allowed = timeout.max(SHUTDOWN_GRACE_PERIOD);
+            if process.awaited_snapshot_at_stop_request {
                 allowed += SNAPSHOT_GRACE;
             }
 
@@ -68,7 +68,7 @@ impl<A: App> World<A> {
         }
 
         process.is_closing = true;
-        if process.led_when_told && !process.leads() {
+        if process.led_at_stop_request && !process.leads() {
             self.marks.hit(Mark::StoppedAfterTransfer);
         }
         let open = process.replica.open_requests() > 0;
@@ -80,31 +80,33 @@ impl<A: App> World<A> {
         {
             self.carry_out_action(host, action)?;
         }
-        self.answer(host, A::after_last_round)?;
+        self.with_app_and_replica(host, A::after_last_round)?;
 
         if let Some(process) = &self.hosts[host].process {
-            process.taken.check(host, 0)?;
+            process.request_counts.check(host, 0)?;
         }
         if open {
-            self.hit(Mark::StoppedWithOpen);
+            self.hit_mark(Mark::StoppedWithOpen);
         }
 
         let epoch = self.hosts[host].epoch;
         let delay = self.disk_time(host);
-        self.events.schedule_in(delay, Event::Close { host, epoch });
+        self.events
+            .schedule_in(delay, Event::CloseLog { host, epoch });
         Ok(())
     }
 
     /// Closes the log once the writer has written everything that has space, and ends the process.
-    pub(crate) fn close(&mut self, host: usize, epoch: u64) -> Checked {
+    pub(crate) fn close_log(&mut self, host: usize, epoch: u64) -> Checked {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
 
-        let is_busy = !process.jobs.is_empty() && !process.full;
+        let is_busy = !process.jobs.is_empty() && !process.is_disk_full;
         if process.is_writing() || is_busy {
             let delay = self.disk_time(host);
-            self.events.schedule_in(delay, Event::Close { host, epoch });
+            self.events
+                .schedule_in(delay, Event::CloseLog { host, epoch });
             return Ok(());
         }
 
@@ -118,12 +120,12 @@ impl<A: App> World<A> {
             return self.write_failed(host, &error.to_string());
         }
 
-        self.hosts[host].closed = true;
-        self.hit(Mark::Stopped);
+        self.hosts[host].has_closed_log = true;
+        self.hit_mark(Mark::Stopped);
 
         // When the faults have ended, all nodes have to continue.
         let delay = if self.faults_active {
-            between(&mut self.rngs.nodes, Duration::ZERO, Duration::from_secs(2))
+            random_duration(&mut self.rngs.nodes, Duration::ZERO, Duration::from_secs(2))
         } else {
             Duration::ZERO
         };

@@ -10,7 +10,7 @@ use raft_log::Log;
 use raft_log_sim::SimDisk;
 use raft_node_disk::Worker;
 use raft_node_replica::wire::{SnapshotMessage, SnapshotProgress};
-use raft_node_replica::{DiskEvent, Exit, Lane, WorkerJob, WorkerResult, Written};
+use raft_node_replica::{BlockWriteResult, DiskEvent, Exit, Lane, WorkerJob, WorkerResult};
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -48,9 +48,9 @@ impl<A: App> World<A> {
     pub(crate) fn start_job(&mut self, host: usize, job: WorkerJob<A::Backend>) {
         if let WorkerJob::Backend { job, .. } = &job {
             match A::Backend::store_job(job) {
-                Some(StoreJob::AddItems { .. }) => self.hit(Mark::ItemsFetched),
-                Some(StoreJob::LoadValues { .. }) => self.hit(Mark::ValuesLoaded),
-                Some(StoreJob::RemoveRetired { .. }) => self.hit(Mark::DataFilesRemoved),
+                Some(StoreJob::StoreFetchedItems { .. }) => self.hit_mark(Mark::ItemsFetched),
+                Some(StoreJob::LoadValues { .. }) => self.hit_mark(Mark::ValuesLoaded),
+                Some(StoreJob::RemoveRetired { .. }) => self.hit_mark(Mark::DataFilesRemoved),
                 _ => {}
             }
         }
@@ -58,7 +58,12 @@ impl<A: App> World<A> {
         self.add_task(host, job);
     }
 
-    pub(crate) fn note_progress(&mut self, host: usize, leader: NodeId, message: &SnapshotMessage) {
+    pub(crate) fn record_transfer_progress(
+        &mut self,
+        host: usize,
+        leader: NodeId,
+        message: &SnapshotMessage,
+    ) {
         if let SnapshotMessage::Progress {
             progress: SnapshotProgress::Fetching { blocks },
             ..
@@ -69,7 +74,7 @@ impl<A: App> World<A> {
             snapshots.reported_blocks = snapshots.reported_blocks.max(*blocks);
             let earlier_leader = snapshots.reported_to.replace(leader);
             if earlier_leader != Some(leader) && *blocks > 0 {
-                self.hit(Mark::TransferResumed);
+                self.hit_mark(Mark::TransferResumed);
             }
         }
     }
@@ -77,7 +82,7 @@ impl<A: App> World<A> {
     /// Checks that a node has given up only compacted revisions, unless it has a reason (I24).
     pub(crate) fn check_history_kept(&mut self, host: usize) -> Checked {
         let machine = &mut self.hosts[host];
-        let Some(process) = machine.process.as_mut().filter(|_| !machine.damaged) else {
+        let Some(process) = machine.process.as_mut().filter(|_| !machine.was_corrupted) else {
             return Ok(());
         };
         let Some(keeper) = process.replica.backend().history_keeper() else {
@@ -88,16 +93,18 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let oldest = keeper.archive().oldest(store.history());
+        let oldest = keeper.archive().oldest_revision(store.history());
         match process.oldest_revision.replace(oldest) {
-            Some(before) if oldest > before.max(store.history().compacted()) => Err(Violation {
-                invariant: "I24 a node keeps its history until it is compacted",
-                what: format!(
-                    "node {} has lost revisions {before} to {}",
-                    host + 1,
-                    oldest - 1
-                ),
-            }),
+            Some(before) if oldest > before.max(store.history().compacted_revision()) => {
+                Err(Violation {
+                    invariant: "I24 a node keeps its history until it is compacted",
+                    what: format!(
+                        "node {} has lost revisions {before} to {}",
+                        host + 1,
+                        oldest - 1
+                    ),
+                })
+            }
             _ => Ok(()),
         }
     }
@@ -107,7 +114,7 @@ impl<A: App> World<A> {
         let lacks_items = matches!(exit, Exit::PartsLost(_) | Exit::Snapshot(_));
         let machine = &self.hosts[host];
         let why = exit.to_string();
-        let has_cause = machine.damaged || lost_power(&why);
+        let has_cause = machine.was_corrupted || lost_power(&why);
 
         if lacks_items && !has_cause && self.setup.tuning.has_large_values {
             Err(Violation {
@@ -137,8 +144,8 @@ impl<A: App> World<A> {
         let epoch = self.hosts[host].epoch;
         let operations = match lane {
             // These write a whole file and sync several times.
-            Lane::Take | Lane::StateWrite => 4,
-            Lane::Send | Lane::Receive | Lane::StateRead => 1,
+            Lane::SnapshotTake | Lane::StateWrite => 4,
+            Lane::BlockRead | Lane::SnapshotReceive | Lane::StateRead => 1,
         };
 
         let delay = self.disk_time_of(host, operations);
@@ -155,7 +162,7 @@ impl<A: App> World<A> {
             _ => false,
         };
         if installs_database {
-            self.disturb_replacement(host);
+            self.inject_fault_into_replacement(host);
         }
 
         let Some(process) = self.process(host, epoch) else {
@@ -167,17 +174,17 @@ impl<A: App> World<A> {
         };
 
         let more = !snapshots.lanes[lane as usize].is_empty();
-        let answer = snapshots.worker.run(task, &|| false);
+        let result = snapshots.worker.run(task, &|| false);
 
         // Only the disk can tell: some tasks, such as removals, do not report their errors.
         let is_off = !self.hosts[host].disk.has_power();
-        self.check_database_result(host, answer.as_ref())?;
+        self.check_database_result(host, result.as_ref())?;
         if installs_database {
-            self.check_installed_database(host, answer.as_ref())?;
+            self.check_installed_database(host, result.as_ref())?;
         }
 
         if let Some(process) = self.process(host, epoch) {
-            process.inbox.disk.extend(answer.map(DiskEvent::Worker));
+            process.inbox.disk.extend(result.map(DiskEvent::Worker));
         }
         self.schedule_round(host);
         if more {
@@ -186,7 +193,7 @@ impl<A: App> World<A> {
 
         // The machine lost power during the task.
         if is_off {
-            self.hit(Mark::CrashInSnapshot);
+            self.hit_mark(Mark::CrashInSnapshot);
             self.power_off(host);
         }
 
@@ -201,22 +208,22 @@ impl<A: App> World<A> {
         event: &DiskEvent<A::Backend>,
     ) -> Option<(LogId, Option<u64>)> {
         match event {
-            DiskEvent::Full(false) => self.hit(Mark::DiskFull),
-            DiskEvent::Worker(WorkerResult::Taken {
+            DiskEvent::Full(false) => self.hit_mark(Mark::DiskFull),
+            DiskEvent::Worker(WorkerResult::SnapshotTaken {
                 finished: Ok(_), ..
-            }) => self.hit(Mark::SnapshotTaken),
+            }) => self.hit_mark(Mark::SnapshotTaken),
             DiskEvent::Worker(WorkerResult::Backend(result)) => {
                 if let Some(StoreResult::History(HistoryResult::Received(Ok(Some(_))))) =
                     A::Backend::store_result(result)
                 {
-                    self.hit(Mark::HistoryFetched);
+                    self.hit_mark(Mark::HistoryFetched);
                 }
             }
-            DiskEvent::Worker(WorkerResult::Written {
-                written: Written::Durable(..),
+            DiskEvent::Worker(WorkerResult::BlockWriteResult {
+                written: BlockWriteResult::Durable(..),
                 ..
-            }) if !self.hears_leader(host) => self.hit(Mark::SnapshotRepaired),
-            DiskEvent::Worker(WorkerResult::Restored { last, state }) => {
+            }) if !self.hears_leader(host) => self.hit_mark(Mark::SnapshotRepaired),
+            DiskEvent::Worker(WorkerResult::SnapshotRestored { last, state }) => {
                 return Some((*last, A::Backend::hash_of(state)));
             }
             _ => {}
@@ -226,12 +233,17 @@ impl<A: App> World<A> {
 
     fn hears_leader(&self, host: usize) -> bool {
         let process = self.hosts[host].process.as_ref();
-        process.is_some_and(|process| process.replica.view().hears_leader)
+        process.is_some_and(|process| process.replica.view().has_live_leader)
     }
 
     /// A received snapshot has replaced the state of a node.
-    pub(crate) fn installed(&mut self, host: usize, last: LogId, hash: Option<u64>) -> Checked {
-        self.hit(Mark::SnapshotInstalled);
+    pub(crate) fn on_snapshot_installed(
+        &mut self,
+        host: usize,
+        last: LogId,
+        hash: Option<u64>,
+    ) -> Checked {
+        self.hit_mark(Mark::SnapshotInstalled);
 
         if let Some(process) = &mut self.hosts[host].process {
             process.oldest_revision = None;

@@ -71,7 +71,7 @@
 //! |---|---|
 //! | `pre_vote_request` | `last` |
 //! | `pre_vote_response` | `granted` |
-//! | `vote_request` | `last`, `transfer`: the leader has requested this election |
+//! | `newest_vote_request_id` | `last`, `transfer`: the leader has requested this election |
 //! | `vote_response` | `granted` |
 //! | `append_request` | `prev`, `entries`, `commit` |
 //! | `append_response` | `result`: `matched` (with `match_index`), `full` (the same, but the disk is full), or `conflict` (with `prev`, and `hint`, the last entry that could match) |
@@ -100,19 +100,19 @@
 //!
 //! A write that was sent twice may be in the log twice, with the same id. It is applied once.
 
-mod field;
-mod follow;
-mod raft;
+mod ordered_value;
+mod raft_types;
 #[cfg(test)]
 mod tests;
+mod tracker;
 
 use std::io;
 
 use crate::trace::{Outcome, Record, TraceEvent};
-use follow::{Follow, Write};
-use raft::write_id;
+use raft_types::write_id;
+use tracker::{Tracker, Write};
 
-pub(super) use field::Field;
+pub(super) use ordered_value::Field;
 
 /// Writes a trace as JSON lines. Only complete traces have the states of the nodes.
 ///
@@ -131,7 +131,7 @@ pub fn write(records: &[Record], out: &mut impl io::Write) -> io::Result<()> {
 /// Converts records to lines, in their order.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    follow: Follow,
+    tracker: Tracker,
 }
 
 impl Lines {
@@ -163,18 +163,18 @@ impl Lines {
                 let state = record.state.as_ref();
                 let indexes = state.map(|state| (state.commit, state.applied));
                 let (commit, applied) = indexes.unwrap_or_default();
-                self.follow.started(node, log, commit, applied);
+                self.tracker.started(node, log, commit, applied);
                 let log = Field::list(log.iter().copied());
                 vec![("boot", (*boot).into()), ("log", log)]
             }
             TraceEvent::Refused { why } => vec![("why", why.clone().into())],
             TraceEvent::Ended { how } => vec![("how", how.clone().into())],
             TraceEvent::Sent(envelope) => {
-                self.follow.sent(record.step, envelope);
+                self.tracker.sent(record.step, envelope);
                 vec![("message", envelope.into())]
             }
             TraceEvent::Received(envelope) => {
-                let sent = self.follow.received(envelope);
+                let sent = self.tracker.received(envelope);
                 vec![("sent_in", sent.into()), ("message", envelope.into())]
             }
             TraceEvent::Ordered {
@@ -184,7 +184,7 @@ impl Lines {
                 cut,
                 entries,
             } => {
-                self.follow.ordered(node, *job, *snapshot, *cut, entries);
+                self.tracker.ordered(node, *job, *snapshot, *cut, entries);
                 vec![
                     ("job", (*job).into()),
                     ("hard_state", (*hard_state).into()),
@@ -194,7 +194,7 @@ impl Lines {
                 ]
             }
             TraceEvent::Durable { job } => {
-                let (entries, writes) = self.follow.durable(node, *job);
+                let (entries, writes) = self.tracker.durable(node, *job);
                 vec![
                     ("job", (*job).into()),
                     ("entries", Field::list(entries)),
@@ -205,15 +205,15 @@ impl Lines {
                 vec![("role", role.as_str().into()), ("term", (*term).into())]
             }
             TraceEvent::Committed { index } => {
-                let (first, writes) = self.follow.committed(node, *index);
+                let (first, writes) = self.tracker.committed(node, *index);
                 range(first, *index, writes)
             }
             TraceEvent::Applied { index } => {
-                let (first, writes) = self.follow.applied(node, *index);
+                let (first, writes) = self.tracker.applied(node, *index);
                 range(first, *index, writes)
             }
             TraceEvent::Installed { last } => {
-                self.follow.installed(node, *last);
+                self.tracker.installed(node, *last);
                 vec![("last", (*last).into())]
             }
             TraceEvent::Fault(text) => vec![("text", text.clone().into())],

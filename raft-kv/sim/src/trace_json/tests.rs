@@ -165,7 +165,7 @@ fn every_message_has_every_field_of_its_kind() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn every_state_is_whole_and_steps_rise_by_one() {
+fn node_states_have_all_fields_and_steps_are_consecutive() {
     let expected = [
         "applied",
         "commit",
@@ -193,7 +193,7 @@ fn every_state_is_whole_and_steps_rise_by_one() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn what_is_received_names_the_step_in_which_it_was_sent() {
+fn received_message_names_the_step_that_sent_it() {
     let mut arrived = 0;
     for line in LINES.iter().filter(|line| event(line) == "received") {
         let sent_in = line["sent_in"].as_u64().unwrap();
@@ -212,7 +212,7 @@ fn what_is_received_names_the_step_in_which_it_was_sent() {
 fn a_write_can_be_followed_from_the_client_to_every_node_that_applies_it() {
     // The acknowledged writes, by operation and by id.
     let mut ids = BTreeMap::new();
-    let mut answered = BTreeSet::new();
+    let mut acknowledged = BTreeSet::new();
     for line in &*LINES {
         let operation = line["operation"].as_u64();
         match event(line) {
@@ -220,21 +220,21 @@ fn a_write_can_be_followed_from_the_client_to_every_node_that_applies_it() {
                 ids.insert(operation, line["write"].clone());
             }
             "answered" if line["outcome"] == "answered" => {
-                answered.insert(operation);
+                acknowledged.insert(operation);
             }
             _ => {}
         }
     }
 
-    ids.retain(|operation, _| answered.contains(operation));
+    ids.retain(|operation, _| acknowledged.contains(operation));
     assert!(ids.len() > 20, "{} writes", ids.len());
     for id in ids.values().step_by(ids.len() / 5) {
-        follow(id);
+        assert_write_is_traceable(id);
     }
 }
 
 /// Checks that each line on the way of a write has its id, in the right order.
-fn follow(id: &Value) {
+fn assert_write_is_traceable(id: &Value) {
     let holds = |list: &Value| list.as_array().is_some_and(|list| list.contains(id));
     let carries = |list: &Value| {
         let entries = list.as_array().into_iter().flatten();

@@ -30,7 +30,7 @@ impl Random {
 pub(crate) fn parse<I, O>(
     text: &str,
     operation: impl Fn(&str) -> I,
-    answer: impl Fn(&I, &str) -> O,
+    response: impl Fn(&I, &str) -> O,
 ) -> History<I, O> {
     let mut history = History::new();
     for line in text.lines() {
@@ -51,7 +51,7 @@ pub(crate) fn parse<I, O>(
             None => (what.trim(), None),
         };
         let input = operation(input);
-        let output = output.map(|text| answer(&input, text));
+        let output = output.map(|text| response(&input, text));
         let client = client
             .bytes()
             .fold(0, |number, byte| number * 256 + u64::from(byte));
@@ -81,10 +81,10 @@ pub(crate) fn history<I: Clone, O: Clone>(operations: &[Operation<I, O>]) -> His
 /// Checks linearizability by trying every order, with every subset of the pending operations.
 pub(crate) fn brute_force<M: Model>(model: &M, history: &History<M::Input, M::Output>) -> bool {
     let operations: Vec<_> = history.operations().collect();
-    goes_on(model, &operations, 0, &model.initial())
+    can_complete_order(model, &operations, 0, &model.initial())
 }
 
-fn goes_on<M: Model>(
+fn can_complete_order<M: Model>(
     model: &M,
     operations: &[&Operation<M::Input, M::Output>],
     placed: u64,
@@ -105,12 +105,12 @@ fn goes_on<M: Model>(
             && model
                 .step(state, &operation.input, operation.output())
                 .into_iter()
-                .any(|state| goes_on(model, operations, placed | (1 << at), &state))
+                .any(|state| can_complete_order(model, operations, placed | (1 << at), &state))
     })
 }
 
 /// The size of a generated history, and its share of unknown outcomes.
-pub(crate) struct Plan {
+pub(crate) struct HistoryPlan {
     pub(crate) clients: usize,
     pub(crate) operations: usize,
     /// The percentage of operations with an unknown outcome.
@@ -120,7 +120,7 @@ pub(crate) struct Plan {
 /// The progress of a client's operation.
 enum Stage<I, O> {
     Idle,
-    Asked(OperationId, I),
+    Invoked(OperationId, I),
     Applied(OperationId, O),
 }
 
@@ -148,25 +148,25 @@ impl<I, O> Run<I, O> {
 /// `apply` receives whether the client will get the response.
 pub(crate) fn run_clients<I: Clone, O>(
     random: &mut Random,
-    plan: &Plan,
+    plan: &HistoryPlan,
     mut ask: impl FnMut(&mut Random) -> I,
     mut apply: impl FnMut(&I, bool) -> O,
 ) -> Run<I, O> {
     let mut order = Vec::new();
-    let mut execute = |id: OperationId, input: &I, is_answered: bool| {
+    let mut execute = |id: OperationId, input: &I, gets_response: bool| {
         order.push(id);
-        apply(input, is_answered)
+        apply(input, gets_response)
     };
 
     let mut history = History::new();
     let mut clients: Vec<Stage<I, O>> = (0..plan.clients).map(|_| Stage::Idle).collect();
-    let mut wandering: Vec<(OperationId, I)> = Vec::new();
+    let mut delayed: Vec<(OperationId, I)> = Vec::new();
     let mut now = 0;
     let mut asked = 0;
     while asked < plan.operations || clients.iter().any(|client| !matches!(client, Stage::Idle)) {
         now += 1;
-        if !wandering.is_empty() && random.percent(5) {
-            let (id, late) = wandering.swap_remove(random.below(wandering.len() as u64) as usize);
+        if !delayed.is_empty() && random.percent(5) {
+            let (id, late) = delayed.swap_remove(random.below(delayed.len() as u64) as usize);
             execute(id, &late, false);
         }
         let at = random.below(plan.clients as u64) as usize;
@@ -176,19 +176,19 @@ pub(crate) fn run_clients<I: Clone, O>(
                 asked += 1;
                 let input = ask(random);
                 let id = history.invoke(at as u64, input.clone(), now);
-                Stage::Asked(id, input)
+                Stage::Invoked(id, input)
             }
-            Stage::Asked(id, input) if random.percent(plan.unknown_percent) => {
+            Stage::Invoked(id, input) if random.percent(plan.unknown_percent) => {
                 match random.below(3) {
                     0 => {
                         execute(id, &input, false);
                     }
-                    1 => wandering.push((id, input)),
+                    1 => delayed.push((id, input)),
                     _ => {}
                 }
                 Stage::Idle
             }
-            Stage::Asked(id, input) => Stage::Applied(id, execute(id, &input, true)),
+            Stage::Invoked(id, input) => Stage::Applied(id, execute(id, &input, true)),
             Stage::Applied(id, output) => {
                 history.complete(id, output, now);
                 Stage::Idle
@@ -207,13 +207,13 @@ pub(crate) fn mutated<I: Clone + PartialEq, O: Clone>(
     same_kind: impl Fn(&I, &I) -> bool,
 ) -> History<I, O> {
     let mut operations: Vec<_> = original.operations().cloned().collect();
-    let answered: Vec<usize> = (0..operations.len())
+    let completed: Vec<usize> = (0..operations.len())
         .filter(|&at| operations[at].output().is_some())
         .collect();
-    if answered.is_empty() {
+    if completed.is_empty() {
         return original.clone();
     }
-    let pick = |random: &mut Random| answered[random.below(answered.len() as u64) as usize];
+    let pick = |random: &mut Random| completed[random.below(completed.len() as u64) as usize];
     let one = pick(random);
     let other = pick(random);
     let output = operations[one].output().cloned();

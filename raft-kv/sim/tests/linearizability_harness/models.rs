@@ -12,23 +12,23 @@ pub(crate) trait Machine: Sized + Default {
     type Output: Clone + PartialEq + Debug;
     type State: Clone + Eq + std::hash::Hash + Debug + Default;
 
-    fn carry_out(state: &mut Self::State, input: &Self::Input) -> Self::Output;
+    fn execute(state: &mut Self::State, input: &Self::Input) -> Self::Output;
 
     /// Returns a random operation. There are few different ones, so that many are equal.
-    fn any(random: &mut Random) -> Self::Input;
+    fn random_input(random: &mut Random) -> Self::Input;
 
-    fn operation(text: &str) -> Self::Input;
-    fn answer(text: &str) -> Self::Output;
+    fn parse_input(text: &str) -> Self::Input;
+    fn parse_output(text: &str) -> Self::Output;
 
     fn history(text: &str) -> History<Self::Input, Self::Output> {
-        parse(text, Self::operation, |_, text| Self::answer(text))
+        parse(text, Self::parse_input, |_, text| Self::parse_output(text))
     }
 }
 
 /// The model of a machine.
-pub(crate) struct Of<M>(pub(crate) M);
+pub(crate) struct ModelOf<M>(pub(crate) M);
 
-impl<M: Machine> Model for Of<M> {
+impl<M: Machine> Model for ModelOf<M> {
     type Input = M::Input;
     type Output = M::Output;
     type State = M::State;
@@ -45,9 +45,9 @@ impl<M: Machine> Model for Of<M> {
         output: Option<&M::Output>,
     ) -> Option<M::State> {
         let mut state = state.clone();
-        let answer = M::carry_out(&mut state, input);
+        let response = M::execute(&mut state, input);
         output
-            .is_none_or(|output| *output == answer)
+            .is_none_or(|output| *output == response)
             .then_some(state)
     }
 }
@@ -61,7 +61,7 @@ impl Machine for Register {
     type Output = Option<u64>;
     type State = u64;
 
-    fn carry_out(state: &mut u64, input: &Option<u64>) -> Option<u64> {
+    fn execute(state: &mut u64, input: &Option<u64>) -> Option<u64> {
         match input {
             None => Some(*state),
             Some(value) => {
@@ -71,11 +71,11 @@ impl Machine for Register {
         }
     }
 
-    fn any(random: &mut Random) -> Option<u64> {
+    fn random_input(random: &mut Random) -> Option<u64> {
         random.percent(50).then(|| 1 + random.below(3))
     }
 
-    fn operation(text: &str) -> Option<u64> {
+    fn parse_input(text: &str) -> Option<u64> {
         match words(text)[..] {
             ["read"] => None,
             ["write", value] => Some(number(value)),
@@ -83,7 +83,7 @@ impl Machine for Register {
         }
     }
 
-    fn answer(text: &str) -> Option<u64> {
+    fn parse_output(text: &str) -> Option<u64> {
         (text != "ok").then(|| number(text))
     }
 }
@@ -103,7 +103,7 @@ impl Machine for Cas {
     type Output = Result<u64, bool>;
     type State = u64;
 
-    fn carry_out(state: &mut u64, input: &CasInput) -> Result<u64, bool> {
+    fn execute(state: &mut u64, input: &CasInput) -> Result<u64, bool> {
         match *input {
             CasInput::Read => Ok(*state),
             CasInput::Swap(from, to) => {
@@ -116,7 +116,7 @@ impl Machine for Cas {
         }
     }
 
-    fn any(random: &mut Random) -> CasInput {
+    fn random_input(random: &mut Random) -> CasInput {
         if random.percent(40) {
             CasInput::Read
         } else {
@@ -124,7 +124,7 @@ impl Machine for Cas {
         }
     }
 
-    fn operation(text: &str) -> CasInput {
+    fn parse_input(text: &str) -> CasInput {
         match words(text)[..] {
             ["read"] => CasInput::Read,
             ["cas", from, to] => CasInput::Swap(number(from), number(to)),
@@ -132,7 +132,7 @@ impl Machine for Cas {
         }
     }
 
-    fn answer(text: &str) -> Result<u64, bool> {
+    fn parse_output(text: &str) -> Result<u64, bool> {
         match text {
             "ok" => Err(true),
             "no" => Err(false),
@@ -150,23 +150,23 @@ impl Machine for Counter {
     type Output = u64;
     type State = u64;
 
-    fn carry_out(state: &mut u64, input: &u64) -> u64 {
+    fn execute(state: &mut u64, input: &u64) -> u64 {
         *state += input;
         *state
     }
 
-    fn any(random: &mut Random) -> u64 {
+    fn random_input(random: &mut Random) -> u64 {
         random.below(3)
     }
 
-    fn operation(text: &str) -> u64 {
+    fn parse_input(text: &str) -> u64 {
         match words(text)[..] {
             ["add", more] => number(more),
             _ => panic!("{text}"),
         }
     }
 
-    fn answer(text: &str) -> u64 {
+    fn parse_output(text: &str) -> u64 {
         number(text)
     }
 }
@@ -181,7 +181,7 @@ impl Machine for Lock {
     /// The last token, and whether the lock is held.
     type State = (u64, bool);
 
-    fn carry_out(state: &mut (u64, bool), input: &Option<u64>) -> Result<u64, bool> {
+    fn execute(state: &mut (u64, bool), input: &Option<u64>) -> Result<u64, bool> {
         let (token, held) = state;
         match input {
             None if *held => Err(false),
@@ -198,11 +198,11 @@ impl Machine for Lock {
         }
     }
 
-    fn any(random: &mut Random) -> Option<u64> {
+    fn random_input(random: &mut Random) -> Option<u64> {
         random.percent(50).then(|| 1 + random.below(3))
     }
 
-    fn operation(text: &str) -> Option<u64> {
+    fn parse_input(text: &str) -> Option<u64> {
         match words(text)[..] {
             ["take"] => None,
             ["free", token] => Some(number(token)),
@@ -210,7 +210,7 @@ impl Machine for Lock {
         }
     }
 
-    fn answer(text: &str) -> Result<u64, bool> {
+    fn parse_output(text: &str) -> Result<u64, bool> {
         match text {
             "ok" => Err(true),
             "held" | "no" => Err(false),

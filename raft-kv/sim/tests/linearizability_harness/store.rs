@@ -22,14 +22,14 @@ use raft_node_machine::Sessions;
 use super::{Random, parse};
 
 pub(crate) fn store_history(text: &str) -> History {
-    parse(text, operation, answer)
+    parse(text, parse_input, parse_output)
 }
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-fn operation(text: &str) -> Input {
+fn parse_input(text: &str) -> Input {
     let (text, conditions) = match text.split_once(" if ") {
         Some((text, conditions)) => (text, conditions.split(',').map(condition).collect()),
         None => (text, Vec::new()),
@@ -88,7 +88,7 @@ fn keys(text: &str) -> KeyRange {
     }
 }
 
-fn answer(input: &Input, text: &str) -> Output {
+fn parse_output(input: &Input, text: &str) -> Output {
     let words: Vec<&str> = text.split_whitespace().collect();
     let revision = words
         .iter()
@@ -207,10 +207,10 @@ impl RealStore {
                 reply: self.store.query(query, 100).unwrap(),
                 revision: Some(self.store.revision()),
             },
-            Input::Ask(question) => Output::Answer {
-                answer: match question {
+            Input::Lease(question) => Output::Lease {
+                lease_reply: match question {
                     LeaseRequest::Info { lease, after } => {
-                        LeaseReply::Info(self.store.lease(*lease, after, 1 << 20))
+                        LeaseReply::Info(self.store.lease_info(*lease, after, 1 << 20))
                     }
                     _ => panic!("{question:?} is not of the store alone"),
                 },
@@ -226,7 +226,7 @@ impl RealStore {
 
 /// Generates the requests of the clients. They use a given number of keys, and either unique values
 /// or few different ones.
-pub(crate) struct Asks {
+pub(crate) struct RequestGenerator {
     pub(crate) keys: u64,
     /// The percentage of operations that concern all keys.
     pub(crate) ranges_percent: u64,
@@ -234,8 +234,8 @@ pub(crate) struct Asks {
     pub(crate) next: u64,
 }
 
-impl Asks {
-    pub(crate) fn any(&mut self, random: &mut Random, revision: Revision) -> Input {
+impl RequestGenerator {
+    pub(crate) fn random_request(&mut self, random: &mut Random, revision: Revision) -> Input {
         self.next += 1;
         let key = bytes(&format!("k{}", random.below(self.keys)));
         let value = if self.unique_values {

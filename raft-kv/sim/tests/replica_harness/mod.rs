@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Config, Incarnation, Index, LogId, MemberId, Message, NodeId, RoleName, Term};
-use raft_kv_sim::scripted::{ScriptedNode, Stop};
+use raft_kv_sim::scripted::{ScriptedNode, StopReason};
 use raft_log::{OpenError, Options};
 use raft_log_sim::{Fault, Keep, SimDisk};
 use raft_node_disk::{DirectoryError, MemoryFiles, open_with};
@@ -20,7 +20,7 @@ use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::release::Release;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{
-    Action, Exit, Fatal, Freshness, MemoryBackend, Notice, Origin, PeerEvent, PeerMessage,
+    Action, ClusterOrigin, Exit, Fatal, Freshness, MemoryBackend, Notice, PeerEvent, PeerMessage,
     ReadRequest, Replica, ReplicaConfig, WorkerJob, WriteFailure,
 };
 
@@ -34,29 +34,29 @@ const TICK: Duration = Duration::from_millis(10);
 /// A state machine that records its commands. The fields are the applied commands, the newest
 /// cluster version that its release supports (0 means the first one), and the elapsed milliseconds.
 #[derive(Debug, Default, Clone)]
-pub struct Tally(pub Vec<(LogId, Bytes)>, pub u16, pub u32);
+pub struct CommandRecorder(pub Vec<(LogId, Bytes)>, pub u16, pub u32);
 
 /// Compares only the state.
-impl PartialEq for Tally {
+impl PartialEq for CommandRecorder {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
     }
 }
 
 /// Returns the cluster version that a command sets.
-fn raises(command: &[u8]) -> Option<u16> {
+fn upgrade_version(command: &[u8]) -> Option<u16> {
     let text = std::str::from_utf8(command).ok()?;
     text.strip_prefix("raise ")?.parse().ok()
 }
 
-impl StateMachine for Tally {
+impl StateMachine for CommandRecorder {
     type Output = usize;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<usize, ApplyError> {
         if command.as_ref() == b"halt" {
             return Err(ApplyError("a command that nobody knows".into()));
         }
-        if raises(command).is_some_and(|version| version > self.release().version_max) {
+        if upgrade_version(command).is_some_and(|version| version > self.release().version_max) {
             return Err(ApplyError("a version of another release".into()));
         }
         self.0.push((at, command.clone()));
@@ -69,8 +69,11 @@ impl StateMachine for Tally {
     }
 
     fn version(&self) -> u16 {
-        let raised = self.0.iter().filter_map(|(_, command)| raises(command));
-        raised.max().unwrap_or(1)
+        let versions = self
+            .0
+            .iter()
+            .filter_map(|(_, command)| upgrade_version(command));
+        versions.max().unwrap_or(1)
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
@@ -96,12 +99,12 @@ impl StateMachine for Tally {
     }
 }
 
-pub type TestReplica = Replica<MemoryBackend<Tally>, u64, u64>;
-pub type Live = ScriptedNode<MemoryFiles<Tally>, u64, u64>;
+pub type TestReplica = Replica<MemoryBackend<CommandRecorder>, u64, u64>;
+pub type RunningNode = ScriptedNode<MemoryFiles<CommandRecorder>, u64, u64>;
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     Written(LogId),
     WriteFailed(WriteFailure),
     /// The number of commands in the state.
@@ -117,15 +120,15 @@ struct Packet {
 }
 
 /// Why a node has not started.
-enum Refusal {
+enum StartFailure {
     Disk,
     Other(String),
 }
 
 pub struct Host {
     pub disk: SimDisk,
-    pub live: Option<Live>,
-    lives: u64,
+    pub running: Option<RunningNode>,
+    incarnation_count: u64,
     pub initial_members: NodeAddresses,
     /// Whether the node waits until a leader adds it, and takes no part in the bootstrap.
     pub joins: bool,
@@ -139,33 +142,33 @@ pub struct World {
     pub hosts: BTreeMap<u64, Host>,
     net: VecDeque<(u64, u64, Packet)>,
     /// Links that lose all messages, as pairs of sender and receiver.
-    pub cut: BTreeSet<(u64, u64)>,
+    pub cut_links: BTreeSet<(u64, u64)>,
     /// Nodes that receive all messages except `AppendEntries`.
     pub without_appends: BTreeSet<u64>,
     /// The claims with which nodes start, as if they had lost entries to corruption.
     pub claims: BTreeMap<u64, LogId>,
     /// The number of messages that each node has sent.
-    pub sent: BTreeMap<u64, u64>,
+    pub sent_counts: BTreeMap<u64, u64>,
     next_ticket: u64,
     /// The node that received each request, and its command.
-    pub asked: BTreeMap<u64, (u64, Bytes)>,
-    pub answers: BTreeMap<u64, Vec<Answer>>,
+    pub requests: BTreeMap<u64, (u64, Bytes)>,
+    pub responses: BTreeMap<u64, Vec<Response>>,
     /// The outcomes of membership changes.
     pub changes: Vec<(u64, raft_core::ProposalId, raft_core::Outcome)>,
     /// The notices of each node.
     pub notices: Vec<(u64, Notice)>,
     /// Which unsynced data survives a power loss.
-    pub keep: Keep,
+    pub keep_on_power_loss: Keep,
     /// The number of failed disk operations.
     pub crashes: u64,
     /// The scheduled fault: the node, the number of the disk operation, and the kind.
-    pub plan: Option<(u64, u64, Fault)>,
+    pub planned_fault: Option<(u64, u64, Fault)>,
     /// The cluster versions that nodes support from their next start on.
     pub version_max: BTreeMap<u64, u16>,
     /// The addresses of nodes that have moved.
-    pub moved: BTreeMap<u64, String>,
+    pub moved_addresses: BTreeMap<u64, String>,
     /// How long a node takes to apply an entry.
-    pub pace: Duration,
+    pub apply_time_per_entry: Duration,
     /// Nodes whose writes to the log wait.
     pub paused_disks: BTreeSet<u64>,
     /// The settings of nodes from their next start on.
@@ -198,8 +201,8 @@ impl World {
         let list = initial_members(1..=nodes);
         let host = |_| Host {
             disk: SimDisk::new(),
-            live: None,
-            lives: 0,
+            running: None,
+            incarnation_count: 0,
             initial_members: list.clone(),
             joins: false,
             peers: NodeAddresses::new(),
@@ -208,21 +211,21 @@ impl World {
         Self {
             hosts: (1..=nodes).map(|node| (node, host(node))).collect(),
             net: VecDeque::new(),
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             without_appends: BTreeSet::new(),
             claims: BTreeMap::new(),
-            sent: BTreeMap::new(),
+            sent_counts: BTreeMap::new(),
             next_ticket: 0,
-            asked: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            responses: BTreeMap::new(),
             changes: Vec::new(),
             notices: Vec::new(),
-            keep: Keep::Nothing,
+            keep_on_power_loss: Keep::Nothing,
             crashes: 0,
-            plan: None,
+            planned_fault: None,
             version_max: BTreeMap::new(),
-            moved: BTreeMap::new(),
-            pace: Duration::ZERO,
+            moved_addresses: BTreeMap::new(),
+            apply_time_per_entry: Duration::ZERO,
             paused_disks: BTreeSet::new(),
             config: config(),
             connected: BTreeSet::new(),
@@ -232,13 +235,13 @@ impl World {
     /// Restarts a machine after a power loss. A scheduled fault remains.
     fn power_cycle(&mut self, node: u64) {
         let disk = &self.hosts[&node].disk;
-        disk.restart(self.keep);
-        self.arm(node);
+        disk.restart(self.keep_on_power_loss);
+        self.arm_planned_fault(node);
     }
 
-    fn arm(&self, node: u64) {
+    fn arm_planned_fault(&self, node: u64) {
         let disk = &self.hosts[&node].disk;
-        if let Some((at, operation, fault)) = self.plan
+        if let Some((at, operation, fault)) = self.planned_fault
             && at == node
             && disk.operations() < operation
         {
@@ -249,12 +252,12 @@ impl World {
     /// Starts a node with the data on its disk. If the disk fails, the machine is restarted and the
     /// node started again.
     pub fn start(&mut self, node: u64) {
-        self.arm(node);
+        self.arm_planned_fault(node);
         for _ in 0..3 {
             match self.try_start(node) {
                 Ok(()) => return,
-                Err(Refusal::Other(why)) => panic!("node {node} does not start: {why}"),
-                Err(Refusal::Disk) => {
+                Err(StartFailure::Other(why)) => panic!("node {node} does not start: {why}"),
+                Err(StartFailure::Disk) => {
                     self.crashes += 1;
                     self.power_cycle(node);
                 }
@@ -273,7 +276,7 @@ impl World {
         for other in self.nodes() {
             if other != node && self.is_up(other) {
                 self.replica_mut(other)
-                    .hear_release(member, boot, release.clone());
+                    .record_peer_release(member, boot, release.clone());
             }
         }
         member
@@ -283,9 +286,12 @@ impl World {
     pub fn start_new(&mut self, node: u64, initial_members: NodeAddresses) -> MemberId {
         let host = Host {
             disk: SimDisk::new(),
-            live: None,
+            running: None,
             // An earlier node with this id had another incarnation.
-            lives: self.hosts.get(&node).map_or(0, |earlier| earlier.lives),
+            incarnation_count: self
+                .hosts
+                .get(&node)
+                .map_or(0, |earlier| earlier.incarnation_count),
             joins: initial_members.is_empty(),
             initial_members,
             peers: NodeAddresses::new(),
@@ -306,19 +312,19 @@ impl World {
         self.hosts.keys().copied().collect()
     }
 
-    fn try_start(&mut self, node: u64) -> Result<(), Refusal> {
+    fn try_start(&mut self, node: u64) -> Result<(), StartFailure> {
         let host = self.hosts.get_mut(&node).unwrap();
-        assert!(host.live.is_none());
+        assert!(host.running.is_none());
         host.fatal = None;
         host.peers.clear();
 
         let version_max = self.version_max.get(&node).copied().unwrap_or_default();
-        let machine = Tally(Vec::new(), version_max, 0);
+        let machine = CommandRecorder(Vec::new(), version_max, 0);
         let backend = MemoryBackend { machine };
 
         let incarnation = || {
-            host.lives += 1;
-            Incarnation(node * 1000 + host.lives)
+            host.incarnation_count += 1;
+            Incarnation(node * 1000 + host.incarnation_count)
         };
         let opened = open_with(
             host.disk.clone(),
@@ -333,27 +339,27 @@ impl World {
                 source: OpenError::Io(_),
                 ..
             }
-            | DirectoryError::Content { .. } => Refusal::Disk,
-            other => Refusal::Other(other.to_string()),
+            | DirectoryError::Content { .. } => StartFailure::Disk,
+            other => StartFailure::Other(other.to_string()),
         })?;
-        if let (Some(disk), Some(claim)) = (&mut directory.disk, self.claims.get(&node)) {
+        if let (Some(disk), Some(claim)) = (&mut directory.raft_state, self.claims.get(&node)) {
             disk.hard_state.claim = Some(*claim);
         }
 
         let origin = if host.joins {
-            Origin::Join
+            ClusterOrigin::Join
         } else {
-            Origin::Bootstrap(host.initial_members.clone())
+            ClusterOrigin::Bootstrap(host.initial_members.clone())
         };
         let config = self.config.clone();
-        let live = Live::start(directory, origin, config, backend);
-        host.live = Some(live.map_err(|error| Refusal::Other(error.to_string()))?);
+        let live = RunningNode::start(directory, origin, config, backend);
+        host.running = Some(live.map_err(|error| StartFailure::Other(error.to_string()))?);
         Ok(())
     }
 
     /// Kills a process and turns its machine off.
     pub fn crash(&mut self, node: u64) {
-        self.hosts.get_mut(&node).unwrap().live = None;
+        self.hosts.get_mut(&node).unwrap().running = None;
         self.power_cycle(node);
         self.net.retain(|(_, to, _)| *to != node);
     }
@@ -365,40 +371,40 @@ impl World {
 
     pub fn replica(&self, node: u64) -> &TestReplica {
         &self.hosts[&node]
-            .live
+            .running
             .as_ref()
             .expect("the node is down")
             .replica
     }
 
     pub fn replica_mut(&mut self, node: u64) -> &mut TestReplica {
-        let live = self.hosts.get_mut(&node).unwrap().live.as_mut();
+        let live = self.hosts.get_mut(&node).unwrap().running.as_mut();
         &mut live.expect("the node is down").replica
     }
 
     pub fn is_up(&self, node: u64) -> bool {
-        self.hosts[&node].live.is_some()
+        self.hosts[&node].running.is_some()
     }
 
     /// Returns whether a node has the current address of another one.
-    pub fn knows(&self, node: u64, other: u64) -> bool {
+    pub fn knows_address(&self, node: u64, other: u64) -> bool {
         self.hosts[&node].peers.contains_key(&NodeId(other))
     }
 
     /// Disconnects a node from all others.
     pub fn isolate(&mut self, node: u64) {
         for other in self.nodes() {
-            self.cut.extend([(node, other), (other, node)]);
+            self.cut_links.extend([(node, other), (other, node)]);
         }
     }
 
     pub fn heal(&mut self) {
-        self.cut.clear();
+        self.cut_links.clear();
     }
 
     /// Lets a process stand still for a while.
     pub fn suspend(&mut self, node: u64, time: Duration) {
-        let live = self.hosts.get_mut(&node).unwrap().live.as_mut();
+        let live = self.hosts.get_mut(&node).unwrap().running.as_mut();
         live.expect("the node is down").now += time;
     }
 
@@ -413,7 +419,7 @@ impl World {
     /// Advances the time on all nodes by one tick, and delivers no messages.
     pub fn tick(&mut self) {
         for host in self.hosts.values_mut() {
-            if let Some(live) = &mut host.live {
+            if let Some(live) = &mut host.running {
                 live.advance(TICK);
             }
         }
@@ -432,32 +438,36 @@ impl World {
     /// Carries out all actions, then delivers one message. Returns whether there was one.
     pub fn deliver_next(&mut self) -> bool {
         for node in self.nodes() {
-            self.act(node);
+            self.carry_out_actions(node);
         }
         let Some((from, to, packet)) = self.net.pop_front() else {
             return false;
         };
-        if self.cut.contains(&(from, to)) {
+        if self.cut_links.contains(&(from, to)) {
             return true;
         }
-        let said = self
+        let handshake = self
             .hosts
             .get(&from)
-            .and_then(|host| host.live.as_ref())
+            .and_then(|host| host.running.as_ref())
             .map(|live| (live.replica.identity(), live.replica.release().clone()));
-        let address = self.moved.get(&from).cloned();
+        let address = self.moved_addresses.get(&from).cloned();
         let dialled = self
             .hosts
             .get(&to)
             .and_then(|host| host.peers.get(&NodeId(from)));
         let is_verified = address.is_none() || address.as_ref() == dialled;
         let address = address.unwrap_or_else(|| format!("host{from}:1"));
-        let Some(live) = self.hosts.get_mut(&to).and_then(|host| host.live.as_mut()) else {
+        let Some(live) = self
+            .hosts
+            .get_mut(&to)
+            .and_then(|host| host.running.as_mut())
+        else {
             return true;
         };
         // Like a real handshake, report the peer's identity and release before its first message.
         let boot = live.replica.identity().boot.0;
-        if let Some((who, release)) = said
+        if let Some((who, release)) = handshake
             && self.connected.insert([(from, who.boot.0), (to, boot)])
         {
             let from = who.member;
@@ -474,7 +484,7 @@ impl World {
 
         let message = PeerMessage::decode(packet.kind, packet.body).unwrap();
         let is_append = matches!(&message, PeerMessage::Raft(envelope)
-            if matches!(envelope.message, Message::AppendRequest { .. }));
+            if matches!(envelope.message, Message::AppendEntries { .. }));
         if !(is_append && self.without_appends.contains(&to)) {
             let from = packet.from;
             let event = if is_verified {
@@ -488,28 +498,28 @@ impl World {
     }
 
     /// Lets a node carry out all its actions.
-    fn act(&mut self, node: u64) {
-        let Some(mut live) = self.hosts.get_mut(&node).unwrap().live.take() else {
+    fn carry_out_actions(&mut self, node: u64) {
+        let Some(mut live) = self.hosts.get_mut(&node).unwrap().running.take() else {
             return;
         };
-        live.pace = self.pace;
+        live.apply_time_per_entry = self.apply_time_per_entry;
         live.is_disk_paused = self.paused_disks.contains(&node);
         let settled = live.settle(|replica, action| self.on_action(node, replica, action));
 
         let host = self.hosts.get_mut(&node).unwrap();
-        host.live = Some(live);
+        host.running = Some(live);
         match settled {
             Ok(()) => {}
-            Err(Stop::Exit(Exit::Fatal(why))) => {
+            Err(StopReason::Exit(Exit::Fatal(why))) => {
                 host.fatal = Some(why);
-                host.live = None;
+                host.running = None;
                 host.disk.kill();
             }
             Err(stop) => {
                 let is_fault = match &stop {
-                    Stop::Write(error) => error.to_string().contains("closed permanently"),
-                    Stop::Read(_) => self.plan.is_some(),
-                    Stop::Exit(_) => false,
+                    StopReason::Write(error) => error.to_string().contains("closed permanently"),
+                    StopReason::Read(_) => self.planned_fault.is_some(),
+                    StopReason::Exit(_) => false,
                 };
                 assert!(is_fault, "{stop}");
                 self.crashes += 1;
@@ -522,27 +532,33 @@ impl World {
         &mut self,
         node: u64,
         replica: &TestReplica,
-        action: Action<MemoryBackend<Tally>, u64, u64>,
+        action: Action<MemoryBackend<CommandRecorder>, u64, u64>,
     ) {
         match action {
-            Action::Send { to, message } => self.post(replica.identity().member, to, &message),
-            Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
-            Action::Members(_)
-            | Action::Work(WorkerJob::Read { .. } | WorkerJob::RecordMembers { .. }) => {}
-            Action::Notice(notice) => self.notices.push((node, notice)),
-            Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
-            Action::WriteFailed { waiter, why } => self.answer(waiter, Answer::WriteFailed(why)),
-            Action::ReadReady(waiter) => {
-                self.answer(waiter, Answer::Read(replica.backend().machine.0.len()));
+            Action::Send { to, message } => {
+                self.send_message(replica.identity().member, to, &message);
             }
-            Action::ReadFailed { waiter, .. } => self.answer(waiter, Answer::ReadFailed),
-            Action::Changed { id, outcome } => self.changes.push((node, id, outcome)),
+            Action::UpdatePeerAddresses(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
+            Action::AnnounceMembers(_)
+            | Action::RunJob(WorkerJob::ReadBlocks { .. } | WorkerJob::RecordMembers { .. }) => {}
+            Action::Notice(notice) => self.notices.push((node, notice)),
+            Action::WriteApplied { waiter, at, .. } => {
+                self.record_response(waiter, Response::Written(at));
+            }
+            Action::WriteFailed { waiter, reason } => {
+                self.record_response(waiter, Response::WriteFailed(reason));
+            }
+            Action::ReadReady(waiter) => {
+                self.record_response(waiter, Response::Read(replica.backend().machine.0.len()));
+            }
+            Action::ReadFailed { waiter, .. } => self.record_response(waiter, Response::ReadFailed),
+            Action::MembershipChangeEnded { id, outcome } => self.changes.push((node, id, outcome)),
             other => panic!("no snapshots are taken here: {other:?}"),
         }
     }
 
     /// Sends a message if the sender knows the address.
-    fn post(&mut self, from: MemberId, to: NodeId, message: &PeerMessage) {
+    fn send_message(&mut self, from: MemberId, to: NodeId, message: &PeerMessage) {
         match message {
             // A corrupt node finds no copies here, so only a leader can repair it.
             PeerMessage::Fetch(_) => return,
@@ -553,9 +569,9 @@ impl World {
             return;
         };
 
-        *self.sent.entry(from.node.0).or_default() += 1;
+        *self.sent_counts.entry(from.node.0).or_default() += 1;
         let is_there = self
-            .moved
+            .moved_addresses
             .get(&to.0)
             .is_none_or(|address| address == dialled);
         if is_there {
@@ -566,13 +582,13 @@ impl World {
         }
     }
 
-    fn answer(&mut self, ticket: u64, answer: Answer) {
-        self.answers.entry(ticket).or_default().push(answer);
+    fn record_response(&mut self, ticket: u64, response: Response) {
+        self.responses.entry(ticket).or_default().push(response);
     }
 
-    fn ticket(&mut self, node: u64, command: Bytes) -> u64 {
+    fn register_request(&mut self, node: u64, command: Bytes) -> u64 {
         self.next_ticket += 1;
-        self.asked.insert(self.next_ticket, (node, command));
+        self.requests.insert(self.next_ticket, (node, command));
         self.next_ticket
     }
 
@@ -585,16 +601,16 @@ impl World {
                     self.next_ticket + 1,
                     "x".repeat(90)
                 ));
-                let ticket = self.ticket(node, command.clone());
+                let ticket = self.register_request(node, command.clone());
                 (command, ticket)
             })
             .collect();
         let tickets = batch.iter().map(|(_, ticket)| *ticket).collect();
-        if let Some(live) = self.hosts.get_mut(&node).unwrap().live.as_mut() {
+        if let Some(live) = self.hosts.get_mut(&node).unwrap().running.as_mut() {
             live.replica.write(batch);
         } else {
             for (_, ticket) in batch {
-                self.asked.remove(&ticket);
+                self.requests.remove(&ticket);
             }
         }
         tickets
@@ -602,15 +618,15 @@ impl World {
 
     pub fn propose(&mut self, node: u64, command: &'static [u8]) -> u64 {
         let command = Bytes::from_static(command);
-        let ticket = self.ticket(node, command.clone());
-        let live = self.hosts.get_mut(&node).unwrap().live.as_mut().unwrap();
+        let ticket = self.register_request(node, command.clone());
+        let live = self.hosts.get_mut(&node).unwrap().running.as_mut().unwrap();
         live.replica.write(vec![(command, ticket)]);
         ticket
     }
 
     pub fn read(&mut self, node: u64, freshness: Freshness, min_applied: u64) -> u64 {
-        let ticket = self.ticket(node, Bytes::new());
-        let live = self.hosts.get_mut(&node).unwrap().live.as_mut().unwrap();
+        let ticket = self.register_request(node, Bytes::new());
+        let live = self.hosts.get_mut(&node).unwrap().running.as_mut().unwrap();
         live.replica.read(vec![ReadRequest {
             freshness,
             min_applied: Index(min_applied),
@@ -619,16 +635,16 @@ impl World {
         ticket
     }
 
-    pub fn answer_of(&self, ticket: u64) -> Option<&Answer> {
-        self.answers
+    pub fn response_to(&self, ticket: u64) -> Option<&Response> {
+        self.responses
             .get(&ticket)
-            .and_then(|answers| answers.first())
+            .and_then(|responses| responses.first())
     }
 
     /// Returns the leader of the latest term.
     pub fn leader(&self) -> Option<u64> {
         let leaders = self.hosts.iter().filter_map(|(node, host)| {
-            let view = host.live.as_ref()?.replica.view();
+            let view = host.running.as_ref()?.replica.view();
             (view.role == RoleName::Leader).then_some((view.term, *node))
         });
         leaders.max().map(|(_, node)| node)
@@ -645,7 +661,7 @@ impl World {
                 }
             }
             if let Some(leader) = self.leader()
-                && !self.cut.contains(&(leader, leader))
+                && !self.cut_links.contains(&(leader, leader))
             {
                 return leader;
             }
@@ -656,15 +672,19 @@ impl World {
     /// Asserts the invariants of the cluster. No request has two responses, no command is applied
     /// twice, and nodes apply the same commands. Every node that is up to date has all acknowledged
     /// commands.
-    pub fn check(&self) {
-        for (ticket, answers) in &self.answers {
-            assert_eq!(answers.len(), 1, "ticket {ticket} was answered {answers:?}");
+    pub fn assert_invariants(&self) {
+        for (ticket, responses) in &self.responses {
+            assert_eq!(
+                responses.len(),
+                1,
+                "ticket {ticket} was answered {responses:?}"
+            );
         }
-        let states: Vec<(u64, &Tally)> = self
+        let states: Vec<(u64, &CommandRecorder)> = self
             .hosts
             .iter()
             .filter_map(|(node, host)| {
-                Some((*node, &host.live.as_ref()?.replica.backend().machine))
+                Some((*node, &host.running.as_ref()?.replica.backend().machine))
             })
             .collect();
         let longest = &states
@@ -681,9 +701,9 @@ impl World {
         let count = commands.len();
         commands.dedup();
         assert_eq!(commands.len(), count, "a command was applied twice");
-        for (ticket, answers) in &self.answers {
-            if let Answer::Written(at) = answers[0] {
-                let (_, command) = &self.asked[ticket];
+        for (ticket, responses) in &self.responses {
+            if let Response::Written(at) = responses[0] {
+                let (_, command) = &self.requests[ticket];
                 assert!(
                     longest.contains(&(at, command.clone())),
                     "{at} was acknowledged and is lost"
@@ -692,10 +712,10 @@ impl World {
         }
     }
 
-    pub fn acknowledged(&self) -> usize {
-        self.answers
+    pub fn acknowledged_count(&self) -> usize {
+        self.responses
             .values()
-            .filter(|answers| matches!(answers[0], Answer::Written(_)))
+            .filter(|responses| matches!(responses[0], Response::Written(_)))
             .count()
     }
 }

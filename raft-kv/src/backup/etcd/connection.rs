@@ -12,7 +12,7 @@ use prost::Message;
 use raft_kv_etcd::proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse,
 };
-use raft_kv_etcd::{HEAD_BYTES, frame};
+use raft_kv_etcd::{GRPC_PREFIX_BYTES, encode_grpc_message};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -23,19 +23,19 @@ use crate::system;
 
 /// The hint if no member responds. Its workaround helps whatever the cause is: a proxy, or a rare
 /// kind of key or certificate.
-const WAY_AROUND: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
+const CONNECT_WORKAROUND_HINT: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
     http://127.0.0.1:12379 to --listen-client-urls of a member, and run this command there with that URL";
 
 /// The suffixes of etcd's error messages that mean an outdated token, so that a new login helps.
-const TOKEN_ENDED: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
+const OUTDATED_TOKEN_ERRORS: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
 
-pub(super) type Failed = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An HTTP/2 connection to an etcd member. Clones share the socket, and can make concurrent calls.
 #[derive(Clone)]
 pub(super) struct Connection {
     endpoint: Endpoint,
-    requests: SendRequest<Full<Bytes>>,
+    request_sender: SendRequest<Full<Bytes>>,
     call_timeout: Duration,
     login: Option<EtcdLogin>,
     token: Option<String>,
@@ -45,36 +45,36 @@ impl Connection {
     /// Connects to the first member that can serve a read, and logs in.
     pub(super) async fn open(options: &EtcdOptions) -> Result<Self, MoveError> {
         let mut failures = Vec::new();
-        let mut has_answer = false;
+        let mut has_etcd_responded = false;
         for endpoint in options.parse_endpoints()? {
             let opened = Self::open_member(endpoint.clone(), options);
-            let why = match within(options.connect_timeout, opened).await {
+            let error = match with_timeout(options.connect_timeout, opened).await {
                 Ok(connection) => return Ok(connection),
-                Err(why) => why,
+                Err(error) => error,
             };
-            has_answer |= why.is::<Refused>();
-            failures.push(format!("{endpoint}: {}", explain(&*why)));
+            has_etcd_responded |= error.is::<Rejection>();
+            failures.push(format!("{endpoint}: {}", format_with_causes(&*error)));
         }
 
-        if !has_answer {
-            failures.push(WAY_AROUND.into());
+        if !has_etcd_responded {
+            failures.push(CONNECT_WORKAROUND_HINT.into());
         }
         Err(MoveError::Connect(failures.join("; ")))
     }
 
-    async fn open_member(endpoint: Endpoint, options: &EtcdOptions) -> Result<Self, Failed> {
-        let requests = if endpoint.is_unix {
+    async fn open_member(endpoint: Endpoint, options: &EtcdOptions) -> Result<Self, BoxError> {
+        let request_sender = if endpoint.is_unix {
             let stream = system::connect_unix(&endpoint.address).await?;
-            start(stream, &endpoint, options).await?
+            start_tls_and_http2(stream, &endpoint, options).await?
         } else {
             let stream = TcpStream::connect(&endpoint.address).await?;
             stream.set_nodelay(true)?;
-            start(stream, &endpoint, options).await?
+            start_tls_and_http2(stream, &endpoint, options).await?
         };
 
         let mut connection = Self {
             endpoint,
-            requests,
+            request_sender,
             call_timeout: options.call_timeout,
             login: options.login.clone(),
             token: None,
@@ -87,21 +87,25 @@ impl Connection {
             key: Bytes::from_static(&[0]),
             ..RangeRequest::default()
         };
-        let _: RangeResponse = connection.exchange("KV/Range", &one_key).await?;
+        let _: RangeResponse = connection.call_once("KV/Range", &one_key).await?;
         Ok(connection)
     }
 
-    async fn log_in(&mut self) -> Result<(), Failed> {
+    async fn log_in(&mut self) -> Result<(), BoxError> {
         self.token = None;
         self.token = match self.login.clone() {
             None => None,
             Some(EtcdLogin::Token(token)) => Some(token),
             Some(EtcdLogin::Password { name, password }) => {
                 let login = AuthenticateRequest { name, password };
-                match self.exchange("Auth/Authenticate", &login).await {
+                match self.call_once("Auth/Authenticate", &login).await {
                     Ok(AuthenticateResponse { token, .. }) => Some(token),
-                    Err(why) if is_refusal(&why, &["authentication is not enabled"]) => None,
-                    Err(why) => return Err(why),
+                    Err(error)
+                        if is_rejection_ending_with(&error, &["authentication is not enabled"]) =>
+                    {
+                        None
+                    }
+                    Err(error) => return Err(error),
                 }
             }
         };
@@ -116,30 +120,32 @@ impl Connection {
         request: &impl Message,
     ) -> Result<A, MoveError> {
         let limit = self.call_timeout;
-        let answer = async {
-            match self.exchange(method, request).await {
+        let response = async {
+            match self.call_once(method, request).await {
                 // A migration may outlast the token. The rejected request had no effect, so repeat
                 // it.
-                Err(why) if is_refusal(&why, &TOKEN_ENDED) => {
+                Err(error) if is_rejection_ending_with(&error, &OUTDATED_TOKEN_ERRORS) => {
                     self.log_in().await?;
-                    self.exchange(method, request).await
+                    self.call_once(method, request).await
                 }
-                answer => answer,
+                response => response,
             }
         };
 
-        within(limit, answer).await.map_err(|why| MoveError::Etcd {
-            url: self.endpoint.to_string(),
-            what: method,
-            why: explain(&*why),
-        })
+        with_timeout(limit, response)
+            .await
+            .map_err(|error| MoveError::Etcd {
+                url: self.endpoint.to_string(),
+                what: method,
+                why: format_with_causes(&*error),
+            })
     }
 
-    async fn exchange<A: Message + Default>(
+    async fn call_once<A: Message + Default>(
         &mut self,
         method: &str,
         message: &impl Message,
-    ) -> Result<A, Failed> {
+    ) -> Result<A, BoxError> {
         let mut request =
             Request::post(format!("{}/etcdserverpb.{method}", self.endpoint.origin()))
                 .header(CONTENT_TYPE, "application/grpc")
@@ -147,22 +153,26 @@ impl Connection {
         if let Some(token) = &self.token {
             request = request.header("token", token);
         }
-        let request = request.body(frame(message).into())?;
+        let request = request.body(encode_grpc_message(message).into())?;
 
-        let (head, body) = self.requests.send_request(request).await?.into_parts();
+        let (head, body) = self
+            .request_sender
+            .send_request(request)
+            .await?
+            .into_parts();
         let body = body.collect().await?;
 
         // A gRPC error response without a body has its status in the headers, not in trailers.
         let status = body.trailers().unwrap_or(&head.headers);
         match (status.get("grpc-status"), status.get("grpc-message")) {
             (Some(code), _) if code == "0" => {}
-            (_, Some(text)) => return Err(Refused(text.to_str()?.into()).into()),
+            (_, Some(text)) => return Err(Rejection(text.to_str()?.into()).into()),
             _ => return Err(format!("the answer is {}, without gRPC", head.status).into()),
         }
 
         // Skip the gRPC length prefix. A unary call has one message, which is the rest of the body.
         let mut message = body.to_bytes();
-        message.advance(HEAD_BYTES.min(message.len()));
+        message.advance(GRPC_PREFIX_BYTES.min(message.len()));
         Ok(A::decode(message)?)
     }
 }
@@ -170,17 +180,17 @@ impl Connection {
 /// The message of an error that etcd has returned.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct Rejection(String);
 
-fn is_refusal(why: &Failed, ends: &[&str]) -> bool {
-    let refused = why.downcast_ref::<Refused>();
-    refused.is_some_and(|Refused(text)| ends.iter().any(|end| text.ends_with(end)))
+fn is_rejection_ending_with(error: &BoxError, suffixes: &[&str]) -> bool {
+    let rejection = error.downcast_ref::<Rejection>();
+    rejection.is_some_and(|Rejection(text)| suffixes.iter().any(|suffix| text.ends_with(suffix)))
 }
 
 /// Formats an error with its chain of causes, because hyper's errors say little without them.
-fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+fn format_with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     match error.source() {
-        Some(cause) => format!("{error}: {}", explain(cause)),
+        Some(cause) => format!("{error}: {}", format_with_causes(cause)),
         None if error.to_string().ends_with("user name is empty") => {
             format!("{error}; set ETCDCTL_USER to NAME:PASSWORD")
         }
@@ -188,10 +198,10 @@ fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
-    work: impl Future<Output = Result<T, Failed>>,
-) -> Result<T, Failed> {
+    work: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, BoxError> {
     timeout(limit, work)
         .await
         .unwrap_or_else(|_| Err(format!("no answer within {limit:?}").into()))
@@ -202,24 +212,29 @@ async fn within<T>(
     not(feature = "tls"),
     expect(unused_variables, reason = "only TLS has options")
 )]
-async fn start(
+async fn start_tls_and_http2(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     endpoint: &Endpoint,
     options: &EtcdOptions,
-) -> Result<SendRequest<Full<Bytes>>, Failed> {
+) -> Result<SendRequest<Full<Bytes>>, BoxError> {
     if !endpoint.uses_tls {
-        return start_http(stream).await;
+        return start_http2(stream).await;
     }
 
     #[cfg(feature = "tls")]
-    return start_http(super::tls::connect(stream, endpoint.host(), options).await?).await;
+    return start_http2(super::tls::connect(stream, endpoint.host(), options).await?).await;
     #[cfg(not(feature = "tls"))]
-    return Err(format!("{}: {}", endpoint.host(), raft_kv_api::release::NO_TLS).into());
+    return Err(format!(
+        "{}: {}",
+        endpoint.host(),
+        raft_kv_api::release::NO_TLS_MESSAGE
+    )
+    .into());
 }
 
-async fn start_http(
+async fn start_http2(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<SendRequest<Full<Bytes>>, Failed> {
+) -> Result<SendRequest<Full<Bytes>>, BoxError> {
     let (requests, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
     // The connection task ends when `requests` is dropped.
     tokio::spawn(connection);
@@ -242,19 +257,19 @@ mod tests {
     use super::*;
 
     /// Serves one connection as a fake etcd member whose tokens last for two requests.
-    async fn serve(listener: UnixListener) {
-        let uses = AtomicU32::new(0);
+    async fn serve_fake_member(listener: UnixListener) {
+        let token_uses = AtomicU32::new(0);
         let answer = service_fn(|request: Request<Incoming>| {
             let mut answer = Response::builder();
             if request.uri().path().ends_with("Authenticate") {
-                uses.store(0, Ordering::Relaxed);
+                token_uses.store(0, Ordering::Relaxed);
                 answer = answer.header("grpc-status", "0");
-            } else if uses.fetch_add(1, Ordering::Relaxed) < 2 {
+            } else if token_uses.fetch_add(1, Ordering::Relaxed) < 2 {
                 answer = answer.header("grpc-status", "0");
             } else {
                 answer = answer.header("grpc-message", "etcdserver: invalid auth token");
             }
-            let answer = answer.body(Full::new(frame(&()))).unwrap();
+            let answer = answer.body(Full::new(encode_grpc_message(&()))).unwrap();
             std::future::ready(Ok::<_, Infallible>(answer))
         });
 
@@ -264,10 +279,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_of_a_unix_socket_logs_in_again_when_its_token_ends() {
-        let home = tempfile::tempdir().unwrap();
-        let socket = socket_path(home.path());
-        tokio::spawn(serve(UnixListener::bind(&socket).unwrap()));
+    async fn etcd_client_on_a_unix_socket_logs_in_again_when_its_token_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = socket_path(dir.path());
+        tokio::spawn(serve_fake_member(UnixListener::bind(&socket).unwrap()));
 
         let mut options = EtcdOptions::new(vec![format!("unix://{}", socket.display())]);
         options.login = Some(EtcdLogin::Password {

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_mean_the_same_as_for_etcdctl() {
+    fn endpoint_urls_are_parsed_as_etcdctl_parses_them() {
         for (text, prefers_tls, url, host) in [
             ("a:1", false, "http://a:1", "a"),
             ("a:1", true, "https://a:1", "a"),

@@ -12,23 +12,23 @@ use raft_kv_etcd::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     RangeRequest, RangeResponse,
 };
-use raft_kv_store::Import;
+use raft_kv_store::StoreImport;
 use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter};
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 
 use super::connection::Connection;
 use super::users::{CopiedUsers, read_users};
-use super::{EtcdOptions, MoveError, Moved, all_keys, count};
+use super::{EtcdOptions, MoveError, Moved, all_keys_request, read_revision_and_key_count};
 
 /// The minimum number of keys in one range request. etcd counts all remaining keys for each page,
 /// so small pages are slow.
 const PAGE_KEYS_MIN: usize = 100;
 const PAGE_KEYS_MAX: usize = 10_000;
 /// The target size of a page, in bytes. The key limit grows while pages are smaller.
-const PAGE_BYTES: usize = 16 << 20;
+const PAGE_TARGET_BYTES: usize = 16 << 20;
 /// The most leases that are read at the same time.
-const LEASE_READS_MAX: usize = 64;
+const CONCURRENT_LEASE_READS_MAX: usize = 64;
 
 /// The options of [`from_etcd`]. All are off by default.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,38 +54,41 @@ pub async fn from_etcd(
     options: FromEtcdOptions,
 ) -> Result<(Moved, CopiedUsers), MoveError> {
     // Create the file first, so that a wrong path fails before the slow copy.
-    let draft = BackupWriter::create(out, options.force)?;
+    let writer = BackupWriter::create(out, options.force)?;
     let etcd = &mut Connection::open(connection).await?;
-    let (revision, keys) = count(etcd).await?;
-    let mut import = Import::new(revision).map_err(|why| unfit("the revision".into(), &why))?;
+    let (revision, etcd_key_count) = read_revision_and_key_count(etcd).await?;
+    let mut import = StoreImport::new(revision)
+        .map_err(|reason| exceeds_limit_error("the revision".into(), &reason))?;
 
     let mut users = CopiedUsers::default();
     if !options.without_users {
         users = (read_users(etcd).await).map_err(|error| MoveError::Users(error.into()))?;
         import
             .set_access(users.access.clone())
-            .map_err(|why| unfit("a user or a role".into(), &why))?;
+            .map_err(|reason| exceeds_limit_error("a user or a role".into(), &reason))?;
     }
 
     // Leases come first, because the import leaves out a key whose lease it does not know.
     copy_leases(etcd, &mut import).await?;
 
     let mut unleased = BTreeSet::new();
-    let copy = |kv: KeyValue| {
+    let import_key = |kv: KeyValue| {
         if kv.lease == 0 {
             unleased.insert(kv.key.to_vec());
         }
         let added = import.add_key(&kv).map(drop);
-        added.map_err(|why| unfit(format!("the key \"{}\"", KeyRange::Key(kv.key)), &why))
+        added.map_err(|reason| {
+            exceeds_limit_error(format!("the key \"{}\"", KeyRange::Key(kv.key)), &reason)
+        })
     };
-    read_keys(etcd, revision, false, copy).await?;
+    read_keys(etcd, revision, false, import_key).await?;
     if !options.allow_writes {
-        check_unwritten(etcd, revision, unleased).await?;
+        check_no_writes_since(etcd, revision, unleased).await?;
     }
 
     let store = import.finish();
-    let written = draft.write_state(&head(revision), store.snapshot());
-    let draft = written.map_err(|source| BackupWriteError::Io {
+    let written = writer.write_state(&backup_head(revision), store.snapshot());
+    let writer = written.map_err(|source| BackupWriteError::Io {
         file: out.to_path_buf(),
         what: "write it",
         source,
@@ -93,23 +96,23 @@ pub async fn from_etcd(
     let moved = Moved {
         keys: store.key_count() as u64,
         leases: store.lease_count() as u64,
-        expired_keys: keys.saturating_sub(store.key_count() as u64),
+        expired_keys: etcd_key_count.saturating_sub(store.key_count() as u64),
         revision,
         state_bytes: store.state_bytes(),
     };
 
     // Free the store first, because verifying the file needs as much memory again.
     drop(store);
-    draft.finish::<BackupState>()?;
+    writer.finish::<BackupState>()?;
     Ok((moved, users))
 }
 
-async fn copy_leases(etcd: &mut Connection, import: &mut Import) -> Result<(), MoveError> {
+async fn copy_leases(etcd: &mut Connection, import: &mut StoreImport) -> Result<(), MoveError> {
     let list = LeaseLeasesRequest {};
     let list: LeaseLeasesResponse = etcd.call("Lease/LeaseLeases", &list).await?;
 
-    let mut readers = vec![etcd.clone(); LEASE_READS_MAX];
-    for leases in list.leases.chunks(LEASE_READS_MAX) {
+    let mut readers = vec![etcd.clone(); CONCURRENT_LEASE_READS_MAX];
+    for leases in list.leases.chunks(CONCURRENT_LEASE_READS_MAX) {
         let reads = readers
             .iter_mut()
             .zip(leases)
@@ -126,17 +129,17 @@ async fn read_lease(etcd: &mut Connection, id: i64) -> Result<LeaseTimeToLiveRes
     etcd.call("Lease/LeaseTimeToLive", &request).await
 }
 
-fn add_lease(import: &mut Import, lease: &LeaseTimeToLiveResponse) -> Result<(), MoveError> {
+fn add_lease(import: &mut StoreImport, lease: &LeaseTimeToLiveResponse) -> Result<(), MoveError> {
     // A negative TTL means that the lease has ended since it was listed.
-    let Ok(remaining) = u64::try_from(lease.ttl) else {
+    let Ok(remaining_seconds) = u64::try_from(lease.ttl) else {
         return Ok(());
     };
 
     let ttl_ms = lease.granted_ttl.cast_unsigned().saturating_mul(1000);
     // Add a second, because etcd rounds the TTL down, and a lease must not expire early.
-    let remaining_ms = (remaining + 1).saturating_mul(1000);
+    let remaining_ms = (remaining_seconds + 1).saturating_mul(1000);
     let added = import.add_lease(lease.id.cast_unsigned(), ttl_ms, remaining_ms);
-    added.map_err(|why| unfit(format!("the lease {:x}", lease.id), &why))
+    added.map_err(|reason| exceeds_limit_error(format!("the lease {:x}", lease.id), &reason))
 }
 
 /// Reads all keys of etcd at `revision` in pages, and passes them to `visit` in key order.
@@ -144,9 +147,9 @@ async fn read_keys(
     etcd: &mut Connection,
     revision: Revision,
     keys_only: bool,
-    mut each: impl FnMut(KeyValue) -> Result<(), MoveError>,
+    mut visit: impl FnMut(KeyValue) -> Result<(), MoveError>,
 ) -> Result<(), MoveError> {
-    let mut from = all_keys().key;
+    let mut from = all_keys_request().key;
     let mut limit = PAGE_KEYS_MIN;
     loop {
         let request = RangeRequest {
@@ -155,12 +158,12 @@ async fn read_keys(
             // All pages are read at one revision, so the copy is consistent even if etcd changes.
             revision: revision.cast_signed(),
             keys_only,
-            ..all_keys()
+            ..all_keys_request()
         };
         let page: RangeResponse = etcd.call("KV/Range", &request).await?;
 
         for kv in &page.kvs {
-            each(KeyValue {
+            visit(KeyValue {
                 key: kv.key.clone(),
                 value: kv.value.clone(),
                 create_revision: kv.create_revision.cast_unsigned(),
@@ -175,7 +178,7 @@ async fn read_keys(
         };
         // The next possible key has an additional zero byte.
         from = [&last.key[..], &[0]].concat().into();
-        limit = if page.encoded_len() < PAGE_BYTES {
+        limit = if page.encoded_len() < PAGE_TARGET_BYTES {
             limit * 2
         } else {
             limit / 4
@@ -186,44 +189,44 @@ async fn read_keys(
 
 /// Checks that no key was put after `revision`, and that none of the `unleased` keys was deleted.
 /// Keys with a lease may disappear, because leases keep expiring.
-async fn check_unwritten(
+async fn check_no_writes_since(
     etcd: &mut Connection,
     revision: Revision,
     mut unleased: BTreeSet<Vec<u8>>,
 ) -> Result<(), MoveError> {
-    let (newest, _) = count(etcd).await?;
-    if newest == revision {
+    let (newest_revision, _) = read_revision_and_key_count(etcd).await?;
+    if newest_revision == revision {
         return Ok(());
     }
 
-    let written = |key| MoveError::Written {
+    let written_error = |key| MoveError::Written {
         key: KeyRange::Key(key).to_string(),
     };
     let check = |kv: KeyValue| {
         unleased.remove(&kv.key[..]);
         if kv.mod_revision > revision {
-            Err(written(kv.key))
+            Err(written_error(kv.key))
         } else {
             Ok(())
         }
     };
-    read_keys(etcd, newest, true, check).await?;
+    read_keys(etcd, newest_revision, true, check).await?;
 
     match unleased.pop_first() {
-        Some(deleted) => Err(written(deleted.into())),
+        Some(deleted) => Err(written_error(deleted.into())),
         None => Ok(()),
     }
 }
 
 /// The header of the backup. It must name a cluster, so this invents one with a single member.
-fn head(revision: Revision) -> SnapshotHead {
+fn backup_head(revision: Revision) -> SnapshotHead {
     let member = MemberId {
         node: NodeId(1),
         incarnation: Incarnation(revision),
     };
     let membership = Membership::of_voters([(member, Bytes::from_static(b"etcd:2379"))])
         .expect("one voter is a valid membership");
-    let last = LogId::new(Import::INDEX.0, 1);
+    let last = LogId::new(StoreImport::INDEX.0, 1);
     SnapshotHead {
         cluster: wire::cluster_id(&membership),
         initial_membership: membership.clone(),
@@ -235,7 +238,7 @@ fn head(revision: Revision) -> SnapshotHead {
     }
 }
 
-fn unfit(what: String, why: &RequestError) -> MoveError {
-    let why = why.to_string();
-    MoveError::Unfit { what, why }
+fn exceeds_limit_error(what: String, reason: &RequestError) -> MoveError {
+    let reason = reason.to_string();
+    MoveError::Unfit { what, why: reason }
 }

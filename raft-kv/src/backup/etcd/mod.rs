@@ -102,7 +102,7 @@ pub enum MoveError {
 raft_node_protocol::debug_like_display!(MoveError);
 
 /// A request for all keys.
-fn all_keys() -> RangeRequest {
+fn all_keys_request() -> RangeRequest {
     RangeRequest {
         key: Bytes::from_static(&[0]),
         range_end: Bytes::from_static(&[0]),
@@ -111,12 +111,14 @@ fn all_keys() -> RangeRequest {
 }
 
 /// Reads the current revision of etcd and the number of its keys.
-async fn count(etcd: &mut connection::Connection) -> Result<(u64, u64), MoveError> {
-    let count = RangeRequest {
+async fn read_revision_and_key_count(
+    etcd: &mut connection::Connection,
+) -> Result<(u64, u64), MoveError> {
+    let request = RangeRequest {
         count_only: true,
-        ..all_keys()
+        ..all_keys_request()
     };
-    let found: RangeResponse = etcd.call("KV/Range", &count).await?;
-    let revision = found.header.unwrap_or_default().revision;
-    Ok((revision.cast_unsigned(), found.count.cast_unsigned()))
+    let response: RangeResponse = etcd.call("KV/Range", &request).await?;
+    let revision = response.header.unwrap_or_default().revision;
+    Ok((revision.cast_unsigned(), response.count.cast_unsigned()))
 }

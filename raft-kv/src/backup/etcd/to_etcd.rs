@@ -14,7 +14,7 @@ use raft_kv_store::backup::{Backup, BackupError, BackupState};
 use raft_kv_store::large_value::with_evicted;
 
 use super::connection::Connection;
-use super::{EtcdOptions, MoveError, Moved, count};
+use super::{EtcdOptions, MoveError, Moved, read_revision_and_key_count};
 
 /// The maximum number of keys in one transaction, which etcd's default limits allow.
 const BATCH_KEYS_MAX: usize = 128;
@@ -38,22 +38,25 @@ pub async fn to_etcd(
     };
 
     let etcd = &mut Connection::open(options).await?;
-    let needed = store.revision();
-    let (found, keys) = count(etcd).await?;
+    let backup_revision = store.revision();
+    let (etcd_revision, keys) = read_revision_and_key_count(etcd).await?;
     if keys > 0 {
         return Err(MoveError::NotEmpty { keys });
     }
-    if found < needed && !allow_lower_revisions {
-        return Err(MoveError::LowerRevision { found, needed });
+    if etcd_revision < backup_revision && !allow_lower_revisions {
+        return Err(MoveError::LowerRevision {
+            found: etcd_revision,
+            needed: backup_revision,
+        });
     }
 
     let mut items: Vec<_> = store.items().collect();
     items.sort_by_key(|item| item.metadata().create_revision);
-    let mut ungranted = store.leases(0).collect();
+    let mut ungranted_leases = store.leases(0).collect();
 
-    let mut rest = &items[..];
+    let mut remaining_items = &items[..];
     let mut expired_keys = 0;
-    while let Some(batch) = rest.split_off(..batch_length(rest)) {
+    while let Some(batch) = remaining_items.split_off(..batch_length(remaining_items)) {
         // Fetch the large values, most of which are still only in the backup file.
         let kvs = with_evicted(usize::MAX, |fetch| {
             batch
@@ -70,23 +73,23 @@ pub async fn to_etcd(
             [] => break,
             // A key with a lease is always alone in its batch, so only this case grants leases.
             [kv] => {
-                if !put(etcd, kv, &mut ungranted).await? {
+                if !put_with_lease(etcd, kv, &mut ungranted_leases).await? {
                     expired_keys += 1;
                 }
             }
-            batch => put_all(etcd, batch).await?,
+            batch => put_in_one_transaction(etcd, batch).await?,
         }
     }
 
     // The remaining leases have no keys, but their clients may still renew them.
-    for (lease, ttl_ms) in ungranted {
-        grant(etcd, lease, ttl_ms).await?;
+    for (lease, ttl_ms) in ungranted_leases {
+        grant_lease(etcd, lease, ttl_ms).await?;
     }
     Ok(Moved {
         keys: items.len() as u64 - expired_keys,
         leases: store.lease_count() as u64,
         expired_keys,
-        revision: needed,
+        revision: backup_revision,
         state_bytes: store.state_bytes(),
     })
 }
@@ -105,35 +108,35 @@ fn batch_length(items: &[&Item]) -> usize {
 
 /// Puts a key into etcd, after granting its lease if necessary. Returns false if the lease has
 /// ended.
-async fn put(
+async fn put_with_lease(
     etcd: &mut Connection,
     kv: &KeyValue,
-    ungranted: &mut BTreeMap<LeaseId, u64>,
+    ungranted_leases: &mut BTreeMap<LeaseId, u64>,
 ) -> Result<bool, MoveError> {
     // Grant the lease as late as possible, because no client renews it during the copy.
-    if let Some(ttl_ms) = ungranted.remove(&kv.lease) {
-        grant(etcd, kv.lease, ttl_ms).await?;
+    if let Some(ttl_ms) = ungranted_leases.remove(&kv.lease) {
+        grant_lease(etcd, kv.lease, ttl_ms).await?;
     }
 
     match etcd.call::<PutResponse>("KV/Put", &put_request(kv)).await {
         Err(MoveError::Etcd { why, .. }) if why.ends_with("lease not found") => Ok(false),
-        written => written.map(|_| true),
+        result => result.map(|_| true),
     }
 }
 
-async fn put_all(etcd: &mut Connection, kvs: &[KeyValue]) -> Result<(), MoveError> {
-    let step = |kv| RequestOp {
+async fn put_in_one_transaction(etcd: &mut Connection, kvs: &[KeyValue]) -> Result<(), MoveError> {
+    let put_op = |kv| RequestOp {
         request: Some(Request::RequestPut(put_request(kv))),
     };
     let transaction = TxnRequest {
-        success: kvs.iter().map(step).collect(),
+        success: kvs.iter().map(put_op).collect(),
         ..TxnRequest::default()
     };
-    let written = etcd.call::<TxnResponse>("KV/Txn", &transaction).await;
-    written.map(drop)
+    let result = etcd.call::<TxnResponse>("KV/Txn", &transaction).await;
+    result.map(drop)
 }
 
-async fn grant(etcd: &mut Connection, lease: LeaseId, ttl_ms: u64) -> Result<(), MoveError> {
+async fn grant_lease(etcd: &mut Connection, lease: LeaseId, ttl_ms: u64) -> Result<(), MoveError> {
     let request = LeaseGrantRequest {
         id: lease.cast_signed(),
         ttl: ttl_ms.div_ceil(1000).cast_signed(),

@@ -15,7 +15,7 @@ use raft_kv_store::backup::{BackupWriter, is_stdout};
 use raft_node_protocol::StateKind;
 use serde_json::{Value, json};
 
-use crate::flags::{LogFormat, RecoverFlags, RestoreFlags, with_options};
+use crate::flags::{LogFormat, RecoverFlags, RestoreFlags, replace_fields_with_flags};
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal, recovery_report};
 
 /// Creates the data directory of a new cluster's node, and prints what it contains.
@@ -23,7 +23,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
     let mut options =
         RestoreOptions::new(flags.snapshot, flags.id, flags.data_dir, flags.cluster.0);
     options.revision_jump = flags.revision_jump;
-    options.open_access = flags.open_access;
+    options.disable_auth = flags.open_access;
     options.retire = flags.retire.into_iter().collect();
 
     let dir = options.data_dir.display().to_string();
@@ -41,7 +41,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             | RestoreError::OtherPredecessor { .. }
             | RestoreError::NoCommonMember { .. }
             | RestoreError::Directory(DirectoryError::NotNew { .. }) => EXIT_USAGE,
-            RestoreError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
+            RestoreError::Backup(error) if error.is_wrong_input() => EXIT_USAGE,
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
             _ => EXIT_DATA,
         };
@@ -54,24 +54,24 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         };
         Failure {
             hint,
-            ..Failure::new(status, with_options(&error.to_string(), None))
+            ..Failure::new(status, replace_fields_with_flags(&error.to_string(), None))
         }
     })?;
 
     let mut out = io::stdout().lock();
-    let done = match flags.output {
+    let write_result = match flags.output {
         LogFormat::Json => writeln!(out, "{}", restored_json(&options, &restored)),
-        LogFormat::Text => restored_text(&mut out, &options, &restored),
+        LogFormat::Text => write_restore_report(&mut out, &options, &restored),
     };
-    done.map_err(|error| unwritten(&error))
+    write_result.map_err(|error| stdout_failure(&error))
 }
 
-fn restored_text(
+fn write_restore_report(
     out: &mut dyn Write,
     options: &RestoreOptions,
     restored: &Restored,
 ) -> io::Result<()> {
-    recovery_report::summary(out, &restored.backup)?;
+    recovery_report::write_backup_summary(out, &restored.backup)?;
 
     let id = options.id;
     let dir = options.data_dir.display();
@@ -111,29 +111,30 @@ fn restored_text(
 
     let address = options.cluster.get(&id).map_or("", String::as_str);
     // Without TLS, a node listens only on its own machine, and cannot authenticate anybody.
-    let tls = if is_local(address) && !restored.is_closed && options.retire.is_empty() {
-        ""
-    } else {
-        " --tls-dir DIR"
-    };
+    let tls_flag =
+        if is_loopback_address(address) && !restored.is_auth_enabled && options.retire.is_empty() {
+            ""
+        } else {
+            " --tls-dir DIR"
+        };
     let address = quote(address);
     let dir = quote_path(&options.data_dir);
     // Only the store has revisions.
-    let start = match restored.revision {
-        Some(_) => format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}"),
+    let start_command = match restored.revision {
+        Some(_) => format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls_flag}"),
         None => format!("your application, as node {id} at {address} with the directory {dir}"),
     };
     match options.cluster.len() {
-        1 => writeln!(out, "next, start it: {start}"),
+        1 => writeln!(out, "next, start it: {start_command}"),
         _ => writeln!(
             out,
-            "next, run this command for every other node in --cluster with the same file; then start them all, this one with: {start}"
+            "next, run this command for every other node in --cluster with the same file; then start them all, this one with: {start_command}"
         ),
     }
 }
 
 /// Whether an address is a loopback address, which only processes on the same machine can reach.
-fn is_local(address: &str) -> bool {
+fn is_loopback_address(address: &str) -> bool {
     let host = host_of(address);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
@@ -148,23 +149,23 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "revision_from_clock": restored.is_from_clock,
         "retire": options.retire.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "first_index": restored.first_index,
-        "backup": recovery_report::summary_json(&restored.backup),
+        "backup": recovery_report::backup_summary_json(&restored.backup),
     })
 }
 
 /// Writes a backup from the directories of stopped nodes, and prints which writes may be lost.
 pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
-    let part = BackupWriter::part_of(&flags.out);
+    let partial_file = BackupWriter::temp_path_for(&flags.out);
     exit_on_signal(move || {
         // Ignore the error if the partial backup file does not exist yet.
-        let _ = part.map(std::fs::remove_file);
+        let _ = partial_file.map(std::fs::remove_file);
         "nothing was written, and the directories are unchanged".into()
     })?;
 
     let to_stdout = is_stdout(&flags.out);
     let recovered = recover(&flags.dirs, &flags.out, flags.force).map_err(|error| {
         let status = match &error {
-            RecoverError::Writer(error) if error.is_misnamed() => EXIT_USAGE,
+            RecoverError::Writer(error) if error.is_unsuitable_path() => EXIT_USAGE,
             RecoverError::Writer(_) => EXIT_OTHER,
             RecoverError::NotFormed(_)
             | RecoverError::OtherCluster { .. }
@@ -174,7 +175,7 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
             _ => EXIT_DATA,
         };
         match error {
-            RecoverError::Inspect(error) => crate::log::not_open(error),
+            RecoverError::Inspect(error) => crate::log::open_failure(error),
             RecoverError::OtherKind {
                 stored: StateKind::Database,
                 ..
@@ -192,14 +193,14 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
     } else {
         Box::new(io::stdout())
     };
-    let done = match flags.output {
-        LogFormat::Json => writeln!(out, "{}", recovery_report::json(flags, &recovered)),
-        LogFormat::Text => recovery_report::text(&mut *out, flags, &recovered),
+    let write_result = match flags.output {
+        LogFormat::Json => writeln!(out, "{}", recovery_report::to_json(flags, &recovered)),
+        LogFormat::Text => recovery_report::write_text(&mut *out, flags, &recovered),
     };
-    done.map_err(|error| unwritten(&error))
+    write_result.map_err(|error| stdout_failure(&error))
 }
 
-fn unwritten(error: &io::Error) -> Failure {
+fn stdout_failure(error: &io::Error) -> Failure {
     Failure::new(
         EXIT_OTHER,
         format!("done, but cannot write to standard output: {error}"),

@@ -10,7 +10,7 @@ use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
 use raft_kv::ServerConfig;
 use raft_kv::backup::ClusterId;
-use raft_kv_command_line::documentation::Shell;
+use raft_kv_command_line::completions_and_man::Shell;
 use raft_kv_command_line::duration;
 use raft_node_disk::parse_cluster_id;
 
@@ -19,11 +19,11 @@ use raft_node_disk::parse_cluster_id;
 #[command(name = "raft-kv", version, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) verb: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CliCommand {
     /// Run a node
     ///
     /// Options can also be set by environment variables or in a TOML file (--config). Flags
@@ -32,15 +32,15 @@ pub(crate) enum Verb {
     ///
     /// Exit status: 0 stopped; 2 invalid options; 3 the data directory is beyond repair, in use or
     /// not writable, belongs to another node, or was halted after a split brain; 1 other error.
-    Serve(Flags),
+    Serve(ServeFlags),
     /// Check the settings of `serve`, and show where each comes from
     ///
     /// Run all checks of `serve` that need neither the port nor the data directory, including the
     /// certificate checks. This is safe while the node is running.
-    CheckConfig(Flags),
+    CheckConfig(ServeFlags),
     /// Inspect the write-ahead log (WAL) of a stopped node, without changing it
     #[command(subcommand)]
-    Log(LogVerb),
+    Log(LogCommand),
     /// Create a data directory from a backup, for a new cluster
     ///
     /// Run this once for each node of the new cluster, with the same backup and the same --cluster
@@ -82,7 +82,7 @@ pub(crate) enum Verb {
     /// Exit status: 0 done; 2 wrong usage; 3 a key or a lease exceeds a limit; 1 other error; 128+N
     /// stopped by signal N.
     #[cfg(feature = "etcd")]
-    FromEtcd(crate::move_etcd::FromEtcdFlags),
+    FromEtcd(crate::etcd_migration::FromEtcdFlags),
     /// Migrate to etcd: copy a backup into a running, empty etcd cluster
     ///
     /// Keys get new revisions, in the order in which they were created. Leases keep their ids. The
@@ -91,7 +91,7 @@ pub(crate) enum Verb {
     /// Exit status: 0 done; 2 wrong usage, or etcd has keys or a lower revision; 3 the backup is
     /// corrupt; 1 other error; 128+N stopped by signal N.
     #[cfg(feature = "etcd")]
-    ToEtcd(crate::move_etcd::ToEtcdFlags),
+    ToEtcd(crate::etcd_migration::ToEtcdFlags),
     /// Print a completion script for your shell
     Completions {
         /// Shell to complete for
@@ -159,7 +159,7 @@ pub(crate) struct RecoverFlags {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum LogVerb {
+pub(crate) enum LogCommand {
     /// List the entries of a log
     ///
     /// Values are never shown. For commands that only your application can decode, show the size
@@ -216,7 +216,7 @@ pub(crate) enum LogFormat {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Flags {
+pub(crate) struct ServeFlags {
     /// Id of this node, at least 1
     #[arg(long, env = "RAFT_KV_ID")]
     pub(crate) id: Option<u64>,
@@ -338,8 +338,8 @@ fn default_config() -> ServerConfig {
 
 /// Replaces the names of `ServerConfig` fields in a message by the binary's options:
 /// `` `data_dir` `` by `--data-dir`, or by `RAFT_KV_DATA_DIR` if the value came from that variable.
-pub(crate) fn with_options(message: &str, given: Option<&ArgMatches>) -> String {
-    let serve = Flags::augment_args(clap::Command::new("serve"));
+pub(crate) fn replace_fields_with_flags(message: &str, given: Option<&ArgMatches>) -> String {
+    let serve = ServeFlags::augment_args(clap::Command::new("serve"));
     let arguments = serve.get_arguments();
     arguments.fold(message.to_owned(), |message, argument| {
         let field = argument.get_id().as_str();
@@ -367,9 +367,9 @@ impl FromStr for Addresses {
         let mut addresses = BTreeMap::new();
         let parts = text.split(',').map(str::trim);
         for part in parts.filter(|part| !part.is_empty()) {
-            let wrong = || format!("{part:?} is not ID=HOST:PORT");
-            let (id, address) = part.split_once('=').ok_or_else(wrong)?;
-            let id: u64 = id.trim().parse().map_err(|_| wrong())?;
+            let parse_error = || format!("{part:?} is not ID=HOST:PORT");
+            let (id, address) = part.split_once('=').ok_or_else(parse_error)?;
+            let id: u64 = id.trim().parse().map_err(|_| parse_error())?;
             if addresses.insert(id, address.trim().to_owned()).is_some() {
                 return Err(format!("node {id} is listed twice"));
             }
@@ -383,7 +383,7 @@ impl FromStr for Addresses {
 }
 
 /// Splits a text such as `64MiB` into its number and its unit.
-fn number_and_unit(text: &str) -> Option<(u64, &str)> {
+fn split_number_and_unit(text: &str) -> Option<(u64, &str)> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
     Some((text.strip_suffix(unit)?.parse().ok()?, unit.trim()))
 }
@@ -393,7 +393,7 @@ fn number_and_unit(text: &str) -> Option<(u64, &str)> {
 pub(crate) struct ByteSize(pub(crate) u64);
 
 /// The suffixes of sizes with their factors in bytes, the largest first.
-const UNITS: [(&str, u64); 4] = [
+const SIZE_UNITS: [(&str, u64); 4] = [
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
     ("KiB", 1 << 10),
@@ -404,19 +404,20 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a size; use 4096, 512KiB, 64MiB or 1GiB");
-        let (number, unit) = number_and_unit(text).ok_or_else(wrong)?;
-        let known = UNITS.iter().find(|(name, _)| *name == unit);
-        let bytes = known.and_then(|(_, each)| number.checked_mul(*each));
-        bytes.map(Self).ok_or_else(wrong)
+        let parse_error = || format!("{text:?} is not a size; use 4096, 512KiB, 64MiB or 1GiB");
+        let (number, unit) = split_number_and_unit(text).ok_or_else(parse_error)?;
+        let known_unit = SIZE_UNITS.iter().find(|(name, _)| *name == unit);
+        let bytes = known_unit.and_then(|(_, unit_bytes)| number.checked_mul(*unit_bytes));
+        bytes.map(Self).ok_or_else(parse_error)
     }
 }
 
 impl std::fmt::Display for ByteSize {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let fits = |(_, each): &&(&str, u64)| self.0 > 0 && self.0.is_multiple_of(*each);
-        let (name, each) = UNITS.iter().find(fits).unwrap_or(&("", 1));
-        write!(f, "{}{name}", self.0 / each)
+        let divides_evenly =
+            |(_, unit_bytes): &&(&str, u64)| self.0 > 0 && self.0.is_multiple_of(*unit_bytes);
+        let (name, unit_bytes) = SIZE_UNITS.iter().find(divides_evenly).unwrap_or(&("", 1));
+        write!(f, "{}{name}", self.0 / unit_bytes)
     }
 }
 
@@ -430,7 +431,7 @@ impl FromStr for DurationFlag {
     fn from_str(text: &str) -> Result<Self, String> {
         duration::parse(text)
             .map(Self)
-            .map_err(|why| format!("{text:?} is not a duration; {why}"))
+            .map_err(|reason| format!("{text:?} is not a duration; {reason}"))
     }
 }
 

@@ -1,7 +1,7 @@
 //! `raft-kv log`: dumps and verifies the write-ahead log of a stopped node.
 
-mod entries;
-mod follow;
+mod format_entries;
+mod tail_entries;
 
 use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
@@ -22,17 +22,17 @@ use raft_node_machine::SessionTable;
 use raft_node_machine::wire::read_head_and_ids;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
-use raft_node_replica::{FormedDisk, wire};
+use raft_node_replica::{RecoveredDisk, wire};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::flags::{DumpFlags, LogFormat, VerifyFlags};
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure};
-use entries::Owner;
-pub(crate) use follow::print_entries;
+use format_entries::LogOwner;
+pub(crate) use tail_entries::print_entries;
 
 /// How many bytes of entries are read at a time.
-const READ_BYTES: usize = 1 << 20;
+const READ_BATCH_BYTES: usize = 1 << 20;
 
 /// The hint for a directory that contains no write-ahead log.
 const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
@@ -46,51 +46,52 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
         return Err(Failure::new(EXIT_USAGE, message));
     }
 
-    let inspection = open(&flags.dir)?;
+    let inspection = open_inspection(&flags.dir)?;
     let verified = match inspection.verify() {
         Ok(verified) => verified,
-        Err(error) => return unreadable(flags.output, &inspection, &flags.dir, &error),
+        Err(error) => return report_unreadable_log(flags.output, &inspection, &flags.dir, &error),
     };
     let owner = match wire::decode_identity(verified.identity.clone().into()) {
-        Ok(identity) if identity.kind == StateKind::Store => Owner::Store,
-        Ok(_) => Owner::OtherMachine,
-        Err(_) => Owner::Other,
+        Ok(identity) if identity.kind == StateKind::Store => LogOwner::Store,
+        Ok(_) => LogOwner::OtherMachine,
+        Err(_) => LogOwner::Unknown,
     };
 
     let mut out = BufWriter::new(io::stdout().lock());
-    for record in records(&verified, from) {
+    for record in read_records(&verified, from) {
         let record = record.map_err(|error| Failure::new(EXIT_DATA, error.to_string()))?;
         if record.index > to {
             break;
         }
-        if let Err(error) = entries::line(&record, owner).print(&mut out, flags.output) {
-            return printed(Err(error));
+        if let Err(error) = format_entries::entry_line(&record, owner).print(&mut out, flags.output)
+        {
+            return check_stdout_write(Err(error));
         }
     }
-    printed(out.flush())
+    check_stdout_write(out.flush())
 }
 
 /// Reads the records of a log from an index on. The caller must stop at the first error.
-fn records(
+fn read_records(
     verified: &Verified<OsFiles>,
     from: u64,
 ) -> impl Iterator<Item = Result<OwnedRecord, ReadError>> {
-    let mut unread = from.max(verified.recovery.first_index)..=verified.recovery.last_index;
-    let mut read = Vec::new().into_iter();
+    let mut unread_indexes = from.max(verified.recovery.first_index)..=verified.recovery.last_index;
+    let mut batch = Vec::new().into_iter();
     std::iter::from_fn(move || {
-        let index = unread.next()?;
-        if read.len() == 0 {
-            match verified.reader.read(index, READ_BYTES) {
-                Ok(records) => read = records.into_iter(),
+        let index = unread_indexes.next()?;
+        if batch.len() == 0 {
+            match verified.reader.read(index, READ_BATCH_BYTES) {
+                Ok(records) => batch = records.into_iter(),
                 Err(error) => return Some(Err(error)),
             }
         }
-        read.next().map(Ok)
+        batch.next().map(Ok)
     })
 }
 
 /// Converts an error of writing to standard output to a [`Failure`]. A broken pipe is ignored.
-fn printed(result: io::Result<()>) -> Result<(), Failure> {
+fn check_stdout_write(result: io::Result<()>) -> Result<(), Failure> {
     match result {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::new(
             EXIT_OTHER,
@@ -100,12 +101,12 @@ fn printed(result: io::Result<()>) -> Result<(), Failure> {
     }
 }
 
-fn open(dir: &Path) -> Result<Inspection, Failure> {
-    Inspection::open(dir).map_err(not_open)
+fn open_inspection(dir: &Path) -> Result<Inspection, Failure> {
+    Inspection::open(dir).map_err(open_failure)
 }
 
 /// Converts an error of opening a data directory to a [`Failure`] with an exit status and a hint.
-pub(crate) fn not_open(error: InspectError) -> Failure {
+pub(crate) fn open_failure(error: InspectError) -> Failure {
     // A missing or empty directory is probably a wrong argument. A directory with other content, or
     // one in use, is a problem with the data.
     let (status, message, hint) = match error {
@@ -143,7 +144,7 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
 
 /// Runs `raft-kv log verify`, which checks all files of a data directory for corruption.
 pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
-    let inspection = open(&flags.dir)?;
+    let inspection = open_inspection(&flags.dir)?;
     let format = flags.output;
 
     // Only its engine can check a database. A state machine in memory has no files of its own.
@@ -152,30 +153,31 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     {
         let dir = flags.dir.display();
         let message = format!("{dir} holds {kind}, which raft-kv cannot check");
-        return refused(format, false, message, json!({ "code": "other_kind" }));
+        return report_failure(format, false, message, json!({ "code": "other_kind" }));
     }
 
     let (line, findings) = match inspection
         .verify()
-        .map(|mut verified| node(&mut verified, &inspection, &flags.dir))
+        .map(|mut verified| verify_node_files(&mut verified, &inspection, &flags.dir))
     {
-        Ok(Ok(found)) => found,
-        Ok(Err(Unchecked::NotANode(why))) => {
-            let message = format!("the log is intact, but {why}");
-            return refused(format, true, message, json!({ "code": "not_a_node" }));
+        Ok(Ok(checked)) => checked,
+        Ok(Err(CannotVerify::NotANode(reason))) => {
+            let message = format!("the log is intact, but {reason}");
+            return report_failure(format, true, message, json!({ "code": "not_a_node" }));
         }
-        Ok(Err(Unchecked::OtherRelease(why))) => {
-            let message = format!("the log is intact, but another release has written it: {why}");
-            return refused(format, true, message, json!({ "code": "unknown_version" }));
+        Ok(Err(CannotVerify::OtherRelease(reason))) => {
+            let message =
+                format!("the log is intact, but another release has written it: {reason}");
+            return report_failure(format, true, message, json!({ "code": "unknown_version" }));
         }
-        Err(error) => return unreadable(format, &inspection, &flags.dir, &error),
+        Err(error) => return report_unreadable_log(format, &inspection, &flags.dir, &error),
     };
 
     let Some(first) = findings.files.first() else {
-        return printed(line.print(&mut io::stdout().lock(), format));
+        return check_stdout_write(line.print(&mut io::stdout().lock(), format));
     };
     let code = format!("damaged_{}", first.kind.name());
-    damaged(format, &findings, json!({ "code": code }))
+    report_corrupt_files(format, &findings, json!({ "code": code }))
 }
 
 /// The kind of state in a directory. None if no file names it.
@@ -189,71 +191,74 @@ fn state_kind(dir: &Path) -> Option<StateKind> {
 }
 
 /// Reports a log that cannot be opened. If it is corrupt, lists the other corrupt files too.
-fn unreadable(
+fn report_unreadable_log(
     format: LogFormat,
     inspection: &Inspection,
     dir: &Path,
     error: &OpenError,
 ) -> Result<(), Failure> {
-    let is_damage = match error {
+    let is_corruption = match error {
         OpenError::Io(failure) => failure.is_bad_sector(),
         error => matches!(error, OpenError::Corrupt { .. }),
     };
-    if !is_damage {
-        return refused(format, false, error.to_string(), damage(error));
+    if !is_corruption {
+        return report_failure(format, false, error.to_string(), open_error_json(error));
     }
 
-    let findings = Findings::of(
+    let findings = Findings::collect(
         inspection,
         dir,
         Err(error),
         raft_kv_files::verify(dir, None),
     );
-    damaged(format, &findings, damage(error))
+    report_corrupt_files(format, &findings, open_error_json(error))
 }
 
 /// Reports all corrupt files. `error` has the JSON fields that describe the first of them.
-fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(), Failure> {
-    let all: Vec<_> = findings
+fn report_corrupt_files(
+    format: LogFormat,
+    findings: &Findings,
+    mut error: Value,
+) -> Result<(), Failure> {
+    let descriptions: Vec<_> = findings
         .files
         .iter()
-        .map(|file| file.what.as_str())
+        .map(|file| file.description.as_str())
         .collect();
-    let count = counted(all.len(), "corrupt file");
-    let message = format!("found {count}: {}", all.join("; "));
+    let count = counted(descriptions.len(), "corrupt file");
+    let message = format!("found {count}: {}", descriptions.join("; "));
 
-    let files = findings
-        .files
-        .iter()
-        .map(|file| json!({ "kind": file.kind.name(), "name": file.name, "what": file.what }));
+    let files = findings.files.iter().map(
+        |file| json!({ "kind": file.kind.name(), "name": file.name, "what": file.description }),
+    );
     if let Some(fields) = error.as_object_mut() {
         fields.insert("files".into(), files.collect());
     }
 
-    refused(format, false, message, error).map_err(|failure| Failure {
-        hint: Some(crate::hints::for_damage(findings).into()),
+    report_failure(format, false, message, error).map_err(|failure| Failure {
+        hint: Some(crate::error_hints::for_corruption(findings).into()),
         ..failure
     })
 }
 
 /// Reports a directory that is corrupt or does not belong to a node. Prints a line if the format is
 /// JSON, and returns the failure.
-fn refused(
+fn report_failure(
     format: LogFormat,
-    sound: bool,
+    is_log_intact: bool,
     message: String,
     mut error: Value,
 ) -> Result<(), Failure> {
     if let (LogFormat::Json, Some(fields)) = (format, error.as_object_mut()) {
         fields.insert("message".into(), json!(message));
-        let line = json!({ "item": "log", "sound": sound, "error": error });
-        printed(writeln!(io::stdout(), "{line}"))?;
+        let line = json!({ "item": "log", "sound": is_log_intact, "error": error });
+        check_stdout_write(writeln!(io::stdout(), "{line}"))?;
     }
     Err(Failure::new(EXIT_DATA, message))
 }
 
 /// The JSON fields that describe why a log cannot be opened.
-fn damage(error: &OpenError) -> Value {
+fn open_error_json(error: &OpenError) -> Value {
     match error {
         OpenError::Corrupt {
             file,
@@ -273,65 +278,68 @@ fn damage(error: &OpenError) -> Value {
 }
 
 /// Why the other files beside an intact log cannot be checked.
-enum Unchecked {
+enum CannotVerify {
     NotANode(String),
     OtherRelease(String),
 }
 
 /// Checks the content of an intact log as `serve` does, and then verifies the node's other files.
 /// Returns the summary line and the corruption that was found.
-fn node(
+fn verify_node_files(
     verified: &mut Verified<OsFiles>,
     inspection: &Inspection,
     dir: &Path,
-) -> Result<(Line, Findings), Unchecked> {
-    if is_foreign(&verified.identity) {
-        let identity = foreign(&verified.identity);
-        return Err(Unchecked::NotANode(format!(
+) -> Result<(OutputLine, Findings), CannotVerify> {
+    if is_foreign_identity(&verified.identity) {
+        let identity = format_foreign_identity(&verified.identity);
+        return Err(CannotVerify::NotANode(format!(
             "does not belong to raft-kv: its identity is {identity}"
         )));
     }
 
     let identity = wire::decode_identity(verified.identity.clone().into())
-        .map_err(|error| Unchecked::OtherRelease(error.to_string()))?;
+        .map_err(|error| CannotVerify::OtherRelease(error.to_string()))?;
 
     let restored = SnapshotReader::open_file(&OsFiles, &restored_state::path(dir));
     if let Err(error @ SnapshotReadError::UnknownVersion { .. }) = restored {
-        return Err(Unchecked::OtherRelease(error.to_string()));
+        return Err(CannotVerify::OtherRelease(error.to_string()));
     }
 
     let recovery = &verified.recovery;
     let snapshot = verified.snapshot.take();
-    let mut ids = None;
-    let head = |_| {
+    let mut item_ids = None;
+    let read_head = |_| {
         let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
-        let (head, list) = read_head_and_ids(&mut snapshot)?;
+        let (read_head, encoded_ids) = read_head_and_ids(&mut snapshot)?;
         // The versions come first, because everything else of a newer release might look corrupt.
-        check_versions(identity.kind, head.snapshot.last.index, &mut snapshot)?;
-        ids = list.map(ItemIds::decode).transpose()?;
-        Ok(head)
+        check_versions(identity.kind, read_head.snapshot.last.index, &mut snapshot)?;
+        item_ids = encoded_ids.map(ItemIds::decode).transpose()?;
+        Ok(read_head)
     };
-    let disk = raft_node_disk::recovered(recovery, &verified.reader, head).map_err(|error| {
-        if error.is_other_version() {
-            Unchecked::OtherRelease(error.to_string())
-        } else {
-            Unchecked::NotANode(format!("its content does not belong to a node: {error}"))
-        }
-    })?;
+    let disk = raft_node_disk::recover_raft_state(recovery, &verified.reader, read_head).map_err(
+        |error| {
+            if error.is_other_version() {
+                CannotVerify::OtherRelease(error.to_string())
+            } else {
+                CannotVerify::NotANode(format!("its content does not belong to a node: {error}"))
+            }
+        },
+    )?;
 
     let log = IntactLog {
         // A node writes its members file some time after it has applied the first entry.
-        has_members: recovery.clean
+        has_members_file: recovery.clean
             && disk
                 .as_ref()
                 .is_some_and(|disk| disk.hard_state.commit.0 > 2),
-        has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
+        has_one_voter: disk.as_ref().is_some_and(RecoveredDisk::has_one_voter),
     };
 
-    let of_store = raft_kv_files::verify(dir, Some((identity.incarnation, ids.as_ref())));
-    let findings = Findings::of(inspection, dir, Ok(&log), of_store);
+    let store_findings =
+        raft_kv_files::verify(dir, Some((identity.incarnation, item_ids.as_ref())));
+    let findings = Findings::collect(inspection, dir, Ok(&log), store_findings);
 
-    let mut summary = summary(verified, &identity, disk);
+    let mut summary = summary_line(verified, &identity, disk);
     if halt_file::path(dir).exists() {
         summary.add("halted", true);
     }
@@ -339,28 +347,36 @@ fn node(
 }
 
 /// Fails with [`io::ErrorKind::Unsupported`] if a newer release has written a snapshot's state.
-fn check_versions(kind: StateKind, at: Index, state: &mut dyn io::Read) -> io::Result<()> {
+fn check_versions(
+    kind: StateKind,
+    snapshot_index: Index,
+    state: &mut dyn io::Read,
+) -> io::Result<()> {
     match kind {
-        StateKind::Store => Store::new(Settings::default()).check_versions(at, state),
-        kind => SessionTable::read_before_state(at, kind, TOOLKIT_VERSION_MAX, state).map(drop),
+        StateKind::Store => Store::new(Settings::default()).check_versions(snapshot_index, state),
+        kind => SessionTable::read_before_state(snapshot_index, kind, TOOLKIT_VERSION_MAX, state)
+            .map(drop),
     }
 }
 
 /// The line that describes the intact log of a node.
-fn summary(
+fn summary_line(
     verified: &Verified<OsFiles>,
     identity: &wire::DirectoryIdentity,
-    disk: Option<FormedDisk>,
-) -> Line {
+    disk: Option<RecoveredDisk>,
+) -> OutputLine {
     let recovery = &verified.recovery;
-    let mut line = Line::new("log");
+    let mut line = OutputLine::new("log");
     line.add("sound", true);
     line.add("node", identity.node.0);
     line.add("incarnation", format!("{:x}", identity.incarnation.0));
     if let Some(disk) = disk {
         line.add("cluster", disk.cluster.to_string());
         line.add("current_term", disk.hard_state.term.0);
-        line.add("voted_for", disk.hard_state.voted_for.map(entries::member));
+        line.add(
+            "voted_for",
+            disk.hard_state.voted_for.map(format_entries::member_json),
+        );
         line.add("commit", disk.hard_state.commit.0);
     }
 
@@ -374,10 +390,10 @@ fn summary(
 
     // `recovery.boot` is the number of the next start.
     line.add("boots", recovery.boot - 1);
-    line.add("segments", numbers(&verified.segments));
+    line.add("segments", range_json(&verified.segments));
     line.add("segment_bytes", verified.bytes);
-    line.add("end", position(verified.end));
-    line.add("durable", position(verified.durable));
+    line.add("end", position_json(verified.end));
+    line.add("durable", position_json(verified.durable));
     line.add("clean", recovery.clean);
     line.add("superblock_copies", verified.superblock_copies);
 
@@ -391,13 +407,13 @@ fn summary(
 }
 
 /// Whether a log's identity belongs to another application, and not to any release of raft-kv.
-fn is_foreign(identity: &[u8]) -> bool {
+fn is_foreign_identity(identity: &[u8]) -> bool {
     let decoded = wire::decode_identity(identity.to_vec().into());
     decoded.is_err_and(|error| !raft_node_disk::is_other_version(&error))
 }
 
 /// Formats the log identity of another application: as quoted text if it is printable, else as hex.
-fn foreign(identity: &[u8]) -> String {
+fn format_foreign_identity(identity: &[u8]) -> String {
     match std::str::from_utf8(identity) {
         Ok(text) if !text.chars().any(char::is_control) => format!("{text:?}"),
         _ => {
@@ -408,15 +424,15 @@ fn foreign(identity: &[u8]) -> String {
 }
 
 /// One line of output of `raft-kv log`: its kind, and its fields in order.
-pub(crate) struct Line {
-    item: &'static str,
+pub(crate) struct OutputLine {
+    kind: &'static str,
     fields: Vec<(&'static str, Value)>,
 }
 
-impl Line {
-    pub(crate) fn new(item: &'static str) -> Self {
+impl OutputLine {
+    pub(crate) fn new(kind: &'static str) -> Self {
         Self {
-            item,
+            kind,
             fields: Vec::new(),
         }
     }
@@ -429,7 +445,7 @@ impl Line {
     pub(crate) fn print(self, out: &mut impl Write, format: LogFormat) -> io::Result<()> {
         match format {
             LogFormat::Json => {
-                let item = ("item".to_owned(), json!(self.item));
+                let item = ("item".to_owned(), json!(self.kind));
                 let fields = self
                     .fields
                     .into_iter()
@@ -438,9 +454,9 @@ impl Line {
                 out.write_all(escape_json(Value::from(object).to_string()).as_bytes())?;
             }
             LogFormat::Text => {
-                out.write_all(self.item.as_bytes())?;
+                out.write_all(self.kind.as_bytes())?;
                 for (name, value) in self.fields.iter().filter(|(_, value)| !value.is_null()) {
-                    write!(out, " {name}={}", brief(value))?;
+                    write!(out, " {name}={}", format_text_value(value))?;
                 }
             }
         }
@@ -450,28 +466,30 @@ impl Line {
 
 /// Formats a value as text: a position as `segment:offset`, an entry as `index@term`, a range as
 /// `first..last`, and others as in JSON.
-fn brief(value: &Value) -> String {
-    for (one, two, between) in [
+fn format_text_value(value: &Value) -> String {
+    for (first_field, second_field, separator) in [
         ("segment", "offset", ":"),
         ("index", "term", "@"),
         ("first", "last", ".."),
     ] {
-        if let (Some(one), Some(two)) = (value.get(one), value.get(two)) {
-            return format!("{one}{between}{two}");
+        if let (Some(first_field), Some(second_field)) =
+            (value.get(first_field), value.get(second_field))
+        {
+            return format!("{first_field}{separator}{second_field}");
         }
     }
     escape_json(value.to_string())
 }
 
 /// Converts a position in the log to JSON: the segment number and the byte offset.
-fn position(position: Position) -> Value {
+fn position_json(position: Position) -> Value {
     json!({ "segment": position.segment, "offset": position.offset })
 }
 
 /// Converts a range to JSON with `first` and `last`, or to null if it is empty.
-fn numbers(numbers: &RangeInclusive<u64>) -> Value {
-    if numbers.is_empty() {
+fn range_json(range: &RangeInclusive<u64>) -> Value {
+    if range.is_empty() {
         return Value::Null;
     }
-    json!({ "first": numbers.start(), "last": numbers.end() })
+    json!({ "first": range.start(), "last": range.end() })
 }

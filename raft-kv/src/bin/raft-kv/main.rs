@@ -6,13 +6,13 @@
 
 mod audit_log;
 mod disaster_recovery;
-mod etcd_options;
-mod flags;
-mod hints;
-mod lines;
-mod log;
+mod error_hints;
+mod etcd_flag_advice;
 #[cfg(feature = "etcd")]
-mod move_etcd;
+mod etcd_migration;
+mod flags;
+mod line_queue;
+mod log;
 mod recovery_report;
 mod serve;
 mod settings;
@@ -26,9 +26,9 @@ use std::thread;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
-use raft_kv_command_line::documentation;
+use raft_kv_command_line::completions_and_man;
 
-use flags::{Cli, LogVerb, Verb};
+use flags::{Cli, CliCommand, LogCommand};
 use settings::Settings;
 use system::StopSignals;
 
@@ -48,15 +48,15 @@ const EXIT_OTHER: u8 = 1;
 /// An error that ends the process: the exit status, a message, and an optional hint.
 #[derive(Debug)]
 struct Failure {
-    status: u8,
+    exit_status: u8,
     message: String,
     hint: Option<String>,
 }
 
 impl Failure {
-    fn new(status: u8, message: impl Into<String>) -> Self {
+    fn new(exit_status: u8, message: impl Into<String>) -> Self {
         Self {
-            status,
+            exit_status,
             message: message.into(),
             hint: None,
         }
@@ -67,108 +67,109 @@ fn main() -> ExitCode {
     match system::with_large_stack(run) {
         Ok(()) => {
             // Wait for the background threads that write the queued log lines and audit records.
-            stderr::LINES.flush();
-            audit_log::LINES.flush();
+            stderr::QUEUE.flush();
+            audit_log::QUEUE.flush();
             ExitCode::SUCCESS
         }
         Err(failure) => {
             // Print each message on one line.
-            let line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-            let mut lines = format!("error: {}\n", line(&failure.message));
+            let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+            let mut lines = format!("error: {}\n", one_line(&failure.message));
             if let Some(hint) = &failure.hint {
-                lines += &format!("hint: {}\n", line(hint));
+                lines += &format!("hint: {}\n", one_line(hint));
             }
 
-            stderr::write_last(&lines);
-            audit_log::LINES.flush();
-            ExitCode::from(failure.status)
+            stderr::write_before_exit(&lines);
+            audit_log::QUEUE.flush();
+            ExitCode::from(failure.exit_status)
         }
     }
 }
 
 fn run() -> Result<(), Failure> {
-    let words: Vec<_> = std::env::args_os().collect();
-    let matches = raft_kv_command_line::environment::parse(Cli::command(), &words)
-        .map_err(|error| wrong_usage(&error))?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| wrong_usage(&error))?;
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let matches = raft_kv_command_line::environment::parse(Cli::command(), &arguments)
+        .map_err(|error| usage_failure(&error))?;
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
 
     match cli.verb {
         // The configuration file may set more options.
-        Verb::Serve(_) => serve::serve(Settings::gather().inspect_err(|_| warn_about_etcd())?),
-        Verb::CheckConfig(_) => {
-            warn_about_etcd();
-            let settings = Settings::gather()?;
-            serve::check(&settings)?;
+        CliCommand::Serve(_) => {
+            serve::serve(Settings::load().inspect_err(|_| warn_about_etcd_variables())?)
+        }
+        CliCommand::CheckConfig(_) => {
+            warn_about_etcd_variables();
+            let settings = Settings::load()?;
+            serve::check_settings(&settings)?;
             let _ = write!(std::io::stdout(), "{settings}");
             Ok(())
         }
-        Verb::Log(verb) => {
+        CliCommand::Log(verb) => {
             // The kernel does not end process 1 of a container by a signal that has no handler.
             if std::process::id() == 1 {
                 exit_on_signal(|| "nothing was changed".into())?;
             }
             match verb {
-                LogVerb::Dump(flags) => log::dump(&flags),
-                LogVerb::Verify(flags) => log::verify(&flags),
+                LogCommand::Dump(flags) => log::dump(&flags),
+                LogCommand::Verify(flags) => log::verify(&flags),
             }
         }
-        Verb::Restore(flags) => disaster_recovery::run_restore(flags),
-        Verb::Recover(flags) => disaster_recovery::run_recover(&flags),
+        CliCommand::Restore(flags) => disaster_recovery::run_restore(flags),
+        CliCommand::Recover(flags) => disaster_recovery::run_recover(&flags),
         #[cfg(feature = "etcd")]
-        Verb::FromEtcd(flags) => move_etcd::run_from_etcd(flags),
+        CliCommand::FromEtcd(flags) => etcd_migration::run_from_etcd(flags),
         #[cfg(feature = "etcd")]
-        Verb::ToEtcd(flags) => move_etcd::run_to_etcd(flags),
-        Verb::Completions { shell } => {
-            let script = documentation::completions(Cli::command(), shell);
+        CliCommand::ToEtcd(flags) => etcd_migration::run_to_etcd(flags),
+        CliCommand::Completions { shell } => {
+            let script = completions_and_man::completions(Cli::command(), shell);
             let _ = std::io::stdout().write_all(script.as_bytes());
             Ok(())
         }
         #[cfg(feature = "man")]
-        Verb::Manual { dir } => {
-            documentation::write_manual(Cli::command(), &dir).map_err(|error| {
+        CliCommand::Manual { dir } => completions_and_man::write_manual(Cli::command(), &dir)
+            .map_err(|error| {
                 let dir = dir.display();
                 Failure::new(
                     EXIT_OTHER,
                     format!("cannot write the manual to {dir}: {error}"),
                 )
-            })
-        }
+            }),
     }
 }
 
 /// Warns about etcd's environment variables directly on standard error, when logging is not set up.
-fn warn_about_etcd() {
-    for warning in etcd_options::warnings() {
+fn warn_about_etcd_variables() {
+    for warning in etcd_flag_advice::environment_warnings() {
         let _ = writeln!(std::io::stderr(), "warning: {warning}");
     }
 }
 
 /// The error message if the parser has stopped at an unknown option, and the command line has
 /// options of etcd. It names all of etcd's options, also those that the parser has not reached.
-fn about_etcd(error: &clap::Error, command: &str) -> Option<String> {
+fn etcd_options_error(error: &clap::Error, command: &str) -> Option<String> {
     let replaces_etcd = ["raft-kv", "raft-kv serve", "raft-kv check-config"].contains(&command);
     if error.kind() != ErrorKind::UnknownArgument || !replaces_etcd {
         return None;
     }
 
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let arguments = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     // The unknown option may come from the configuration file instead of the command line.
     let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    let words: Vec<_> = words.chain(unknown).collect();
+    let arguments: Vec<_> = arguments.chain(unknown).collect();
 
     let root = Cli::command();
     let serve = root.find_subcommand("serve")?;
-    let is_ours = |name: &str| {
+    let is_own_option = |name: &str| {
         serve
             .get_arguments()
             .any(|option| option.get_long() == Some(name))
     };
-    etcd_options::refusal(&words, is_ours)
+    etcd_flag_advice::rejection_message(&arguments, is_own_option)
 }
 
 /// Converts an error of the parser to one line and a hint. If help was requested or no command was
 /// given, prints the help and ends the process.
-fn wrong_usage(error: &clap::Error) -> Failure {
+fn usage_failure(error: &clap::Error) -> Failure {
     if matches!(
         error.kind(),
         ErrorKind::DisplayHelp
@@ -178,8 +179,8 @@ fn wrong_usage(error: &clap::Error) -> Failure {
         error.exit();
     }
 
-    let command = command_given();
-    if let Some(message) = about_etcd(error, &command) {
+    let command = given_subcommand_path();
+    if let Some(message) = etcd_options_error(error, &command) {
         return Failure {
             hint: Some("see `raft-kv serve --help`".into()),
             ..Failure::new(EXIT_USAGE, message)
@@ -187,15 +188,15 @@ fn wrong_usage(error: &clap::Error) -> Failure {
     }
 
     let text = error.to_string();
-    let mut parts = text.split("\n\n");
-    let message = parts
+    let mut paragraphs = text.split("\n\n");
+    let message = paragraphs
         .next()
         .unwrap_or_default()
         .trim()
         .trim_start_matches("error: ");
 
     // clap's tips, such as the correct spelling of an option, become the hint.
-    let tips = parts.next().into_iter().flat_map(str::lines);
+    let tips = paragraphs.next().into_iter().flat_map(str::lines);
     let hint = tips
         .filter_map(|line| line.trim().strip_prefix("tip: "))
         .collect::<Vec<_>>()
@@ -208,7 +209,7 @@ fn wrong_usage(error: &clap::Error) -> Failure {
 }
 
 /// The path of subcommands on the command line, such as `raft-kv log dump`, as far as it is valid.
-fn command_given() -> String {
+fn given_subcommand_path() -> String {
     let root = Cli::command();
     let mut path = root.get_name().to_owned();
     let mut command = &root;
@@ -225,26 +226,27 @@ fn command_given() -> String {
 /// Makes SIGINT and SIGTERM end the process with the status 128 + N. `clean_up` runs first, and
 /// returns a message about what is left. SIGHUP is not handled, so that `nohup` works.
 pub(crate) fn exit_on_signal(
-    clean: impl FnOnce() -> String + Send + 'static,
+    clean_up: impl FnOnce() -> String + Send + 'static,
 ) -> Result<(), Failure> {
-    let unwatched = |error| Failure::new(EXIT_OTHER, format!("cannot watch for signals: {error}"));
+    let signal_failure =
+        |error| Failure::new(EXIT_OTHER, format!("cannot watch for signals: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()
-        .map_err(unwatched)?;
+        .map_err(signal_failure)?;
 
     let guard = runtime.enter();
-    let mut signals = StopSignals::catch().map_err(unwatched)?;
+    let mut signals = StopSignals::catch().map_err(signal_failure)?;
     drop(guard);
 
     thread::spawn(move || {
-        let (_, number) = runtime.block_on(signals.next());
+        let (_, signal_number) = runtime.block_on(signals.next());
 
-        let result = clean();
+        let result = clean_up();
         // Do not block if standard error is a pipe that is not being read.
-        let _ = stderr::queue_lines();
-        stderr::write_last(&format!("error: interrupted; {result}\n"));
-        std::process::exit(128 + number);
+        let _ = stderr::start_writer();
+        stderr::write_before_exit(&format!("error: interrupted; {result}\n"));
+        std::process::exit(128 + signal_number);
     });
     Ok(())
 }

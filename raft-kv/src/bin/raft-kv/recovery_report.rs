@@ -4,7 +4,9 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raft_core::MemberId;
-use raft_kv::backup::{Candidate, LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied};
+use raft_kv::backup::{
+    LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied, UsedDirectory,
+};
 use raft_kv_api::{KeyRange, counted};
 use raft_kv_command_line::quoting::quote_path;
 use raft_node_disk::halt_file;
@@ -12,12 +14,12 @@ use serde_json::{Value, json};
 
 use crate::flags::RecoverFlags;
 
-pub(crate) fn text(
+pub(crate) fn write_text(
     out: &mut dyn Write,
     flags: &RecoverFlags,
     recovered: &Recovered,
 ) -> io::Result<()> {
-    sources(out, recovered)?;
+    write_sources(out, recovered)?;
 
     let last = recovered.backup.last;
     write!(
@@ -37,18 +39,18 @@ pub(crate) fn text(
         )?;
     }
 
-    lost_keys(out, &recovered.lost)?;
+    write_lost_keys(out, &recovered.lost)?;
     if let Some(entries) = recovered.report.unapplied {
-        unapplied(out, entries)?;
+        write_unapplied_entries(out, entries)?;
     }
     if let Some(older) = &recovered.older {
-        older_state(out, older)?;
+        write_older_state(out, older)?;
     }
-    verdict(out, recovered)?;
+    write_data_loss_verdict(out, recovered)?;
 
-    summary(out, &recovered.backup)?;
+    write_backup_summary(out, &recovered.backup)?;
     let file = quote_path(&flags.out);
-    if has_halted(recovered) {
+    if has_halted_node(recovered) {
         return writeln!(
             out,
             "written to {file}; a node of these directories has halted, so another history exists. Compare this backup with the running cluster before you restore it: see \"Halted nodes\" in docs/operations/recovery.md"
@@ -62,14 +64,14 @@ pub(crate) fn text(
 }
 
 /// Whether the node of any directory has halted after a split brain.
-fn has_halted(recovered: &Recovered) -> bool {
-    let mut candidates = recovered.report.candidates.iter();
+fn has_halted_node(recovered: &Recovered) -> bool {
+    let mut candidates = recovered.report.used_directories.iter();
     candidates.any(|candidate| halt_file::path(&candidate.dir).exists())
 }
 
 /// Prints a line for each directory, for each file that was not used, and for each correction.
-fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
-    for candidate in &recovered.report.candidates {
+fn write_sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
+    for candidate in &recovered.report.used_directories {
         write!(out, "{}: used; ", candidate.dir.display())?;
         if let Some(member) = &candidate.member {
             let MemberId { node, incarnation } = member;
@@ -103,7 +105,7 @@ fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     Ok(())
 }
 
-fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
+fn write_lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
     for key in &lost.named {
         let key = key.escape_ascii();
         writeln!(
@@ -155,14 +157,14 @@ fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
     Ok(())
 }
 
-fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
+fn write_unapplied_entries(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
     let Unapplied {
         first,
         obstacle,
         newest,
         readable,
     } = entries;
-    let why = match obstacle {
+    let reason = match obstacle {
         Obstacle::Unreadable => "these directories have no readable copy of it",
         Obstacle::Unproven => "corruption hides whether a later leader has replaced it",
         Obstacle::NeedsLostData => "its effect depends on data that could not be read",
@@ -170,7 +172,7 @@ fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
 
     writeln!(
         out,
-        "LOST: entry {first} and all later ones, up to at least {newest}, because {why}. They may be acknowledged writes"
+        "LOST: entry {first} and all later ones, up to at least {newest}, because {reason}. They may be acknowledged writes"
     )?;
     if readable > 0 {
         writeln!(
@@ -182,7 +184,7 @@ fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
     Ok(())
 }
 
-fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
+fn write_older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
     writeln!(
         out,
         "an older state is complete: the state after entry {}, with {}, and without all later writes. To get it, copy the directories, remove these files from the copies, and run this command with the copies:",
@@ -197,33 +199,33 @@ fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
 
 /// The ids of the voters whose logs have an unknown end, and of those whose directories were not
 /// used.
-fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
-    let candidates = &recovered.report.candidates;
+fn corrupt_and_absent_voters(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
+    let candidates = &recovered.report.used_directories;
     let is_given = |member: &_| {
         candidates
             .iter()
             .any(|candidate| candidate.member == Some(*member))
     };
-    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.report.missing().partition(is_given);
+    let (corrupt, absent): (Vec<_>, Vec<_>) = recovered.report.missing().partition(is_given);
     let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
-    (nodes(damaged), nodes(absent))
+    (nodes(corrupt), nodes(absent))
 }
 
-fn voters(recovered: &Recovered) -> Vec<u64> {
+fn voter_ids(recovered: &Recovered) -> Vec<u64> {
     let voters = recovered.report.membership.voters();
     voters.iter().map(|node| node.0).collect()
 }
 
 /// Prints which voters are missing, and whether acknowledged writes may be lost.
-fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
-    let names = |nodes: &[u64]| Vec::from_iter(nodes.iter().map(u64::to_string)).join(", ");
-    let (_, absent) = damaged_and_absent(recovered);
+fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
+    let join_ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().map(u64::to_string)).join(", ");
+    let (_, absent) = corrupt_and_absent_voters(recovered);
 
-    write!(out, "voters: {}; ", names(&voters(recovered)))?;
+    write!(out, "voters: {}; ", join_ids(&voter_ids(recovered)))?;
     if absent.is_empty() {
         writeln!(out, "all of their directories were given")?;
     } else {
-        writeln!(out, "not given: {}", names(&absent))?;
+        writeln!(out, "not given: {}", join_ids(&absent))?;
     }
 
     // Each acknowledged write is on a majority, and any two majorities have a node in common.
@@ -232,7 +234,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             out,
             "a quorum is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by corruption or by a start that logged \"removed an incomplete write\""
         )?;
-        if has_halted(recovered) {
+        if has_halted_node(recovered) {
             return Ok(());
         }
         return writeln!(
@@ -249,7 +251,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         )?;
     }
 
-    let node = if has_halted(recovered) {
+    let node = if has_halted_node(recovered) {
         "halted node"
     } else {
         "node"
@@ -260,9 +262,9 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     )
 }
 
-pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
-    let candidates = recovered.report.candidates.iter().map(|candidate| {
-        let Candidate {
+pub(crate) fn to_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
+    let candidates = recovered.report.used_directories.iter().map(|candidate| {
+        let UsedDirectory {
             dir,
             member,
             last,
@@ -291,9 +293,14 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         .map(|bit| json!({ "file": bit.file.display().to_string(), "offset": bit.offset }));
 
     let lost = &recovered.lost;
-    let keys =
-        |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| key.escape_ascii().to_string()));
-    let (damaged, absent) = damaged_and_absent(recovered);
+    let escaped_keys = |escaped_keys: &[Bytes]| {
+        Vec::from_iter(
+            escaped_keys
+                .iter()
+                .map(|key| key.escape_ascii().to_string()),
+        )
+    };
+    let (corrupt, absent) = corrupt_and_absent_voters(recovered);
     json!({
         "file": flags.out.display().to_string(),
         "candidates": candidates.collect::<Vec<_>>(),
@@ -302,22 +309,22 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "snapshot": recovered.report.snapshot.map(|last| json!({ "index": last.index.0, "term": last.term.0 })),
         "committed": recovered.report.commit.0,
         "uncertain": recovered.report.uncertain,
-        "voters": voters(recovered),
+        "voters": voter_ids(recovered),
         "missing": absent,
-        "damaged": damaged,
+        "damaged": corrupt,
         "unapplied": recovered.report.unapplied.map(unapplied_json),
-        "lost_keys": keys(&lost.named),
-        "lost_or_ended_keys": keys(&lost.maybe_ended),
+        "lost_keys": escaped_keys(&lost.named),
+        "lost_or_ended_keys": escaped_keys(&lost.maybe_ended),
         "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
-        "renumbered_keys": keys(&lost.renumbered),
+        "renumbered_keys": escaped_keys(&lost.renumbered),
         "lost_users": lost.lacks_users,
-        "older_state": recovered.older.as_ref().map(older_json),
+        "older_state": recovered.older.as_ref().map(older_state_json),
         "complete": recovered.is_complete(),
-        "backup": summary_json(&recovered.backup),
+        "backup": backup_summary_json(&recovered.backup),
     })
 }
 
-fn older_json(older: &OlderState) -> Value {
+fn older_state_json(older: &OlderState) -> Value {
     let files = older.later_snapshots.iter();
     json!({
         "index": older.last.index.0,
@@ -340,7 +347,7 @@ fn unapplied_json(entries: Unapplied) -> Value {
     })
 }
 
-pub(crate) fn summary(out: &mut dyn Write, summary: &Summary) -> io::Result<()> {
+pub(crate) fn write_backup_summary(out: &mut dyn Write, summary: &Summary) -> io::Result<()> {
     write!(out, "cluster {}, up to {}, ", summary.cluster, summary.last)?;
     if let (Some(revision), Some(keys)) = (summary.revision, summary.keys) {
         write!(out, "revision {revision}, {}, ", counted(keys, "key"))?;
@@ -352,7 +359,7 @@ pub(crate) fn summary(out: &mut dyn Write, summary: &Summary) -> io::Result<()> 
 }
 
 /// The summary of a backup as JSON, with the same fields as `raft-cli -o json snapshot verify`.
-pub(crate) fn summary_json(summary: &Summary) -> Value {
+pub(crate) fn backup_summary_json(summary: &Summary) -> Value {
     json!({
         "cluster": summary.cluster.to_string(),
         "index": summary.last.index.0,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, ReplicaError, Server, StartError};
-use raft_kv_api::access::AUDIT;
+use raft_kv_api::access::AUDIT_TARGET;
 use raft_node_replica::bootstrap::BootstrapError;
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
@@ -15,16 +15,18 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
-use crate::flags::{LogFormat, with_options};
+use crate::flags::{LogFormat, replace_fields_with_flags};
 use crate::settings::Settings;
 use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
-use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, hints, stderr};
+use crate::{
+    EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, error_hints, etcd_flag_advice, stderr,
+};
 
 /// Runs a node until it is told to stop.
 pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
-    start_log(&settings)?;
-    for warning in etcd_options::warnings() {
+    init_logging(&settings)?;
+    for warning in etcd_flag_advice::environment_warnings() {
         warn!("{warning}");
     }
 
@@ -33,8 +35,8 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     // Connections and the node loop share one thread. They wait for each other most of the time,
     // and waking another thread would take longer than its work. The log and snapshots have their
     // own threads.
-    let runtime = runtime()?;
-    let result = runtime.block_on(run(settings));
+    let runtime = build_runtime()?;
+    let result = runtime.block_on(run_node(settings));
 
     // The process ends now. Dropping the runtime would drop a node that was stopped at once, and
     // its log would wait for a thread that may hang in a broken disk.
@@ -43,57 +45,62 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
 }
 
 /// Runs those startup checks of [`serve`] that need neither the port nor the data directory.
-pub(crate) fn check(settings: &Settings) -> Result<(), Failure> {
-    let checked = runtime()?.block_on(settings.server.node.check());
-    checked.map_err(|error| not_started(&NodeStartError::Config(error).into(), &settings.given))
+pub(crate) fn check_settings(settings: &Settings) -> Result<(), Failure> {
+    let checked = build_runtime()?.block_on(settings.server_config.node.check());
+    checked.map_err(|error| start_failure(&NodeStartError::Config(error).into(), &settings.matches))
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+fn build_runtime() -> Result<tokio::runtime::Runtime, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))
 }
 
-async fn run(settings: Settings) -> Result<(), Failure> {
+async fn run_node(settings: Settings) -> Result<(), Failure> {
     // Handle signals before anything that takes long, so that none is lost.
-    let unable = |error| Failure::new(EXIT_OTHER, format!("cannot receive signals: {error}"));
-    let mut stop_signals = StopSignals::catch().map_err(unable)?;
+    let signal_failure =
+        |error| Failure::new(EXIT_OTHER, format!("cannot receive signals: {error}"));
+    let mut stop_signals = StopSignals::catch().map_err(signal_failure)?;
     // Without certificates, SIGHUP keeps its default effect, so that closing the terminal ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
-    let reloads =
-        settings.server.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
-    let mut hangup = if reloads {
-        Some(ReloadSignal::catch().map_err(unable)?)
+    let reloads_on_sighup = settings.server_config.node.tls_dir.is_some()
+        || std::env::var_os("NOTIFY_SOCKET").is_some();
+    let mut reload_signal = if reloads_on_sighup {
+        Some(ReloadSignal::catch().map_err(signal_failure)?)
     } else {
         None
     };
-    let stdin_ended = stdin_ended(settings.exit_with_stdin);
+    let stdin_ended = wait_for_stdin_close(settings.exit_with_stdin);
     tokio::pin!(stdin_ended);
 
-    let data_dir = settings.server.node.data_dir.clone();
-    let survey_timeout = settings.server.node.effective_survey_timeout();
-    let server = Server::start(settings.server)
+    let data_dir = settings.server_config.node.data_dir.clone();
+    let survey_timeout = settings.server_config.node.effective_survey_timeout();
+    let server = Server::start(settings.server_config)
         .await
-        .map_err(|error| not_started(&error, &settings.given))?;
-    audit_log::NODE.get_or_init(|| server.clone());
+        .map_err(|error| start_failure(&error, &settings.matches))?;
+    audit_log::SERVER.get_or_init(|| server.clone());
     if settings.print_entries {
         crate::log::print_entries(&server).await?;
     }
 
     let supervisor = Arc::new(Supervisor::from_environment());
-    let informed = supervisor.clone();
+    let task_supervisor = supervisor.clone();
     let node = server.clone();
-    let informer = tokio::spawn(async move { informed.inform(&node, survey_timeout).await });
+    let supervisor_task = tokio::spawn(async move {
+        task_supervisor
+            .report_node_state(&node, survey_timeout)
+            .await;
+    });
 
-    let mut stopping = false;
-    let mut signalled = false;
+    let mut is_stopping = false;
+    let mut was_signalled = false;
     let exit = loop {
         let signal = tokio::select! {
             exit = server.ended() => break exit,
             (name, _) = stop_signals.next() => Some(name),
-            () = &mut stdin_ended, if !stopping => None,
-            () = received(&mut hangup) => {
+            () = &mut stdin_ended, if !is_stopping => None,
+            () = wait_for_reload_signal(&mut reload_signal) => {
                 // Reload in a task, because the disk may hang, and the node must still react to
                 // signals.
                 let server = server.clone();
@@ -103,7 +110,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         };
 
         match signal {
-            Some(name) if signalled => {
+            Some(name) if was_signalled => {
                 return Err(Failure::new(
                     EXIT_OTHER,
                     format!(
@@ -115,12 +122,12 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             None => info!("standard input was closed: stopping"),
         }
 
-        if !stopping {
-            informer.abort();
+        if !is_stopping {
+            supervisor_task.abort();
             supervisor.notify("STOPPING=1");
         }
-        stopping = true;
-        signalled |= signal.is_some();
+        is_stopping = true;
+        was_signalled |= signal.is_some();
         server.stop();
     };
 
@@ -130,29 +137,29 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             Ok(())
         }
         exit => Err(Failure {
-            hint: hints::for_exit(&exit, &data_dir),
+            hint: error_hints::for_exit(&exit, &data_dir),
             ..Failure::new(exit_status(&exit), exit.to_string())
         }),
     }
 }
 
 /// Waits for the reload signal, or forever if `signal` is None.
-async fn received(signal: &mut Option<ReloadSignal>) {
+async fn wait_for_reload_signal(signal: &mut Option<ReloadSignal>) {
     match signal {
         Some(signal) => signal.next().await,
         None => std::future::pending().await,
     }
 }
 
-fn not_started(error: &StartError, given: &ArgMatches) -> Failure {
-    let message = with_options(&error.to_string(), Some(given));
+fn start_failure(error: &StartError, matches: &ArgMatches) -> Failure {
+    let message = replace_fields_with_flags(&error.to_string(), Some(matches));
     Failure {
-        hint: hints::for_start(error),
-        ..Failure::new(start_status(error), message)
+        hint: error_hints::for_start_error(error),
+        ..Failure::new(exit_status_for_start_error(error), message)
     }
 }
 
-fn start_status(error: &StartError) -> u8 {
+fn exit_status_for_start_error(error: &StartError) -> u8 {
     // The only other start error is an invalid setting of the store.
     let StartError::Node(error) = error else {
         return EXIT_USAGE;
@@ -187,8 +194,8 @@ fn exit_status(exit: &Exit) -> u8 {
 }
 
 /// Waits until standard input is closed, or forever if `is_enabled` is false.
-async fn stdin_ended(wanted: bool) {
-    if !wanted {
+async fn wait_for_stdin_close(is_enabled: bool) {
+    if !is_enabled {
         return std::future::pending().await;
     }
 
@@ -205,29 +212,32 @@ async fn stdin_ended(wanted: bool) {
 /// Extends a RUST_LOG level for `raft_kv` to the `raft_node` crates. Targets are prefixes, so it
 /// covers the crates of the store already. An explicit level for `raft_node` comes later, and takes
 /// precedence.
-fn with_node_crates(levels: &str) -> String {
-    let mut all = Vec::new();
+fn extend_level_to_node_crates(levels: &str) -> String {
+    let mut directives = Vec::new();
     for directive in levels.split(',') {
         if let Some(level) = directive.strip_prefix("raft_kv")
             && (level.is_empty() || level.starts_with('='))
         {
-            all.push(format!("raft_node{level}"));
+            directives.push(format!("raft_node{level}"));
         }
     }
 
-    all.push(levels.to_owned());
-    all.join(",")
+    directives.push(levels.to_owned());
+    directives.join(",")
 }
 
 /// Applies the levels of RUST_LOG on top of the default ones.
 fn log_filter(levels: &str) -> Result<Targets, ParseError> {
     // Hide the warnings of the HTTP/2 library, because any client can cause any number of them.
-    let levels = format!("h2=error,{}", with_node_crates(levels.trim_matches(',')));
+    let levels = format!(
+        "h2=error,{}",
+        extend_level_to_node_crates(levels.trim_matches(','))
+    );
     let mut filter: Targets = levels.trim_end_matches(',').parse()?;
 
     // Audit records have a file of their own, so the default level does not cover them.
-    if !filter.would_enable(AUDIT, &Level::INFO) {
-        filter = filter.with_target(AUDIT, LevelFilter::OFF);
+    if !filter.would_enable(AUDIT_TARGET, &Level::INFO) {
+        filter = filter.with_target(AUDIT_TARGET, LevelFilter::OFF);
     }
     if filter.default_level().is_none() {
         filter = filter.with_default(LevelFilter::INFO);
@@ -235,19 +245,19 @@ fn log_filter(levels: &str) -> Result<Targets, ParseError> {
     Ok(filter)
 }
 
-fn start_log(settings: &Settings) -> Result<(), Failure> {
+fn init_logging(settings: &Settings) -> Result<(), Failure> {
     let levels = std::env::var("RUST_LOG").unwrap_or_default();
     let filter = log_filter(&levels)
         .map_err(|error| Failure::new(EXIT_USAGE, format!("RUST_LOG: {error}")))?;
 
-    stderr::queue_lines()
+    stderr::start_writer()
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
 
-    let lines = || {
+    let new_layer = || {
         // Errors of the layer would go directly to standard error, which may block.
         fmt::layer().log_internal_errors(false)
     };
-    let log = lines().with_writer(|| &stderr::LINES);
+    let log = new_layer().with_writer(|| &stderr::QUEUE);
     let log = match settings.log_format {
         LogFormat::Text => {
             let has_colours = io::stderr().is_terminal();
@@ -258,7 +268,7 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
     let mut layers = vec![log.with_filter(filter).boxed()];
 
     if let Some(path) = &settings.audit_log {
-        audit_log::write_to(path).map_err(|error| {
+        audit_log::start_writer(path).map_err(|error| {
             let message = format!("--audit-log: cannot open {}: {error}", path.display());
             Failure::new(EXIT_USAGE, message)
         })?;
@@ -267,13 +277,18 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
         } else {
             LevelFilter::INFO
         };
-        let records = lines()
-            .with_writer(|| &audit_log::LINES)
+        let audit_layer = new_layer()
+            .with_writer(|| &audit_log::QUEUE)
             .json()
             .flatten_event(true)
             .with_level(false);
-        let only_audit = Targets::new().with_target(AUDIT, level);
-        layers.push(records.with_target(false).with_filter(only_audit).boxed());
+        let only_audit = Targets::new().with_target(AUDIT_TARGET, level);
+        layers.push(
+            audit_layer
+                .with_target(false)
+                .with_filter(only_audit)
+                .boxed(),
+        );
     }
 
     tracing_subscriber::registry().with(layers).init();

@@ -11,12 +11,12 @@ use raft_kv::{NodeConfig, ServerConfig};
 use raft_kv_command_line::{advice, environment};
 use toml::{Table, Value};
 
-use crate::flags::{Flags, LogFormat, with_options};
-use crate::{EXIT_USAGE, Failure, wrong_usage};
+use crate::flags::{LogFormat, ServeFlags, replace_fields_with_flags};
+use crate::{EXIT_USAGE, Failure, usage_failure};
 
 /// The valid settings for `serve`.
 pub(crate) struct Settings {
-    pub(crate) server: ServerConfig,
+    pub(crate) server_config: ServerConfig,
     pub(crate) log_format: LogFormat,
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the audit log also has the names of changed keys.
@@ -24,70 +24,78 @@ pub(crate) struct Settings {
     pub(crate) print_entries: bool,
     pub(crate) exit_with_stdin: bool,
     /// All parsed options, with the values of the configuration file as their defaults.
-    pub(crate) given: ArgMatches,
-    file: Table,
+    pub(crate) matches: ArgMatches,
+    config_file: Table,
 }
 
 impl Settings {
     /// Reads the command line, the environment and the file, and checks the settings.
     ///
     /// The error says what is wrong and what to do.
-    pub(crate) fn gather() -> Result<Self, Failure> {
+    pub(crate) fn load() -> Result<Self, Failure> {
         // Skip the binary's name, so that the parser sees the subcommand in that position.
-        let words: Vec<_> = std::env::args_os().skip(1).collect();
-        let parse = |serve| environment::parse(serve, &words).map_err(|error| wrong_usage(&error));
-        let serve = Flags::augment_args(Command::new("serve"));
+        let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+        let parse =
+            |serve| environment::parse(serve, &arguments).map_err(|error| usage_failure(&error));
+        let serve = ServeFlags::augment_args(Command::new("serve"));
 
         // Parse once to find the configuration file, and again with its values as defaults.
-        let mut given = parse(serve.clone())?;
-        let mut file = Table::new();
-        if let Some(path) = given.get_one::<PathBuf>("config") {
-            file = read(path).map_err(|message| invalid(&message, &given))?;
-            let serve = with_defaults(serve, &file).map_err(|error| wrong_line(path, &error))?;
-            given = parse(serve)?;
+        let mut matches = parse(serve.clone())?;
+        let mut config_file = Table::new();
+        if let Some(path) = matches.get_one::<PathBuf>("config") {
+            config_file = read_config_file(path)
+                .map_err(|message| invalid_settings_failure(&message, &matches))?;
+            let serve = with_file_as_defaults(serve, &config_file)
+                .map_err(|error| config_file_failure(path, &error))?;
+            matches = parse(serve)?;
         }
 
-        let flags = Flags::from_arg_matches(&given).map_err(|error| wrong_usage(&error))?;
+        let flags =
+            ServeFlags::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
         let settings = Self {
             log_format: flags.log_format,
             audit_log: flags.audit_log.clone(),
             audit_keys: flags.audit_keys,
             print_entries: flags.print_entries,
             exit_with_stdin: flags.exit_with_stdin,
-            server: server(flags)?,
-            given,
-            file,
+            server_config: server_config(flags)?,
+            matches,
+            config_file,
         };
 
-        check(&settings.server).map_err(|message| invalid(&message, &settings.given))?;
+        validate_server_config(&settings.server_config)
+            .map_err(|message| invalid_settings_failure(&message, &settings.matches))?;
         if settings.audit_keys && settings.audit_log.is_none() {
             let message = "`audit_keys` has no effect without `audit_log`";
-            return Err(invalid(message, &settings.given));
+            return Err(invalid_settings_failure(message, &settings.matches));
         }
         Ok(settings)
     }
 }
 
-fn invalid(message: &str, given: &ArgMatches) -> Failure {
-    Failure::new(EXIT_USAGE, with_options(message, Some(given)))
+fn invalid_settings_failure(message: &str, matches: &ArgMatches) -> Failure {
+    Failure::new(
+        EXIT_USAGE,
+        replace_fields_with_flags(message, Some(matches)),
+    )
 }
 
-fn read(path: &Path) -> Result<Table, String> {
-    let shown = path.display();
+fn read_config_file(path: &Path) -> Result<Table, String> {
+    let path_text = path.display();
     let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("`config`: cannot read {shown}: {error}"))?;
+        .map_err(|error| format!("`config`: cannot read {path_text}: {error}"))?;
     text.parse()
-        .map_err(|error| format!("`config`: {shown} is invalid: {error}"))
+        .map_err(|error| format!("`config`: {path_text} is invalid: {error}"))
 }
 
 /// Replaces the defaults of the options by the values in a file.
-fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Error> {
+fn with_file_as_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Error> {
     // Check each line of the file like an option. In the file, a switch has a value, and names have
     // underscores instead of hyphens.
     let options = serve
         .get_arguments()
         .filter(|option| option.get_id() != "config");
-    let line = Command::new("serve").args(options.map(|option| {
+    let line_parser = Command::new("serve").args(options.map(|option| {
         let name = option.get_id().to_string();
         option.clone().long(name).action(ArgAction::Set)
     }));
@@ -102,8 +110,8 @@ fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Erro
             value => value.to_string(),
         };
 
-        let words = ["serve".into(), format!("--{name}={value}").into()];
-        environment::parse(line.clone(), &words)?;
+        let arguments = ["serve".into(), format!("--{name}={value}").into()];
+        environment::parse(line_parser.clone(), &arguments)?;
         serve = serve.mut_arg(name, |option| option.default_value(value));
     }
     Ok(serve)
@@ -111,8 +119,8 @@ fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Erro
 
 /// Converts a parse error for a line of the configuration file to a [`Failure`] that names the
 /// file.
-fn wrong_line(path: &Path, error: &clap::Error) -> Failure {
-    let failure = wrong_usage(error);
+fn config_file_failure(path: &Path, error: &clap::Error) -> Failure {
+    let failure = usage_failure(error);
     let without_hyphens = |text: String| text.replace("'--", "'");
     let message = without_hyphens(failure.message);
     Failure {
@@ -122,12 +130,12 @@ fn wrong_line(path: &Path, error: &clap::Error) -> Failure {
     }
 }
 
-fn server(flags: Flags) -> Result<ServerConfig, Failure> {
+fn server_config(flags: ServeFlags) -> Result<ServerConfig, Failure> {
     let (Some(id), Some(data_dir)) = (flags.id, &flags.data_dir) else {
-        return Err(missing(&flags));
+        return Err(missing_options_failure(&flags));
     };
     if flags.cluster.is_none() && flags.listen.is_none() {
-        return Err(missing(&flags));
+        return Err(missing_options_failure(&flags));
     }
 
     let cluster = flags.cluster.unwrap_or_default().0;
@@ -172,7 +180,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
 }
 
 /// The failure that lists all missing required options at once.
-fn missing(flags: &Flags) -> Failure {
+fn missing_options_failure(flags: &ServeFlags) -> Failure {
     let mut missing = Vec::new();
     if flags.id.is_none() {
         missing.push("--id or RAFT_KV_ID, the number of this node");
@@ -196,13 +204,13 @@ fn missing(flags: &Flags) -> Failure {
     }
 }
 
-fn check(server: &ServerConfig) -> Result<(), String> {
+fn validate_server_config(server: &ServerConfig) -> Result<(), String> {
     let node = &server.node;
-    if let (Some(given), Some(listed)) = (&node.advertise, node.cluster.get(&node.id))
-        && given != listed
+    if let (Some(advertised), Some(listed)) = (&node.advertise, node.cluster.get(&node.id))
+        && advertised != listed
     {
         return Err(format!(
-            "`advertise` is {given} but `cluster` lists node {} at {listed}; use the same address",
+            "`advertise` is {advertised} but `cluster` lists node {} at {listed}; use the same address",
             node.id
         ));
     }
@@ -214,18 +222,18 @@ impl fmt::Display for Settings {
     /// Formats the settings as a TOML file for `--config`. A comment names the source of each
     /// value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let serve = Flags::augment_args(Command::new("serve"));
+        let serve = ServeFlags::augment_args(Command::new("serve"));
         let names = serve.get_arguments().map(|option| option.get_id().as_str());
         for name in names.filter(|name| *name != "config") {
-            let source = match self.given.value_source(name) {
+            let source = match self.matches.value_source(name) {
                 Some(ValueSource::CommandLine) => "flag",
                 Some(ValueSource::EnvVariable) => "environment",
-                Some(_) if self.file.contains_key(name) => "file",
+                Some(_) if self.config_file.contains_key(name) => "file",
                 Some(_) => "default",
                 None if name == "listen" => "from --cluster",
                 None => continue,
             };
-            writeln!(f, "{name} = {} # {source}", self.value(name))?;
+            writeln!(f, "{name} = {} # {source}", self.toml_value(name))?;
         }
         Ok(())
     }
@@ -233,16 +241,18 @@ impl fmt::Display for Settings {
 
 impl Settings {
     /// The value of an option in TOML.
-    fn value(&self, name: &str) -> String {
-        if let Ok(Some(is_on)) = self.given.try_get_one::<bool>(name) {
+    fn toml_value(&self, name: &str) -> String {
+        if let Ok(Some(is_on)) = self.matches.try_get_one::<bool>(name) {
             return is_on.to_string();
         }
-        if let Ok(Some(number)) = self.given.try_get_one::<u64>(name) {
+        if let Ok(Some(number)) = self.matches.try_get_one::<u64>(name) {
             return number.to_string();
         }
 
-        let mut given = self.given.get_raw(name).into_iter().flatten();
-        let text = given.next().map(|text| text.to_string_lossy().into_owned());
-        Value::String(text.unwrap_or_else(|| self.server.node.listen.clone())).to_string()
+        let mut raw_values = self.matches.get_raw(name).into_iter().flatten();
+        let text = raw_values
+            .next()
+            .map(|text| text.to_string_lossy().into_owned());
+        Value::String(text.unwrap_or_else(|| self.server_config.node.listen.clone())).to_string()
     }
 }

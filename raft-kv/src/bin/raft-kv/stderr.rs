@@ -8,18 +8,18 @@ use std::{panic, thread};
 
 use tracing::error;
 
-use crate::lines::LineQueue;
+use crate::line_queue::LineQueue;
 
 /// The queue of log lines that are not yet written to standard error.
-pub(crate) static LINES: LineQueue = LineQueue::new();
+pub(crate) static QUEUE: LineQueue = LineQueue::new();
 static IS_QUEUED: AtomicBool = AtomicBool::new(false);
 
 /// Starts the thread that writes queued lines, so that a slow reader of standard error cannot block
 /// the process.
-pub(crate) fn queue_lines() -> io::Result<()> {
+pub(crate) fn start_writer() -> io::Result<()> {
     thread::Builder::new()
         .name("stderr".into())
-        .spawn(|| LINES.write_all(write))?;
+        .spawn(|| QUEUE.run_writer(write_queued_lines))?;
     IS_QUEUED.store(true, Ordering::Relaxed);
 
     // The default panic hook could block on standard error, but a node that panics must exit.
@@ -27,14 +27,16 @@ pub(crate) fn queue_lines() -> io::Result<()> {
         let name = thread::current().name().unwrap_or("?").to_owned();
         let trace = Backtrace::capture();
         match trace.status() {
-            BacktraceStatus::Captured => write_last(&format!("thread {name:?} {panic}\n{trace}\n")),
-            _ => write_last(&format!("thread {name:?} {panic}\n")),
+            BacktraceStatus::Captured => {
+                write_before_exit(&format!("thread {name:?} {panic}\n{trace}\n"));
+            }
+            _ => write_before_exit(&format!("thread {name:?} {panic}\n")),
         }
     }));
     Ok(())
 }
 
-fn write(lines: &[u8], dropped: u64) {
+fn write_queued_lines(lines: &[u8], dropped: u64) {
     if dropped > 0 {
         // This log line is queued, so it appears after `lines`, which are older. Its level is
         // error, so that every level of RUST_LOG shows it.
@@ -50,10 +52,10 @@ fn write(lines: &[u8], dropped: u64) {
 
 /// Writes the last lines of the process. Waits for the reader, but only for a second if lines are
 /// queued.
-pub(crate) fn write_last(lines: &str) {
+pub(crate) fn write_before_exit(lines: &str) {
     if IS_QUEUED.load(Ordering::Relaxed) {
-        LINES.push_all(lines.as_bytes());
-        LINES.flush();
+        QUEUE.push_unbounded(lines.as_bytes());
+        QUEUE.flush();
     } else {
         // Ignore the error if standard error is closed.
         let _ = io::stderr().write_all(lines.as_bytes());

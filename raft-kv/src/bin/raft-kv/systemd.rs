@@ -10,9 +10,9 @@ use tracing::warn;
 use crate::system::NotifySocket;
 
 /// How often to check the node's status.
-const STATUS_EVERY: Duration = Duration::from_millis(500);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check whether the survey after a restart has ended.
-const SURVEY_EVERY: Duration = Duration::from_millis(20);
+const SURVEY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The supervisor of this process, usually systemd. None if the process was started without one.
 pub(crate) struct Supervisor(Option<NotifySocket>);
@@ -43,7 +43,7 @@ impl Supervisor {
 
     /// Tells the supervisor when the node is ready, and each change of its status. Resets the
     /// watchdog while the node loop is live.
-    pub(crate) async fn inform(&self, node: &Server, survey_timeout: Duration) {
+    pub(crate) async fn report_node_state(&self, node: &Server, survey_timeout: Duration) {
         if self.0.is_none() {
             return;
         }
@@ -53,47 +53,50 @@ impl Supervisor {
         // ready.
         let survey = async {
             while node.awaits_voters().await {
-                sleep(SURVEY_EVERY).await;
+                sleep(SURVEY_POLL_INTERVAL).await;
             }
         };
         let _ = timeout(survey_timeout, survey).await;
         self.notify("READY=1");
 
-        let report = async {
+        let report_status = async {
             let mut reported = String::new();
             while let Some(summary) = node.summary().await {
                 if summary != reported {
                     self.notify(&format!("STATUS={}", summary.replace('\n', "; ")));
                     reported = summary;
                 }
-                sleep(STATUS_EVERY).await;
+                sleep(STATUS_POLL_INTERVAL).await;
             }
         };
 
-        let feed = async {
-            let Some(timeout) = watchdog() else { return };
-            let mut third = interval(timeout / 3);
+        let feed_watchdog = async {
+            let Some(timeout) = watchdog_timeout() else {
+                return;
+            };
+            let mut ticks = interval(timeout / 3);
             // After a pause, many messages at once could fill the supervisor's queue. Then the next
             // one, such as `STOPPING=1`, would be lost.
-            third.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
             loop {
-                third.tick().await;
+                ticks.tick().await;
                 if node.is_live() {
                     self.notify("WATCHDOG=1");
                 }
             }
         };
 
-        tokio::join!(report, feed);
+        tokio::join!(report_status, feed_watchdog);
     }
 }
 
-/// How long the supervisor waits for a `WATCHDOG=1` before it restarts the process.
-fn watchdog() -> Option<Duration> {
-    let number = |name| env::var(name).ok()?.parse::<u64>().ok();
+/// How long the supervisor waits for a `WATCHDOG_ARG=1` before it restarts the process.
+fn watchdog_timeout() -> Option<Duration> {
+    let env_number = |name| env::var(name).ok()?.parse::<u64>().ok();
     // A parent process may have its own watchdog, and pass its variables on.
-    let meant = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
-    let timeout = Duration::from_micros(number("WATCHDOG_USEC")?);
-    (meant && !timeout.is_zero()).then_some(timeout)
+    let is_for_this_process =
+        env_number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
+    let timeout = Duration::from_micros(env_number("WATCHDOG_USEC")?);
+    (is_for_this_process && !timeout.is_zero()).then_some(timeout)
 }

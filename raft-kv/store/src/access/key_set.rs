@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use raft_kv_api::KeyRange;
-use raft_kv_api::range_ends::{End, RangeEnds, range_ends};
+use raft_kv_api::range_ends::{ExclusiveEnd, RangeEnds, range_ends};
 
 use crate::leases::LeaseKeys;
 
@@ -20,9 +20,9 @@ pub(super) struct KeySet {
 }
 
 impl KeySet {
-    pub(super) fn of<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Self {
+    pub(super) fn from_ranges<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Self {
         let owned = |ends: RangeEnds<'_>| {
-            let to = ends.to.map(End::to_bytes);
+            let to = ends.to.map(ExclusiveEnd::to_bytes);
             (Bytes::copy_from_slice(ends.from), to)
         };
         let mut all: Vec<Interval> = ranges.filter_map(range_ends).map(owned).collect();
@@ -48,7 +48,7 @@ impl KeySet {
 
     /// The end of the interval that contains a key. `None` if no interval contains it, and
     /// `Some(None)` if the interval is unbounded.
-    fn end_after(&self, key: &[u8]) -> Option<Option<&Bytes>> {
+    fn end_of_interval_containing(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         let after = self.intervals.partition_point(|(from, _)| **from <= *key);
         let (_, to) = self.intervals.get(after.checked_sub(1)?)?;
         match to {
@@ -59,7 +59,7 @@ impl KeySet {
 }
 
 /// Whether each key of a range is in at least one of the sets. Allocates nothing.
-pub(super) fn have_all<'a>(
+pub(super) fn cover_range<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
     range: Option<RangeEnds<'a>>,
 ) -> bool {
@@ -83,30 +83,30 @@ pub(super) fn have_all<'a>(
 
 /// Whether each key of a lease is in at least one of the sets. The time depends on the number of
 /// intervals, and hardly on the number of keys.
-pub(super) fn have_each<'a>(
+pub(super) fn cover_lease_keys<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
     keys: LeaseKeys<'_>,
 ) -> bool {
-    let mut next = keys.from(&[]).next();
+    let mut next = keys.iter_from(&[]).next();
     while let Some(key) = next {
         match furthest_end(sets.clone(), key) {
             None => return false,
             Some(None) => return true,
             // Skips all keys within this interval.
-            Some(Some(end)) => next = keys.from(end).next(),
+            Some(Some(end)) => next = keys.iter_from(end).next(),
         }
     }
     true
 }
 
-/// The furthest end of the intervals that contain a key, like [`KeySet::end_after`].
+/// The furthest end of the intervals that contain a key, like [`KeySet::end_of_interval_containing`].
 fn furthest_end<'a>(
     sets: impl Iterator<Item = &'a KeySet>,
     key: &[u8],
 ) -> Option<Option<&'a Bytes>> {
     let mut furthest = None;
     for set in sets {
-        match set.end_after(key) {
+        match set.end_of_interval_containing(key) {
             // Return an unbounded end at once, because `max` treats `None` as the lowest end.
             Some(None) => return Some(None),
             end => furthest = furthest.max(end),
@@ -127,7 +127,7 @@ mod tests {
     const RANGE_BYTES: [u8; 4] = [0, 1, 0xfe, 0xff];
     const ALL_BYTES: [u8; 5] = [0, 1, 2, 0xfe, 0xff];
 
-    fn text() -> impl Strategy<Value = Bytes> {
+    fn short_key() -> impl Strategy<Value = Bytes> {
         let byte = prop::sample::select(RANGE_BYTES.to_vec());
         prop::collection::vec(byte, 0..=2).prop_map(Bytes::from)
     }
@@ -136,15 +136,16 @@ mod tests {
     /// it.
     fn range() -> impl Strategy<Value = KeyRange> {
         prop_oneof![
-            text().prop_map(KeyRange::Key),
-            text().prop_map(KeyRange::Prefix),
-            (text(), prop::option::of(text())).prop_map(|(from, to)| KeyRange::Range(from, to)),
+            short_key().prop_map(KeyRange::Key),
+            short_key().prop_map(KeyRange::Prefix),
+            (short_key(), prop::option::of(short_key()))
+                .prop_map(|(from, to)| KeyRange::Range(from, to)),
         ]
     }
 
     /// All keys of up to three bytes. The first key that one range has and others lack is among
     /// them.
-    fn keys() -> Vec<Vec<u8>> {
+    fn all_short_keys() -> Vec<Vec<u8>> {
         let mut keys = vec![vec![]];
         let mut last = keys.clone();
         for _ in 0..3 {
@@ -166,23 +167,23 @@ mod tests {
         /// The model checks for each key whether a grant covers it.
         #[test]
         #[ignore = "slow; use cargo xtask test"]
-        fn a_range_is_allowed_exactly_if_every_key_in_it_is(
+        fn range_is_allowed_exactly_if_grants_cover_all_its_keys(
             // The grants of a user and of each of the user's roles.
             grants in prop::collection::vec(prop::collection::vec(range(), 0..3), 0..4),
             asked in range(),
         ) {
             let all = grants.iter().flatten();
             let allowed = |key: &Vec<u8>| all.clone().any(|grant| grant.contains(key));
-            let model = keys().iter().filter(|key| asked.contains(key)).all(allowed);
-            let sets: Vec<KeySet> = grants.iter().map(|grants| KeySet::of(grants.iter())).collect();
-            prop_assert_eq!(have_all(sets.iter(), range_ends(&asked)), model);
+            let model = all_short_keys().iter().filter(|key| asked.contains(key)).all(allowed);
+            let sets: Vec<KeySet> = grants.iter().map(|grants| KeySet::from_ranges(grants.iter())).collect();
+            prop_assert_eq!(cover_range(sets.iter(), range_ends(&asked)), model);
             let mut leases = Leases::default();
             leases.add(Lease::new(1, raft_core::Index(1), 1000, Bytes::new()));
-            let each = keys().into_iter().filter(|key| asked.contains(key));
+            let each = all_short_keys().into_iter().filter(|key| asked.contains(key));
             each.for_each(|key| leases.move_key(&key, 0, 1));
-            prop_assert_eq!(have_each(sets.iter(), leases.keys(1)), model);
-            let one = KeySet::of(all);
-            prop_assert_eq!(have_all([&one].into_iter(), range_ends(&asked)), model);
+            prop_assert_eq!(cover_lease_keys(sets.iter(), leases.keys(1)), model);
+            let one = KeySet::from_ranges(all);
+            prop_assert_eq!(cover_range([&one].into_iter(), range_ends(&asked)), model);
         }
     }
 }

@@ -11,16 +11,16 @@
 //!
 //! `AccessRules::authorize` compares the two. These functions call it:
 //!
-//! - `Store::execute_for`, when a replica applies a command. So the document as of that log entry
+//! - `Store::execute_as_user`, when a replica applies a command. So the document as of that log entry
 //!   counts, and all replicas decide the same.
-//! - On a node, `read_store` and `Watchers::begin`, against the state that serves the request.
+//! - On a node, `read_store` and `Watchers::start_watch`, against the state that serves the request.
 //! - On a node, `Admission::authorize`, when a request arrives. It rejects early a request that
 //!   would fail later.
 
 mod key_set;
-pub mod need;
+pub mod required_permissions;
 mod rules;
-mod share;
+mod user_counts;
 
-pub use rules::Rules;
-pub use share::Counts;
+pub use rules::AccessRules;
+pub use user_counts::UserCounts;

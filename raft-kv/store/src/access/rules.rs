@@ -9,44 +9,44 @@ use bytes::Bytes;
 use raft_kv_api::access::has_limited_share;
 use raft_kv_api::access::{
     ADMIN, Access, AccessToken, BACKUP, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE,
-    ROOT, Rights, Role, User, WouldRefuse,
+    Permissions, ROOT, Role, User, WouldReject,
 };
 use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
 use raft_kv_api::{KeyRange, LeaseId, RequestError};
 use raft_node_machine::hash::ItemHash;
 
-use super::key_set::{KeySet, have_all, have_each};
-use super::need::{Check, Keys, Need};
-use crate::hash;
+use super::key_set::{KeySet, cover_lease_keys, cover_range};
+use super::required_permissions::{RequestedKeys, Requirement, RequirementCheck};
+use crate::hash_kinds;
 use crate::leases::LeaseKeys;
 
 /// The maximum number of users whose unauthorized requests are counted while authentication is
 /// disabled.
-const REFUSED_USERS_MAX: usize = 1000;
+const UNAUTHORIZED_USERS_MAX: usize = 1000;
 
 /// The keys that the grants of a user or of a role allow to read and to write.
 #[derive(Debug)]
-struct Granted {
+struct GrantedKeys {
     read: KeySet,
     write: KeySet,
 }
 
-impl Granted {
-    fn by(grants: &[KeyGrant]) -> Self {
-        let keys = |may: fn(Rights) -> bool| {
-            let grants = grants.iter().filter(|grant| may(grant.rights));
-            KeySet::of(grants.map(|grant| &grant.keys))
+impl GrantedKeys {
+    fn from_grants(grants: &[KeyGrant]) -> Self {
+        let keys = |permits: fn(Permissions) -> bool| {
+            let grants = grants.iter().filter(|grant| permits(grant.permissions));
+            KeySet::from_ranges(grants.map(|grant| &grant.keys))
         };
         Self {
-            read: keys(Rights::read),
-            write: keys(Rights::write),
+            read: keys(Permissions::allows_read),
+            write: keys(Permissions::allows_write),
         }
     }
 }
 
 /// The access document with users, roles and tokens, indexed for fast permission checks.
 #[derive(Debug)]
-pub struct Rules {
+pub struct AccessRules {
     /// The version of the access document: how many times it was changed.
     version: u64,
     access: Access,
@@ -54,37 +54,37 @@ pub struct Rules {
     hash: u64,
     /// The keys that each user may read and write: one element for the user's own grants, and one
     /// for each role.
-    users: HashMap<Bytes, Vec<Arc<Granted>>>,
+    users: HashMap<Bytes, Vec<Arc<GrantedKeys>>>,
     /// The users with the role [`ROOT`].
-    roots: HashSet<Bytes>,
+    root_users: HashSet<Bytes>,
     /// Whether an admin has set a storage quota for any user or role.
-    limits_data: bool,
+    has_storage_quotas: bool,
     /// The user who can write, if there is only one besides [`ADMIN`].
     only_writer: Option<String>,
     // The remaining fields are not part of the replicated state.
     /// When this node began to count unauthorized requests, in milliseconds on the store's clock.
-    since_ms: u64,
+    counting_since_ms: u64,
     now_ms: AtomicU64,
     /// The requests that enabled authentication would have rejected, by user. In this map, `ago_ms`
     /// holds the time of the last such request, not its age.
-    refused: Mutex<BTreeMap<String, WouldRefuse>>,
+    unauthorized: Mutex<BTreeMap<String, WouldReject>>,
 }
 
-impl Default for Rules {
+impl Default for AccessRules {
     /// The rules of a new cluster: authentication is disabled, and there are no users.
     fn default() -> Self {
         Self::new(0, Access::default(), 0)
     }
 }
 
-impl Rules {
+impl AccessRules {
     /// Indexes an access document. `now_ms` is as in [`set_now_ms`](Self::set_now_ms).
     pub(crate) fn new(version: u64, access: Access, now_ms: u64) -> Self {
         // Merge the grants once for each document, because requests are far more frequent than
         // changes.
-        let users = granted(&access);
+        let users = granted_keys_by_user(&access);
 
-        let roots = access
+        let root_users = access
             .users
             .iter()
             .filter(|(_, user)| user.roles.contains(ROOT))
@@ -93,25 +93,25 @@ impl Rules {
 
         let of_users = access.users.values().map(|user| user.data_percent);
         let of_roles = access.roles.values().map(|role| role.data_percent);
-        let limits_data = of_users.chain(of_roles).any(|percent| percent.is_some());
+        let has_storage_quotas = of_users.chain(of_roles).any(|percent| percent.is_some());
 
         let only_writer = only_writer(&access);
         let encoded = access.encode();
         Self {
             version,
-            hash: ItemHash::new(hash::ACCESS)
+            hash: ItemHash::new(hash_kinds::ACCESS)
                 .word(version)
                 .bytes(&encoded)
                 .finish(),
             access,
             encoded,
             users,
-            roots,
-            limits_data,
+            root_users,
+            has_storage_quotas,
             only_writer,
-            since_ms: now_ms,
+            counting_since_ms: now_ms,
             now_ms: AtomicU64::new(now_ms),
-            refused: Mutex::default(),
+            unauthorized: Mutex::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Rules {
     /// others nothing.
     pub(crate) fn only_admin() -> Self {
         let access = Access {
-            closed: true,
+            auth_enabled: true,
             ..Access::default()
         };
         Self::new(0, access, 0)
@@ -149,28 +149,28 @@ impl Rules {
     /// Whether authentication is enabled, so that clients have only the permissions in the
     /// document.
     #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.access.closed
+    pub fn is_auth_enabled(&self) -> bool {
+        self.access.auth_enabled
     }
 
     /// Whether there are no permissions to check: authentication is disabled, and the document has
     /// no users, roles or removed users.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub fn has_nothing_to_check(&self) -> bool {
         // No `..` here, so that the compiler reports a new field of the document.
         let Access {
-            closed,
+            auth_enabled,
             users,
             roles,
             removed,
         } = &self.access;
-        !closed && users.is_empty() && roles.is_empty() && removed.is_empty()
+        !auth_enabled && users.is_empty() && roles.is_empty() && removed.is_empty()
     }
 
     /// Whether a user has full access: `admin`, or a user with the role `root`.
     #[must_use]
     pub fn is_admin(&self, user: &[u8]) -> bool {
-        user == ADMIN.as_bytes() || self.roots.contains(user)
+        user == ADMIN.as_bytes() || self.root_users.contains(user)
     }
 
     /// Whether a user was removed, and not added again. Such a user may do nothing, even while
@@ -191,13 +191,13 @@ impl Rules {
     }
 
     /// Whether an admin has set a storage quota for any user or role.
-    pub(crate) fn limits_data(&self) -> bool {
-        self.limits_data
+    pub(crate) fn has_storage_quotas(&self) -> bool {
+        self.has_storage_quotas
     }
 
     /// Whether a user must leave storage space for other users. Admins and the only writer need
     /// not.
-    pub(crate) fn shares_data(&self, user: &[u8]) -> bool {
+    pub(crate) fn has_fair_share_limit(&self, user: &[u8]) -> bool {
         let is_only_writer = self.only_writer.as_deref().map(str::as_bytes) == Some(user);
         has_limited_share(user) && !self.is_admin(user) && !is_only_writer
     }
@@ -209,12 +209,12 @@ impl Rules {
 
     /// Whether the caller's connection may stay open. If not, all of its requests would be
     /// rejected.
-    pub fn knows(&self, caller: &Caller) -> bool {
+    pub fn allows_connection(&self, caller: &Caller) -> bool {
         // While authentication is disabled, unknown users have full access too.
-        let is_known = !self.is_closed()
+        let is_known = !self.is_auth_enabled()
             || *caller.user == *ADMIN.as_bytes()
             || self.users.contains_key(&caller.user);
-        is_known && self.admit(caller).is_ok()
+        is_known && self.check_credentials(caller).is_ok()
     }
 
     /// Checks that the caller's credentials are still valid. Its user may have been removed, or its
@@ -223,9 +223,9 @@ impl Rules {
     /// # Errors
     /// [`RequestError::Unauthenticated`] or
     /// [`KvError::Forbidden`](raft_kv_api::KvError::Forbidden).
-    pub fn admit(&self, caller: &Caller) -> Result<(), RequestError> {
+    pub fn check_credentials(&self, caller: &Caller) -> Result<(), RequestError> {
         if self.is_removed(&caller.user) {
-            return Err(self.denied(&caller.user, Need::KnownUser).into());
+            return Err(self.denial(&caller.user, Requirement::KnownUser).into());
         }
 
         let is_valid = |hash| {
@@ -235,23 +235,24 @@ impl Rules {
             // Reading the system clock is safe here, because this check concerns a connection. No
             // command depends on it.
             let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-            let lasts = |token: &AccessToken| token.expires_seconds.is_none_or(|end| now < end);
+            let is_unexpired =
+                |token: &AccessToken| token.expires_seconds.is_none_or(|end| now < end);
             user.is_some_and(|user| {
                 let mut tokens = user.tokens.iter();
-                tokens.any(|token| token.hash == hash && lasts(token))
+                tokens.any(|token| token.hash == hash && is_unexpired(token))
             })
         };
 
-        let is_proven = match caller.token {
+        let is_authenticated = match caller.token {
             Some(hash) => is_valid(hash),
             // The certificate may be that of the removed user with this name.
             None if self.was_removed(&caller.user) => false,
             None if caller.by_common_name => !self.is_admin(&caller.user),
             // A client without TLS has no user. It is accepted only while authentication is
             // disabled.
-            None => !(caller.user.is_empty() && self.is_closed()),
+            None => !(caller.user.is_empty() && self.is_auth_enabled()),
         };
-        if is_proven {
+        if is_authenticated {
             Ok(())
         } else {
             Err(RequestError::Unauthenticated)
@@ -267,27 +268,29 @@ impl Rules {
     pub fn authorize<'a>(
         &self,
         user: &[u8],
-        owns: &dyn Fn(LeaseId) -> bool,
-        visit: impl FnOnce(Check<'_, 'a>) -> Result<(), Denied>,
+        owns_lease: &dyn Fn(LeaseId) -> bool,
+        visit_requirements: impl FnOnce(RequirementCheck<'_, 'a>) -> Result<(), Denied>,
     ) -> Result<(), Denied> {
         if self.is_removed(user) {
-            return Err(self.denied(user, Need::KnownUser));
+            return Err(self.denial(user, Requirement::KnownUser));
         }
 
-        let checked = visit(&mut |need| {
-            if self.allows(user, owns, need) {
+        let checked = visit_requirements(&mut |requirement| {
+            if self.allows(user, owns_lease, requirement) {
                 Ok(())
             } else {
-                Err(self.denied(user, need))
+                Err(self.denial(user, requirement))
             }
         });
 
         match checked {
-            Err(denied) if !self.is_closed() && denied.action != DeniedAction::ChangeAccess => {
+            Err(denied)
+                if !self.is_auth_enabled() && denied.action != DeniedAction::ChangeAccess =>
+            {
                 // Without users, every request would be rejected, so the counts would be
                 // meaningless.
-                if !self.is_idle() {
-                    self.count(denied);
+                if !self.has_nothing_to_check() {
+                    self.count_unauthorized(denied);
                 }
                 Ok(())
             }
@@ -297,66 +300,74 @@ impl Rules {
 
     /// Whether a user may read a key. Always true while authentication is disabled.
     pub(crate) fn may_read(&self, user: &[u8], key: &Bytes) -> bool {
-        !self.is_closed() || self.allows(user, &|_| false, Need::Read(Keys::One(key)))
+        !self.is_auth_enabled()
+            || self.allows(user, &|_| false, Requirement::Read(RequestedKeys::One(key)))
     }
 
     /// Whether a user could read and write all keys of a lease if authentication were enabled.
-    pub(crate) fn may_use(&self, user: &[u8], keys: LeaseKeys<'_>) -> bool {
-        let may = |granted: &Vec<Arc<Granted>>| {
-            have_each(granted.iter().map(|one| &one.read), keys)
-                && have_each(granted.iter().map(|one| &one.write), keys)
+    pub(crate) fn may_read_and_write(&self, user: &[u8], keys: LeaseKeys<'_>) -> bool {
+        let covers_keys = |granted: &Vec<Arc<GrantedKeys>>| {
+            cover_lease_keys(granted.iter().map(|key_sets| &key_sets.read), keys)
+                && cover_lease_keys(granted.iter().map(|key_sets| &key_sets.write), keys)
         };
-        self.is_admin(user) || self.users.get(user).is_some_and(may)
+        self.is_admin(user) || self.users.get(user).is_some_and(covers_keys)
     }
 
-    fn allows(&self, user: &[u8], owns: &dyn Fn(LeaseId) -> bool, need: Need<'_>) -> bool {
+    fn allows(
+        &self,
+        user: &[u8],
+        owns_lease: &dyn Fn(LeaseId) -> bool,
+        requirement: Requirement<'_>,
+    ) -> bool {
         let is_admin = self.is_admin(user);
         let granted = self.users.get(user);
-        match need {
+        match requirement {
             // The commands that a leader proposes by itself have no user.
-            Need::Leader => user.is_empty(),
+            Requirement::Leader => user.is_empty(),
             _ if is_admin => true,
             // The lease may have outlived the permissions of its owner.
-            Need::Lease(lease) => granted.is_some() && owns(lease),
-            Need::KnownUser => granted.is_some(),
-            Need::Read(keys) => granted.is_some_and(|granted| {
-                let sets = granted.iter().map(|one| &one.read);
-                have_all(sets, ends(keys))
+            Requirement::OwnLease(lease) => granted.is_some() && owns_lease(lease),
+            Requirement::KnownUser => granted.is_some(),
+            Requirement::Read(keys) => granted.is_some_and(|granted| {
+                let sets = granted.iter().map(|key_sets| &key_sets.read);
+                cover_range(sets, ends_of(keys))
             }),
-            Need::Write(keys) => granted.is_some_and(|granted| {
-                let sets = granted.iter().map(|one| &one.write);
-                have_all(sets, ends(keys))
+            Requirement::Write(keys) => granted.is_some_and(|granted| {
+                let sets = granted.iter().map(|key_sets| &key_sets.write);
+                cover_range(sets, ends_of(keys))
             }),
-            Need::KeysOfLease(_, keys) => granted.is_some_and(|granted| {
-                let sets = granted.iter().map(|one| &one.write);
-                have_each(sets, keys)
+            Requirement::WriteKeysOfLease(_, keys) => granted.is_some_and(|granted| {
+                let sets = granted.iter().map(|key_sets| &key_sets.write);
+                cover_lease_keys(sets, keys)
             }),
-            Need::Backup => {
-                let all = Need::Read(Keys::Range(&KeyRange::Prefix(Bytes::new())));
-                user == BACKUP.as_bytes() && self.allows(user, owns, all)
+            Requirement::Backup => {
+                let all = Requirement::Read(RequestedKeys::Range(&KeyRange::Prefix(Bytes::new())));
+                user == BACKUP.as_bytes() && self.allows(user, owns_lease, all)
             }
-            Need::Admin | Need::ChangeAccess => false,
+            Requirement::Admin | Requirement::ChangeAccess => false,
         }
     }
 
     /// Builds the "permission denied" error for a user who does not meet a requirement.
     #[must_use]
-    pub fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
+    pub fn denial(&self, user: &[u8], requirement: Requirement<'_>) -> Denied {
         let is_known = user == ADMIN.as_bytes() || self.users.contains_key(user);
-        let action = match need {
+        let action = match requirement {
             // This arm precedes the one for unknown users, because `authorize` must reject a change
             // of the document even while authentication is disabled.
-            Need::ChangeAccess => DeniedAction::ChangeAccess,
+            Requirement::ChangeAccess => DeniedAction::ChangeAccess,
             _ if !is_known => DeniedAction::Anything,
-            Need::KnownUser => DeniedAction::Anything,
-            Need::Read(keys) => DeniedAction::Read(keys.to_range().into()),
-            Need::Write(keys) => DeniedAction::Write(keys.to_range().into()),
-            Need::Lease(lease) => DeniedAction::UseLease(lease),
-            Need::KeysOfLease(lease, _) => DeniedAction::RevokeLease(lease),
-            Need::Backup if user == BACKUP.as_bytes() => {
+            Requirement::KnownUser => DeniedAction::Anything,
+            Requirement::Read(keys) => DeniedAction::Read(keys.to_range().into()),
+            Requirement::Write(keys) => DeniedAction::Write(keys.to_range().into()),
+            Requirement::OwnLease(lease) => DeniedAction::UseLease(lease),
+            Requirement::WriteKeysOfLease(lease, _) => DeniedAction::RevokeLease(lease),
+            Requirement::Backup if user == BACKUP.as_bytes() => {
                 DeniedAction::Read(KeyRange::Prefix(Bytes::new()).into())
             }
-            Need::Backup | Need::Admin | Need::Leader => DeniedAction::Administer,
+            Requirement::Backup | Requirement::Admin | Requirement::Leader => {
+                DeniedAction::Administer
+            }
         };
 
         let user = String::from_utf8_lossy(user).into_owned();
@@ -364,13 +375,13 @@ impl Rules {
     }
 
     /// Counts a request that would have been rejected if authentication were enabled.
-    fn count(&self, mut last: Denied) {
-        last.action = copied(last.action);
+    fn count_unauthorized(&self, mut last: Denied) {
+        last.action = with_copied_keys(last.action);
         let now_ms = self.now_ms.load(Ordering::Relaxed);
 
-        let mut refused = self.refused();
-        let is_full = refused.len() >= REFUSED_USERS_MAX;
-        match refused.get_mut(&last.user) {
+        let mut unauthorized = self.unauthorized();
+        let is_full = unauthorized.len() >= UNAUTHORIZED_USERS_MAX;
+        match unauthorized.get_mut(&last.user) {
             Some(before) => {
                 before.count += 1;
                 before.ago_ms = now_ms;
@@ -381,76 +392,79 @@ impl Rules {
             None if is_full => {}
             None => {
                 let user = last.user.clone();
-                let first = WouldRefuse {
+                let first = WouldReject {
                     last,
                     ago_ms: now_ms,
                     count: 1,
                 };
-                refused.insert(user, first);
+                unauthorized.insert(user, first);
             }
         }
     }
 
     /// The requests that would have been rejected if authentication were enabled, by user.
-    pub(crate) fn would_refuse(&self) -> Vec<WouldRefuse> {
+    pub(crate) fn would_reject(&self) -> Vec<WouldReject> {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
-        let ago = |refused: &WouldRefuse| WouldRefuse {
-            ago_ms: now_ms.saturating_sub(refused.ago_ms),
-            ..refused.clone()
+        let ago = |unauthorized: &WouldReject| WouldReject {
+            ago_ms: now_ms.saturating_sub(unauthorized.ago_ms),
+            ..unauthorized.clone()
         };
-        self.refused().values().map(ago).collect()
+        self.unauthorized().values().map(ago).collect()
     }
 
     /// Copies the counts of unauthorized requests from the previous rules, for the users whose last
     /// such request is still unauthorized.
-    pub(crate) fn keep_refused(&self, earlier: &Self) {
-        let still_refused = |(user, refused): &(&String, &WouldRefuse)| {
-            let need = match &refused.last.action {
-                DeniedAction::Read(keys) => Need::Read(Keys::Range(keys)),
-                DeniedAction::Write(keys) => Need::Write(Keys::Range(keys)),
-                DeniedAction::Anything => Need::KnownUser,
+    pub(crate) fn inherit_unauthorized_counts(&self, earlier: &Self) {
+        let is_still_unauthorized = |(user, unauthorized): &(&String, &WouldReject)| {
+            let requirement = match &unauthorized.last.action {
+                DeniedAction::Read(keys) => Requirement::Read(RequestedKeys::Range(keys)),
+                DeniedAction::Write(keys) => Requirement::Write(RequestedKeys::Range(keys)),
+                DeniedAction::Anything => Requirement::KnownUser,
                 // No grant can allow the other actions, so their counts would stay forever.
                 _ => return false,
             };
-            !self.allows(user.as_bytes(), &|_| false, need)
+            !self.allows(user.as_bytes(), &|_| false, requirement)
         };
 
         // With authentication enabled, such requests are rejected and not counted.
-        if !self.is_closed() {
-            let earlier = earlier.refused();
-            let kept = earlier.iter().filter(still_refused);
-            *self.refused() = kept
-                .map(|(user, one)| (user.clone(), one.clone()))
+        if !self.is_auth_enabled() {
+            let earlier = earlier.unauthorized();
+            let kept = earlier.iter().filter(is_still_unauthorized);
+            *self.unauthorized() = kept
+                .map(|(user, record)| (user.clone(), record.clone()))
                 .collect();
         }
     }
 
     /// For how long unauthorized requests have been counted, in milliseconds.
-    pub(crate) fn counted_ms(&self) -> u64 {
+    pub(crate) fn counting_duration_ms(&self) -> u64 {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
-        now_ms.saturating_sub(self.since_ms)
+        now_ms.saturating_sub(self.counting_since_ms)
     }
 
     /// Sets the time of the store's clock, in milliseconds.
-    pub(crate) fn pass_time(&self, now_ms: u64) {
+    pub(crate) fn set_now_ms(&self, now_ms: u64) {
         self.now_ms.store(now_ms, Ordering::Relaxed);
     }
 
     /// Locks the counts of unauthorized requests. The lock is never poisoned, because no code
     /// panics while it holds the lock.
-    fn refused(&self) -> MutexGuard<'_, BTreeMap<String, WouldRefuse>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unauthorized(&self) -> MutexGuard<'_, BTreeMap<String, WouldReject>> {
+        self.unauthorized
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Computes the keys that each user may read and write. Users share the key sets of a role, so the
 /// result is about as large as the document.
-fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
-    let of_role = |(name, role): (_, &Role)| (name, Arc::new(Granted::by(&role.grants)));
-    let roles: BTreeMap<&String, Arc<Granted>> = access.roles.iter().map(of_role).collect();
+fn granted_keys_by_user(access: &Access) -> HashMap<Bytes, Vec<Arc<GrantedKeys>>> {
+    let of_role =
+        |(name, role): (_, &Role)| (name, Arc::new(GrantedKeys::from_grants(&role.grants)));
+    let roles: BTreeMap<&String, Arc<GrantedKeys>> = access.roles.iter().map(of_role).collect();
 
     let of_user = |(name, user): (&String, &User)| {
-        let own = Arc::new(Granted::by(&user.grants));
+        let own = Arc::new(GrantedKeys::from_grants(&user.grants));
         let of_roles = user
             .roles
             .iter()
@@ -470,10 +484,10 @@ fn only_writer(access: &Access) -> Option<String> {
     let can_write = |name: &str, user: &User| {
         // While authentication is disabled, users write without a grant. `monitor` is not meant to
         // write.
-        let needs_no_grant = user.roles.contains(ROOT) || (!access.closed && name != MONITOR);
+        let needs_no_grant = user.roles.contains(ROOT) || (!access.auth_enabled && name != MONITOR);
         let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
         let mut grants = roles.flat_map(|role| &role.grants).chain(&user.grants);
-        needs_no_grant || grants.any(|grant| grant.rights.write())
+        needs_no_grant || grants.any(|grant| grant.permissions.allows_write())
     };
 
     let mut writers = access
@@ -485,7 +499,7 @@ fn only_writer(access: &Access) -> Option<String> {
 }
 
 /// Copies the keys of a denied action, so that they do not keep the whole request in memory.
-fn copied(action: DeniedAction) -> DeniedAction {
+fn with_copied_keys(action: DeniedAction) -> DeniedAction {
     match action {
         DeniedAction::Read(keys) => DeniedAction::Read(keys.copied().into()),
         DeniedAction::Write(keys) => DeniedAction::Write(keys.copied().into()),
@@ -493,10 +507,10 @@ fn copied(action: DeniedAction) -> DeniedAction {
     }
 }
 
-fn ends(keys: Keys<'_>) -> Option<RangeEnds<'_>> {
+fn ends_of(keys: RequestedKeys<'_>) -> Option<RangeEnds<'_>> {
     match keys {
-        Keys::One(key) => Some(key_ends(key)),
-        Keys::Range(keys) => range_ends(keys),
+        RequestedKeys::One(key) => Some(key_ends(key)),
+        RequestedKeys::Range(keys) => range_ends(keys),
     }
 }
 
@@ -507,7 +521,7 @@ mod tests {
     /// Copying a role's grants for each user would let a small document with many users and a large
     /// role stall every replica for seconds.
     #[test]
-    fn users_share_the_rights_of_a_role() {
+    fn users_with_the_same_role_share_its_key_sets() {
         let mut access = Access::default();
         access.roles.insert("all".into(), Role::default());
         for name in ["web", "worker"] {
@@ -517,7 +531,7 @@ mod tests {
             };
             access.users.insert(name.into(), user);
         }
-        let users = granted(&access);
+        let users = granted_keys_by_user(&access);
         let of_role = |user: &str| users[user.as_bytes()].last().unwrap();
         assert!(Arc::ptr_eq(of_role("web"), of_role("worker")));
     }

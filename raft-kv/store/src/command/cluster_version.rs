@@ -3,19 +3,19 @@
 use raft_kv_api::{CommandReply, SetClusterVersion};
 use raft_node_protocol::release;
 
-use super::{Execute, Origin, Writes};
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
 
 impl Execute for SetClusterVersion {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Maintenance
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Maintenance
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         // Two leaders may have proposed different versions. The higher version wins.
         if self.version > store.cluster_version {
             store.cluster_version = self.version;
-            store.raised_by = release::clip(&self.release).to_owned();
+            store.upgraded_by_release = release::truncate_release_name(&self.release).to_owned();
         }
         CommandReply::ClusterVersion(store.cluster_version)
     }

@@ -1,25 +1,25 @@
 //! Executes `Compact`, which discards the history before a revision.
 
-use raft_kv_api::{CommandReply, Compact, CompactReply, Refusal};
+use raft_kv_api::{CommandReply, Compact, CompactReply, Rejection};
 
-use super::{Execute, Origin, Writes};
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
 
 impl Execute for Compact {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Deletion
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Deletion
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         if self.revision > store.revision {
-            return CommandReply::Refused(Refusal::FutureRevision);
+            return CommandReply::Rejected(Rejection::FutureRevision);
         }
 
         // The reply ignores revisions that a node's own limits have discarded, because those differ
         // between nodes.
-        let before = store.history.compacted();
+        let before = store.history.compacted_revision();
         store.history.compact(self.revision);
-        let oldest = store.history.compacted();
+        let oldest = store.history.compacted_revision();
 
         CommandReply::Compacted(CompactReply {
             oldest,

@@ -4,24 +4,24 @@ use std::cmp::Ordering;
 
 use raft_kv_api::{Condition, Field, KeyRange, Relation};
 
-use super::transaction::VISITED_MAX;
+use super::transaction::VISITED_KEYS_MAX;
 use crate::Store;
 use crate::item::{Item, Metadata};
-use crate::large_value::Fetch;
+use crate::large_value::FetchValue;
 
 /// Comparing this many bytes takes as long as visiting a key.
 const COMPARED_BYTES_PER_VISIT: usize = 1024;
 /// Comparing a large value counts as at least this many visits, because it may be evicted.
-const VISITS_PER_READ: usize = 10;
+const VISITS_PER_LARGE_VALUE: usize = 10;
 /// A search of the history counts as this many visits. It may sort all replicated changes.
-const VISITS_PER_SEARCH: usize = VISITED_MAX / 2;
+const VISITS_PER_HISTORY_SEARCH: usize = VISITED_KEYS_MAX / 2;
 
 impl Store {
     /// Returns the first condition that is false, or `None` if all are true.
-    pub(super) fn first_failed<'a>(
+    pub(super) fn first_false_condition<'a>(
         &self,
         conditions: &'a [Condition],
-        fetch: Fetch<'_>,
+        fetch: FetchValue<'_>,
     ) -> Option<&'a Condition> {
         // Fetch all compared values first. Otherwise, a node would discover the evicted values one
         // at a time.
@@ -40,26 +40,26 @@ impl Store {
 
         conditions
             .iter()
-            .find(|condition| !self.holds(condition, fetch))
+            .find(|condition| !self.condition_holds(condition, fetch))
     }
 
-    fn holds(&self, condition: &Condition, fetch: Fetch<'_>) -> bool {
-        if let Field::LastChange(wanted) = condition.field {
-            let order = self.history.compare_last_change(&condition.keys, wanted);
-            return relates(&order, condition.relation, &Ordering::Equal);
+    fn condition_holds(&self, condition: &Condition, fetch: FetchValue<'_>) -> bool {
+        if let Field::LastChange(expected) = condition.field {
+            let order = self.history.compare_last_change(&condition.keys, expected);
+            return relation_holds(&order, condition.relation, &Ordering::Equal);
         }
         if let KeyRange::Key(key) = &condition.keys {
-            return holds_for(condition, self.keys.item(key), fetch);
+            return condition_holds_for_item(condition, self.keys.item(key), fetch);
         }
         let mut items = self.keys.range(&condition.keys);
-        holds_for(condition, items.next(), fetch)
-            && items.all(|item| holds_for(condition, Some(item), fetch))
+        condition_holds_for_item(condition, items.next(), fetch)
+            && items.all(|item| condition_holds_for_item(condition, Some(item), fetch))
     }
 
     /// The cost of a condition beyond one lookup, as a number of visited keys.
     pub(crate) fn visited_by_condition(&self, condition: &Condition) -> usize {
         if condition.searches_history() {
-            return VISITS_PER_SEARCH;
+            return VISITS_PER_HISTORY_SEARCH;
         }
 
         let count = if condition.is_for_one_key() {
@@ -72,7 +72,7 @@ impl Store {
         };
 
         let visits = count.saturating_mul(1 + value.len() / COMPARED_BYTES_PER_VISIT);
-        if visits > VISITED_MAX {
+        if visits > VISITED_KEYS_MAX {
             return visits;
         }
 
@@ -85,7 +85,7 @@ impl Store {
         let large = read.filter_map(Item::value_digest);
         visits.max(
             large
-                .map(|digest| VISITS_PER_READ.max(digest.length / COMPARED_BYTES_PER_VISIT))
+                .map(|digest| VISITS_PER_LARGE_VALUE.max(digest.length / COMPARED_BYTES_PER_VISIT))
                 .sum(),
         )
     }
@@ -94,34 +94,38 @@ impl Store {
 /// Whether a condition must read the value of an item. A test for equality need not read a value of
 /// a different length.
 fn reads_value_of(condition: &Condition, item: &Item) -> bool {
-    let orders = matches!(condition.relation, Relation::Less | Relation::Greater);
-    matches!(&condition.field, Field::Value(value) if orders || value.len() == item.value_len())
+    let compares_order = matches!(condition.relation, Relation::Less | Relation::Greater);
+    matches!(&condition.field, Field::Value(value) if compares_order || value.len() == item.value_len())
 }
 
-fn holds_for(condition: &Condition, item: Option<&Item>, fetch: Fetch<'_>) -> bool {
+fn condition_holds_for_item(
+    condition: &Condition,
+    item: Option<&Item>,
+    fetch: FetchValue<'_>,
+) -> bool {
     let number = |of: fn(Metadata) -> u64| item.map_or(0, |item| of(item.metadata()));
-    let (found, wanted) = match &condition.field {
+    let (actual, expected) = match &condition.field {
         Field::Value(value) => {
             return match item.filter(|item| reads_value_of(condition, item)) {
-                Some(item) => relates(&*item.value(fetch), condition.relation, value),
+                Some(item) => relation_holds(&*item.value(fetch), condition.relation, value),
                 // A missing key has no value, so it is neither equal, nor lower, nor higher.
                 None => condition.relation == Relation::NotEqual,
             };
         }
-        Field::CreateRevision(wanted) => (number(|numbers| numbers.create_revision), wanted),
-        Field::ModRevision(wanted) => (number(|numbers| numbers.mod_revision), wanted),
-        Field::Version(wanted) => (number(|numbers| numbers.version), wanted),
-        Field::Lease(wanted) => (number(|numbers| numbers.lease), wanted),
+        Field::CreateRevision(expected) => (number(|metadata| metadata.create_revision), expected),
+        Field::ModRevision(expected) => (number(|metadata| metadata.mod_revision), expected),
+        Field::Version(expected) => (number(|metadata| metadata.version), expected),
+        Field::Lease(expected) => (number(|metadata| metadata.lease), expected),
         Field::LastChange(_) => unreachable!("the history decides this condition, not an item"),
     };
-    relates(&found, condition.relation, wanted)
+    relation_holds(&actual, condition.relation, expected)
 }
 
-fn relates<T: Ord + ?Sized>(found: &T, relation: Relation, wanted: &T) -> bool {
+fn relation_holds<T: Ord + ?Sized>(actual: &T, relation: Relation, expected: &T) -> bool {
     match relation {
-        Relation::Equal => found == wanted,
-        Relation::NotEqual => found != wanted,
-        Relation::Less => found < wanted,
-        Relation::Greater => found > wanted,
+        Relation::Equal => actual == expected,
+        Relation::NotEqual => actual != expected,
+        Relation::Less => actual < expected,
+        Relation::Greater => actual > expected,
     }
 }

@@ -2,26 +2,26 @@
 
 use raft_kv_api::{CommandReply, Delete, DeleteReply};
 
-use super::transaction::Run;
-use super::{Execute, Origin, Writes};
+use super::transaction::TransactionExecution;
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
-use crate::large_value::{Fetch, fetch_or_panic};
+use crate::large_value::{FetchValue, fetch_or_panic};
 
 impl Execute for Delete {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Deletion
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Deletion
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // Execute the deletion like a transaction with one step, so that both have the same limits.
         let fetch = &mut fetch_or_panic;
-        let mut run = Run::new(store, origin.user, fetch);
-        let (count, previous) = match run.delete(store, self) {
+        let mut execution = TransactionExecution::new(store, origin.user, fetch);
+        let (count, previous) = match execution.delete(store, self) {
             Ok(deleted) => deleted,
-            Err(refusal) => return CommandReply::Refused(refusal),
+            Err(rejection) => return CommandReply::Rejected(rejection),
         };
 
-        run.commit(store);
+        execution.commit(store);
         CommandReply::Deleted(DeleteReply {
             count,
             revision: store.revision,
@@ -29,9 +29,9 @@ impl Execute for Delete {
         })
     }
 
-    fn fetch_values(&self, store: &Store, fetch: Fetch<'_>) {
+    fn fetch_values(&self, store: &Store, fetch: FetchValue<'_>) {
         if self.want_previous {
-            let _ = Run::new(store, &[], fetch).delete(store, self);
+            let _ = TransactionExecution::new(store, &[], fetch).delete(store, self);
         }
     }
 }

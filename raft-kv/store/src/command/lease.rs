@@ -2,81 +2,88 @@
 
 use bytes::Bytes;
 use raft_kv_api::{
-    CommandReply, Expire, Grant, GrantReply, KeyRange, LeaseCheckpoint, LeaseId, Refusal, Revoke,
+    CommandReply, Expire, Grant, GrantReply, KeyRange, LeaseCheckpoint, LeaseId, Rejection, Revoke,
     RevokeReply,
 };
 
-use super::{Execute, Origin, Writes};
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
 use crate::leases::Lease;
 
 impl Execute for Grant {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Lease
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Lease
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // No user may take all leases, because other users could then not acquire locks.
         let max = store.settings.leases_max;
         if !store.leases.has_capacity_for(origin.user, max) {
-            return CommandReply::Refused(Refusal::TooManyLeases);
+            return CommandReply::Rejected(Rejection::TooManyLeases);
         }
 
         let lease = self.lease;
         // The id 0 is reserved: in a key, it means no lease.
         if lease == 0 {
-            return CommandReply::Refused(Refusal::NoSuchLease);
+            return CommandReply::Rejected(Rejection::NoSuchLease);
         }
         if store.leases.get(lease).is_some() {
-            return CommandReply::Refused(Refusal::LeaseExists);
+            return CommandReply::Rejected(Rejection::LeaseExists);
         }
 
         let owner = Bytes::copy_from_slice(origin.user);
         let granted = Lease::new(lease, origin.index, self.ttl_ms, owner);
         store.leases.add(granted);
-        store.lessor.granted(lease, self.ttl_ms);
+        store.lessor.on_granted(lease, self.ttl_ms);
         CommandReply::Granted(GrantReply { lease })
     }
 }
 
 impl Execute for Revoke {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Deletion
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Deletion
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         match store.leases.get(self.lease) {
             Some(_) => CommandReply::Revoked(store.end_leases(&[self.lease])),
-            None => CommandReply::Refused(Refusal::NoSuchLease),
+            None => CommandReply::Rejected(Rejection::NoSuchLease),
         }
     }
 }
 
 impl Execute for Expire {
-    fn writes(&self, _: &Store) -> Writes<'_> {
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
         // Leases must expire during an alarm too, or the lock of a dead holder would never be free.
-        Writes::Maintenance
+        DeclaredWrites::Maintenance
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let mut leases = self.leases.clone();
-        leases.retain(|&lease| store.leases.was_granted_by(lease, self.granted_until));
+        leases.retain(|&lease| {
+            store
+                .leases
+                .was_granted_at_or_before(lease, self.granted_until_index)
+        });
         CommandReply::Revoked(store.end_leases(&leases))
     }
 }
 
 impl Execute for LeaseCheckpoint {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Maintenance
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Maintenance
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         for &(lease, remaining_ms) in &self.leases {
-            if store.leases.was_granted_by(lease, self.granted_until) {
+            if store
+                .leases
+                .was_granted_at_or_before(lease, self.granted_until_index)
+            {
                 store.leases.set_remaining(lease, remaining_ms);
             }
         }
-        store.lessor.recorded(self);
+        store.lessor.on_checkpoint_applied(self);
         CommandReply::LeasesRecorded
     }
 }
@@ -86,11 +93,11 @@ impl Store {
     pub(crate) fn end_leases(&mut self, leases: &[LeaseId]) -> RevokeReply {
         let mut events = Vec::new();
         for &id in leases {
-            let Some(keys) = self.leases.end(id) else {
+            let Some(keys) = self.leases.remove(id) else {
                 continue;
             };
             // The leader must not propose the expiry of this lease again.
-            self.lessor.ended(id);
+            self.lessor.on_ended(id);
             for key in keys {
                 self.delete(&KeyRange::Key(key), &mut events);
             }
@@ -99,7 +106,7 @@ impl Store {
         let count = events.len() as u64;
         // Leases without keys change no key, so there is no new revision.
         if count > 0 {
-            self.commit(events);
+            self.commit_revision(events);
         }
         RevokeReply {
             count,

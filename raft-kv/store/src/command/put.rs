@@ -2,17 +2,17 @@
 
 use std::borrow::Cow;
 
-use raft_kv_api::{CommandReply, DELETED_MAX, LeaseId, Put, PutReply, Refusal};
+use raft_kv_api::{CommandReply, DELETED_MAX, LeaseId, Put, PutReply, Rejection};
 
-use super::{Execute, KeyWrite, Origin, ValueWrite, Writes};
+use super::{DeclaredWrites, Execute, KeyWrite, Origin, ValueWrite};
 use crate::Store;
 use crate::history::KeyChange;
 use crate::item::{Item, ItemId};
-use crate::large_value::{Fetch, fetch_or_panic};
+use crate::large_value::{FetchValue, fetch_or_panic};
 use crate::leases::Leases;
 
 impl Execute for Put {
-    fn writes(&self, _: &Store) -> Writes<'_> {
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
         let value = if self.keep_value {
             ValueWrite::Unchanged
         } else {
@@ -21,7 +21,7 @@ impl Execute for Put {
                 literal: Some(&self.value),
             }
         };
-        Writes::Key(KeyWrite {
+        DeclaredWrites::Key(KeyWrite {
             key: Cow::Borrowed(&self.key),
             value,
             lease: self.lease,
@@ -31,14 +31,14 @@ impl Execute for Put {
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // `Store::put` searches the key too, so search it here only if necessary.
-        let current = if self.keeps() {
+        let current = if self.keeps_value_or_lease() {
             store.keys.item(&self.key).cloned()
         } else {
             None
         };
-        let (value, lease) = match resolve(self, current.as_ref(), &store.leases) {
+        let (value, lease) = match resolve_value_and_lease(self, current.as_ref(), &store.leases) {
             Ok(resolved) => resolved,
-            Err(refusal) => return CommandReply::Refused(refusal),
+            Err(rejection) => return CommandReply::Rejected(rejection),
         };
 
         let id = ItemId {
@@ -46,7 +46,7 @@ impl Execute for Put {
             step: 0,
         };
         let (before, after) = store.put(&self.key, |before| {
-            Item::next(before, id, &self.key, value, origin.user, lease)
+            Item::after_put(before, id, &self.key, value, origin.user, lease)
         });
 
         let previous = match &before {
@@ -54,7 +54,7 @@ impl Execute for Put {
             _ => None,
         };
 
-        store.commit(KeyChange {
+        store.commit_revision(KeyChange {
             before,
             after: Some(after),
         });
@@ -64,7 +64,7 @@ impl Execute for Put {
         })
     }
 
-    fn fetch_values(&self, store: &Store, fetch: Fetch<'_>) {
+    fn fetch_values(&self, store: &Store, fetch: FetchValue<'_>) {
         if self.want_previous
             && let Some(previous) = store.keys.item(&self.key)
         {
@@ -75,15 +75,15 @@ impl Execute for Put {
 
 /// Validates a put, and returns the value and the lease that its key gets. The value is `None` if
 /// the key keeps the value of `current`, its current item.
-pub(super) fn resolve<'a>(
+pub(super) fn resolve_value_and_lease<'a>(
     put: &'a Put,
     current: Option<&Item>,
     leases: &Leases,
-) -> Result<(Option<&'a [u8]>, LeaseId), Refusal> {
+) -> Result<(Option<&'a [u8]>, LeaseId), Rejection> {
     // Keeping the value or the lease needs an existing key, like `ignore_value` and `ignore_lease`
     // in etcd.
-    if put.keeps() && current.is_none() {
-        return Err(Refusal::NoSuchKey);
+    if put.keeps_value_or_lease() && current.is_none() {
+        return Err(Rejection::NoSuchKey);
     }
 
     let lease = match current {
@@ -93,10 +93,10 @@ pub(super) fn resolve<'a>(
     if lease != 0 {
         // A transaction may slightly exceed the limit on the keys of a lease, because its own puts
         // are not counted yet.
-        leases.get(lease).ok_or(Refusal::NoSuchLease)?;
+        leases.get(lease).ok_or(Rejection::NoSuchLease)?;
         let keys = leases.keys(lease);
         if keys.len() >= DELETED_MAX && !keys.contains(&put.key) {
-            return Err(Refusal::LeaseFull);
+            return Err(Rejection::LeaseFull);
         }
     }
 

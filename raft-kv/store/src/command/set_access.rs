@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use raft_kv_api::access::Access;
-use raft_kv_api::{CommandReply, Refusal, SetAccess};
+use raft_kv_api::{CommandReply, Rejection, SetAccess};
 
-use super::{Execute, Origin, Writes};
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
-use crate::access::Rules;
+use crate::access::AccessRules;
 
 impl Execute for SetAccess {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Maintenance
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Maintenance
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let version = store.rules.version();
         if self.expected_version != version {
-            return CommandReply::Refused(Refusal::AccessChanged { version });
+            return CommandReply::Rejected(Rejection::AccessChanged { version });
         }
 
         // The leader has validated the document before proposing it.
         let Ok(access) = self.access() else {
-            return CommandReply::Refused(Refusal::AccessUnreadable);
+            return CommandReply::Rejected(Rejection::AccessUnreadable);
         };
-        if let Some(name) = store.rules.access().forgotten_by(&access) {
-            return CommandReply::Refused(Refusal::UserForgotten(name.to_owned()));
+        if let Some(name) = store.rules.access().user_omitted_by(&access) {
+            return CommandReply::Rejected(Rejection::UserForgotten(name.to_owned()));
         }
 
         // An unchanged document keeps its version. A new version would outdate the documents that
@@ -38,7 +38,7 @@ impl Execute for SetAccess {
         // and reusing the name takes two separate changes.
         let mut removed = access.removed.difference(&store.rules.access().removed);
         if let Some(name) = removed.find(|name| access.users.contains_key(*name)) {
-            return CommandReply::Refused(Refusal::UserNotRemoved(name.clone()));
+            return CommandReply::Rejected(Rejection::UserNotRemoved(name.clone()));
         }
 
         store.set_access(access);
@@ -50,10 +50,10 @@ impl Store {
     /// Replaces the access document, and increments its version.
     pub(crate) fn set_access(&mut self, access: Access) {
         let version = self.rules.version() + 1;
-        let rules = Rules::new(version, access, self.lessor.now_ms());
+        let rules = AccessRules::new(version, access, self.lessor.now_ms());
         // Operators watch the counts of unauthorized requests while they add grants, so a new
         // document must not clear them.
-        rules.keep_refused(&self.rules);
+        rules.inherit_unauthorized_counts(&self.rules);
         self.rules = Arc::new(rules);
     }
 }

@@ -3,32 +3,32 @@
 
 use raft_kv_api::{CommandReply, SetFull};
 
-use super::{Execute, Origin, Writes};
+use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
 
 impl Execute for SetFull {
-    fn writes(&self, _: &Store) -> Writes<'_> {
-        Writes::Maintenance
+    fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Maintenance
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
-        let before = store.full.replace(*self);
+        let before = store.full_mark.replace(*self);
         // Keys may have been deleted since the leader proposed this command.
-        store.end_full_if_space();
+        store.clear_full_mark_if_write_fits();
         CommandReply::AlarmSet {
-            changed: store.full != before,
+            changed: store.full_mark != before,
         }
     }
 }
 
 impl Store {
     /// Clears the full mark if the rejected write would fit now.
-    pub(crate) fn end_full_if_space(&mut self) {
+    pub(crate) fn clear_full_mark_if_write_fits(&mut self) {
         if self
-            .full
-            .is_some_and(|full| self.state_bytes() <= full.fits_at)
+            .full_mark
+            .is_some_and(|full| self.state_bytes() <= full.fits_at_bytes)
         {
-            self.full = None;
+            self.full_mark = None;
         }
     }
 }

@@ -5,46 +5,46 @@ use std::collections::VecDeque;
 
 use raft_kv_api::{
     CommandReply, Condition, DELETED_MAX, Delete, KeyRange, KeyValue, Put, Query, QueryReply,
-    Refusal, Step, StepReply, Transaction, TransactionReply,
+    Rejection, Step, StepReply, Transaction, TransactionReply,
 };
 
-use super::draft::Draft;
-use super::{Execute, Origin, Writes, put};
+use super::transaction_draft::TransactionDraft;
+use super::{DeclaredWrites, Execute, Origin, put};
 use crate::Store;
 use crate::item::{Item, ItemId};
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
-use crate::large_value::{Fetch, fetch_or_panic};
+use crate::large_value::{FetchValue, fetch_or_panic};
 use crate::query::sorts_values;
 
 /// The most keys that a transaction may compare in ranges, sort or filter. Every replica
 /// executes a transaction, and does nothing else meanwhile.
-pub(super) const VISITED_MAX: usize = 10_000;
+pub(super) const VISITED_KEYS_MAX: usize = 10_000;
 
 /// The most bytes of values that all queries of a transaction together may sort.
 const SORTED_BYTES_MAX: usize = 1 << 20;
 
 /// Counting this many keys takes as long as visiting one.
-const COUNTED_PER_VISIT: usize = 10_000;
+const COUNTED_KEYS_PER_VISIT: usize = 10_000;
 
 impl Execute for Transaction {
-    fn writes(&self, store: &Store) -> Writes<'_> {
-        Writes::Branches {
+    fn writes(&self, store: &Store) -> DeclaredWrites<'_> {
+        DeclaredWrites::Branches {
             conditions: &self.conditions,
-            then: writes_of(&self.then, store),
-            otherwise: writes_of(&self.otherwise, store),
+            then: writes_of_steps(&self.then, store),
+            otherwise: writes_of_steps(&self.otherwise, store),
         }
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let fetch = &mut fetch_or_panic;
-        let mut run = Run::new(store, origin.user, fetch);
+        let mut execution = TransactionExecution::new(store, origin.user, fetch);
         // The steps change only a draft, so a rejected step leaves the store unchanged.
-        let (succeeded, steps) = match run.whole(store, self) {
+        let (succeeded, steps) = match execution.execute(store, self) {
             Ok(done) => done,
-            Err(refusal) => return CommandReply::Refused(refusal),
+            Err(rejection) => return CommandReply::Rejected(rejection),
         };
 
-        run.commit(store);
+        execution.commit(store);
         CommandReply::Transaction(TransactionReply {
             succeeded,
             revision: store.revision,
@@ -52,13 +52,13 @@ impl Execute for Transaction {
         })
     }
 
-    fn fetch_values(&self, store: &Store, fetch: Fetch<'_>) {
+    fn fetch_values(&self, store: &Store, fetch: FetchValue<'_>) {
         // The draft is discarded, so this changes nothing.
-        let _ = Run::new(store, &[], fetch).whole(store, self);
+        let _ = TransactionExecution::new(store, &[], fetch).execute(store, self);
     }
 }
 
-fn writes_of<'a>(steps: &'a [Step], store: &Store) -> Vec<Writes<'a>> {
+fn writes_of_steps<'a>(steps: &'a [Step], store: &Store) -> Vec<DeclaredWrites<'a>> {
     let writes = steps.iter().filter_map(|step| match step {
         Step::Put(put) => Some(put.writes(store)),
         Step::Delete(delete) => Some(delete.writes(store)),
@@ -76,9 +76,10 @@ impl Store {
     pub fn read_transaction(
         &self,
         transaction: &Transaction,
-        fetch: Fetch<'_>,
-    ) -> Result<TransactionReply, Refusal> {
-        let (succeeded, steps) = Run::new(self, &[], fetch).whole(self, transaction)?;
+        fetch: FetchValue<'_>,
+    ) -> Result<TransactionReply, Rejection> {
+        let (succeeded, steps) =
+            TransactionExecution::new(self, &[], fetch).execute(self, transaction)?;
         Ok(TransactionReply {
             succeeded,
             revision: self.revision,
@@ -86,16 +87,16 @@ impl Store {
         })
     }
 
-    /// Whether a read-only transaction may visit more than about `keys_max` keys. The estimate
+    /// Whether a read-only transaction may visit more than about `json_keys_max` keys. The estimate
     /// takes no longer than visiting them.
     #[must_use]
-    pub fn may_visit_more(&self, transaction: &Transaction, keys_max: usize) -> bool {
-        self.visits_left(transaction, keys_max).is_none()
+    pub fn may_visit_more_than(&self, transaction: &Transaction, keys_max: usize) -> bool {
+        self.visits_left_after(transaction, keys_max).is_none()
     }
 
     /// Subtracts the keys that a read-only transaction visits from `left`. `None` if it may visit
     /// more.
-    fn visits_left(&self, transaction: &Transaction, left: usize) -> Option<usize> {
+    fn visits_left_after(&self, transaction: &Transaction, left: usize) -> Option<usize> {
         // A comparison of a range may read many large values.
         if !transaction.conditions.iter().all(Condition::is_for_one_key) {
             return None;
@@ -112,8 +113,8 @@ impl Store {
         transaction.steps().try_fold(left, |left, step| {
             let left = left.checked_sub(1)?;
             match step {
-                Step::Get(query) => left.checked_sub(self.visited_by(query)),
-                Step::Transaction(nested) => self.visits_left(nested, left),
+                Step::Get(query) => left.checked_sub(self.visited_by_query(query)),
+                Step::Transaction(nested) => self.visits_left_after(nested, left),
                 Step::Put(_) | Step::Delete(_) => None,
             }
         })
@@ -122,14 +123,14 @@ impl Store {
 
 /// A transaction that is being executed: its draft and its remaining budgets. The store is
 /// unchanged until [`commit`](Self::commit).
-pub(super) struct Run<'a> {
+pub(super) struct TransactionExecution<'a> {
     user: &'a [u8],
-    fetch: Fetch<'a>,
+    fetch: FetchValue<'a>,
     /// For each transaction that is not executed yet, including nested ones, whether its conditions
     /// are true.
-    decisions: VecDeque<bool>,
-    draft: Draft,
-    budget: ReplyBudget,
+    condition_results: VecDeque<bool>,
+    draft: TransactionDraft,
+    reply_budget: ReplyBudget,
     /// How many more keys the queries may visit without returning them.
     visits_left: usize,
     /// How many more bytes of values the queries may sort.
@@ -138,15 +139,15 @@ pub(super) struct Run<'a> {
     deletions_left: usize,
 }
 
-impl<'a> Run<'a> {
-    pub(super) fn new(store: &Store, user: &'a [u8], fetch: Fetch<'a>) -> Self {
+impl<'a> TransactionExecution<'a> {
+    pub(super) fn new(store: &Store, user: &'a [u8], fetch: FetchValue<'a>) -> Self {
         Self {
             user,
             fetch,
-            decisions: VecDeque::new(),
-            draft: Draft::default(),
-            budget: ReplyBudget::of(store),
-            visits_left: VISITED_MAX,
+            condition_results: VecDeque::new(),
+            draft: TransactionDraft::default(),
+            reply_budget: ReplyBudget::new(store),
+            visits_left: VISITED_KEYS_MAX,
             sorted_bytes_left: SORTED_BYTES_MAX,
             deletions_left: DELETED_MAX,
         }
@@ -154,49 +155,53 @@ impl<'a> Run<'a> {
 
     /// Executes a top-level transaction on the draft. Returns whether its conditions are true, and
     /// the replies of its steps.
-    fn whole(
+    fn execute(
         &mut self,
         store: &Store,
         transaction: &Transaction,
-    ) -> Result<(bool, Vec<StepReply>), Refusal> {
+    ) -> Result<(bool, Vec<StepReply>), Rejection> {
         // All conditions, also nested ones, refer to the state before the first step.
-        self.decide(store, transaction)?;
-        self.transaction(store, transaction)
+        self.evaluate_conditions(store, transaction)?;
+        self.execute_branch(store, transaction)
     }
 
     /// Evaluates the conditions of a transaction, then those of the nested transactions that will
     /// be executed.
-    fn decide(&mut self, store: &Store, transaction: &Transaction) -> Result<(), Refusal> {
+    fn evaluate_conditions(
+        &mut self,
+        store: &Store,
+        transaction: &Transaction,
+    ) -> Result<(), Rejection> {
         for condition in &transaction.conditions {
-            self.visit(store.visited_by_condition(condition))?;
+            self.charge_visits(store.visited_by_condition(condition))?;
         }
 
         let succeeded = store
-            .first_failed(&transaction.conditions, self.fetch)
+            .first_false_condition(&transaction.conditions, self.fetch)
             .is_none();
-        self.decisions.push_back(succeeded);
+        self.condition_results.push_back(succeeded);
 
         for step in transaction.branch(succeeded) {
             if let Step::Transaction(nested) = step {
-                self.decide(store, nested)?;
+                self.evaluate_conditions(store, nested)?;
             }
         }
         Ok(())
     }
 
-    fn transaction(
+    fn execute_branch(
         &mut self,
         store: &Store,
         transaction: &Transaction,
-    ) -> Result<(bool, Vec<StepReply>), Refusal> {
+    ) -> Result<(bool, Vec<StepReply>), Rejection> {
         // `evaluate_conditions` has visited the same transactions in the same order.
-        let succeeded = self.decisions.pop_front().unwrap_or_default();
+        let succeeded = self.condition_results.pop_front().unwrap_or_default();
         let steps = transaction.branch(succeeded).iter();
-        let replies: Result<_, _> = steps.map(|step| self.step(store, step)).collect();
+        let replies: Result<_, _> = steps.map(|step| self.execute_step(store, step)).collect();
         Ok((succeeded, replies?))
     }
 
-    fn step(&mut self, store: &Store, step: &Step) -> Result<StepReply, Refusal> {
+    fn execute_step(&mut self, store: &Store, step: &Step) -> Result<StepReply, Rejection> {
         Ok(match step {
             Step::Put(put) => {
                 let previous = self.put(store, put)?;
@@ -208,26 +213,27 @@ impl<'a> Run<'a> {
             }
             Step::Get(query) => StepReply::Got(self.get(store, query)?),
             Step::Transaction(nested) => {
-                let (succeeded, steps) = self.transaction(store, nested)?;
+                let (succeeded, steps) = self.execute_branch(store, nested)?;
                 StepReply::Transaction { succeeded, steps }
             }
         })
     }
 
     /// Executes a put on the draft. Returns the previous key-value, if the put requests it.
-    fn put(&mut self, store: &Store, put: &Put) -> Result<Option<KeyValue>, Refusal> {
+    fn put(&mut self, store: &Store, put: &Put) -> Result<Option<KeyValue>, Rejection> {
         let before = self.draft.item(&store.keys, &put.key);
         // A kept value may be copied, and the copy uses memory until the command ends.
         if let Some(before) = before.filter(|_| put.want_previous || put.keep_value) {
-            self.budget.take(before.key(), before.value_len())?;
+            self.reply_budget
+                .reserve(before.key(), before.value_len())?;
         }
 
-        let (value, lease) = put::resolve(put, before, &store.leases)?;
+        let (value, lease) = put::resolve_value_and_lease(put, before, &store.leases)?;
         let id = ItemId {
             revision: store.next_revision(),
-            step: self.draft.steps(),
+            step: self.draft.step_count(),
         };
-        let after = Item::next(before, id, &put.key, value, self.user, lease);
+        let after = Item::after_put(before, id, &put.key, value, self.user, lease);
 
         let previous = match before {
             Some(item) if put.want_previous => Some(item.to_key_value(self.fetch)),
@@ -243,11 +249,11 @@ impl<'a> Run<'a> {
         &mut self,
         store: &Store,
         delete: &Delete,
-    ) -> Result<(u64, Vec<KeyValue>), Refusal> {
-        let count = self.count(store, &delete.keys)?;
+    ) -> Result<(u64, Vec<KeyValue>), Rejection> {
+        let count = self.count_keys(store, &delete.keys)?;
         // The limit is for the whole transaction, because the node applies it without a pause.
         let left = self.deletions_left.checked_sub(count);
-        self.deletions_left = left.ok_or(Refusal::TooManyDeleted)?;
+        self.deletions_left = left.ok_or(Rejection::TooManyDeleted)?;
 
         let previous = if delete.want_previous {
             // Read the key-values before deleting them. They count towards the size of the reply.
@@ -260,17 +266,17 @@ impl<'a> Run<'a> {
         Ok((count as u64, previous))
     }
 
-    fn get(&mut self, store: &Store, query: &Query) -> Result<QueryReply, Refusal> {
-        let count = self.count(store, &query.keys)?;
-        if query.looks_at_all() {
-            self.visit(count)?;
+    fn get(&mut self, store: &Store, query: &Query) -> Result<QueryReply, Rejection> {
+        let count = self.count_keys(store, &query.keys)?;
+        if query.scans_whole_range() {
+            self.charge_visits(count)?;
         }
         if sorts_values(query) && count > 1 {
             let bytes = self.draft.value_bytes(&store.keys, &query.keys);
             let left = self.sorted_bytes_left.checked_sub(bytes);
-            self.sorted_bytes_left = left.ok_or(Refusal::ValuesTooLarge)?;
+            self.sorted_bytes_left = left.ok_or(Rejection::ValuesTooLarge)?;
         }
-        let bytes_max = usize::try_from(self.budget.left).unwrap_or(usize::MAX);
+        let bytes_max = usize::try_from(self.reply_budget.bytes_left).unwrap_or(usize::MAX);
 
         let reply = self
             .draft
@@ -278,24 +284,24 @@ impl<'a> Run<'a> {
         // Only the query's own limit may omit keys. Otherwise the reply has exceeded its size
         // limit.
         if reply.more && reply.kvs.len() as u64 != query.limit {
-            return Err(Refusal::ReplyTooLarge);
+            return Err(Rejection::ReplyTooLarge);
         }
         for kv in &reply.kvs {
-            self.budget.take(&kv.key, kv.value.len())?;
+            self.reply_budget.reserve(&kv.key, kv.value.len())?;
         }
         Ok(reply)
     }
 
     /// Counts the keys in a range, and charges the work to the budget of visited keys.
-    fn count(&mut self, store: &Store, keys: &KeyRange) -> Result<usize, Refusal> {
+    fn count_keys(&mut self, store: &Store, keys: &KeyRange) -> Result<usize, Rejection> {
         let (count, changes) = self.draft.count(&store.keys, keys);
-        self.visit(changes + count / COUNTED_PER_VISIT)?;
+        self.charge_visits(changes + count / COUNTED_KEYS_PER_VISIT)?;
         Ok(count)
     }
 
-    fn visit(&mut self, keys: usize) -> Result<(), Refusal> {
+    fn charge_visits(&mut self, keys: usize) -> Result<(), Rejection> {
         let left = self.visits_left.checked_sub(keys);
-        self.visits_left = left.ok_or(Refusal::TooManyKeys)?;
+        self.visits_left = left.ok_or(Rejection::TooManyKeys)?;
         Ok(())
     }
 
@@ -303,7 +309,7 @@ impl<'a> Run<'a> {
     pub(super) fn commit(self, store: &mut Store) {
         let changes = self.draft.apply(store);
         if !changes.is_empty() {
-            store.commit(changes);
+            store.commit_revision(changes);
         }
     }
 }
@@ -311,26 +317,26 @@ impl<'a> Run<'a> {
 /// The remaining space for key-values in the reply to a command, in bytes. One key-value always
 /// fits, so every value can be returned.
 struct ReplyBudget {
-    left: u64,
-    taken: bool,
+    bytes_left: u64,
+    has_key_value: bool,
 }
 
 impl ReplyBudget {
-    fn of(store: &Store) -> Self {
+    fn new(store: &Store) -> Self {
         Self {
-            left: store.settings.deleted_bytes_max,
-            taken: false,
+            bytes_left: store.settings.command_reply_bytes_max,
+            has_key_value: false,
         }
     }
 
     /// Reserves space for a key-value.
-    fn take(&mut self, key: &[u8], value_bytes: usize) -> Result<(), Refusal> {
+    fn reserve(&mut self, key: &[u8], value_bytes: usize) -> Result<(), Rejection> {
         let bytes = (key.len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES) as u64;
-        if bytes > self.left && self.taken {
-            return Err(Refusal::ReplyTooLarge);
+        if bytes > self.bytes_left && self.has_key_value {
+            return Err(Rejection::ReplyTooLarge);
         }
-        self.left = self.left.saturating_sub(bytes);
-        self.taken = true;
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.has_key_value = true;
         Ok(())
     }
 }

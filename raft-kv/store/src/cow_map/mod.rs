@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::slice;
 
 use super::item::Item;
-use node::{Child, Node, Place};
+use node::{Child, InsertPosition, Node};
 
 pub(super) use sorted_vec::Keyed;
 
@@ -50,7 +50,7 @@ impl<T: Keyed + Clone> CowMap<T> {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&T> {
-        let items = self.root.leaf_of(key);
+        let items = self.root.leaf_for_key(key);
         items.get(items.find(key).ok()?)
     }
 
@@ -60,28 +60,28 @@ impl<T: Keyed + Clone> CowMap<T> {
 
     /// All items in ascending order.
     pub(super) fn iter(&self) -> Iter<'_, T> {
-        self.at(0..self.len)
+        self.iter_positions(0..self.len)
     }
 
     /// The items with keys in `from..to`, in ascending order. Without `to`, up to the last key.
     pub(super) fn range(&self, from: &[u8], to: Option<&[u8]>) -> Iter<'_, T> {
-        self.at(self.positions(from, to))
+        self.iter_positions(self.positions(from, to))
     }
 
     /// The item of a key, as a range. It takes one search instead of one for each end.
     pub(super) fn range_of_key(&self, key: &[u8]) -> Iter<'_, T> {
         Iter {
             front: self.get(key).map(slice::from_ref).unwrap_or_default(),
-            ..self.at(0..0)
+            ..self.iter_positions(0..0)
         }
     }
 
     /// The items at these positions in the order of the keys.
-    pub(super) fn at(&self, positions: Range<usize>) -> Iter<'_, T> {
+    pub(super) fn iter_positions(&self, positions: Range<usize>) -> Iter<'_, T> {
         Iter {
             root: &self.root,
             front: &[],
-            between: positions,
+            unvisited: positions,
             back: &[],
         }
     }
@@ -95,27 +95,27 @@ impl<T: Keyed + Clone> CowMap<T> {
 
     /// Replaces the item of an existing key and returns the old one. Returns none if the key does
     /// not exist. `next` must return an item with the same key.
-    pub(super) fn replace(&mut self, key: &[u8], next: impl FnOnce(&T) -> T) -> Option<T> {
+    pub(super) fn replace(&mut self, key: &[u8], make_item: impl FnOnce(&T) -> T) -> Option<T> {
         let item = self.root.get_mut(key)?;
-        let next = next(item);
-        Some(std::mem::replace(item, next))
+        let make_item = make_item(item);
+        Some(std::mem::replace(item, make_item))
     }
 
     /// Inserts an item. Its key must not exist yet.
     pub(super) fn insert(&mut self, item: T) {
-        self.insert_at(item, Place::ByKey);
+        self.insert_at(item, InsertPosition::ByKey);
     }
 
     /// Like `insert`, but faster, for an item whose key is higher than all others.
     pub(super) fn push(&mut self, item: T) {
-        self.insert_at(item, Place::Last);
+        self.insert_at(item, InsertPosition::Last);
     }
 
-    fn insert_at(&mut self, item: T, place: Place) {
+    fn insert_at(&mut self, item: T, position: InsertPosition) {
         self.len += 1;
-        if let Some(split_off) = self.root.insert(item, place) {
-            let first = Child::of(std::mem::take(&mut self.root));
-            self.root = Node::above(first, split_off);
+        if let Some(split_off) = self.root.insert(item, position) {
+            let first = Child::from_node(std::mem::take(&mut self.root));
+            self.root = Node::new_root(first, split_off);
         }
     }
 
@@ -125,24 +125,29 @@ impl<T: Keyed + Clone> CowMap<T> {
         let position = self.root.count_before(key);
 
         let mut removed = None;
-        self.extract_at(position..position + 1, |item| removed = Some(item));
+        self.remove_positions(position..position + 1, |item| removed = Some(item));
         removed
     }
 
     /// Removes the items with keys in `from..to`, and passes them to `each` in ascending order.
     /// Without `to`, up to the last key.
-    pub(super) fn extract(&mut self, from: &[u8], to: Option<&[u8]>, each: impl FnMut(T)) {
-        self.extract_at(self.positions(from, to), each);
+    pub(super) fn remove_range(
+        &mut self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        on_removed: impl FnMut(T),
+    ) {
+        self.remove_positions(self.positions(from, to), on_removed);
     }
 
-    fn extract_at(&mut self, positions: Range<usize>, mut each: impl FnMut(T)) {
+    fn remove_positions(&mut self, positions: Range<usize>, mut on_removed: impl FnMut(T)) {
         if positions.is_empty() {
             return;
         }
 
         self.len -= positions.len();
-        self.root.extract(positions, &mut each);
-        self.root.remove_needless_levels();
+        self.root.remove_positions(positions, &mut on_removed);
+        self.root.collapse_root();
     }
 
     /// The number of leaves that were written since one of the maps was cloned from the other.
@@ -170,18 +175,23 @@ impl CowMap<Item> {
     /// most of its time on a chain of dependent cache misses. This function does each step for all
     /// keys before the next step, so the CPU overlaps the misses of many keys.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) {
-        let leaves: Vec<_> = keys.iter().map(|key| self.root.leaf_of(key)).collect();
+        let leaves: Vec<_> = keys.iter().map(|key| self.root.leaf_for_key(key)).collect();
         // The sums do not matter. `black_box` only keeps the compiler from removing the reads.
         black_box(leaves.iter().map(|items| items.len()).sum::<usize>());
 
         let mut items = Vec::with_capacity(keys.len());
         let searches = leaves.iter().zip(keys);
-        items.extend(searches.filter_map(|(leaf, key)| leaf.near(key)));
-        black_box(items.iter().map(|item| item.place()).sum::<usize>());
+        items.extend(searches.filter_map(|(leaf, key)| leaf.guess_by_word(key)));
         black_box(
             items
                 .iter()
-                .map(|item| item.read())
+                .map(|item| item.memory_address())
+                .sum::<usize>(),
+        );
+        black_box(
+            items
+                .iter()
+                .map(|item| item.touch_cache_lines())
                 .fold(0, u64::wrapping_add),
         );
     }
@@ -194,7 +204,7 @@ pub(super) struct Iter<'a, T> {
     /// The remaining items of the leaf at the front of the range.
     front: &'a [T],
     /// The positions of the items that are in neither `front` nor `back`.
-    between: Range<usize>,
+    unvisited: Range<usize>,
     /// The remaining items of the leaf at the back of the range.
     back: &'a [T],
 }
@@ -205,23 +215,27 @@ impl<'a, T: Keyed + Clone> Iter<'a, T> {
         if !self.front.is_empty() {
             return std::mem::take(&mut self.front);
         }
-        if self.between.is_empty() {
+        if self.unvisited.is_empty() {
             return std::mem::take(&mut self.back);
         }
 
-        let items = self.root.items_around(self.between.start, &self.between);
-        self.between.start += items.len();
+        let items = self
+            .root
+            .leaf_items_at(self.unvisited.start, &self.unvisited);
+        self.unvisited.start += items.len();
         items
     }
 
     /// Takes the remaining items of the last leaf that has any.
     fn next_leaf_back(&mut self) -> &'a [T] {
-        if self.between.is_empty() {
+        if self.unvisited.is_empty() {
             return std::mem::take(&mut self.front);
         }
 
-        let items = self.root.items_around(self.between.end - 1, &self.between);
-        self.between.end -= items.len();
+        let items = self
+            .root
+            .leaf_items_at(self.unvisited.end - 1, &self.unvisited);
+        self.unvisited.end -= items.len();
         items
     }
 
@@ -242,7 +256,7 @@ impl<'a, T: Keyed + Clone> Iterator for Iter<'a, T> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let len = self.front.len() + self.between.len() + self.back.len();
+        let len = self.front.len() + self.unvisited.len() + self.back.len();
         (len, Some(len))
     }
 }

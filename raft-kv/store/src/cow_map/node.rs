@@ -32,7 +32,7 @@ pub(super) struct Child<T> {
 
 /// How an insertion finds the position of its item.
 #[derive(Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum InsertPosition {
     /// Search for the item's key.
     ByKey,
     /// Append the item without a search, because its key is higher than all others.
@@ -54,7 +54,7 @@ impl<T> Keyed for Child<T> {
 impl<T: Keyed + Clone> Child<T> {
     /// # Panics
     /// If the node is empty.
-    pub(super) fn of(node: Node<T>) -> Self {
+    pub(super) fn from_node(node: Node<T>) -> Self {
         let (start, len) = match &node {
             Node::Leaf(items) => (items.first().map(|item| item.key().into()), items.len()),
             Node::Branch(children) => (
@@ -69,7 +69,7 @@ impl<T: Keyed + Clone> Child<T> {
 
 impl<T: Keyed + Clone> Node<T> {
     /// Creates a new root above the two halves of a split root.
-    pub(super) fn above(first: Child<T>, second: Child<T>) -> Self {
+    pub(super) fn new_root(first: Child<T>, second: Child<T>) -> Self {
         let mut children = SortedVec::default();
         children.insert_at(0, first);
         children.insert_at(1, second);
@@ -85,12 +85,14 @@ impl<T: Keyed + Clone> Node<T> {
     }
 
     /// The leaf that contains a key, or into which the key would be inserted.
-    pub(super) fn leaf_of(&self, key: &[u8]) -> &SortedVec<T> {
+    pub(super) fn leaf_for_key(&self, key: &[u8]) -> &SortedVec<T> {
         let mut node = self;
         loop {
             match node {
                 Self::Leaf(items) => return items,
-                Self::Branch(children) => node = &children.child(children.child_for(key)).node,
+                Self::Branch(children) => {
+                    node = &children.child(children.child_index_for_key(key)).node;
+                }
             }
         }
     }
@@ -107,15 +109,15 @@ impl<T: Keyed + Clone> Node<T> {
         match self {
             Self::Leaf(items) => items.position_for(key),
             Self::Branch(children) => {
-                let at = children.child_for(key);
-                let earlier: usize = children.iter().take(at).map(|child| child.len).sum();
-                earlier + children.child(at).node.count_before(key)
+                let at = children.child_index_for_key(key);
+                let items_before: usize = children.iter().take(at).map(|child| child.len).sum();
+                items_before + children.child(at).node.count_before(key)
             }
         }
     }
 
     /// The items of the leaf that contains `position`, limited to the positions in `within`.
-    pub(super) fn items_around(&self, position: usize, within: &Range<usize>) -> &[T] {
+    pub(super) fn leaf_items_at(&self, position: usize, within: &Range<usize>) -> &[T] {
         let mut node = self;
         // The position of the first item below `node`.
         let mut offset = 0;
@@ -123,9 +125,9 @@ impl<T: Keyed + Clone> Node<T> {
             match node {
                 Self::Leaf(items) => return items.slice(overlap(within, offset, items.len())),
                 Self::Branch(children) => {
-                    let (at, earlier) = children.child_at(position - offset);
+                    let (at, items_before) = children.child_index_for_position(position - offset);
                     node = &children.child(at).node;
-                    offset += earlier;
+                    offset += items_before;
                 }
             }
         }
@@ -139,43 +141,47 @@ impl<T: Keyed + Clone> Node<T> {
                 Arc::make_mut(items).get_mut(at)
             }
             Self::Branch(children) => {
-                let at = children.child_for(key);
+                let at = children.child_index_for_key(key);
                 Arc::make_mut(children).child_mut(at).node.get_mut(key)
             }
         }
     }
 
     /// Inserts an item. If the node becomes too wide, splits it and returns the new right sibling.
-    pub(super) fn insert(&mut self, item: T, place: Place) -> Option<Child<T>> {
+    pub(super) fn insert(&mut self, item: T, position: InsertPosition) -> Option<Child<T>> {
         let split_off = match self {
             Self::Leaf(items) => {
                 let items = Arc::make_mut(items);
-                let at = match place {
-                    Place::ByKey => items.position_for(item.key()),
-                    Place::Last => items.len(),
+                let at = match position {
+                    InsertPosition::ByKey => items.position_for(item.key()),
+                    InsertPosition::Last => items.len(),
                 };
                 items.insert_at(at, item);
                 Self::Leaf(split_if_too_wide(items, at)?)
             }
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
-                let at = children.insert_below(item, place)?;
+                let at = children.insert_below(item, position)?;
                 Self::Branch(split_if_too_wide(children, at)?)
             }
         };
-        Some(Child::of(split_off))
+        Some(Child::from_node(split_off))
     }
 
     /// Removes the items at these positions, and passes them to `each` in ascending order.
-    pub(super) fn extract(&mut self, positions: Range<usize>, each: &mut impl FnMut(T)) {
+    pub(super) fn remove_positions(
+        &mut self,
+        positions: Range<usize>,
+        on_removed: &mut impl FnMut(T),
+    ) {
         match self {
-            Self::Leaf(items) => Arc::make_mut(items).take(positions).for_each(each),
-            Self::Branch(children) => Arc::make_mut(children).extract_below(positions, each),
+            Self::Leaf(items) => Arc::make_mut(items).drain(positions).for_each(on_removed),
+            Self::Branch(children) => Arc::make_mut(children).remove_below(positions, on_removed),
         }
     }
 
     /// Collapses the root while it is a branch with fewer than two children.
-    pub(super) fn remove_needless_levels(&mut self) {
+    pub(super) fn collapse_root(&mut self) {
         while let Self::Branch(children) = self
             && children.len() < 2
         {
@@ -209,28 +215,28 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
     }
 
     /// The index of the child that contains a key, or into which the key would be inserted.
-    fn child_for(&self, key: &[u8]) -> usize {
+    fn child_index_for_key(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|next| next.saturating_sub(1))
     }
 
     /// The index of the child that has the item at a position, and the number of items before that
     /// child.
-    fn child_at(&self, position: usize) -> (usize, usize) {
-        let mut earlier = 0;
+    fn child_index_for_position(&self, position: usize) -> (usize, usize) {
+        let mut items_before = 0;
         for (at, child) in self.iter().enumerate() {
-            if position < earlier + child.len {
-                return (at, earlier);
+            if position < items_before + child.len {
+                return (at, items_before);
             }
-            earlier += child.len;
+            items_before += child.len;
         }
         unreachable!("a branch knows the number of its items")
     }
 
     /// Inserts an item below a child. If that child is split, returns the index of the new child.
-    fn insert_below(&mut self, item: T, place: Place) -> Option<usize> {
-        let at = match place {
-            Place::ByKey => self.child_for(item.key()),
-            Place::Last => self.len() - 1,
+    fn insert_below(&mut self, item: T, position: InsertPosition) -> Option<usize> {
+        let at = match position {
+            InsertPosition::ByKey => self.child_index_for_key(item.key()),
+            InsertPosition::Last => self.len() - 1,
         };
         if at == 0 && item.key() < self.child(0).key() {
             self.change_first(|first| first.start = item.key().into());
@@ -238,7 +244,7 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
 
         let child = self.child_mut(at);
         child.len += 1;
-        let split_off = child.node.insert(item, place)?;
+        let split_off = child.node.insert(item, position)?;
         child.len -= split_off.len;
 
         self.insert_at(at + 1, split_off);
@@ -247,15 +253,15 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
         Some(at + 1)
     }
 
-    fn extract_below(&mut self, positions: Range<usize>, each: &mut impl FnMut(T)) {
-        let (first, mut offset) = self.child_at(positions.start);
+    fn remove_below(&mut self, positions: Range<usize>, on_removed: &mut impl FnMut(T)) {
+        let (first, mut offset) = self.child_index_for_position(positions.start);
         let mut at = first;
         while offset < positions.end {
             let child = self.child_mut(at);
             let within = overlap(&positions, offset, child.len);
             offset += child.len;
             child.len -= within.len();
-            child.node.extract(within, each);
+            child.node.remove_positions(within, on_removed);
 
             if child.len == 0 {
                 self.remove(at);

@@ -27,7 +27,7 @@ fn item(key: &[u8], number: u64) -> Item {
 }
 
 /// Checks the invariants of the tree, and returns its depth.
-fn check(map: &CowMap<Item>) -> usize {
+fn check_invariants(map: &CowMap<Item>) -> usize {
     let mut keys = Vec::new();
     let depth = check_node(&map.root, &mut keys);
     assert_eq!(map.len(), keys.len());
@@ -63,11 +63,11 @@ fn check_node<'a>(node: &'a Node<Item>, keys: &mut Vec<&'a [u8]>) -> usize {
     depths[0] + 1
 }
 
-fn leaves(map: &CowMap<Item>) -> usize {
+fn leaf_count(map: &CowMap<Item>) -> usize {
     map.iter().leaves().count()
 }
 
-fn same<'a>(
+fn has_same_items<'a>(
     found: impl Iterator<Item = &'a Item>,
     expected: impl Iterator<Item = (&'a Bytes, &'a u64)>,
 ) -> bool {
@@ -78,16 +78,16 @@ fn same<'a>(
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn it_behaves_like_a_btree_map() {
-    let mut plain = BTreeMap::new();
+fn cow_map_behaves_like_a_btree_map() {
+    let mut model = BTreeMap::new();
     let mut map = CowMap::default();
     // With some other seeds, the map ends too small for the last assertion.
     let mut random = Rng::with_seed(1);
     for round in 0..20 {
-        let picture = (map.clone(), plain.clone());
+        let snapshot = (map.clone(), model.clone());
         for value in 0..1000 {
             let key = key(random.u64(..));
-            if plain.insert(key.clone(), value).is_none() {
+            if model.insert(key.clone(), value).is_none() {
                 assert!(map.replace(&key, |_| unreachable!()).is_none());
                 map.insert(item(&key, value));
             } else {
@@ -99,42 +99,42 @@ fn it_behaves_like_a_btree_map() {
         let to = key(random.u64(..));
         if from < to && round % 3 == 0 {
             let mut gone = Vec::new();
-            map.extract(&from, Some(&to), |item| {
+            map.remove_range(&from, Some(&to), |item| {
                 gone.push((Bytes::copy_from_slice(item.key()), item.metadata().version));
             });
-            let expected = plain.extract_if(from..to, |_, _| true);
+            let expected = model.extract_if(from..to, |_, _| true);
             assert!(expected.eq(gone));
         }
         for _ in 0..300 {
             let from = key(random.u64(..));
-            assert_eq!(map.remove(&from).is_some(), plain.remove(&from).is_some());
+            assert_eq!(map.remove(&from).is_some(), model.remove(&from).is_some());
         }
-        check(&map);
+        check_invariants(&map);
         for _ in 0..10 {
             let from = key(random.u64(..));
             let to = key(random.u64(..));
             let found = map.get(&from).map(|item| item.metadata().version);
-            assert_eq!(found.as_ref(), plain.get(&from));
+            assert_eq!(found.as_ref(), model.get(&from));
             if from <= to {
-                let expected = || plain.range(from.clone()..to.clone());
+                let expected = || model.range(from.clone()..to.clone());
                 assert_eq!(map.range(&from, Some(&to)).len(), expected().count());
                 let range = || map.range(&from, Some(&to));
-                assert!(same(range(), expected()));
-                assert!(same(range().rev(), expected().rev()));
+                assert!(has_same_items(range(), expected()));
+                assert!(has_same_items(range().rev(), expected().rev()));
             }
-            assert_eq!(map.range(&from, None).len(), plain.range(from..).count());
+            assert_eq!(map.range(&from, None).len(), model.range(from..).count());
         }
-        assert!(same(map.iter(), plain.iter()));
+        assert!(has_same_items(map.iter(), model.iter()));
         // The clone must not have changed.
-        check(&picture.0);
-        assert!(same(picture.0.iter(), picture.1.iter()));
+        check_invariants(&snapshot.0);
+        assert!(has_same_items(snapshot.0.iter(), snapshot.1.iter()));
     }
-    assert_eq!(check(&map), 3);
+    assert_eq!(check_invariants(&map), 3);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn keys_of_all_lengths_and_beginnings_are_found() {
+fn lookup_finds_keys_of_any_length_and_common_prefix() {
     let mut random = Rng::with_seed(xtask_testing::seed());
     let mut draw = || -> Bytes {
         // Use few different bytes, so that keys have long common prefixes, are prefixes of each
@@ -146,15 +146,15 @@ fn keys_of_all_lengths_and_beginnings_are_found() {
             .collect();
         [beginning.as_bytes(), &tail].concat().into()
     };
-    let mut plain = BTreeMap::new();
+    let mut model = BTreeMap::new();
     let mut map = CowMap::default();
     for round in 0..30_000 {
         let key = draw();
-        match plain.remove(&key) {
+        match model.remove(&key) {
             Some(_) if round % 2 == 0 => {
                 let to = Bytes::from([&key[..], &[0]].concat());
                 let mut count = 0;
-                map.extract(&key, Some(&to), |_| count += 1);
+                map.remove_range(&key, Some(&to), |_| count += 1);
                 assert_eq!(count, 1);
             }
             before => {
@@ -162,29 +162,29 @@ fn keys_of_all_lengths_and_beginnings_are_found() {
                 if before.is_none() {
                     map.insert(item(&key, 0));
                 }
-                plain.insert(key, 0);
+                model.insert(key, 0);
             }
         }
         let key = draw();
         let range = (Bound::Included(&key), Bound::Unbounded);
-        assert_eq!(map.get(&key).is_some(), plain.contains_key(&key));
+        assert_eq!(map.get(&key).is_some(), model.contains_key(&key));
         if round % 100 == 0 {
             assert_eq!(
                 map.range(&key, None).len(),
-                plain.range::<Bytes, _>(range).count()
+                model.range::<Bytes, _>(range).count()
             );
         }
         if round % 1000 == 0 {
-            check(&map);
-            assert!(same(map.iter(), plain.iter()));
+            check_invariants(&map);
+            assert!(has_same_items(map.iter(), model.iter()));
         }
     }
-    check(&map);
-    assert!(leaves(&map) > 10);
+    check_invariants(&map);
+    assert!(leaf_count(&map) > 10);
 }
 
 #[test]
-fn keys_may_come_in_descending_order() {
+fn keys_inserted_in_descending_order_are_found() {
     let mut map = CowMap::default();
     // The common prefix is long at first and gets shorter.
     let keys: Vec<Bytes> = (0..3000).rev().map(|n| format!("k{n:06}").into()).collect();
@@ -192,31 +192,31 @@ fn keys_may_come_in_descending_order() {
         map.insert(item(key, 0));
         assert!(map.get(key).is_some());
         if at % 500 == 0 {
-            check(&map);
+            check_invariants(&map);
             assert!(keys[..=at].iter().all(|key| map.get(key).is_some()));
         }
     }
-    check(&map);
+    check_invariants(&map);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn leaves_stay_well_filled() {
+fn leaves_stay_well_filled_after_inserts_and_removals() {
     // Keys in ascending order fill the leaves.
     let mut map = CowMap::default();
     (0..60_000).for_each(|number| map.insert(item(&key(number), 0)));
-    check(&map);
-    assert_eq!(leaves(&map), 60_000_usize.div_ceil(WIDTH_MAX));
+    check_invariants(&map);
+    assert_eq!(leaf_count(&map), 60_000_usize.div_ceil(WIDTH_MAX));
     // Remove most of the keys.
     for number in (0..60_000).filter(|number| number % 100 != 0) {
-        map.extract(&key(number), Some(&key(number + 1)), |_| {});
+        map.remove_range(&key(number), Some(&key(number + 1)), |_| {});
     }
-    check(&map);
+    check_invariants(&map);
     assert_eq!(map.len(), 600);
-    assert!(leaves(&map) <= 2 * 600 / MERGED_WIDTH_MAX + 1);
-    map.extract(b"", None, |_| {});
-    check(&map);
-    assert_eq!((map.len(), leaves(&map)), (0, 0));
+    assert!(leaf_count(&map) <= 2 * 600 / MERGED_WIDTH_MAX + 1);
+    map.remove_range(b"", None, |_| {});
+    check_invariants(&map);
+    assert_eq!((map.len(), leaf_count(&map)), (0, 0));
     map.insert(item(&key(7), 0));
     assert_eq!(map.range(b"", None).len(), 1);
 }
@@ -225,19 +225,19 @@ fn leaves_stay_well_filled() {
 fn a_clone_shares_everything_except_written_leaves() {
     let mut map = CowMap::default();
     (0..10_000).for_each(|number| map.insert(item(&key(number), number)));
-    let picture = map.clone();
+    let snapshot = map.clone();
     map.replace(&key(5000), |old| item(old.key(), 0)).unwrap();
-    assert_eq!(map.unshared_leaves(&picture), 1);
-    let items = map.iter().zip(picture.iter());
-    assert_eq!(items.filter(|(a, b)| !a.is_same(b)).count(), 1);
+    assert_eq!(map.unshared_leaves(&snapshot), 1);
+    let items = map.iter().zip(snapshot.iter());
+    assert_eq!(items.filter(|(a, b)| !a.shares_allocation(b)).count(), 1);
 }
 
 #[test]
-fn both_ends_of_an_iterator_meet() {
+fn iterating_from_both_ends_yields_each_item_once() {
     let mut random = Rng::with_seed(xtask_testing::seed());
     let mut map = CowMap::default();
     (0..5000).for_each(|number| map.push(item(&key(number), number)));
-    assert_eq!(check(&map), 3);
+    assert_eq!(check_invariants(&map), 3);
 
     for _ in 0..100 {
         let from = random.u64(..5000);
@@ -257,14 +257,14 @@ fn both_ends_of_an_iterator_meet() {
 }
 
 #[test]
-fn the_tree_shrinks_with_its_content() {
+fn tree_depth_shrinks_when_items_are_removed() {
     let mut map = CowMap::default();
     (0..10_000).for_each(|number| map.push(item(&key(number), number)));
-    map.extract(&key(5), Some(&key(4500)), |_| {});
-    assert_eq!(check(&map), 3);
+    map.remove_range(&key(5), Some(&key(4500)), |_| {});
+    assert_eq!(check_invariants(&map), 3);
 
-    map.extract(&key(5), Some(&key(9000)), |_| {});
-    assert_eq!(check(&map), 2);
-    map.extract(&key(5), Some(&key(9995)), |_| {});
-    assert_eq!((check(&map), map.len()), (1, 10));
+    map.remove_range(&key(5), Some(&key(9000)), |_| {});
+    assert_eq!(check_invariants(&map), 2);
+    map.remove_range(&key(5), Some(&key(9995)), |_| {});
+    assert_eq!((check_invariants(&map), map.len()), (1, 10));
 }

@@ -7,7 +7,7 @@
 //!
 //! The newest changes are part of the replicated state. So are their limits, a number of revisions
 //! and of bytes, and the revision that a client has compacted. A node keeps older changes in files.
-//! For that, it lets the store [keep](crate::Store::keep_history) them until it has saved them. The
+//! For that, it lets the store [keep](crate::Store::retain_history) them until it has saved them. The
 //! result of a command never depends on them.
 //!
 //! The history has no gaps. It includes the changes of the oldest and of the newest readable
@@ -27,11 +27,11 @@ use raft_node_machine::hash::{HashSum, ItemHash};
 
 use super::Settings;
 use super::cow_queue::CowQueue;
-use crate::hash;
+use crate::hash_kinds;
 use crate::item::Item;
-use crate::large_value::{Fetch, without_evicted};
-pub use search::Visit;
-use search::{OpenRuns, Runs, open_runs, unsorted};
+use crate::large_value::{FetchValue, without_evicted};
+pub use search::SearchStep;
+use search::{OpenRuns, Runs, open_runs, without_sorted_keys};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -51,14 +51,14 @@ pub struct KeyChange {
 
 impl KeyChange {
     /// The approximate memory that this change retains, in bytes.
-    fn bytes(&self) -> u64 {
+    fn retained_bytes(&self) -> u64 {
         // The new item counts when a later change replaces it. Until then, it counts as a key.
-        CHANGE_OVERHEAD_BYTES + self.before.as_ref().map_or(0, Item::bytes)
+        CHANGE_OVERHEAD_BYTES + self.before.as_ref().map_or(0, Item::counted_bytes)
     }
 
     fn hash(&self, revision: Revision) -> u64 {
         let item = |item: &Option<Item>| item.as_ref().map_or(0, Item::hash);
-        let hash = ItemHash::new(hash::PAST).word(revision);
+        let hash = ItemHash::new(hash_kinds::HISTORY_CHANGE).word(revision);
         hash.word(item(&self.before))
             .word(item(&self.after))
             .finish()
@@ -88,13 +88,13 @@ impl KeyChange {
         self.item().map(Item::key)
     }
 
-    fn concerns(&self, keys: &KeyRange) -> bool {
+    fn is_in_range(&self, keys: &KeyRange) -> bool {
         self.item().is_some_and(|item| keys.contains(item.key()))
     }
 
     /// Converts the change into a watch event. Without `want_previous`, the previous value is
     /// empty.
-    pub fn event(&self, want_previous: bool, fetch: Fetch<'_>) -> Option<Event> {
+    pub fn to_event(&self, want_previous: bool, fetch: FetchValue<'_>) -> Option<Event> {
         let before = self.before.as_ref().map(|item| {
             if want_previous {
                 item.to_key_value(fetch)
@@ -153,9 +153,9 @@ struct RevisionChanges {
     events: KeyChanges,
     hash: u64,
     /// The memory that the changes retain, in bytes.
-    bytes: u64,
+    retained_bytes: u64,
     /// The totals of all earlier revisions that were in memory.
-    before: Totals,
+    totals_before: Totals,
     runs: Runs,
 }
 
@@ -164,20 +164,20 @@ struct RevisionChanges {
 #[derive(Clone, Copy, Default)]
 struct Totals {
     /// The size of the changes with their old and new items; see [`History::size_bytes`].
-    size: u64,
+    size_bytes: u64,
     /// The size of only the new items; see [`History::added_bytes`].
-    added: u64,
+    added_bytes: u64,
     /// The lengths of the changed keys.
     key_bytes: u64,
 }
 
 impl RevisionChanges {
-    fn new(revision: Revision, events: KeyChanges, before: Totals) -> Self {
+    fn new(revision: Revision, events: KeyChanges, totals_before: Totals) -> Self {
         let hashes = events.iter().map(|change| change.hash(revision));
         Self {
             hash: hashes.fold(0, u64::wrapping_add),
-            bytes: events.iter().map(KeyChange::bytes).sum(),
-            before,
+            retained_bytes: events.iter().map(KeyChange::retained_bytes).sum(),
+            totals_before,
             runs: Runs::default(),
             events,
         }
@@ -189,9 +189,9 @@ impl RevisionChanges {
     }
 
     /// The size of the items that this revision has put, in bytes.
-    fn added(&self) -> u64 {
+    fn added_bytes(&self) -> u64 {
         let after = self.events.iter().flat_map(|change| &change.after);
-        after.map(Item::bytes).sum()
+        after.map(Item::counted_bytes).sum()
     }
 }
 
@@ -201,18 +201,20 @@ pub struct FoundChanges {
     /// The matching changes, as whole revisions in ascending order.
     pub changes: Vec<Change>,
     /// The revision from which the next search continues.
-    pub next: Revision,
+    pub next_revision: Revision,
     /// The revisions whose events lack values, because the values are evicted.
-    pub incomplete: BTreeSet<Revision>,
+    pub revisions_with_evicted_values: BTreeSet<Revision>,
     /// The work of the search, as a number of visited changes.
     pub work: usize,
 }
 
 /// Changes that were removed from the history. Dropping them may take long, so the caller can move
 /// that to another thread.
-pub struct Released(#[expect(dead_code, reason = "it is only dropped")] Vec<RevisionChanges>);
+pub struct ReleasedChanges(
+    #[expect(dead_code, reason = "it is only dropped")] Vec<RevisionChanges>,
+);
 
-impl fmt::Debug for Released {
+impl fmt::Debug for ReleasedChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Released").finish_non_exhaustive()
     }
@@ -222,12 +224,12 @@ impl fmt::Debug for Released {
 /// changes.
 #[derive(Clone)]
 pub struct History {
-    compacted: Revision,
+    compacted_revision: Revision,
     /// The oldest revision that is in memory.
-    first: Revision,
+    first_in_memory: Revision,
     /// The first revision whose changes are part of the replicated state.
-    replicated: Revision,
-    kept: CowQueue<RevisionChanges>,
+    first_replicated: Revision,
+    revisions: CowQueue<RevisionChanges>,
     /// The memory that the replicated changes retain, in bytes.
     bytes: u64,
     /// The hash of the replicated changes.
@@ -236,12 +238,17 @@ pub struct History {
     totals: Totals,
     open_runs: OpenRuns,
     /// Whether old revisions stay in memory until they are released. It is not replicated.
-    pub(super) keeps: bool,
+    pub(super) retains_old_revisions: bool,
 }
 
 impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "History({}..={})", self.first, self.newest())
+        write!(
+            f,
+            "History({}..={})",
+            self.first_in_memory,
+            self.newest_revision()
+        )
     }
 }
 
@@ -249,87 +256,87 @@ impl History {
     /// Creates the history of a store that is at `revision`, without any changes.
     pub(super) fn beginning_at(revision: Revision) -> Self {
         let mut history = Self::empty(revision, revision);
-        history.restore(Vec::new());
+        history.append_revision(Vec::new());
         history
     }
 
     /// Creates a history that still lacks the changes of its first revision. Add them with
     /// [`append_revision`](Self::append_revision).
-    pub(super) fn empty(compacted: Revision, first: Revision) -> Self {
+    pub(super) fn empty(compacted_revision: Revision, first_in_memory: Revision) -> Self {
         Self {
-            compacted,
-            first,
-            replicated: first,
-            kept: CowQueue::default(),
+            compacted_revision,
+            first_in_memory,
+            first_replicated: first_in_memory,
+            revisions: CowQueue::default(),
             bytes: 0,
             hash: HashSum::default(),
             totals: Totals::default(),
-            open_runs: open_runs(first),
-            keeps: false,
+            open_runs: open_runs(first_in_memory),
+            retains_old_revisions: false,
         }
     }
 
     /// The compacted revision: a client's `Compact` has discarded the history before it.
-    pub fn compacted(&self) -> Revision {
-        self.compacted
+    pub fn compacted_revision(&self) -> Revision {
+        self.compacted_revision
     }
 
     /// The first revision whose changes are in memory. It may be compacted.
-    pub fn first(&self) -> Revision {
-        self.first
+    pub fn first_in_memory(&self) -> Revision {
+        self.first_in_memory
     }
 
     /// The oldest revision that can be read and watched from memory.
-    pub fn oldest(&self) -> Revision {
-        self.first.max(self.compacted)
+    pub fn oldest_readable(&self) -> Revision {
+        self.first_in_memory.max(self.compacted_revision)
     }
 
     /// The first revision whose changes are part of the replicated state.
-    pub fn replicated(&self) -> Revision {
-        self.replicated
+    pub fn first_replicated(&self) -> Revision {
+        self.first_replicated
     }
 
     /// The newest revision, which is the store's current revision.
-    pub fn newest(&self) -> Revision {
-        self.next() - 1
+    pub fn newest_revision(&self) -> Revision {
+        self.next_revision() - 1
     }
 
     /// The revision that the next changes get.
-    fn next(&self) -> Revision {
-        self.first + self.kept.len() as u64
+    fn next_revision(&self) -> Revision {
+        self.first_in_memory + self.revisions.len() as u64
     }
 
     /// The changes of each revision in memory, from `revision` on.
     fn starting_at(&self, revision: Revision) -> impl Iterator<Item = &RevisionChanges> {
-        let skipped = usize::try_from(revision.saturating_sub(self.first));
-        self.kept.after(skipped.unwrap_or(usize::MAX))
+        let skipped = usize::try_from(revision.saturating_sub(self.first_in_memory));
+        self.revisions.iter_from(skipped.unwrap_or(usize::MAX))
     }
 
     /// The changes of a revision, if they are in memory.
     fn get(&self, revision: Revision) -> Option<&RevisionChanges> {
-        let position = revision.checked_sub(self.first)?;
-        self.kept.get(usize::try_from(position).ok()?)
+        let position = revision.checked_sub(self.first_in_memory)?;
+        self.revisions.get(usize::try_from(position).ok()?)
     }
 
     /// The running totals before `revision`, or before the first revision in memory if that is
     /// later.
     fn totals_before(&self, revision: Revision) -> Totals {
-        let changes = self.get(revision.max(self.first));
-        changes.map_or(self.totals, |changes| changes.before)
+        let changes = self.get(revision.max(self.first_in_memory));
+        changes.map_or(self.totals, |changes| changes.totals_before)
     }
 
     /// About how many bytes the revisions `from..to` take with their old and new items, as far as
     /// they are in memory. Takes constant time.
-    pub fn size(&self, from: Revision, to: Revision) -> u64 {
-        let before = |revision| self.totals_before(revision).size;
+    pub fn size_bytes(&self, from: Revision, to: Revision) -> u64 {
+        let before = |revision| self.totals_before(revision).size_bytes;
         before(to).saturating_sub(before(from))
     }
 
     /// Like [`size_bytes`](Self::size_bytes), but counts only the new items. Keeping the revisions
     /// costs about this much more memory, because each old item existed before them, or is one of
     /// the new items.
-    pub fn added(&self, from: Revision, to: Revision) -> u64 {
-        let before = |revision| self.totals_before(revision).added;
+    pub fn added_bytes(&self, from: Revision, to: Revision) -> u64 {
+        let before = |revision| self.totals_before(revision).added_bytes;
         before(to).saturating_sub(before(from))
     }
 
@@ -342,10 +349,10 @@ impl History {
     pub(super) fn recomputed(&self) -> (u64, u64) {
         let mut sum = HashSum::default();
         let mut bytes = 0;
-        for (revision, events) in self.iter() {
+        for (revision, events) in self.iter_replicated() {
             for change in events {
                 sum.add(change.hash(revision));
-                bytes += change.bytes();
+                bytes += change.retained_bytes();
             }
         }
         (sum.value(), bytes)
@@ -357,87 +364,91 @@ impl History {
     }
 
     /// The replicated revisions with their changes, in ascending order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Revision, &[KeyChange])> {
-        self.iter_from(self.replicated)
+    pub(super) fn iter_replicated(&self) -> impl Iterator<Item = (Revision, &[KeyChange])> {
+        self.iter_from(self.first_replicated)
     }
 
     /// The revisions in memory from `from` on, with their changes.
     pub fn iter_from(&self, from: Revision) -> impl Iterator<Item = (Revision, &[KeyChange])> {
-        let revisions = from.max(self.first)..;
+        let revisions = from.max(self.first_in_memory)..;
         revisions.zip(self.starting_at(from).map(|changes| &*changes.events))
     }
 
     /// Adds the changes of the next revision. The oldest revisions that exceed the limits leave the
     /// replicated state. The newest revision always stays.
     pub(super) fn push(&mut self, events: impl Into<KeyChanges>, settings: &Settings) {
-        self.restore(events);
+        self.append_revision(events);
 
-        let over = |history: &Self| {
-            history.len() as u64 > settings.history_revisions_max
+        let exceeds_limits = |history: &Self| {
+            history.replicated_len() as u64 > settings.history_revisions_max
                 || history.bytes > settings.history_bytes_max
         };
-        while self.len() > 1 && over(self) {
-            self.retire_one();
+        while self.replicated_len() > 1 && exceeds_limits(self) {
+            self.retire_oldest_revision();
         }
     }
 
     /// The number of replicated revisions.
-    pub(super) fn len(&self) -> usize {
-        (self.next() - self.replicated) as usize
+    pub(super) fn replicated_len(&self) -> usize {
+        (self.next_revision() - self.first_replicated) as usize
     }
 
     /// The position of a revision among the replicated revisions, and its changes.
-    pub(super) fn at(&self, revision: Revision) -> Option<(usize, &[KeyChange])> {
-        let nth = usize::try_from(revision.checked_sub(self.replicated)?).ok()?;
+    pub(super) fn replicated_changes_at(
+        &self,
+        revision: Revision,
+    ) -> Option<(usize, &[KeyChange])> {
+        let nth = usize::try_from(revision.checked_sub(self.first_replicated)?).ok()?;
         Some((nth, &self.get(revision)?.events))
     }
 
     /// Appends the changes of the next revision, without enforcing the limits. A restored snapshot
     /// is within the limits already.
-    pub(super) fn restore(&mut self, events: impl Into<KeyChanges>) {
-        let changes = RevisionChanges::new(self.next(), events.into(), self.totals);
-        let added = changes.added();
-        self.totals.size += changes.bytes + added;
-        self.totals.added += added;
+    pub(super) fn append_revision(&mut self, events: impl Into<KeyChanges>) {
+        let changes = RevisionChanges::new(self.next_revision(), events.into(), self.totals);
+        let added = changes.added_bytes();
+        self.totals.size_bytes += changes.retained_bytes + added;
+        self.totals.added_bytes += added;
         self.totals.key_bytes += changes.key_bytes();
-        self.bytes += changes.bytes;
+        self.bytes += changes.retained_bytes;
         self.hash.add(changes.hash);
 
         let count = changes.events.len();
         self.end_runs_before(count);
-        self.kept.push_back(changes);
+        self.revisions.push_back(changes);
         self.extend_runs(count);
     }
 
     /// Discards the changes before a revision, which must not be higher than the newest.
     pub(super) fn compact(&mut self, revision: Revision) {
-        if revision <= self.compacted {
+        if revision <= self.compacted_revision {
             return;
         }
 
-        self.compacted = revision;
-        for _ in self.replicated..revision {
-            self.retire_one();
+        self.compacted_revision = revision;
+        for _ in self.first_replicated..revision {
+            self.retire_oldest_revision();
         }
-        self.discard_previous(revision);
+        self.discard_previous_items(revision);
     }
 
     /// Discards the items that a revision has overwritten or deleted, if it is in memory.
-    fn discard_previous(&mut self, revision: Revision) {
-        let position = revision.checked_sub(self.first);
-        let Some(old) = position.and_then(|position| self.kept.get_mut(position as usize)) else {
+    fn discard_previous_items(&mut self, revision: Revision) {
+        let position = revision.checked_sub(self.first_in_memory);
+        let Some(old) = position.and_then(|position| self.revisions.get_mut(position as usize))
+        else {
             return;
         };
 
         let events: Vec<_> = old.events.iter().map(KeyChange::compacted).collect();
-        let mut new = RevisionChanges::new(revision, events.into(), old.before);
-        new.runs = unsorted(&old.runs);
-        let freed = old.bytes - new.bytes;
+        let mut new = RevisionChanges::new(revision, events.into(), old.totals_before);
+        new.runs = without_sorted_keys(&old.runs);
+        let freed = old.retained_bytes - new.retained_bytes;
         // A revision's size is the difference between its totals and the next revision's, which
         // stay unchanged.
-        new.before.size += freed;
+        new.totals_before.size_bytes += freed;
 
-        if revision >= self.replicated {
+        if revision >= self.first_replicated {
             self.bytes -= freed;
             self.hash.remove(old.hash);
             self.hash.add(new.hash);
@@ -447,31 +458,35 @@ impl History {
 
     /// Removes the oldest revision from the replicated state, and from memory unless old revisions
     /// are retained.
-    fn retire_one(&mut self) {
-        let oldest = self.get(self.replicated);
-        let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.bytes, changes.hash));
+    fn retire_oldest_revision(&mut self) {
+        let oldest = self.get(self.first_replicated);
+        let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.retained_bytes, changes.hash));
 
-        self.replicated += 1;
+        self.first_replicated += 1;
         self.bytes -= bytes;
         self.hash.remove(hash);
 
-        if !self.keeps {
-            self.kept.pop_front();
-            self.first += 1;
+        if !self.retains_old_revisions {
+            self.revisions.pop_front();
+            self.first_in_memory += 1;
         }
     }
 
     /// Removes the changes before a revision from memory, except for the replicated ones.
-    pub(super) fn release(&mut self, before: Revision) -> Released {
-        let revisions = self.first..before.min(self.replicated);
-        self.first = self.first.max(revisions.end);
-        Released(revisions.filter_map(|_| self.kept.pop_front()).collect())
+    pub(super) fn release(&mut self, before: Revision) -> ReleasedChanges {
+        let revisions = self.first_in_memory..before.min(self.first_replicated);
+        self.first_in_memory = self.first_in_memory.max(revisions.end);
+        ReleasedChanges(
+            revisions
+                .filter_map(|_| self.revisions.pop_front())
+                .collect(),
+        )
     }
 
     /// Checks that a revision is neither compacted, nor released from memory, nor in the future.
-    pub(super) fn check(&self, revision: Revision) -> Result<(), RevisionError> {
-        let oldest = self.oldest();
-        let newest = self.newest();
+    pub(super) fn check_readable(&self, revision: Revision) -> Result<(), RevisionError> {
+        let oldest = self.oldest_readable();
+        let newest = self.newest_revision();
         match revision {
             _ if revision < oldest => Err(RevisionError::Compacted { oldest }),
             _ if revision > newest => Err(RevisionError::Future { newest }),
@@ -481,20 +496,20 @@ impl History {
 
     /// The keys in a range that changed after a revision, each with its item at that revision.
     /// Takes time in proportion to the number of their changes since then.
-    pub(super) fn differences(
+    pub(super) fn items_changed_since(
         &self,
         revision: Revision,
         keys: &KeyRange,
     ) -> BTreeMap<&[u8], Option<&Item>> {
-        let mut found = BTreeMap::new();
+        let mut old_items = BTreeMap::new();
         // The state at a revision includes that revision's own changes, so start after it.
-        for change in self.changes_of(keys, revision + 1) {
+        for change in self.changes_in_range(keys, revision + 1) {
             if let Some(key) = change.key() {
                 // The first change after the revision has the item at that revision.
-                found.entry(key).or_insert(change.before.as_ref());
+                old_items.entry(key).or_insert(change.before.as_ref());
             }
         }
-        found
+        old_items
     }
 
     /// Compares the last revision that may have changed a key in a range with `revision`.
@@ -513,13 +528,13 @@ impl History {
     /// The result is true if one of these revisions is not replicated, or if their keys exceed
     /// [`SEARCHED_KEY_BYTES_MAX`]. So all nodes agree, however much history they keep.
     fn may_have_changed(&self, keys: &KeyRange, from: Revision) -> bool {
-        from < self.replicated
+        from < self.first_replicated
             || self.totals.key_bytes - self.totals_before(from).key_bytes > SEARCHED_KEY_BYTES_MAX
-            || self.changes_of(keys, from).next().is_some()
+            || self.changes_in_range(keys, from).next().is_some()
     }
 
     /// The number of changes in a revision. 0 if the revision is not in memory.
-    pub fn count_at(&self, revision: Revision) -> usize {
+    pub fn change_count_at(&self, revision: Revision) -> usize {
         self.get(revision).map_or(0, |changes| changes.events.len())
     }
 
@@ -539,13 +554,13 @@ impl History {
         bytes_max: u64,
         scanned_max: usize,
     ) -> Result<FoundChanges, RevisionError> {
-        if from < self.first {
-            let oldest = self.oldest();
+        if from < self.first_in_memory {
+            let oldest = self.oldest_readable();
             return Err(RevisionError::Compacted { oldest });
         }
 
         let mut found = FoundChanges {
-            next: from,
+            next_revision: from,
             ..FoundChanges::default()
         };
         let mut bytes = 0;
@@ -554,32 +569,32 @@ impl History {
         // The limits are checked between revisions, because each is returned as a whole.
         while bytes < bytes_max
             && found.work < scanned_max
-            && let Some(visit) = search.next()
+            && let Some(step) = search.next()
         {
-            let revision = visit.revision;
-            if revision > from && visit.changes.len() > scanned_max {
+            let revision = step.revision;
+            if revision > from && step.changes.len() > scanned_max {
                 break;
             }
 
-            let all = visit.changes.iter();
-            let concerned = all.filter(|change| keys.is_none_or(|keys| change.concerns(keys)));
+            let all = step.changes.iter();
+            let matching = all.filter(|change| keys.is_none_or(|keys| change.is_in_range(keys)));
             let (events, evicted): (Vec<Event>, _) = without_evicted(|fetch| {
-                let events = concerned.filter_map(|change| change.event(want_previous, fetch));
+                let events = matching.filter_map(|change| change.to_event(want_previous, fetch));
                 events.collect()
             });
 
             if !evicted.is_empty() {
-                found.incomplete.insert(revision);
+                found.revisions_with_evicted_values.insert(revision);
             }
             if !events.is_empty() {
-                bytes += self.size(revision, visit.next);
+                bytes += self.size_bytes(revision, step.next_revision);
                 found.changes.push(Change { revision, events });
             }
 
             // Advance even without a match, so that the caller does not visit these revisions
             // again.
-            found.next = visit.next;
-            found.work += visit.work;
+            found.next_revision = step.next_revision;
+            found.work += step.work;
         }
         Ok(found)
     }

@@ -1,6 +1,6 @@
 //! Finds the changes of some keys in the history, without visiting all other changes.
 //!
-//! Consecutive revisions form a [`Run`], and consecutive short runs form a long run. A search that
+//! Consecutive revisions form a [`RevisionRun`], and consecutive short runs form a long run. A search that
 //! arrives at the start of a run looks its keys up there, and skips the run if it has none of them,
 //! as in a skip list. The first search sorts the keys of a run, so writes pay almost nothing.
 
@@ -21,19 +21,19 @@ const LOOKUP_WORK: usize = 8;
 
 /// The long run and the short run that start at a revision. Each is `None` unless such a run is
 /// complete.
-pub(super) type Runs = [Option<Arc<Run>>; 2];
+pub(super) type Runs = [Option<Arc<RevisionRun>>; 2];
 
 /// An index of the keys that consecutive revisions have changed. The first revision owns the run,
 /// so the run is freed with that revision.
-pub(super) struct Run {
+pub(super) struct RevisionRun {
     /// The first revision after the run.
     end: Revision,
     /// An item for each key that the run changes, in the order of the keys.
     keys: OnceLock<Box<[Item]>>,
 }
 
-impl Run {
-    fn until(end: Revision) -> Arc<Self> {
+impl RevisionRun {
+    fn ending_at(end: Revision) -> Arc<Self> {
         let keys = OnceLock::new();
         Arc::new(Self { end, keys })
     }
@@ -53,21 +53,21 @@ pub(super) fn open_runs(first: Revision) -> OpenRuns {
 }
 
 /// Copies the runs without their sorted keys, whose items may have been discarded from the history.
-pub(super) fn unsorted(runs: &Runs) -> Runs {
+pub(super) fn without_sorted_keys(runs: &Runs) -> Runs {
     runs.each_ref()
-        .map(|run| run.as_ref().map(|run| Run::until(run.end)))
+        .map(|run| run.as_ref().map(|run| RevisionRun::ending_at(run.end)))
 }
 
 /// One step of a [search](History::search), which visits a revision or skips a run of revisions.
 #[derive(Debug)]
-pub struct Visit<'a> {
+pub struct SearchStep<'a> {
     /// The visited revision, or the first of the skipped revisions.
     pub revision: Revision,
     /// All changes of the visited revision, also of other keys. Empty if the step has skipped
     /// revisions.
     pub changes: &'a [KeyChange],
     /// The revision at which the search continues.
-    pub next: Revision,
+    pub next_revision: Revision,
     /// The work of the step, as a number of visited changes.
     pub work: usize,
 }
@@ -80,58 +80,63 @@ impl History {
         &'a self,
         keys: Option<&'k KeyRange>,
         from: Revision,
-    ) -> impl Iterator<Item = Visit<'a>> + use<'a, 'k> {
-        let mut revision = from.max(self.first);
+    ) -> impl Iterator<Item = SearchStep<'a>> + use<'a, 'k> {
+        let mut revision = from.max(self.first_in_memory);
         std::iter::from_fn(move || {
-            let visit = self.visit(keys, revision)?;
-            revision = visit.next;
-            Some(visit)
+            let step = self.search_step(keys, revision)?;
+            revision = step.next_revision;
+            Some(step)
         })
     }
 
     /// The changes of `keys` from a revision on, in the order of their revisions.
-    pub(super) fn changes_of<'a, 'k>(
+    pub(super) fn changes_in_range<'a, 'k>(
         &'a self,
         keys: &'k KeyRange,
         from: Revision,
     ) -> impl Iterator<Item = &'a KeyChange> + use<'a, 'k> {
         self.search(Some(keys), from)
-            .flat_map(|visit| visit.changes)
-            .filter(|change| change.concerns(keys))
+            .flat_map(|step| step.changes)
+            .filter(|change| change.is_in_range(keys))
     }
 
-    fn visit(&self, keys: Option<&KeyRange>, revision: Revision) -> Option<Visit<'_>> {
+    fn search_step(&self, keys: Option<&KeyRange>, revision: Revision) -> Option<SearchStep<'_>> {
         let kept = self.get(revision)?;
         let mut work = 0;
 
         if let Some(keys) = keys {
             for run in kept.runs.iter().flatten() {
-                let items = self.keys_of(run, revision, &mut work);
+                let items = self.sorted_keys_of_run(run, revision, &mut work);
                 let first = items.partition_point(|item| item.key() < keys.start());
                 if !items
                     .get(first)
                     .is_some_and(|item| keys.contains(item.key()))
                 {
-                    return Some(Visit {
+                    return Some(SearchStep {
                         revision,
                         changes: &[],
-                        next: run.end,
+                        next_revision: run.end,
                         work,
                     });
                 }
             }
         }
 
-        Some(Visit {
+        Some(SearchStep {
             revision,
             changes: &kept.events,
-            next: revision + 1,
+            next_revision: revision + 1,
             work: work + kept.events.len(),
         })
     }
 
     /// The sorted keys of the run that starts at `first`. Adds the work for a lookup to `work`.
-    fn keys_of<'a>(&self, run: &'a Run, first: Revision, work: &mut usize) -> &'a [Item] {
+    fn sorted_keys_of_run<'a>(
+        &self,
+        run: &'a RevisionRun,
+        first: Revision,
+        work: &mut usize,
+    ) -> &'a [Item] {
         *work += LOOKUP_WORK;
         if let Some(items) = run.keys.get() {
             return items;
@@ -170,7 +175,7 @@ impl History {
     /// Ends the open runs that have at least these numbers of changes.
     fn end_runs(&mut self, changes_min: [usize; 2]) {
         // A long run ends together with a short run. Otherwise, a search would jump over its start.
-        let end = self.next();
+        let end = self.next_revision();
         let levels = self.open_runs.iter_mut().zip(changes_min).enumerate();
         for (level, (open, changes_min)) in levels.rev() {
             if open.changes < changes_min {
@@ -178,10 +183,10 @@ impl History {
             }
 
             // The first revision of the run may have left the memory already.
-            let position = open.first.checked_sub(self.first);
-            let first = position.and_then(|position| self.kept.get_mut(position as usize));
+            let position = open.first.checked_sub(self.first_in_memory);
+            let first = position.and_then(|position| self.revisions.get_mut(position as usize));
             if let Some(slot) = first.and_then(|first| first.runs.get_mut(level)) {
-                *slot = Some(Run::until(end));
+                *slot = Some(RevisionRun::ending_at(end));
             }
             open.first = end;
             open.changes = 0;
@@ -199,7 +204,7 @@ mod tests {
     use crate::item::Metadata;
 
     fn put(key: &str) -> KeyChange {
-        let numbers = Metadata {
+        let metadata = Metadata {
             create_revision: 1,
             mod_revision: 1,
             version: 1,
@@ -208,12 +213,12 @@ mod tests {
         };
         KeyChange {
             before: None,
-            after: Some(Item::new(key.as_bytes(), b"", b"", numbers)),
+            after: Some(Item::new(key.as_bytes(), b"", b"", metadata)),
         }
     }
 
     #[test]
-    fn a_search_finds_the_same_changes_as_a_scan() {
+    fn history_search_finds_the_same_changes_as_a_linear_scan() {
         let mut random = Rng::with_seed(xtask_testing::seed());
         let settings = Settings {
             history_revisions_max: 3000,
@@ -231,7 +236,7 @@ mod tests {
             let changes: Vec<_> = (0..count).map(|_| put(&key(&mut random))).collect();
             history.push(changes, &settings);
             if round == 3800 {
-                history.compact(history.oldest() + 100);
+                history.compact(history.oldest_readable() + 100);
             }
             if round % 40 != 0 {
                 continue;
@@ -243,16 +248,18 @@ mod tests {
                 1 => KeyRange::Prefix(start.slice(..4)),
                 _ => KeyRange::Range(start, Some(key(&mut random).into())),
             };
-            let from = random.u64(..=history.next());
+            let from = random.u64(..=history.next_revision());
             let all = history.iter_from(from).flat_map(|(_, changes)| changes);
-            let scanned = all.filter(|change| change.concerns(&keys));
-            let found = history.changes_of(&keys, from).map(std::ptr::from_ref);
+            let scanned = all.filter(|change| change.is_in_range(&keys));
+            let found = history
+                .changes_in_range(&keys, from)
+                .map(std::ptr::from_ref);
             assert!(found.eq(scanned.map(std::ptr::from_ref)), "{keys:?} {from}");
         }
     }
 
     #[test]
-    fn a_search_skips_the_changes_of_other_keys() {
+    fn history_search_skips_the_changes_of_other_keys() {
         let mut history = History::beginning_at(1);
         for number in 0..20_000 {
             let key = if number == 9000 { "quiet" } else { "busy" };
@@ -263,8 +270,8 @@ mod tests {
         history.push(large, &Settings::default());
 
         let keys = KeyRange::Key("quiet".into());
-        assert_eq!(history.changes_of(&keys, 3).count(), 1);
-        let work: usize = history.search(Some(&keys), 3).map(|visit| visit.work).sum();
+        assert_eq!(history.changes_in_range(&keys, 3).count(), 1);
+        let work: usize = history.search(Some(&keys), 3).map(|step| step.work).sum();
         assert!(work < 2000, "{work}");
     }
 }

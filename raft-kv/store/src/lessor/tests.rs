@@ -10,7 +10,7 @@ use raft_kv_api::{Access, Grant, Operation, SetAccess, TTL_MS_MAX, User};
 use super::*;
 use crate::{Settings, Store};
 
-fn leases(all: &[(LeaseId, u64)]) -> Leases {
+fn leases_with_ttls(all: &[(LeaseId, u64)]) -> Leases {
     let mut leases = Leases::default();
     for &(lease, ttl_ms) in all {
         leases.add(Lease::new(lease, Index(lease), ttl_ms, Bytes::new()));
@@ -25,7 +25,7 @@ fn lessor() -> Lessor {
 /// Known fault F-C12.
 #[test]
 fn a_new_leader_gives_short_leases_their_full_time() {
-    let leases = leases(&[(1, 1000), (2, 3000)]);
+    let leases = leases_with_ttls(&[(1, 1000), (2, 3000)]);
     let mut lessor = lessor();
     assert!(lessor.tick(None, 5000, &leases).is_empty());
     assert!(lessor.tick(Some(Term(3)), 0, &leases).is_empty());
@@ -40,9 +40,9 @@ fn a_new_leader_gives_short_leases_their_full_time() {
 /// A node reads its clock in whole steps at the start of a round. The lease is granted or
 /// renewed later in the round, which may be long. F-C12.
 #[test]
-fn a_lease_never_ends_before_its_time_to_live_has_passed() {
+fn lease_never_expires_before_its_ttl_has_passed() {
     const TTL_MS: u64 = 1003;
-    let leases = leases(&[(1, TTL_MS)]);
+    let leases = leases_with_ttls(&[(1, TTL_MS)]);
     let step = |ms: u64| ms / CLOCK_STEP_MS * CLOCK_STEP_MS;
     for (granted_ms, every_ms) in (5000..5040).flat_map(|at| [(at, 1), (at, 7), (at, 50)]) {
         for kept_alive in [false, true] {
@@ -50,7 +50,7 @@ fn a_lease_never_ends_before_its_time_to_live_has_passed() {
             // The last time that the node read before the grant.
             let mut read_ms = 5000;
             lessor.tick(Some(Term(1)), read_ms as u32, &Leases::default());
-            lessor.granted(1, TTL_MS);
+            lessor.on_granted(1, TTL_MS);
             if kept_alive {
                 lessor.tick(Some(Term(1)), 0, &leases);
                 assert!(lessor.keep_alive(1, leases.get(1).unwrap()).is_ok());
@@ -78,8 +78,8 @@ fn a_lease_never_ends_before_its_time_to_live_has_passed() {
 
 /// Known fault F-C12.
 #[test]
-fn a_lease_cannot_be_renewed_after_its_end_was_proposed() {
-    let leases = leases(&[(1, 1000), (2, 1000)]);
+fn lease_cannot_be_renewed_after_its_expiry_was_proposed() {
+    let leases = leases_with_ttls(&[(1, 1000), (2, 1000)]);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     lessor.tick(Some(Term(1)), 600, &leases);
@@ -95,33 +95,33 @@ fn a_lease_cannot_be_renewed_after_its_end_was_proposed() {
 }
 
 #[test]
-fn the_end_of_a_lease_is_proposed_again_if_it_is_not_applied() {
-    let leases = leases(&[(1, 1000)]);
+fn lease_expiry_is_proposed_again_until_applied() {
+    let leases = leases_with_ttls(&[(1, 1000)]);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     assert_eq!(lessor.tick(Some(Term(1)), 1010, &leases), [[1]]);
     assert!(lessor.tick(Some(Term(1)), 999, &leases).is_empty());
     assert_eq!(lessor.tick(Some(Term(1)), 1, &leases), [[1]]);
-    lessor.ended(1);
+    lessor.on_ended(1);
     assert!(lessor.tick(Some(Term(1)), 9999, &leases).is_empty());
 }
 
 #[test]
-fn only_a_leader_tracks_the_times_of_leases() {
-    let leases = leases(&[(1, 1000)]);
+fn only_the_leader_tracks_lease_deadlines() {
+    let leases = leases_with_ttls(&[(1, 1000)]);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     assert!(lessor.tick(None, 9999, &leases).is_empty());
     assert_eq!(lessor.remaining_ms(1), None);
     assert!(lessor.keep_alive(1, leases.get(1).unwrap()).is_err());
-    lessor.granted(2, 1000);
+    lessor.on_granted(2, 1000);
     assert_eq!(lessor.remaining_ms(2), None);
 }
 
 #[test]
 fn many_expired_leases_are_ended_by_several_commands() {
     let all: Vec<_> = (1..=600).map(|lease| (lease, 1000)).collect();
-    let leases = leases(&all);
+    let leases = leases_with_ttls(&all);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     let due = lessor.tick(Some(Term(1)), 1010, &leases);
@@ -130,12 +130,12 @@ fn many_expired_leases_are_ended_by_several_commands() {
 
 /// Otherwise, commands of clients would wait until all of these keys are deleted.
 #[test]
-fn leases_with_many_keys_do_not_end_in_the_same_tick() {
-    let mut leases = leases(&[(1, 1000), (2, 1000), (3, 1000), (4, 1000)]);
+fn leases_with_many_keys_do_not_expire_in_the_same_tick() {
+    let mut leases = leases_with_ttls(&[(1, 1000), (2, 1000), (3, 1000), (4, 1000)]);
     for (lease, keys) in [
-        (1, ENDING_KEYS_MAX / 2),
-        (2, ENDING_KEYS_MAX / 2),
-        (3, ENDING_KEYS_MAX),
+        (1, EXPIRING_KEYS_MAX / 2),
+        (2, EXPIRING_KEYS_MAX / 2),
+        (3, EXPIRING_KEYS_MAX),
     ] {
         (0..keys).for_each(|key| leases.move_key(&key.to_le_bytes(), 0, lease));
     }
@@ -143,8 +143,8 @@ fn leases_with_many_keys_do_not_end_in_the_same_tick() {
     lessor.tick(Some(Term(1)), 0, &leases);
     assert_eq!(lessor.tick(Some(Term(1)), 1010, &leases), [[1, 2]]);
     assert!(lessor.tick(Some(Term(1)), 10, &leases).is_empty());
-    lessor.ended(1);
-    lessor.ended(2);
+    lessor.on_ended(1);
+    lessor.on_ended(2);
     assert_eq!(lessor.tick(Some(Term(1)), 10, &leases), [[3, 4]]);
 }
 
@@ -152,7 +152,7 @@ fn leases_with_many_keys_do_not_end_in_the_same_tick() {
 #[test]
 fn a_tick_handles_a_limited_number_of_leases() {
     let all: Vec<_> = (1..=2500).map(|lease| (lease, 300_000)).collect();
-    let leases = leases(&all);
+    let leases = leases_with_ttls(&all);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     for _ in 0..30 {
@@ -161,7 +161,7 @@ fn a_tick_handles_a_limited_number_of_leases() {
     let mut recorded = Vec::new();
     for _ in 0..4 {
         lessor.tick(Some(Term(1)), 10, &leases);
-        recorded.push(lessor.unrecorded.len());
+        recorded.push(lessor.awaiting_checkpoint.len());
     }
     assert_eq!(recorded, [1000, 2000, 2500, 2500]);
 }
@@ -172,7 +172,7 @@ fn many_long_leases_keep_their_remaining_times() {
     const TTL_MS: u64 = 300_000;
     const TICK_MS: u64 = 2000;
     let all: Vec<_> = (1..=10_000).map(|lease| (lease, TTL_MS)).collect();
-    let mut leases = leases(&all);
+    let mut leases = leases_with_ttls(&all);
     let mut lessor = lessor();
     lessor.tick(Some(Term(1)), 0, &leases);
     for tick in 1..=50 {
@@ -192,7 +192,7 @@ fn many_long_leases_keep_their_remaining_times() {
             .leases
             .iter()
             .for_each(|&(lease, ms)| leases.set_remaining(lease, ms));
-        lessor.recorded(&checkpoint);
+        lessor.on_checkpoint_applied(&checkpoint);
     }
 }
 
@@ -224,18 +224,18 @@ impl Cluster {
             ttl_ms,
             renewed_ms: 0,
         };
-        cluster.pass(0);
+        cluster.advance_time(0);
         cluster.proposed.push_back(Operation::Grant(Grant {
             ttl_ms,
             lease: LEASE,
         }));
         cluster.commit(1);
-        cluster.pass(0);
+        cluster.advance_time(0);
         cluster
     }
 
     /// Lets time pass, in which no command is committed.
-    fn pass(&mut self, ms: u32) {
+    fn advance_time(&mut self, ms: u32) {
         self.now_ms += u64::from(ms);
         for (node, store) in self.stores.iter_mut().enumerate() {
             let leading = (node == self.leader).then_some(Term(self.term));
@@ -257,9 +257,9 @@ impl Cluster {
         }
     }
 
-    fn pass_and_commit(&mut self, ms: u64) {
+    fn advance_time_and_commit(&mut self, ms: u64) {
         for _ in 0..ms / 1000 {
-            self.pass(1000);
+            self.advance_time(1000);
             self.commit(usize::MAX);
         }
     }
@@ -269,7 +269,7 @@ impl Cluster {
         self.proposed.clear();
         self.leader = 1 - self.leader;
         self.term += 1;
-        self.pass(0);
+        self.advance_time(0);
     }
 
     fn renew(&mut self) -> Result<(), RequestError> {
@@ -291,7 +291,7 @@ fn a_long_lease_keeps_its_remaining_time_when_the_leader_changes() {
         let ttl_ms = minutes * MINUTE_MS;
         let mut cluster = Cluster::new(ttl_ms);
         for parts_left in [2, 1] {
-            cluster.pass_and_commit(ttl_ms / 3);
+            cluster.advance_time_and_commit(ttl_ms / 3);
             cluster.change_leader();
             let left_ms = cluster.remaining_ms().unwrap();
             if checkpoints_max == 0 {
@@ -315,12 +315,12 @@ fn a_long_lease_keeps_its_remaining_time_when_the_leader_changes() {
 
 /// The new leader would start with the time of the checkpoint.
 #[test]
-fn a_renewal_succeeds_only_when_no_checkpoint_contradicts_it() {
+fn long_lease_renewal_waits_until_a_checkpoint_records_the_full_ttl() {
     let mut cluster = Cluster::new(3_600_000);
     assert_eq!(cluster.renew(), Ok(()));
-    cluster.pass_and_commit(1_800_000);
+    cluster.advance_time_and_commit(1_800_000);
     assert_eq!(cluster.renew(), Err(RequestError::Busy));
-    cluster.pass(10);
+    cluster.advance_time(10);
     assert_eq!(cluster.renew(), Err(RequestError::Busy));
     cluster.commit(1);
     assert_eq!(cluster.renew(), Ok(()));
@@ -329,15 +329,15 @@ fn a_renewal_succeeds_only_when_no_checkpoint_contradicts_it() {
 }
 
 #[test]
-fn a_lease_is_reported_as_gone_only_when_its_end_is_committed() {
+fn lease_is_reported_as_gone_only_after_its_expiry_is_committed() {
     let mut cluster = Cluster::new(4000);
-    cluster.pass(5000);
+    cluster.advance_time(5000);
     assert_eq!(cluster.renew(), Err(RequestError::Busy));
 
     cluster.change_leader();
     assert_eq!(cluster.renew(), Ok(()));
 
-    cluster.pass_and_commit(6000);
+    cluster.advance_time_and_commit(6000);
     assert_eq!(
         cluster.renew(),
         Err(RequestError::App(KvError::NoSuchLease))
@@ -346,7 +346,7 @@ fn a_lease_is_reported_as_gone_only_when_its_end_is_committed() {
 
 /// Nobody renews it any more, but others may wait for its keys.
 #[test]
-fn the_leases_of_a_removed_user_end_soon() {
+fn leases_of_a_removed_user_expire_within_a_minute() {
     let mut cluster = Cluster::new(TTL_MS_MAX);
     let mut access = Access::default();
     access.users.insert("web".into(), User::default());
@@ -355,7 +355,7 @@ fn the_leases_of_a_removed_user_end_soon() {
         let set = Operation::SetAccess(SetAccess::new(version, access));
         cluster.proposed.push_back(set);
         cluster.commit(1);
-        cluster.pass_and_commit(2000);
+        cluster.advance_time_and_commit(2000);
     };
     set(&mut cluster, &access);
     for store in &mut cluster.stores {
@@ -364,11 +364,11 @@ fn the_leases_of_a_removed_user_end_soon() {
     access.users.clear();
     access.removed.insert("web".into());
     set(&mut cluster, &access);
-    assert!(cluster.remaining_ms().unwrap() <= REMOVED_MS);
+    assert!(cluster.remaining_ms().unwrap() <= REMOVED_USER_TTL_MS);
     cluster.change_leader();
     cluster.renewed_ms = 0;
     cluster.ttl_ms = 0;
-    cluster.pass_and_commit(REMOVED_MS + 2000);
+    cluster.advance_time_and_commit(REMOVED_USER_TTL_MS + 2000);
     assert_eq!(cluster.stores.map(|store| store.lease_count()), [0, 0]);
 }
 
@@ -377,13 +377,13 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn no_change_of_the_leader_ends_a_lease_early(
+    fn leader_changes_never_expire_a_lease_early(
         steps in prop::collection::vec((0..10_u8, 0..100_u32), 1..100),
     ) {
         let mut cluster = Cluster::new(Settings::default().long_ttl_ms);
         for (step, number) in steps {
             match step {
-                0..=4 => (0..number).for_each(|_| cluster.pass(1000)),
+                0..=4 => (0..number).for_each(|_| cluster.advance_time(1000)),
                 5 | 6 => cluster.commit(number as usize % 3),
                 7 | 8 => {
                     let _ = cluster.renew();
@@ -391,7 +391,7 @@ proptest! {
                 _ => cluster.change_leader(),
             }
         }
-        cluster.pass_and_commit(2 * cluster.ttl_ms);
+        cluster.advance_time_and_commit(2 * cluster.ttl_ms);
         prop_assert_eq!(cluster.remaining_ms(), None);
     }
 }

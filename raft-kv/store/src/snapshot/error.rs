@@ -11,10 +11,10 @@ use super::STORE_SNAPSHOT_VERSION;
 #[non_exhaustive]
 pub enum StoreSnapshotError {
     /// Reading the snapshot failed with an I/O error.
-    #[error("snapshot of the store, {place}: {source}")]
+    #[error("snapshot of the store, {position}: {source}")]
     Io {
         /// The position in the snapshot.
-        place: StoreSnapshotPosition,
+        position: StoreSnapshotPosition,
         /// The error of the reader.
         r#source: io::Error,
     },
@@ -43,41 +43,41 @@ pub enum StoreSnapshotError {
         version_max: u16,
     },
     /// The snapshot ends too early.
-    #[error("snapshot of the store, {place}: the bytes end too early")]
+    #[error("snapshot of the store, {position}: the bytes end too early")]
     Truncated {
         /// The position in the snapshot.
-        place: StoreSnapshotPosition,
+        position: StoreSnapshotPosition,
     },
     /// A length exceeds its limit. No memory was allocated for it.
-    #[error("snapshot of the store, {place}: {bytes} bytes are over the limit of {max}")]
+    #[error("snapshot of the store, {position}: {bytes} bytes are over the limit of {max}")]
     TooLarge {
         /// The position in the snapshot.
-        place: StoreSnapshotPosition,
+        position: StoreSnapshotPosition,
         /// The length that the snapshot declares, in bytes.
         bytes: u64,
         /// The maximum length, in bytes.
         max: u64,
     },
     /// A field has an impossible value.
-    #[error("snapshot of the store, {place}: {detail}")]
+    #[error("snapshot of the store, {position}: {detail}")]
     Malformed {
         /// The position in the snapshot.
-        place: StoreSnapshotPosition,
+        position: StoreSnapshotPosition,
         /// The description of the invalid field.
         detail: &'static str,
     },
     /// Unexpected bytes follow the end of the snapshot.
-    #[error("snapshot of the store, {place}: bytes are left over")]
-    Remainder {
+    #[error("snapshot of the store, {position}: bytes are left over")]
+    TrailingBytes {
         /// The position at which the snapshot should have ended.
-        place: StoreSnapshotPosition,
+        position: StoreSnapshotPosition,
     },
     /// The restored state has a different hash than the snapshot records, so the content is
     /// corrupt.
     #[error(
         "snapshot of the store: its state hash is {written:016x}, and what was read has {read:016x}"
     )]
-    HashDiffers {
+    HashMismatch {
         /// The hash at the end of the snapshot.
         written: u64,
         /// The hash of the restored state.
@@ -101,7 +101,7 @@ impl From<StoreSnapshotError> for io::Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSnapshotPosition {
     /// The section of the snapshot, such as `head`, `lease`, `key` or `end`.
-    pub part: &'static str,
+    pub section: &'static str,
     /// The number of the element in the section, from 1. 0 if the section has only one element.
     pub number: u64,
     /// The number of bytes before the position.
@@ -111,13 +111,13 @@ pub struct StoreSnapshotPosition {
 impl fmt::Display for StoreSnapshotPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            part,
+            section,
             number,
             offset,
         } = self;
         match number {
-            0 => write!(f, "{part}, byte {offset}"),
-            _ => write!(f, "{part} {number}, byte {offset}"),
+            0 => write!(f, "{section}, byte {offset}"),
+            _ => write!(f, "{section} {number}, byte {offset}"),
         }
     }
 }

@@ -9,35 +9,41 @@ use std::io;
 use bytes::Bytes;
 use raft_kv_api::Revision;
 
-use super::fields::{FieldReader, FieldWriter};
-use super::key_source::ItemReader;
-use super::{Form, StoreSnapshotError, check_revisions};
+use super::field_io::{FieldReader, FieldWriter};
+use super::item_source::ItemReader;
+use super::{SnapshotForm, StoreSnapshotError, check_revisions};
 use crate::Store;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
 
 /// The tag for a missing item: the key did not exist before the change, or was deleted by it.
-const NONE: u8 = 0;
+const TAG_NONE: u8 = 0;
 /// The tag for an item that follows inline. In a checkpoint, only its id follows.
-const INLINE: u8 = 1;
+const TAG_INLINE: u8 = 1;
 /// The tag for an item that is elsewhere in the snapshot. An old item is the result of the key's
 /// previous change. A new item is the key's current item.
-const REFERENCE: u8 = 2;
+const TAG_REFERENCE: u8 = 2;
 /// The tag for an old item that a compaction has discarded.
-const COMPACTED: u8 = 3;
+const TAG_COMPACTED: u8 = 3;
 
-pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) -> io::Result<()> {
-    let mut is_current = current_values(history).into_iter();
-    for (_, events) in Item::prefetching(history.iter(), |(_, events)| first_items(events)) {
+pub(super) fn write(
+    out: &mut FieldWriter<'_>,
+    history: &History,
+    form: SnapshotForm,
+) -> io::Result<()> {
+    let mut is_current = is_current_by_change(history).into_iter();
+    for (_, events) in Item::prefetching(history.iter_replicated(), |(_, events)| {
+        items_of_first_change(events)
+    }) {
         out.u64(events.len() as u64)?;
         for (change, is_current) in events.iter().zip(&mut is_current) {
             let items = encodings(history, change, is_current);
             out.bytes(&items.map(|(_, encoding)| encoding))?;
-            out.counted(change.key().unwrap_or_default())?;
-            for item in inline(items) {
+            out.length_prefixed(change.key().unwrap_or_default())?;
+            for item in inline_items(items) {
                 match form {
-                    Form::Whole => out.record(item)?,
-                    Form::Checkpoint => out.id(item.id())?,
+                    SnapshotForm::WithItems => out.item_without_key(item)?,
+                    SnapshotForm::Checkpoint => out.item_id(item.id())?,
                 }
             }
         }
@@ -46,17 +52,17 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) ->
 }
 
 /// The items of the first change of a revision, which usually is the only one.
-fn first_items(events: &[KeyChange]) -> impl Iterator<Item = &Item> {
+fn items_of_first_change(events: &[KeyChange]) -> impl Iterator<Item = &Item> {
     events.iter().take(1).flat_map(KeyChange::items)
 }
 
 /// The overwritten and deleted items that only the history has, each once.
-pub(super) fn past_items(history: &History) -> impl Iterator<Item = &Item> {
+pub(super) fn history_only_items(history: &History) -> impl Iterator<Item = &Item> {
     history
-        .iter()
+        .iter_replicated()
         .flat_map(|(_, events)| events)
-        .zip(current_values(history))
-        .flat_map(|(change, is_current)| inline(encodings(history, change, is_current)))
+        .zip(is_current_by_change(history))
+        .flat_map(|(change, is_current)| inline_items(encodings(history, change, is_current)))
 }
 
 /// The items before and after a change, each with how the snapshot stores it.
@@ -64,40 +70,41 @@ type Encodings<'a> = [(Option<&'a Item>, u8); 2];
 
 fn encodings<'a>(history: &History, change: &'a KeyChange, is_current: bool) -> Encodings<'a> {
     // An item from a replicated revision was created by an earlier change in this snapshot.
-    let was_left = |item: &Item| item.id().revision >= history.replicated();
+    let is_from_earlier_change = |item: &Item| item.id().revision >= history.first_replicated();
     let before = change.before.as_ref();
     let after = change.after.as_ref();
     [
-        (before, encoding_of(before, was_left)),
+        (before, encoding_of(before, is_from_earlier_change)),
         (after, encoding_of(after, |_| is_current)),
     ]
 }
 
-fn inline(items: Encodings<'_>) -> impl Iterator<Item = &Item> {
+fn inline_items(items: Encodings<'_>) -> impl Iterator<Item = &Item> {
     items
         .into_iter()
-        .filter_map(|(item, encoding)| item.filter(|_| encoding == INLINE))
+        .filter_map(|(item, encoding)| item.filter(|_| encoding == TAG_INLINE))
 }
 
 /// For each change in order, whether its result is still the current item of the key. It is not if
 /// a later change replaced it.
-pub(crate) fn current_values(history: &History) -> Vec<bool> {
+pub(crate) fn is_current_by_change(history: &History) -> Vec<bool> {
     // The position of the first change of each revision.
-    let mut begins = Vec::with_capacity(history.len());
+    let mut first_positions = Vec::with_capacity(history.replicated_len());
     let mut count = 0;
-    for (_, events) in history.iter() {
-        begins.push(count);
+    for (_, events) in history.iter_replicated() {
+        first_positions.push(count);
         count += events.len();
     }
 
     let mut is_current = vec![true; count];
     // Each change has the item that it replaced. Mark the change that created that item as not
     // current.
-    for past in history.iter().flat_map(|(_, events)| events) {
-        if let Some(found) = &past.before
-            && let Some((nth, events)) = history.at(found.metadata().mod_revision)
-            && let Some(begin) = begins.get(nth)
-            && let Some(at) = which_left(events, found)
+    for change in history.iter_replicated().flat_map(|(_, events)| events) {
+        if let Some(replaced) = &change.before
+            && let Some((nth, events)) =
+                history.replicated_changes_at(replaced.metadata().mod_revision)
+            && let Some(begin) = first_positions.get(nth)
+            && let Some(at) = position_of_creating_change(events, replaced)
             && let Some(is_current) = is_current.get_mut(begin + at)
         {
             *is_current = false;
@@ -107,26 +114,26 @@ pub(crate) fn current_values(history: &History) -> Vec<bool> {
 }
 
 /// The position of the change that created this item, among the changes of one revision.
-fn which_left(events: &[KeyChange], found: &Item) -> Option<usize> {
-    let leaves = |past: &KeyChange| {
-        let after = past.after.as_ref();
-        after.is_some_and(|item| item.key() == found.key())
+fn position_of_creating_change(events: &[KeyChange], replaced: &Item) -> Option<usize> {
+    let created_item = |change: &KeyChange| {
+        let after = change.after.as_ref();
+        after.is_some_and(|item| item.key() == replaced.key())
     };
 
     match events {
         // Fast path: most revisions have only one change.
         [_] => Some(0),
-        _ => events.iter().position(leaves),
+        _ => events.iter().position(created_item),
     }
 }
 
 /// How the snapshot stores an item: not at all, inline, or by reference.
-fn encoding_of(item: Option<&Item>, elsewhere: impl FnOnce(&Item) -> bool) -> u8 {
+fn encoding_of(item: Option<&Item>, is_elsewhere: impl FnOnce(&Item) -> bool) -> u8 {
     match item {
-        None => NONE,
-        Some(item) if item.is_compacted() => COMPACTED,
-        Some(item) if elsewhere(item) => REFERENCE,
-        Some(_) => INLINE,
+        None => TAG_NONE,
+        Some(item) if item.is_compacted() => TAG_COMPACTED,
+        Some(item) if is_elsewhere(item) => TAG_REFERENCE,
+        Some(_) => TAG_INLINE,
     }
 }
 
@@ -137,15 +144,21 @@ pub(super) fn read(
     items: &mut ItemReader,
 ) -> Result<(), StoreSnapshotError> {
     // The result of the last change of each key.
-    let mut left = BTreeMap::new();
-    for revision in store.history.replicated()..=store.revision {
-        from.at("revision", revision);
+    let mut last_item_by_key = BTreeMap::new();
+    for revision in store.history.first_replicated()..=store.revision {
+        from.set_section("revision", revision);
         let count = from.u64()?;
         let mut events = Vec::new();
         for _ in 0..count {
-            events.push(read_key(from, revision, store, items, &mut left)?);
+            events.push(read_change(
+                from,
+                revision,
+                store,
+                items,
+                &mut last_item_by_key,
+            )?);
         }
-        store.history.restore(events);
+        store.history.append_revision(events);
     }
     Ok(())
 }
@@ -160,17 +173,20 @@ pub(super) fn current_keys(
     let mut keys = Vec::new();
     let read_revision = |revision| -> Result<(), StoreSnapshotError> {
         for _ in 0..from.u64()? {
-            let before_at = from.u8()?;
-            let after_at = from.u8()?;
-            let key = from.counted()?;
-            for _ in [before_at, after_at].into_iter().filter(|at| *at == INLINE) {
+            let before_tag = from.u8()?;
+            let after_tag = from.u8()?;
+            let key = from.length_prefixed()?;
+            for _ in [before_tag, after_tag]
+                .into_iter()
+                .filter(|at| *at == TAG_INLINE)
+            {
                 if is_checkpoint {
-                    from.id()?;
+                    from.item_id()?;
                 } else {
-                    from.record(&key)?;
+                    from.item_without_key(&key)?;
                 }
             }
-            if after_at == REFERENCE {
+            if after_tag == TAG_REFERENCE {
                 keys.push((key, revision));
             }
         }
@@ -178,39 +194,41 @@ pub(super) fn current_keys(
     };
 
     // An error only means that the intact bytes end here.
-    let _ = (store.history.replicated()..=store.revision).try_for_each(read_revision);
+    let _ = (store.history.first_replicated()..=store.revision).try_for_each(read_revision);
     keys
 }
 
-fn read_key(
+fn read_change(
     from: &mut FieldReader<'_>,
     revision: u64,
     store: &Store,
     items: &mut ItemReader,
-    left: &mut BTreeMap<Bytes, Option<Item>>,
+    last_item_by_key: &mut BTreeMap<Bytes, Option<Item>>,
 ) -> Result<KeyChange, StoreSnapshotError> {
-    let before_at = from.u8()?;
-    let after_at = from.u8()?;
-    let key = from.counted()?;
+    let before_tag = from.u8()?;
+    let after_tag = from.u8()?;
+    let key = from.length_prefixed()?;
 
-    let before = match before_at {
-        NONE => None,
+    let before = match before_tag {
+        TAG_NONE => None,
         // The item before a change comes from an earlier revision.
-        INLINE => Some(read_item(from, items, &key, revision.saturating_sub(1))?),
+        TAG_INLINE => Some(read_item(from, items, &key, revision.saturating_sub(1))?),
         // The key's previous change is in the history too, and was already read.
-        REFERENCE => {
-            let item = left.get(&key).cloned().flatten();
+        TAG_REFERENCE => {
+            let item = last_item_by_key.get(&key).cloned().flatten();
             Some(item.ok_or_else(|| from.malformed("no change before it left anything"))?)
         }
-        COMPACTED if revision == store.history.compacted() => Some(Item::compacted(&key)),
+        TAG_COMPACTED if revision == store.history.compacted_revision() => {
+            Some(Item::compacted(&key))
+        }
         _ => return Err(from.malformed("a place of an unknown kind")),
     };
 
-    let after = match after_at {
-        NONE => None,
-        INLINE => Some(read_item(from, items, &key, revision)?),
+    let after = match after_tag {
+        TAG_NONE => None,
+        TAG_INLINE => Some(read_item(from, items, &key, revision)?),
         // The keys come before the history, so the item is already restored.
-        REFERENCE => {
+        TAG_REFERENCE => {
             let item = store.keys.item(&key).cloned();
             Some(item.ok_or_else(|| from.malformed("it is not among the keys"))?)
         }
@@ -218,16 +236,16 @@ fn read_key(
     };
 
     // The snapshot may be malicious, so check the invariants that hold after every command.
-    let changed = after
+    let has_this_revision = after
         .as_ref()
         .is_none_or(|item| item.metadata().mod_revision == revision);
-    from.check(changed, "it was changed at another revision")?;
+    from.check(has_this_revision, "it was changed at another revision")?;
     from.check(
         before.is_some() || after.is_some(),
         "a change from nothing to nothing",
     )?;
 
-    left.insert(key, after.clone());
+    last_item_by_key.insert(key, after.clone());
     Ok(KeyChange { before, after })
 }
 

@@ -4,9 +4,9 @@
 //! either restored exactly or rejected.
 
 mod error;
-mod fields;
+mod field_io;
 mod history;
-mod key_source;
+mod item_source;
 mod salvage;
 
 use std::collections::BTreeSet;
@@ -22,21 +22,21 @@ use raft_node_protocol::release::{RELEASE_BYTES_MAX, TOOLKIT_VERSION_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::ItemIds;
-use crate::access::Rules;
+use crate::access::AccessRules;
 use crate::command::ALARMS_MAX;
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
-use fields::{FieldReader, FieldWriter};
-use key_source::ItemReader;
+use field_io::{FieldReader, FieldWriter};
+use item_source::ItemReader;
 
 pub use error::{StoreSnapshotError, StoreSnapshotPosition};
 
 #[cfg(test)]
-pub(super) use history::current_values;
-pub(crate) use key_source::KeySource;
-pub use key_source::ValuesInFile;
-pub use salvage::KeyRun;
+pub(super) use history::is_current_by_change;
+pub(crate) use item_source::ItemSource;
+pub use item_source::ValuesInFile;
+pub use salvage::IntactKeyRun;
 
 /// The format version that [`Store::write_to`] writes, and the newest that [`Store::read_from`]
 /// supports.
@@ -50,12 +50,12 @@ pub const STORE_SNAPSHOT_ITEM_BYTES_MAX: usize = 16 << 20;
 pub const SNAPSHOT_TRAILER_MAGIC: [u8; 8] = *b"RKV-TAIL";
 
 /// The exclusive upper bound on indexes and revisions. No log gets that long.
-pub(super) const NUMBERS_END: u64 = i64::MAX as u64;
+pub(super) const INDEX_AND_REVISION_END: u64 = i64::MAX as u64;
 
 /// Whether a snapshot contains its items, or is a checkpoint whose items are in data files.
 #[derive(Clone, Copy)]
-enum Form {
-    Whole,
+enum SnapshotForm {
+    WithItems,
     Checkpoint,
 }
 
@@ -69,18 +69,18 @@ impl Store {
     /// [`io::ErrorKind::InvalidInput`] if a key or a value exceeds
     /// [`STORE_SNAPSHOT_ITEM_BYTES_MAX`], which no command from the network can cause.
     pub fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_parts(Form::Whole, out, &mut |_, _| {})
+        self.write_sections(SnapshotForm::WithItems, out, &mut |_, _| {})
     }
 
     /// The items that a checkpoint lists: the current items, and the old items that only the
     /// replicated history has.
     pub fn checkpoint_items(&self) -> impl Iterator<Item = &Item> {
-        self.keys.iter().chain(self.past_items())
+        self.keys.iter().chain(self.history_only_items())
     }
 
     /// The overwritten and deleted items that only the replicated history has.
-    pub(crate) fn past_items(&self) -> impl Iterator<Item = &Item> {
-        history::past_items(&self.history)
+    pub(crate) fn history_only_items(&self) -> impl Iterator<Item = &Item> {
+        history::history_only_items(&self.history)
     }
 
     /// Writes the whole state, or a checkpoint that leaves out the [items](Self::checkpoint_items).
@@ -89,37 +89,37 @@ impl Store {
     ///
     /// # Errors
     /// See [`write_to`](Self::write_to).
-    pub fn write_for_node(
+    pub fn write_snapshot_or_checkpoint(
         &self,
         is_checkpoint: bool,
         out: &mut dyn io::Write,
         on_key: &mut dyn FnMut(usize, u64),
     ) -> io::Result<()> {
         let form = if is_checkpoint {
-            Form::Checkpoint
+            SnapshotForm::Checkpoint
         } else {
-            Form::Whole
+            SnapshotForm::WithItems
         };
-        self.write_parts(form, out, on_key)
+        self.write_sections(form, out, on_key)
     }
 
-    fn write_parts(
+    fn write_sections(
         &self,
-        form: Form,
+        form: SnapshotForm,
         out: &mut dyn io::Write,
         on_key: &mut dyn FnMut(usize, u64),
     ) -> io::Result<()> {
         let mut out = FieldWriter::new(out);
         out.u8(STORE_SNAPSHOT_VERSION)?;
         // The name of a release has at most 64 bytes, so its length fits.
-        out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
+        out.u8(u8::try_from(self.upgraded_by_release.len()).unwrap_or(0))?;
         // The third byte is reserved.
         out.u8(0)?;
-        out.u8(u8::from(self.full.is_some()))?;
-        self.write_head(&mut out)?;
+        out.u8(u8::from(self.full_mark.is_some()))?;
+        self.write_header(&mut out)?;
 
         out.u64(self.rules.version())?;
-        out.counted(self.rules.encoded())?;
+        out.length_prefixed(self.rules.encoded())?;
 
         // There are at most 128 alarms, so their number fits.
         out.u8(u8::try_from(self.alarms.len()).unwrap_or(0))?;
@@ -128,22 +128,22 @@ impl Store {
             out.u8(alarm.kind as u8)?;
         }
 
-        if let Some(full) = self.full {
+        if let Some(full) = self.full_mark {
             out.u64(full.limit)?;
-            out.u64(full.fits_at)?;
+            out.u64(full.fits_at_bytes)?;
         }
 
-        for (lease, found) in self.leases.iter() {
+        for (lease, lease_state) in self.leases.iter() {
             out.u64(lease)?;
-            out.u64(found.granted_at)?;
-            out.u64(found.ttl_ms)?;
-            out.u64(found.remaining_ms)?;
+            out.u64(lease_state.granted_at)?;
+            out.u64(lease_state.ttl_ms)?;
+            out.u64(lease_state.remaining_ms)?;
             out.u64(self.lease_key_count(lease) as u64)?;
-            out.owner(&found.owner)?;
+            out.owner(&lease_state.owner)?;
         }
 
         match form {
-            Form::Whole => {
+            SnapshotForm::WithItems => {
                 let mut keys_left = self.keys.len() as u64;
                 Item::prefetching(self.keys.iter(), |item| [*item]).try_for_each(|item| {
                     on_key(out.offset(), keys_left);
@@ -151,9 +151,11 @@ impl Store {
                     out.item(item)
                 })?;
             }
-            Form::Checkpoint => {
-                let past: BTreeSet<_> = history::past_items(&self.history).map(Item::id).collect();
-                out.counted(ItemIds::from_iter(past).encoded())?;
+            SnapshotForm::Checkpoint => {
+                let past: BTreeSet<_> = history::history_only_items(&self.history)
+                    .map(Item::id)
+                    .collect();
+                out.length_prefixed(ItemIds::from_iter(past).encoded())?;
             }
         }
 
@@ -162,10 +164,10 @@ impl Store {
         out.finish()
     }
 
-    fn write_head(&self, out: &mut FieldWriter<'_>) -> io::Result<()> {
+    fn write_header(&self, out: &mut FieldWriter<'_>) -> io::Result<()> {
         let Settings {
             cluster_version,
-            deleted_bytes_max,
+            command_reply_bytes_max,
             leases_max,
             long_ttl_ms,
             history_revisions_max,
@@ -175,19 +177,19 @@ impl Store {
         // Write the fields that all format versions have first; see `read_common_header`.
         out.u16(self.cluster_version)?;
         out.u16(cluster_version)?;
-        out.bytes(self.raised_by.as_bytes())?;
+        out.bytes(self.upgraded_by_release.as_bytes())?;
 
         for number in [
-            deleted_bytes_max,
+            command_reply_bytes_max,
             leases_max as u64,
             long_ttl_ms,
             history_revisions_max,
             history_bytes_max,
             self.revision,
-            self.history.replicated(),
+            self.history.first_replicated(),
             self.leases.len() as u64,
             self.keys.len() as u64,
-            self.history.compacted(),
+            self.history.compacted_revision(),
         ] {
             out.u64(number)?;
         }
@@ -203,7 +205,7 @@ impl Store {
     /// If the snapshot is corrupt, a newer release has written it, or the reader fails. The error
     /// has the position of any corruption.
     pub fn read_from(from: &mut dyn io::Read) -> Result<Self, StoreSnapshotError> {
-        Self::read_supporting(from, CLUSTER_VERSION_MAX, KeySource::default())
+        Self::read_with_version_max(from, CLUSTER_VERSION_MAX, ItemSource::default())
     }
 
     /// Checks that this release supports the versions of a snapshot whose last entry is `at`.
@@ -214,30 +216,33 @@ impl Store {
     /// if its start cannot be read.
     pub fn check_versions(&self, at: Index, from: &mut dyn io::Read) -> io::Result<()> {
         SessionTable::read_before_state(at, StateKind::Store, TOOLKIT_VERSION_MAX, from)?;
-        read_front(&mut FieldReader::new(from), self.version_max)?;
+        read_common_header(&mut FieldReader::new(from), self.version_max)?;
         Ok(())
     }
 
     /// Like [`read_from`](Self::read_from), but supports cluster versions up to `version_max`.
-    pub(crate) fn read_supporting(
+    pub(crate) fn read_with_version_max(
         from: &mut dyn io::Read,
         version_max: u16,
-        keys: KeySource,
+        keys: ItemSource,
     ) -> Result<Self, StoreSnapshotError> {
         let mut items = ItemReader::new(keys);
         let mut from = FieldReader::new(from);
-        let front = read_front(&mut from, version_max)?;
-        let (mut store, keys) = read_after_front(&mut from, front, version_max)?;
+        let common_header = read_common_header(&mut from, version_max)?;
+        let (mut store, keys) = read_after_common_header(&mut from, common_header, version_max)?;
 
         read_keys(&mut from, &mut store, &keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
 
-        from.at("end", 0);
-        let written = from.u64()?;
+        from.set_section("end", 0);
+        let expected_hash = from.u64()?;
         // The state hash detects the corruption that the checks of single items miss.
-        let read = store.state_hash();
-        if written != read {
-            return Err(StoreSnapshotError::HashDiffers { written, read });
+        let actual_hash = store.state_hash();
+        if expected_hash != actual_hash {
+            return Err(StoreSnapshotError::HashMismatch {
+                written: expected_hash,
+                read: actual_hash,
+            });
         }
         from.finish()?;
         Ok(store)
@@ -247,56 +252,59 @@ impl Store {
 /// Reads the part of a snapshot before the keys. Returns a store without keys and history, and the
 /// key counts that the snapshot declares.
 fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, KeyCounts), StoreSnapshotError> {
-    let front = read_front(from, CLUSTER_VERSION_MAX)?;
-    read_after_front(from, front, CLUSTER_VERSION_MAX)
+    let common_header = read_common_header(from, CLUSTER_VERSION_MAX)?;
+    read_after_common_header(from, common_header, CLUSTER_VERSION_MAX)
 }
 
-fn read_after_front(
+fn read_after_common_header(
     from: &mut FieldReader<'_>,
-    front: Front,
+    common_header: CommonHeader,
     version_max: u16,
 ) -> Result<(Store, KeyCounts), StoreSnapshotError> {
-    let is_full = front.is_full;
-    let (mut store, counts) = read_head(from, front, version_max)?;
+    let is_full = common_header.is_full;
+    let (mut store, counts) = read_rest_of_header(from, common_header, version_max)?;
     read_access(from, &mut store)?;
     read_alarms(from, &mut store)?;
     if is_full {
-        store.full = Some(SetFull {
+        store.full_mark = Some(SetFull {
             limit: from.u64()?,
-            fits_at: from.u64()?,
+            fits_at_bytes: from.u64()?,
         });
     }
     let keys = KeyCounts {
-        all: counts.keys,
-        of_leases: read_leases(from, &mut store, counts.leases)?,
+        total: counts.keys,
+        by_lease: read_leases(from, &mut store, counts.leases)?,
     };
     Ok((store, keys))
 }
 
 /// The numbers of keys that a snapshot declares, in total and for each lease.
 struct KeyCounts {
-    all: u64,
+    total: u64,
     /// The number of keys of each lease. It tells a recovery which leases have lost keys.
-    of_leases: Vec<(LeaseId, u64)>,
+    by_lease: Vec<(LeaseId, u64)>,
 }
 
 /// The numbers of leases and keys that follow the header.
-struct Counts {
+struct HeaderCounts {
     leases: u64,
     keys: u64,
 }
 
 /// The first fields of a snapshot's header, which are the same in all format versions.
-struct Front {
+struct CommonHeader {
     is_full: bool,
     cluster_version: u16,
     settings_cluster_version: u16,
-    raised_by: String,
+    upgraded_by_release: String,
 }
 
 /// Reads the header fields that all format versions have. Nothing else of a newer version can be
 /// read.
-fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, StoreSnapshotError> {
+fn read_common_header(
+    from: &mut FieldReader<'_>,
+    version_max: u16,
+) -> Result<CommonHeader, StoreSnapshotError> {
     let version = from.u8()?;
     from.check(
         version >= STORE_SNAPSHOT_VERSION,
@@ -311,14 +319,14 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let is_full = from.u8()?;
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
-    let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
+    let upgraded_by_release = String::from_utf8(from.bytes(name_bytes)?.to_vec())
         .map_err(|_| from.malformed("a release's name is no text"))?;
 
-    // The version is checked after reading `raised_by`, because the error names that release.
+    // The version is checked after reading `upgraded_by_release`, because the error names that release.
     if version > STORE_SNAPSHOT_VERSION {
         return Err(StoreSnapshotError::UnknownVersion {
             version,
-            release: raised_by,
+            release: upgraded_by_release,
         });
     }
 
@@ -329,36 +337,36 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     if cluster_version > version_max {
         return Err(StoreSnapshotError::ClusterVersionTooNew {
             version: cluster_version,
-            release: raised_by,
+            release: upgraded_by_release,
             version_max,
         });
     }
 
-    Ok(Front {
+    Ok(CommonHeader {
         is_full: is_full == 1,
         cluster_version,
         settings_cluster_version,
-        raised_by,
+        upgraded_by_release,
     })
 }
 
 /// Reads the rest of the header. Returns a store without items, and the numbers of items that
 /// follow.
-fn read_head(
+fn read_rest_of_header(
     from: &mut FieldReader<'_>,
-    front: Front,
+    common_header: CommonHeader,
     version_max: u16,
-) -> Result<(Store, Counts), StoreSnapshotError> {
-    let Front {
+) -> Result<(Store, HeaderCounts), StoreSnapshotError> {
+    let CommonHeader {
         cluster_version,
         settings_cluster_version,
-        raised_by,
+        upgraded_by_release,
         ..
-    } = front;
+    } = common_header;
 
     let settings = read_settings(from, settings_cluster_version)?;
-    let mut store = Store::supporting(settings, version_max);
-    store.raised_by = raised_by;
+    let mut store = Store::with_version_max(settings, version_max);
+    store.upgraded_by_release = upgraded_by_release;
 
     let never_lowered = cluster_version >= settings.cluster_version;
     from.check(never_lowered, "the cluster version is below the first one")?;
@@ -366,7 +374,7 @@ fn read_head(
 
     store.revision = from.u64()?;
     from.check(
-        store.revision < NUMBERS_END,
+        store.revision < INDEX_AND_REVISION_END,
         "no log leads to such a revision",
     )?;
     let oldest = from.u64()?;
@@ -375,7 +383,7 @@ fn read_head(
         "the oldest revision is above the newest",
     )?;
 
-    let counts = Counts {
+    let counts = HeaderCounts {
         leases: from.u64()?,
         keys: from.u64()?,
     };
@@ -404,7 +412,7 @@ fn read_settings(
     };
     Ok(Settings {
         cluster_version,
-        deleted_bytes_max: from.u64()?,
+        command_reply_bytes_max: from.u64()?,
         leases_max: count(from)?,
         long_ttl_ms: from.u64()?,
         history_revisions_max: from.u64()?,
@@ -413,15 +421,18 @@ fn read_settings(
 }
 
 fn read_access(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), StoreSnapshotError> {
-    from.at("access", 0);
+    from.set_section("access", 0);
     let version = from.u64()?;
-    from.check(version < NUMBERS_END, "no log leads to such a version")?;
-    let encoded = from.counted()?;
+    from.check(
+        version < INDEX_AND_REVISION_END,
+        "no log leads to such a version",
+    )?;
+    let encoded = from.length_prefixed()?;
 
     let rules = Access::decode(&encoded)
         .ok()
         .filter(|access| access.validate().is_ok())
-        .map(|access| Rules::new(version, access, 0))
+        .map(|access| AccessRules::new(version, access, 0))
         // Equal states have equal snapshots, so only the canonical encoding is valid.
         .filter(|rules| *rules.encoded() == encoded)
         .ok_or_else(|| from.malformed("it is no access document"))?;
@@ -430,12 +441,12 @@ fn read_access(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
 }
 
 fn read_alarms(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), StoreSnapshotError> {
-    from.at("alarm", 0);
+    from.set_section("alarm", 0);
     let count = from.u8()?;
     from.check(usize::from(count) <= ALARMS_MAX, "there are too many")?;
 
     for number in 1..=count {
-        from.at("alarm", number.into());
+        from.set_section("alarm", number.into());
         let member = from.u64()?;
         let kind = match from.u8()? {
             0 => AlarmKind::NoSpace,
@@ -460,7 +471,7 @@ fn read_leases(
     let mut key_counts = Vec::new();
     let mut last = 0;
     for number in 1..=count {
-        from.at("lease", number);
+        from.set_section("lease", number);
         let id = from.u64()?;
         let granted_at = Index(from.u64()?);
         let ttl_ms = from.u64()?;
@@ -486,22 +497,22 @@ fn read_keys(
     items: &mut ItemReader,
 ) -> Result<(), StoreSnapshotError> {
     items.begin_keys(from)?;
-    for number in 1..=counts.all {
-        from.at("key", number);
-        let item = items.key(from)?;
+    for number in 1..=counts.total {
+        from.set_section("key", number);
+        let item = items.next_current_item(from)?;
         check_revisions(from, item.metadata(), store.revision)?;
 
         let lease = item.metadata().lease;
-        let lives = lease == 0 || store.leases.get(lease).is_some();
-        from.check(lives, "it lives by a lease that is not there")?;
+        let lease_exists = lease == 0 || store.leases.get(lease).is_some();
+        from.check(lease_exists, "it lives by a lease that is not there")?;
 
         // The snapshot does not list the keys of a lease, because each key names its lease.
         store.leases.move_key(item.key(), 0, lease);
-        let ascends = store.keys.restore(item);
+        let ascends = store.keys.push_if_ascending(item);
         from.check(ascends, "the keys do not ascend")?;
     }
 
-    for &(lease, count) in &counts.of_leases {
+    for &(lease, count) in &counts.by_lease {
         let has_all = store.lease_key_count(lease) as u64 == count;
         from.check(has_all, "a lease has another number of keys")?;
     }
@@ -511,9 +522,9 @@ fn read_keys(
 /// Checks that the revisions and the version of a key are possible in a store at revision `newest`.
 fn check_revisions(
     from: &FieldReader<'_>,
-    numbers: Metadata,
+    metadata: Metadata,
     newest: u64,
 ) -> Result<(), StoreSnapshotError> {
-    let why = numbers.impossible_at(newest);
-    why.map_or(Ok(()), |why| Err(from.malformed(why)))
+    let reason = metadata.invalid_reason(newest);
+    reason.map_or(Ok(()), |reason| Err(from.malformed(reason)))
 }

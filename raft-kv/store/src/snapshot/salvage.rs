@@ -7,13 +7,13 @@ use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::{KeyRange, LeaseId};
 
-use super::fields::FieldReader;
+use super::field_io::FieldReader;
 use super::{StoreSnapshotError, history, read_before_keys};
-use crate::access::Rules;
+use crate::access::AccessRules;
 use crate::history::History;
 use crate::item::{Item, ItemId};
 use crate::leases::Lease;
-use crate::losses::Losses;
+use crate::recovery_losses::RecoveryLosses;
 use crate::{ItemIds, Settings, Store};
 
 /// The time to live of a lease that replaces a lost one, in milliseconds. Without a lease, the key
@@ -22,7 +22,7 @@ const SUBSTITUTE_TTL_MS: u64 = 60_000;
 
 /// Intact bytes of a snapshot that begin with a key.
 #[derive(Clone, Copy, Debug)]
-pub struct KeyRun<'a> {
+pub struct IntactKeyRun<'a> {
     /// The number of keys from the run's first key to the snapshot's last key, inclusive.
     pub keys_left: u64,
     /// The intact bytes. They may end in the middle of a key-value.
@@ -39,20 +39,20 @@ impl Store {
     pub fn salvage(
         at: Index,
         mut start: &[u8],
-        runs: &[KeyRun<'_>],
-    ) -> Result<(Self, Losses), StoreSnapshotError> {
+        runs: &[IntactKeyRun<'_>],
+    ) -> Result<(Self, RecoveryLosses), StoreSnapshotError> {
         let mut from = FieldReader::new(&mut start);
         let mut keys = KeySalvage::new(at, &mut from)?;
 
-        if let Some(count) = keys.count {
-            keys.read(&mut from, count);
+        if let Some(count) = keys.declared_key_count {
+            keys.read_run(&mut from, count);
         }
-        for &KeyRun {
+        for &IntactKeyRun {
             keys_left,
             mut bytes,
         } in runs
         {
-            keys.read(&mut FieldReader::new(&mut bytes), keys_left);
+            keys.read_run(&mut FieldReader::new(&mut bytes), keys_left);
         }
         Ok(keys.finish())
     }
@@ -67,24 +67,24 @@ impl Store {
         at: Index,
         mut start: &[u8],
         mut items: Vec<Item>,
-    ) -> Result<(Self, Losses), StoreSnapshotError> {
+    ) -> Result<(Self, RecoveryLosses), StoreSnapshotError> {
         let mut from = FieldReader::new(&mut start);
         let (mut store, counts) = read_before_keys(&mut from)?;
 
-        let past_ids = ItemIds::decode(from.counted()?)
+        let past_ids = ItemIds::decode(from.length_prefixed()?)
             .map_err(|_| from.malformed("the ids do not ascend"))?;
         let past: BTreeSet<ItemId> = past_ids.iter().collect();
         items.retain(|item| !past.contains(&item.id()));
         for item in items {
-            store.insert(item);
+            store.insert_salvaged(item);
         }
 
-        let unnamed = counts.all.saturating_sub(store.key_count() as u64);
-        let mut losses = Losses::new(at, Some(unnamed));
-        losses.count_keys_of_leases(&store, &counts.of_leases);
-        losses.add_range(&KeyRange::Prefix(Bytes::new()));
+        let unnamed = counts.total.saturating_sub(store.key_count() as u64);
+        let mut losses = RecoveryLosses::new(at, Some(unnamed));
+        losses.count_lost_keys_of_leases(&store, &counts.by_lease);
+        losses.add_lost_range(&KeyRange::Prefix(Bytes::new()));
         for (key, revision) in history::current_keys(&mut from, &store, true) {
-            losses.name(&mut store, key, revision);
+            losses.add_placeholder(&mut store, key, revision);
         }
 
         store.discard_history();
@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Sets a key to an item, without a new revision.
-    pub(crate) fn insert(&mut self, item: Item) {
+    pub(crate) fn insert_salvaged(&mut self, item: Item) {
         let lease = item.metadata().lease;
         if lease != 0 && self.leases.get(lease).is_none() {
             let substitute = Lease::new(lease, Index(1), SUBSTITUTE_TTL_MS, Bytes::new());
@@ -110,11 +110,11 @@ impl Store {
 /// runs.
 struct KeySalvage {
     store: Store,
-    losses: Losses,
+    losses: RecoveryLosses,
     /// The number of keys that the snapshot declares. `None` if the part before the keys is lost.
-    count: Option<u64>,
+    declared_key_count: Option<u64>,
     /// The number of keys that each lease should have.
-    of_leases: Vec<(LeaseId, u64)>,
+    key_counts_by_lease: Vec<(LeaseId, u64)>,
     /// The number of keys in the snapshot after the last key that was read.
     keys_left: Option<u64>,
     /// The lowest key that can follow the last key that was read.
@@ -123,12 +123,12 @@ struct KeySalvage {
 
 impl KeySalvage {
     fn new(at: Index, from: &mut FieldReader<'_>) -> Result<Self, StoreSnapshotError> {
-        let (store, count, of_leases) = match read_before_keys(from) {
-            Ok((store, counts)) => (store, Some(counts.all), counts.of_leases),
+        let (store, declared_key_count, key_counts_by_lease) = match read_before_keys(from) {
+            Ok((store, counts)) => (store, Some(counts.total), counts.by_lease),
             Err(StoreSnapshotError::Truncated { .. }) => {
                 let mut store = Store::new(Settings::default());
                 // Authentication may have been enabled, so allow only `admin` to access the data.
-                store.rules = Rules::only_admin().into();
+                store.rules = AccessRules::only_admin().into();
                 (store, None, Vec::new())
             }
             Err(error) => return Err(error),
@@ -136,16 +136,16 @@ impl KeySalvage {
 
         Ok(Self {
             store,
-            losses: Losses::new(at, count),
-            count,
-            of_leases,
-            keys_left: count,
+            losses: RecoveryLosses::new(at, declared_key_count),
+            declared_key_count,
+            key_counts_by_lease,
+            keys_left: declared_key_count,
             next_key: Bytes::new(),
         })
     }
 
     /// Reads a run of intact keys, and the history if it follows.
-    fn read(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
+    fn read_run(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
         for left in (1..=keys_left).rev() {
             let Ok(item) = from.item() else { return };
 
@@ -153,29 +153,31 @@ impl KeySalvage {
             let first = std::mem::replace(&mut self.next_key, next_key);
             if self.keys_left != Some(left) {
                 let end = Bytes::copy_from_slice(item.key());
-                self.losses.add_range(&KeyRange::Range(first, Some(end)));
+                self.losses
+                    .add_lost_range(&KeyRange::Range(first, Some(end)));
             }
             self.keys_left = Some(left - 1);
 
             self.store.revision = self.store.revision.max(item.id().revision);
-            self.store.insert(item);
-            self.losses.count_found();
+            self.store.insert_salvaged(item);
+            self.losses.decrement_unnamed();
         }
 
-        if self.count.is_some() {
+        if self.declared_key_count.is_some() {
             for (key, revision) in history::current_keys(from, &self.store, false) {
-                self.losses.name(&mut self.store, key, revision);
+                self.losses.add_placeholder(&mut self.store, key, revision);
             }
         }
     }
 
-    fn finish(mut self) -> (Store, Losses) {
+    fn finish(mut self) -> (Store, RecoveryLosses) {
         if self.keys_left != Some(0) {
-            self.losses.add_range(&KeyRange::Range(self.next_key, None));
+            self.losses
+                .add_lost_range(&KeyRange::Range(self.next_key, None));
         }
 
         self.losses
-            .count_keys_of_leases(&self.store, &self.of_leases);
+            .count_lost_keys_of_leases(&self.store, &self.key_counts_by_lease);
         self.store.discard_history();
         (self.store, self.losses)
     }

@@ -28,16 +28,16 @@ N is a number, `leader` or `all`. Lines that start with # are comments.";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Status,
-    Kill(Which),
-    Start(Which),
-    Pause(Which),
-    Resume(Which),
-    Isolate(Which),
+    Kill(NodeSelector),
+    Start(NodeSelector),
+    Pause(NodeSelector),
+    Resume(NodeSelector),
+    Isolate(NodeSelector),
     /// Reconnects a node, or all nodes if none is named.
-    Heal(Option<Which>),
+    Heal(Option<NodeSelector>),
     Add,
-    Remove(Which),
-    Transfer(Which),
+    Remove(NodeSelector),
+    Transfer(NodeSelector),
     WaitLeader,
     Cli {
         expected: i32,
@@ -49,7 +49,7 @@ pub(super) enum Command {
 
 /// The nodes to which a command applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Which {
+pub(super) enum NodeSelector {
     Node(u8),
     Leader,
     All,
@@ -71,16 +71,16 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>> {
 
     let command = match words.as_slice() {
         ["status"] => Command::Status,
-        ["kill", which] => Command::Kill(parse_which(which)?),
-        ["start", which] => Command::Start(parse_which(which)?),
-        ["pause", which] => Command::Pause(parse_which(which)?),
-        ["resume", which] => Command::Resume(parse_which(which)?),
-        ["isolate", which] => Command::Isolate(parse_which(which)?),
+        ["kill", which] => Command::Kill(parse_selector(which)?),
+        ["start", which] => Command::Start(parse_selector(which)?),
+        ["pause", which] => Command::Pause(parse_selector(which)?),
+        ["resume", which] => Command::Resume(parse_selector(which)?),
+        ["isolate", which] => Command::Isolate(parse_selector(which)?),
         ["heal"] => Command::Heal(None),
-        ["heal", which] => Command::Heal(Some(parse_which(which)?)),
+        ["heal", which] => Command::Heal(Some(parse_selector(which)?)),
         ["add"] => Command::Add,
-        ["remove", which] => Command::Remove(parse_which(which)?),
-        ["transfer", which] => Command::Transfer(parse_which(which)?),
+        ["remove", which] => Command::Remove(parse_selector(which)?),
+        ["transfer", which] => Command::Transfer(parse_selector(which)?),
         ["wait", "leader"] => Command::WaitLeader,
         ["help"] => Command::Help,
         ["quit" | "exit"] => Command::Quit,
@@ -118,16 +118,16 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>> {
     Ok(Some(command))
 }
 
-fn parse_which(word: &str) -> Result<Which> {
+fn parse_selector(word: &str) -> Result<NodeSelector> {
     match word {
-        "leader" => Ok(Which::Leader),
-        "all" => Ok(Which::All),
+        "leader" => Ok(NodeSelector::Leader),
+        "all" => Ok(NodeSelector::All),
         // The output calls node 1 `n1`, so accept that too.
         _ => word
             .strip_prefix('n')
             .unwrap_or(word)
             .parse()
-            .map(Which::Node)
+            .map(NodeSelector::Node)
             .map_err(|_: ParseIntError| {
                 anyhow!("`{word}` is not a node; use a number, `leader` or `all`")
             }),
@@ -159,11 +159,11 @@ mod tests {
     fn nodes_and_quoted_words_are_parsed() {
         assert_eq!(
             parse("  kill n2 ").unwrap(),
-            Some(Command::Kill(Which::Node(2)))
+            Some(Command::Kill(NodeSelector::Node(2)))
         );
         assert_eq!(
             parse("isolate leader").unwrap(),
-            Some(Command::Isolate(Which::Leader))
+            Some(Command::Isolate(NodeSelector::Leader))
         );
         assert_eq!(parse("# a comment").unwrap(), None);
         assert_eq!(parse("").unwrap(), None);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_is_wrong() {
+    fn invalid_commands_give_specific_errors() {
         for (line, message) in [
             ("kil 1", "unknown command `kil 1`; `help` lists them"),
             (

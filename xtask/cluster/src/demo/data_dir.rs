@@ -32,7 +32,7 @@ pub(super) fn prepare(folder: &Path, nodes: u8, base_port: u16, fresh: bool) -> 
             let mut entries = fs::read_dir(folder)?.filter_map(Result::ok);
             return Ok(entries.any(|entry| entry.path().is_dir()));
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => refuse_foreign(folder)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => reject_foreign_directory(folder)?,
         Err(error) => return Err(error).with_context(|| format!("cannot read {shown}/{MARKER}")),
     }
 
@@ -42,7 +42,7 @@ pub(super) fn prepare(folder: &Path, nodes: u8, base_port: u16, fresh: bool) -> 
 }
 
 /// Fails unless a directory without the marker file is empty.
-fn refuse_foreign(folder: &Path) -> Result<()> {
+fn reject_foreign_directory(folder: &Path) -> Result<()> {
     match fs::read_dir(folder) {
         Ok(mut entries) => ensure!(
             entries.next().is_none(),
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_kept_without_fresh() {
+    fn data_is_kept_unless_the_fresh_flag_is_given() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("a/b");
         assert!(!prepare(&folder, 3, 7101, false).unwrap());

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_short_and_have_no_invisible_characters() {
+    fn shown_keys_are_shortened_and_escaped() {
         let long = "é".repeat(41);
         let shortened = format!("{}…", "é".repeat(40));
 
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_names_its_first_writes() {
+    fn description_of_a_transaction_lists_its_first_writes() {
         let delete = |keys| json!({"operation": "delete", "keys": keys});
         let writes = [
             json!({"prefix": "a/"}),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_new_writes_of_other_clients_are_news() {
+    fn only_new_writes_of_other_clients_are_shown_as_events() {
         let mut entries = Entries::default();
         entries.add(&command(1, 5, "put", "old"), 1, None);
         entries.add(&command(2, 6, "delete", ABSENT_KEY), 2, Some(20));

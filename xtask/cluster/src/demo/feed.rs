@@ -52,7 +52,7 @@ use serde_json::{Value, json};
 
 use super::entries::Entries;
 use super::{print_event, print_line};
-use crate::local::{ABSENT_KEY, Client, ELECTION_MESSAGES, NodeState, Passed, Shell};
+use crate::local::{ABSENT_KEY, Client, ELECTION_MESSAGES, MessageReport, NodeState, Shell};
 
 /// How many events are kept for a page that is opened later.
 const EVENTS_MAX: usize = 1000;
@@ -61,9 +61,9 @@ const LEADER_MESSAGES: [u8; 3] = [5, 7, 9];
 /// How long the feed waits for an event. The timers of the nodes change without one.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often to ask each node for its status while a page is open.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a page counts as open after its last request.
-const OPEN_FOR: Duration = Duration::from_secs(2);
+const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may take to respond to an HTTP request. For its status page it asks all others,
 /// which takes up to a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ impl Feed {
     }
 
     /// Adds the messages that the forwarder reports, until the forwarder is dropped.
-    pub(super) fn follow_messages(self: &Arc<Feed>, reports: Receiver<Passed>) {
+    pub(super) fn follow_messages(self: &Arc<Feed>, reports: Receiver<MessageReport>) {
         let feed = Arc::clone(self);
         thread::spawn(move || {
             let mut last_term = 0;
@@ -194,13 +194,13 @@ impl Feed {
             let mut shell = None;
             // The first write also adds an entry for the session, so write before the page does. If
             // this fails, the page's first write adds it.
-            let _ = ask(&client, &mut shell, &format!("delete {ABSENT_KEY}"));
+            let _ = run_in_shell(&client, &mut shell, &format!("delete {ABSENT_KEY}"));
 
             for (key, value) in writes {
                 let report = |write: &str, error: Option<&str>| {
                     feed.add(json!({"write": write, "key": key, "value": value, "error": error}));
                 };
-                match ask(&client, &mut shell, &format!("put {key} {value}")) {
+                match run_in_shell(&client, &mut shell, &format!("put {key} {value}")) {
                     Ok(()) => {
                         print_line(&format!("wrote {key} = {value}"));
                         report("done", None);
@@ -236,10 +236,12 @@ impl Feed {
     /// node is removed.
     fn follow_status(&self, id: u8) {
         loop {
-            thread::sleep(ASK_EVERY);
+            thread::sleep(STATUS_POLL_INTERVAL);
 
             let state = self.lock();
-            let is_open = state.read_at.is_some_and(|at| at.elapsed() < OPEN_FOR);
+            let is_open = state
+                .read_at
+                .is_some_and(|at| at.elapsed() < PAGE_IDLE_TIMEOUT);
             let Some(node) = state.nodes.get(&id).cloned() else {
                 return;
             };
@@ -247,8 +249,8 @@ impl Feed {
 
             if is_open
                 && node.state == NodeState::Running
-                && let Ok(answer) = get(&node.address, "/status.json")
-                && let Ok(status) = serde_json::from_str(&answer)
+                && let Ok(response) = get(&node.address, "/status.json")
+                && let Ok(status) = serde_json::from_str(&response)
             {
                 self.lock().statuses.insert(id, (now_ms(), status));
             }
@@ -307,7 +309,7 @@ fn now_ms() -> u64 {
 
 /// Runs a command that may be repeated in a shell, and starts the shell if needed. Without a
 /// majority, this waits until there is one.
-fn ask(client: &Client, shell: &mut Option<Shell>, command: &str) -> Result<()> {
+fn run_in_shell(client: &Client, shell: &mut Option<Shell>, command: &str) -> Result<()> {
     loop {
         let mut open = match shell.take() {
             Some(open) => open,
@@ -315,10 +317,10 @@ fn ask(client: &Client, shell: &mut Option<Shell>, command: &str) -> Result<()> 
         };
 
         // If the shell fails, the next attempt starts a new one.
-        let answer = open.ask(command)?;
+        let response = open.ask(command)?;
         *shell = Some(open);
 
-        let Some(error) = answer.get("error") else {
+        let Some(error) = response.get("error") else {
             return Ok(());
         };
         if !matches!(error["code"].as_str(), Some("unavailable" | "unknown")) {
@@ -353,9 +355,11 @@ fn get(address: &str, path: &str) -> Result<String> {
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes())?;
 
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no answer in HTTP")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .context("no answer in HTTP")?;
     ensure!(head.split(' ').nth(1) == Some("200"), "{}", body.trim_end());
     Ok(body.to_owned())
 }
@@ -367,13 +371,13 @@ mod tests {
     use super::*;
 
     /// A running node that gives this response to one request.
-    fn node_that_answers(answer: &'static str) -> Process {
+    fn node_that_responds(response: &'static str) -> Process {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let _ = stream.read(&mut [0; 1024]).unwrap();
-            stream.write_all(answer.as_bytes()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
         });
 
         Process {
@@ -384,19 +388,19 @@ mod tests {
     }
 
     #[test]
-    fn a_page_comes_from_the_first_node_that_answers() {
+    fn status_page_comes_from_the_first_node_that_responds() {
         let feed = Feed::new(None);
         assert_eq!(feed.fetch("/"), "");
 
-        let old = node_that_answers("HTTP/1.1 404 Not Found\r\n\r\nthere is no such page");
-        let new = node_that_answers("HTTP/1.1 200 OK\r\nVary: x\r\n\r\n<main>\r\n\r\n");
+        let old = node_that_responds("HTTP/1.1 404 Not Found\r\n\r\nthere is no such page");
+        let new = node_that_responds("HTTP/1.1 200 OK\r\nVary: x\r\n\r\n<main>\r\n\r\n");
         feed.set_nodes(BTreeMap::from([(1, old), (2, new)]));
 
         assert_eq!(feed.fetch("/"), "<main>\r\n\r\n");
     }
 
     #[test]
-    fn old_heartbeats_are_removed_before_elections() {
+    fn full_feed_drops_heartbeats_before_election_events() {
         let feed = Feed::new(None);
         let message = |number| json!({"message": number, "from": 1, "to": 2});
 
@@ -404,8 +408,8 @@ mod tests {
         feed.add(json!({"leads": 1, "term": 1}));
         (0..EVENTS_MAX).for_each(|_| feed.add(message(7)));
 
-        let answer = feed.after(0);
-        let events = answer["events"].as_array().unwrap();
+        let response = feed.after(0);
+        let events = response["events"].as_array().unwrap();
         assert_eq!(events.len(), EVENTS_MAX);
         let numbers: Vec<&Value> = events.iter().take(3).map(|event| &event["n"]).collect();
         assert_eq!(numbers, [1, 2, 5]);

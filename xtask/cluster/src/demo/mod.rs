@@ -7,7 +7,7 @@ mod command;
 mod data_dir;
 mod entries;
 mod feed;
-mod leader;
+mod leader_watch;
 mod page;
 mod session;
 
@@ -33,16 +33,16 @@ use page::Page;
 use session::{Input, Session};
 
 /// How long the first election may take on a machine that is busy with a build.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long nodes may take to stop.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long nodes may take to stop with `--slow`. The leader would try to transfer leadership for 6
 /// s, although all nodes stop.
-const SLOW_STOP_WITHIN: Duration = Duration::from_secs(1);
+const SLOW_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a message takes with `--slow`.
-const SLOW_MESSAGE: Duration = Duration::from_millis(300);
+const SLOW_MESSAGE_DELAY: Duration = Duration::from_millis(300);
 /// The number of ids with a connection through the forwarder, so that nodes can be added later.
-const IDS: u16 = 9;
+const FORWARDED_IDS: u16 = 9;
 
 /// Start a local cluster, and break it by commands
 ///
@@ -109,7 +109,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     });
     let script = script.transpose()?;
 
-    let ports: Vec<u16> = (0..IDS)
+    let ports: Vec<u16> = (0..FORWARDED_IDS)
         .map_while(|offset| arguments.base_port.checked_add(offset))
         .collect();
     let data_dir = match &arguments.data_dir {
@@ -117,7 +117,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         None => cargo::workspace_root().join("target/cluster"),
     };
 
-    ports_are_free(ports.iter().take(arguments.nodes.into()))?;
+    ensure_ports_are_free(ports.iter().take(arguments.nodes.into()))?;
     // Check --page-port before the build, which takes long.
     drop(page_listener(arguments)?);
 
@@ -141,7 +141,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         ));
     }
 
-    let feed = Feed::new(arguments.slow.then_some(SLOW_MESSAGE));
+    let feed = Feed::new(arguments.slow.then_some(SLOW_MESSAGE_DELAY));
     if script.is_none() && arguments.page_port != Some(0) {
         feed.follow_messages(cluster.network().watch());
         feed.follow_entries(cluster.watch_entries());
@@ -153,7 +153,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     let mut session = Session::new(cluster, interrupted, feed);
-    let outcome = match session.wait_ready(READY_WITHIN) {
+    let outcome = match session.wait_ready(READY_TIMEOUT) {
         Ok(Some(leader)) => serve(&mut session, leader, arguments, script.as_deref(), &folder),
         Ok(None) => Ok(()),
         Err(error) if has_old_data => Err(error.context(format!(
@@ -165,12 +165,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
 
     if arguments.slow {
-        session.stop(SLOW_STOP_WITHIN)?;
+        session.stop(SLOW_STOP_TIMEOUT)?;
         return outcome;
     }
 
-    for id in session.stop(STOP_WITHIN)? {
-        let seconds = STOP_WITHIN.as_secs();
+    for id in session.stop(STOP_TIMEOUT)? {
+        let seconds = STOP_TIMEOUT.as_secs();
         print_event(&format!(
             "n{id} did not end within {seconds} s and was killed"
         ));
@@ -226,7 +226,7 @@ fn build_cluster(
     });
 
     if arguments.slow {
-        cluster.network().delay(SLOW_MESSAGE);
+        cluster.network().delay(SLOW_MESSAGE_DELAY);
     }
     Ok(cluster)
 }
@@ -321,7 +321,7 @@ fn next_steps(cluster: &LocalCluster, has_etcd: bool, folder: &str) -> String {
 }
 
 /// Checks the ports before the build, which takes long.
-fn ports_are_free<'a>(ports: impl Iterator<Item = &'a u16>) -> Result<()> {
+fn ensure_ports_are_free<'a>(ports: impl Iterator<Item = &'a u16>) -> Result<()> {
     for port in ports {
         TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => anyhow!(

@@ -24,7 +24,7 @@ use super::feed::Feed;
 use super::session::Input;
 
 const REQUEST_BYTES_MAX: u64 = 8 * 1024;
-const REQUEST_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const HEADERS: &str = "Cache-Control: no-store\r\n\
     Connection: close\r\n\
     Content-Security-Policy: default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
@@ -82,14 +82,14 @@ impl Page {
     fn handle(&self, mut stream: &TcpStream) {
         // A browser opens connections in advance. It would take an error on an idle one for the
         // response to its next request.
-        let has_request = stream.set_read_timeout(Some(REQUEST_WITHIN)).is_ok()
+        let has_request = stream.set_read_timeout(Some(REQUEST_TIMEOUT)).is_ok()
             && stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0);
         if !has_request {
             return;
         }
 
         let (status, kind, body) = match read_request(stream) {
-            Ok(request) => self.answer(&request),
+            Ok(request) => self.respond(&request),
             Err(error) => ("400 Bad Request", "text/plain", format!("{error:#}")),
         };
 
@@ -102,7 +102,7 @@ impl Page {
     }
 
     /// Passes a command on. Returns false if the page must not send it.
-    fn carry_out(&self, line: &str) -> bool {
+    fn forward_command(&self, line: &str) -> bool {
         let words: Vec<&str> = line.split(' ').collect();
         if !words.iter().all(|word| is_literal(word)) {
             return false;
@@ -126,8 +126,8 @@ impl Page {
         true
     }
 
-    fn answer(&self, request: &Request) -> Response {
-        let refuse = |why: &str| ("403 Forbidden", "text/plain", why.to_owned());
+    fn respond(&self, request: &Request) -> Response {
+        let reject = |reason: &str| ("403 Forbidden", "text/plain", reason.to_owned());
         let header = |name| request.headers.get(name).map_or("", String::as_str);
 
         let host = header("host");
@@ -139,7 +139,7 @@ impl Page {
         .iter()
         .any(|own| own == host)
         {
-            return refuse("open the address that the terminal shows");
+            return reject("open the address that the terminal shows");
         }
 
         let file = |kind, text: &str| ("200 OK", kind, text.to_owned());
@@ -163,15 +163,15 @@ impl Page {
             ("GET", "/status") => file("text/html", &self.feed.fetch("/?part=main")),
             ("GET", "/status.css") => file("text/css", &self.feed.fetch("/page.css")),
             ("POST", "/do") if header("origin") != format!("http://{host}") => {
-                refuse("the request comes from another page")
+                reject("the request comes from another page")
             }
             ("POST", "/do") if header("authorization") != format!("Bearer {}", self.token) => {
-                refuse("the token is missing or old: open the address that the terminal shows")
+                reject("the token is missing or old: open the address that the terminal shows")
             }
-            ("POST", "/do") if self.carry_out(&request.body) => {
+            ("POST", "/do") if self.forward_command(&request.body) => {
                 ("200 OK", "text/plain", String::new())
             }
-            ("POST", "/do") => refuse("this command is only for the terminal"),
+            ("POST", "/do") => reject("this command is only for the terminal"),
             ("GET" | "HEAD", _) => (
                 "404 Not Found",
                 "text/plain",
@@ -272,8 +272,8 @@ mod tests {
         };
 
         let allowed = ["heal", "heal 2", "kill leader", "start 1", "transfer 3"];
-        assert!(allowed.iter().all(|line| page.carry_out(line)));
-        assert!(page.carry_out("put demo 1"));
+        assert!(allowed.iter().all(|line| page.forward_command(line)));
+        assert!(page.forward_command("put demo 1"));
 
         for line in [
             "",
@@ -291,7 +291,7 @@ mod tests {
             "put a 'b",
             "heal ",
         ] {
-            assert!(!page.carry_out(line), "{line}");
+            assert!(!page.forward_command(line), "{line}");
         }
 
         let lines = allowed.map(|line| Input::Line(line.to_owned()));

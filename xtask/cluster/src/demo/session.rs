@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
 
-use super::command::{self, Command, Which};
+use super::command::{self, Command, NodeSelector};
 use super::feed::{Feed, Process};
-use super::leader::LeaderWatch;
+use super::leader_watch::LeaderWatch;
 use super::{print_event, print_line, short_path};
 use crate::local::{Client, LocalCluster, NodeState, wait_for};
 
 /// How often to check whether a node has ended, or Ctrl-C was pressed.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long `wait leader` waits.
-const LEADER_WITHIN: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit of `raft-cli` for the requests of a command.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether to continue after a command.
 #[derive(PartialEq, Eq)]
 enum Next {
-    Go,
+    Continue,
     Stop,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Session {
     /// Whether other commands run during `wait leader`.
     takes_commands_meanwhile: bool,
     /// The result of `wait leader`.
-    waiting: Option<Receiver<Result<u8>>>,
+    pending_leader: Option<Receiver<Result<u8>>>,
 }
 
 impl Session {
@@ -62,7 +62,7 @@ impl Session {
             feed,
             interrupted,
             takes_commands_meanwhile: false,
-            waiting: None,
+            pending_leader: None,
         }
     }
 
@@ -71,14 +71,14 @@ impl Session {
     pub(super) fn wait_ready(&mut self, within: Duration) -> Result<Option<u8>> {
         let begun = Instant::now();
         loop {
-            if self.told_to_stop() {
+            if self.is_interrupted() {
                 return Ok(None);
             }
-            match self.ready() {
+            match self.check_ready() {
                 Ok(leader) => return Ok(Some(leader)),
                 Err(error) if begun.elapsed() > within => return Err(error),
                 // Waiting does not help if a node has ended.
-                Err(error) if self.someone_is_down()? => return Err(error),
+                Err(error) if self.is_any_node_down()? => return Err(error),
                 Err(_) => {}
             }
         }
@@ -86,7 +86,7 @@ impl Session {
 
     /// Checks that all nodes are members and respond, and that a write succeeds. Returns the
     /// leader.
-    fn ready(&mut self) -> Result<u8> {
+    fn check_ready(&mut self) -> Result<u8> {
         self.cluster.wait_ready(Duration::ZERO)?;
         let client = self.cluster.client().with_timeout(CLIENT_TIMEOUT);
         let members = client.members()?;
@@ -95,7 +95,7 @@ impl Session {
             let row = members.iter().find(|row| row["id"] == id);
             match row.and_then(|row| row["member"].as_bool()) {
                 Some(true) => {}
-                Some(false) => self.put_aside(id)?,
+                Some(false) => self.stop_removed_node(id)?,
                 None => bail!("n{id} does not answer"),
             }
         }
@@ -105,7 +105,7 @@ impl Session {
 
     /// Stops a node that was removed from the membership in an earlier run. Otherwise it would look
     /// like a member.
-    fn put_aside(&mut self, id: u8) -> Result<()> {
+    fn stop_removed_node(&mut self, id: u8) -> Result<()> {
         self.cluster.remove(id)?;
         print_event(&format!(
             "n{id} is not a member of the cluster any more: stopped, and its data moved to {}; `add` starts a new node",
@@ -114,7 +114,7 @@ impl Session {
         Ok(())
     }
 
-    fn someone_is_down(&mut self) -> Result<bool> {
+    fn is_any_node_down(&mut self) -> Result<bool> {
         for id in self.cluster.ids() {
             if self.cluster.node(id)?.state() == NodeState::Down {
                 return Ok(true);
@@ -123,7 +123,7 @@ impl Session {
         Ok(false)
     }
 
-    fn told_to_stop(&self) -> bool {
+    fn is_interrupted(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
     }
 
@@ -133,7 +133,7 @@ impl Session {
         let writes = self.feed.start_writer(&self.cluster.client());
         self.takes_commands_meanwhile = io::stdin().is_terminal();
 
-        while !self.told_to_stop() {
+        while !self.is_interrupted() {
             self.report_ended()?;
             self.report_leader();
             self.update_feed()?;
@@ -146,7 +146,7 @@ impl Session {
                 });
             }
 
-            let line = match inputs.recv_timeout(LOOK_EVERY) {
+            let line = match inputs.recv_timeout(POLL_INTERVAL) {
                 Ok(Input::Line(line)) => line,
                 Ok(Input::Write { key, value }) => {
                     self.feed
@@ -159,8 +159,8 @@ impl Session {
                 Err(_) => continue,
             };
 
-            match self.carry_out(&line) {
-                Ok(Next::Go) => {}
+            match self.execute(&line) {
+                Ok(Next::Continue) => {}
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     let error = format!("{error:#}");
@@ -208,12 +208,12 @@ impl Session {
     /// Runs the commands of a script, up to the first one that fails.
     pub(super) fn run_script(&mut self, name: &str, script: &str) -> Result<()> {
         for (number, line) in script.lines().enumerate() {
-            if self.told_to_stop() {
+            if self.is_interrupted() {
                 bail!("{name}:{}: interrupted before this line", number + 1);
             }
 
             self.report_ended()?;
-            let outcome = self.carry_out(line);
+            let outcome = self.execute(line);
             if outcome.with_context(|| format!("{name}:{}: `{}`", number + 1, line.trim()))?
                 == Next::Stop
             {
@@ -233,7 +233,7 @@ impl Session {
     }
 
     fn report_ended(&mut self) -> Result<()> {
-        for (id, status) in self.cluster.ended()? {
+        for (id, status) in self.cluster.reap_exited()? {
             let message = self.cluster.node(id)?.journal.last_line();
             print_event(&format!(
                 "n{id} ended by itself ({status}): {}; see {}; `start {id}` starts it again",
@@ -244,24 +244,30 @@ impl Session {
         Ok(())
     }
 
-    fn carry_out(&mut self, line: &str) -> Result<Next> {
+    fn execute(&mut self, line: &str) -> Result<Next> {
         let Some(command) = command::parse(line)? else {
-            return Ok(Next::Go);
+            return Ok(Next::Continue);
         };
 
         let outcome = match command {
             Command::Status => self.status(),
-            Command::Kill(which) => self.each(which, "killed", |all, id| all.node(id)?.kill()),
-            Command::Start(which) => self.each(which, "started", LocalCluster::start),
-            Command::Pause(which) => self.each(which, "paused", |all, id| all.node(id)?.pause()),
-            Command::Resume(which) => self.each(which, "resumed", |all, id| all.node(id)?.resume()),
-            Command::Isolate(which) => self.each(which, "isolated", LocalCluster::isolate),
+            Command::Kill(which) => {
+                self.for_each_node(which, "killed", |all, id| all.node(id)?.kill())
+            }
+            Command::Start(which) => self.for_each_node(which, "started", LocalCluster::start),
+            Command::Pause(which) => {
+                self.for_each_node(which, "paused", |all, id| all.node(id)?.pause())
+            }
+            Command::Resume(which) => {
+                self.for_each_node(which, "resumed", |all, id| all.node(id)?.resume())
+            }
+            Command::Isolate(which) => self.for_each_node(which, "isolated", LocalCluster::isolate),
             Command::Heal(None) => {
                 self.cluster.network().heal();
                 print_line("healed");
                 Ok(())
             }
-            Command::Heal(Some(which)) => self.each(which, "healed", |all, id| {
+            Command::Heal(Some(which)) => self.for_each_node(which, "healed", |all, id| {
                 // `reconnect` accepts any id, so check that the node exists.
                 all.node(id)?;
                 all.network().reconnect(id);
@@ -270,7 +276,7 @@ impl Session {
             Command::Add => self.add(),
             Command::Remove(which) => self.remove(which),
             Command::Transfer(which) => {
-                let id = self.one(which)?;
+                let id = self.resolve_node(which)?;
                 self.client(0, &words(&["leader", "move", &id.to_string()]))
             }
             Command::WaitLeader => self.wait_leader(),
@@ -284,7 +290,7 @@ impl Session {
             }
             Command::Quit => return Ok(Next::Stop),
         };
-        outcome.map(|()| Next::Go)
+        outcome.map(|()| Next::Continue)
     }
 
     /// Starts a node, and adds it to the cluster.
@@ -306,8 +312,8 @@ impl Session {
     }
 
     /// Removes a node from the cluster, and stops it.
-    fn remove(&mut self, which: Which) -> Result<()> {
-        let id = self.one(which)?;
+    fn remove(&mut self, which: NodeSelector) -> Result<()> {
+        let id = self.resolve_node(which)?;
         self.cluster.node(id)?;
 
         self.client(0, &words(&["member", "remove", &id.to_string()]))?;
@@ -317,42 +323,42 @@ impl Session {
     }
 
     /// Resolves `which` to a single node.
-    fn one(&self, which: Which) -> Result<u8> {
+    fn resolve_node(&self, which: NodeSelector) -> Result<u8> {
         match which {
-            Which::Node(id) => Ok(id),
-            Which::Leader => self.cluster.client().with_timeout(CLIENT_TIMEOUT).leader(),
-            Which::All => bail!("one node at a time"),
+            NodeSelector::Node(id) => Ok(id),
+            NodeSelector::Leader => self.cluster.client().with_timeout(CLIENT_TIMEOUT).leader(),
+            NodeSelector::All => bail!("one node at a time"),
         }
     }
 
     /// Runs an action for each selected node. With `all`, skips nodes for which it is not possible.
-    fn each(
+    fn for_each_node(
         &mut self,
-        which: Which,
+        which: NodeSelector,
         done: &str,
         mut what: impl FnMut(&mut LocalCluster, u8) -> Result<()>,
     ) -> Result<()> {
         let ids = match which {
-            Which::Node(id) => vec![id],
-            Which::Leader => vec![
+            NodeSelector::Node(id) => vec![id],
+            NodeSelector::Leader => vec![
                 self.cluster
                     .client()
                     .with_timeout(CLIENT_TIMEOUT)
                     .leader()?,
             ],
-            Which::All => self.cluster.ids(),
+            NodeSelector::All => self.cluster.ids(),
         };
 
-        let mut refused = None;
+        let mut last_error = None;
         let mut names = Vec::new();
         for id in ids {
             match what(&mut self.cluster, id) {
                 Ok(()) => names.push(format!("n{id}")),
-                Err(error) => refused = Some(error.context(format!("n{id}"))),
+                Err(error) => last_error = Some(error.context(format!("n{id}"))),
             }
         }
 
-        match refused {
+        match last_error {
             // Fail only if no node was affected. For example, `start all` skips the nodes that
             // already run.
             Some(error) if names.is_empty() => Err(error),
@@ -366,21 +372,24 @@ impl Session {
     /// Starts `wait leader`. On a terminal, other commands still run, because the cluster may need
     /// one of them to elect a leader. A script or a pipe waits.
     fn wait_leader(&mut self) -> Result<()> {
-        ensure!(self.waiting.is_none(), "already waiting for a leader");
+        ensure!(
+            self.pending_leader.is_none(),
+            "already waiting for a leader"
+        );
 
-        let within = LEADER_WITHIN.as_secs();
+        let within = LEADER_TIMEOUT.as_secs();
         let outcome = seek_leader(self.cluster.client());
         if self.takes_commands_meanwhile {
             print_event(&format!(
                 "waiting for a leader, up to {within} s; you can still enter commands"
             ));
-            self.waiting = Some(outcome);
+            self.pending_leader = Some(outcome);
             return Ok(());
         }
 
         print_event(&format!("waiting for a leader, up to {within} s"));
         loop {
-            match outcome.recv_timeout(LOOK_EVERY) {
+            match outcome.recv_timeout(POLL_INTERVAL) {
                 Ok(outcome) => return print_leader(outcome),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
@@ -388,7 +397,7 @@ impl Session {
                 }
             }
 
-            if self.told_to_stop() {
+            if self.is_interrupted() {
                 bail!("interrupted");
             }
             self.report_ended()?;
@@ -397,7 +406,7 @@ impl Session {
 
     /// Prints the result of `wait leader`, if there is one.
     fn report_leader(&mut self) {
-        let Some(waiting) = &self.waiting else {
+        let Some(waiting) = &self.pending_leader else {
             return;
         };
 
@@ -409,27 +418,27 @@ impl Session {
             }
         };
 
-        self.waiting = None;
+        self.pending_leader = None;
         if let Err(error) = print_leader(outcome) {
             print_event(&format!("error: {error:#}"));
         }
     }
 
     fn client(&mut self, expected: i32, arguments: &[String]) -> Result<()> {
-        let answer = self
+        let output = self
             .cluster
             .client()
             .with_timeout(CLIENT_TIMEOUT)
             .run(arguments)?;
 
-        for line in answer.stdout.lines() {
+        for line in output.stdout.lines() {
             print_line(line);
         }
-        for line in answer.stderr.lines() {
+        for line in output.stderr.lines() {
             print_event(line);
         }
 
-        let status = answer
+        let status = output
             .status
             .ok_or_else(|| anyhow!("a signal ended raft-cli"))?;
         ensure!(
@@ -458,14 +467,14 @@ impl Session {
             print_line(&format!("n{id}  {endpoint}  {doing}{cut}"));
         }
 
-        let answer = self
+        let output = self
             .cluster
             .client()
             .with_timeout(CLIENT_TIMEOUT)
             .run(&["status"])?;
-        print_line(answer.stdout.trim_end());
-        if !answer.stderr.is_empty() {
-            print_event(answer.stderr.trim_end());
+        print_line(output.stdout.trim_end());
+        if !output.stderr.is_empty() {
+            print_event(output.stderr.trim_end());
         }
         Ok(())
     }
@@ -482,7 +491,7 @@ fn seek_leader(client: Client) -> Receiver<Result<u8>> {
 
     thread::spawn(move || {
         let what = "a leader that acknowledges a write";
-        let outcome = wait_for(what, LEADER_WITHIN, || {
+        let outcome = wait_for(what, LEADER_TIMEOUT, || {
             client.acknowledged_write()?;
             client.leader()
         });

@@ -17,7 +17,7 @@ use xtask_process::{Process, hermetic_command};
 pub(crate) const ABSENT_KEY: &str = "xtask:absent-key";
 
 /// How long `raft-cli` may run after its own time limit before it counts as hanging.
-const GRACE: Duration = Duration::from_secs(10);
+const HANG_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs `raft-cli` with certain endpoints.
 #[derive(Clone, Debug)]
@@ -128,7 +128,7 @@ impl Client {
     pub fn run<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<CliOutput> {
         let mut command = self.command();
         command.args(arguments).stdin(Stdio::null());
-        run_to_end(&mut command, self.timeout + GRACE)
+        run_to_end(&mut command, self.timeout + HANG_GRACE_PERIOD)
     }
 
     /// Runs a command with `-o json`. Returns its result or its error.
@@ -184,7 +184,7 @@ impl Client {
     pub fn shell(&self) -> Result<Shell> {
         let mut command = self.command();
         command.args(["-o", "json", "shell"]);
-        Shell::start(&mut command, self.timeout + GRACE)
+        Shell::start(&mut command, self.timeout + HANG_GRACE_PERIOD)
     }
 }
 
@@ -204,7 +204,7 @@ fn roles(members: &[Value]) -> String {
 /// A running `raft-cli shell` with JSON output. Dropping it kills the process.
 pub struct Shell {
     process: Process,
-    answers: Receiver<String>,
+    responses: Receiver<String>,
     timeout: Duration,
 }
 
@@ -220,7 +220,7 @@ impl Shell {
             .stdout
             .take()
             .context("the shell has no standard output")?;
-        let (sender, answers) = mpsc::channel();
+        let (sender, responses) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -231,7 +231,7 @@ impl Shell {
 
         Ok(Shell {
             process,
-            answers,
+            responses,
             timeout,
         })
     }
@@ -250,9 +250,9 @@ impl Shell {
             .and_then(|()| input.flush())
             .context("the shell has ended")?;
 
-        match self.answers.recv_timeout(self.timeout) {
-            Ok(answer) => serde_json::from_str(&answer)
-                .with_context(|| format!("`{line}` was answered with {answer:?}")),
+        match self.responses.recv_timeout(self.timeout) {
+            Ok(response) => serde_json::from_str(&response)
+                .with_context(|| format!("`{line}` was answered with {response:?}")),
             Err(RecvTimeoutError::Timeout) => {
                 bail!("`{line}` got no answer within {:?}", self.timeout)
             }
@@ -290,15 +290,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_has_the_status_and_standard_error() {
-        let answer = |status| CliOutput {
+    fn error_of_a_failed_command_has_its_exit_status_and_stderr() {
+        let output = |status| CliOutput {
             status,
             stdout: "out".to_owned(),
             stderr: "error: no\n".to_owned(),
         };
-        let error = |status| answer(status).success().unwrap_err().to_string();
+        let error = |status| output(status).success().unwrap_err().to_string();
 
-        assert_eq!(answer(Some(0)).success().unwrap(), "out");
+        assert_eq!(output(Some(0)).success().unwrap(), "out");
         assert_eq!(error(Some(6)), "raft-cli ended with status 6: error: no");
         assert_eq!(error(None), "a signal ended raft-cli: error: no");
     }

@@ -72,7 +72,7 @@ pub struct LocalCluster {
     settings: Settings,
     nodes: BTreeMap<u8, Node>,
     /// The nodes that bootstrap the cluster. Other nodes join it.
-    founders: BTreeMap<u8, String>,
+    initial_members: BTreeMap<u8, String>,
     /// The address that one node (first) uses to reach another (second).
     links: BTreeMap<(u8, u8), SocketAddr>,
     forwarder: Forwarder,
@@ -99,7 +99,7 @@ impl LocalCluster {
 
         let mut cluster = LocalCluster {
             nodes: BTreeMap::new(),
-            founders: BTreeMap::new(),
+            initial_members: BTreeMap::new(),
             links: BTreeMap::new(),
             forwarder: Forwarder::new(),
             entries: None,
@@ -109,15 +109,15 @@ impl LocalCluster {
 
         for id in 1..=cluster.settings.nodes {
             let address = cluster.endpoint(id);
-            cluster.founders.insert(id, address);
+            cluster.initial_members.insert(id, address);
         }
 
         // Include nodes that an earlier run has added, and leave out those that it has removed.
         for id in IDS.take(cluster.settings.ports.len()) {
-            let founds = cluster.founders.contains_key(&id);
-            let there = cluster.data_dir(id);
+            let bootstraps = cluster.initial_members.contains_key(&id);
+            let data_dir = cluster.data_dir(id);
             let removed = cluster.removed_dir(id);
-            if there.exists() || (founds && !removed.exists()) {
+            if data_dir.exists() || (bootstraps && !removed.exists()) {
                 cluster.insert(id)?;
             }
         }
@@ -212,11 +212,11 @@ impl LocalCluster {
             }
         }
 
-        let there = self.data_dir(id);
+        let data_dir = self.data_dir(id);
         let aside = self.removed_dir(id);
         let _ = fs::remove_dir_all(&aside);
-        fs::rename(&there, &aside)
-            .with_context(|| format!("cannot move {} aside", there.display()))?;
+        fs::rename(&data_dir, &aside)
+            .with_context(|| format!("cannot move {} aside", data_dir.display()))?;
 
         self.nodes.remove(&id);
         self.links.retain(|(from, _), _| *from != id);
@@ -320,7 +320,7 @@ impl LocalCluster {
     #[must_use]
     pub fn bootstrap_list(&self) -> String {
         let member = |(id, address)| format!("{id}={address}");
-        let members: Vec<String> = self.founders.iter().map(member).collect();
+        let members: Vec<String> = self.initial_members.iter().map(member).collect();
         members.join(",")
     }
 
@@ -328,7 +328,7 @@ impl LocalCluster {
     #[must_use]
     pub fn serve_arguments(&self, id: u8) -> Vec<String> {
         // A node that was removed joins as a new member.
-        let founds = self.founders.contains_key(&id) && !self.removed_dir(id).exists();
+        let bootstraps = self.initial_members.contains_key(&id) && !self.removed_dir(id).exists();
 
         let mut arguments: Vec<String> = ["serve", "--exit-with-stdin", "--id"]
             .map(str::to_owned)
@@ -340,7 +340,7 @@ impl LocalCluster {
             self.data_dir(id).display().to_string(),
         ]);
 
-        if founds {
+        if bootstraps {
             arguments.extend(["--cluster".to_owned(), self.bootstrap_list()]);
         } else {
             arguments.push("--join".to_owned());
@@ -422,7 +422,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// If the state of a process is unknown.
-    pub fn ended(&mut self) -> Result<Vec<(u8, ExitStatus)>> {
+    pub fn reap_exited(&mut self) -> Result<Vec<(u8, ExitStatus)>> {
         let mut ended = Vec::new();
         for (id, node) in &mut self.nodes {
             ended.extend(node.reap()?.map(|status| (*id, status)));
@@ -434,8 +434,8 @@ impl LocalCluster {
     ///
     /// # Errors
     /// If one has. The message has its last line.
-    pub fn all_well(&mut self) -> Result<()> {
-        if let Some((id, status)) = self.ended()?.first() {
+    pub fn ensure_no_unexpected_exit(&mut self) -> Result<()> {
+        if let Some((id, status)) = self.reap_exited()?.first() {
             let message = self
                 .node(*id)?
                 .journal
@@ -458,7 +458,7 @@ impl LocalCluster {
                 .client()
                 .with_timeout(Duration::from_secs(2))
                 .acknowledged_write();
-            self.all_well()?;
+            self.ensure_no_unexpected_exit()?;
 
             match attempt {
                 Ok(()) => return Ok(()),
@@ -489,7 +489,7 @@ impl LocalCluster {
 
         // If this fails, some processes are still running, and are killed below.
         let _ = wait_for("the nodes to end", grace, || {
-            self.ended()?;
+            self.reap_exited()?;
             let left = self
                 .nodes
                 .values()
@@ -502,14 +502,14 @@ impl LocalCluster {
             }
         });
 
-        let mut stubborn = Vec::new();
+        let mut killed = Vec::new();
         for (id, node) in &mut self.nodes {
             if node.state() != NodeState::Down {
                 node.kill()?;
-                stubborn.push(*id);
+                killed.push(*id);
             }
         }
-        Ok(stubborn)
+        Ok(killed)
     }
 
     /// The last lines of each node, for the report of a failure.

@@ -23,13 +23,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::frames::{Passed, Reporter};
+use super::frames::{MessageReport, Reporter};
 
 /// How long a node may take to accept a connection. On Windows, each attempt to reach a dead node
 /// takes all of this time.
-const CONNECT_WITHIN: Duration = Duration::from_millis(if cfg!(windows) { 100 } else { 1000 });
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(if cfg!(windows) { 100 } else { 1000 });
 /// How long to wait for the first bytes of a connection.
-const GREETING_WITHIN: Duration = Duration::from_millis(100);
+const GREETING_TIMEOUT: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 64 * 1024;
 /// How much data a connection to a throttled node may send at a time, so that its other connections
 /// wait only briefly.
@@ -84,7 +84,7 @@ impl Forwarder {
 
     /// Reports the messages of all connections that are made after this call. Can be called once.
     #[must_use]
-    pub fn watch(&self) -> Receiver<Passed> {
+    pub fn watch(&self) -> Receiver<MessageReport> {
         let (sender, reports) = mpsc::channel();
         let _ = self.gate.reports.set(sender);
         reports
@@ -147,8 +147,13 @@ impl Forwarder {
 
     /// How many bytes a node has received from all others together.
     #[must_use]
-    pub fn passed_to(&self, node: u8) -> u64 {
-        self.gate.lock().passed.get(&node).copied().unwrap_or(0)
+    pub fn bytes_forwarded_to(&self, node: u8) -> u64 {
+        self.gate
+            .lock()
+            .forwarded_bytes
+            .get(&node)
+            .copied()
+            .unwrap_or(0)
     }
 
     /// The isolated nodes.
@@ -174,7 +179,7 @@ impl Drop for Forwarder {
             .iter()
         {
             // Wake the thread that waits in `accept`. It sees that the gate is closed.
-            let _ = TcpStream::connect_timeout(address, CONNECT_WITHIN);
+            let _ = TcpStream::connect_timeout(address, CONNECT_TIMEOUT);
         }
     }
 }
@@ -184,7 +189,7 @@ impl Drop for Forwarder {
 struct Gate {
     state: Mutex<GateState>,
     changed: Condvar,
-    reports: OnceLock<Sender<Passed>>,
+    reports: OnceLock<Sender<MessageReport>>,
     delay: OnceLock<Duration>,
 }
 
@@ -197,7 +202,7 @@ struct GateState {
     /// When a slow node can receive the next data.
     free_at: BTreeMap<u8, Instant>,
     /// The number of forwarded bytes, by receiver.
-    passed: BTreeMap<u8, u64>,
+    forwarded_bytes: BTreeMap<u8, u64>,
     /// Sender, receiver and socket. Closed connections are removed when a new one is made.
     connections: Vec<(u8, u8, Weak<TcpStream>)>,
     closed: bool,
@@ -215,7 +220,7 @@ impl Gate {
 
     /// Waits until data may pass between two nodes. Calls `on_cut` first if it may not pass now.
     /// Returns false if the forwarder was dropped.
-    fn pass(&self, a: u8, b: u8, on_cut: impl FnOnce()) -> bool {
+    fn wait_until_connected(&self, a: u8, b: u8, on_cut: impl FnOnce()) -> bool {
         let cut = |state: &mut GateState| {
             !state.closed && (state.isolated.contains(&a) || state.isolated.contains(&b))
         };
@@ -235,7 +240,7 @@ impl Gate {
     }
 
     /// How many bytes a node may receive at a time.
-    fn chunk(&self, to: u8) -> usize {
+    fn chunk_bytes(&self, to: u8) -> usize {
         if self.lock().rates.contains_key(&to) {
             SLOW_BUFFER_BYTES
         } else {
@@ -244,9 +249,9 @@ impl Gate {
     }
 
     /// Waits for the time that this number of bytes takes to a slow node.
-    fn carry(&self, to: u8, bytes: usize) {
+    fn wait_for_throttle(&self, to: u8, bytes: usize) {
         let mut state = self.lock();
-        *state.passed.entry(to).or_default() += bytes as u64;
+        *state.forwarded_bytes.entry(to).or_default() += bytes as u64;
         let Some(rate) = state.rates.get(&to).copied() else {
             return;
         };
@@ -260,7 +265,7 @@ impl Gate {
         thread::sleep(ends - now);
     }
 
-    fn remember(&self, from: u8, to: u8, stream: &Arc<TcpStream>) {
+    fn track_connection(&self, from: u8, to: u8, stream: &Arc<TcpStream>) {
         let mut state = self.lock();
         state
             .connections
@@ -280,7 +285,7 @@ struct Link {
 impl Link {
     fn accept(&self, listener: &TcpListener) {
         for incoming in listener.incoming() {
-            if !self.gate.pass(self.from, self.to, || ()) {
+            if !self.gate.wait_until_connected(self.from, self.to, || ()) {
                 return;
             }
             // If the target is down, close the connection. The node notices that, and connects
@@ -288,21 +293,21 @@ impl Link {
             if let Ok(incoming) = incoming
                 && self.join(&incoming).is_err()
             {
-                close_politely(&incoming);
+                close_without_reset(&incoming);
             }
         }
     }
 
     /// Connects to the target, and copies in both directions. Each direction has a thread.
     fn join(&self, near: &TcpStream) -> io::Result<()> {
-        let far = TcpStream::connect_timeout(&self.target, CONNECT_WITHIN)?;
+        let far = TcpStream::connect_timeout(&self.target, CONNECT_TIMEOUT)?;
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
 
         let near = Arc::new(near.try_clone()?);
         let far = Arc::new(far);
-        self.gate.remember(self.from, self.to, &near);
-        self.gate.remember(self.from, self.to, &far);
+        self.gate.track_connection(self.from, self.to, &near);
+        self.gate.track_connection(self.from, self.to, &far);
 
         let from = self.from;
         let to = self.to;
@@ -322,8 +327,8 @@ impl Link {
 
 /// Reads the first bytes of a connection before it is dropped. Otherwise the node would sometimes
 /// see a reset instead of an end, and log both.
-fn close_politely(mut near: &TcpStream) {
-    let _ = near.set_read_timeout(Some(GREETING_WITHIN));
+fn close_without_reset(mut near: &TcpStream) {
+    let _ = near.set_read_timeout(Some(GREETING_TIMEOUT));
     let _ = near.read(&mut [0; 4096]);
 }
 
@@ -339,7 +344,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
     let accepted = Instant::now();
 
     loop {
-        let chunk = gate.chunk(to);
+        let chunk = gate.chunk_bytes(to);
         let read = source.read(buffer.get_mut(..chunk).unwrap_or_default());
         let bytes = buffer
             .get(..*read.as_ref().unwrap_or(&0))
@@ -352,7 +357,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
         let mut report = |lost| reporter.as_mut().into_iter().for_each(|to| to.report(lost));
         // While the nodes are disconnected, hold back the close of a connection too, not only its
         // data.
-        if !gate.pass(from, to, || report(true)) {
+        if !gate.wait_until_connected(from, to, || report(true)) {
             break;
         }
         report(false);
@@ -374,7 +379,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
                 return;
             }
             Ok(length) => {
-                gate.carry(to, length);
+                gate.wait_for_throttle(to, length);
                 let passed_on = match &delayed {
                     Some((delay, line)) => {
                         let sent = Instant::now().max(accepted + 2 * *delay);
@@ -441,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn data_arrives_after_an_isolation() {
+    fn data_sent_during_an_isolation_arrives_after_reconnecting() {
         let forwarder = Forwarder::new();
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"before");
@@ -479,7 +484,13 @@ mod tests {
         let forwarder = Forwarder::new();
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"before");
-        assert_eq!((forwarder.passed_to(2), forwarder.passed_to(1)), (6, 6));
+        assert_eq!(
+            (
+                forwarder.bytes_forwarded_to(2),
+                forwarder.bytes_forwarded_to(1)
+            ),
+            (6, 6)
+        );
 
         forwarder.break_connections(3);
         round_trip(&mut stream, b"not that one");

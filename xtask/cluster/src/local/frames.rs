@@ -32,7 +32,7 @@ pub struct Message {
 
 /// Messages that one node sent to another.
 #[derive(Clone, Copy, Debug)]
-pub struct Passed {
+pub struct MessageReport {
     /// The sender.
     pub from: u8,
     /// The receiver.
@@ -47,19 +47,19 @@ pub struct Passed {
 
 /// How often messages of one type are reported for a connection. Those of an election are always
 /// reported.
-const REPORT_EVERY: Duration = Duration::from_millis(350);
+const REPORT_INTERVAL: Duration = Duration::from_millis(350);
 
 /// Reports the messages in one direction of a connection.
 pub(super) struct Reporter {
     from: u8,
     to: u8,
-    reports: Sender<Passed>,
+    reports: Sender<MessageReport>,
     reader: FrameReader,
     /// The messages since the last report, by type.
-    seen: BTreeMap<u8, Seen>,
+    seen: BTreeMap<u8, PendingReport>,
 }
 
-struct Seen {
+struct PendingReport {
     message: Message,
     count: u32,
     is_new: bool,
@@ -67,7 +67,7 @@ struct Seen {
 }
 
 impl Reporter {
-    pub(super) fn new(from: u8, to: u8, reports: Sender<Passed>) -> Reporter {
+    pub(super) fn new(from: u8, to: u8, reports: Sender<MessageReport>) -> Reporter {
         Reporter {
             from,
             to,
@@ -79,7 +79,7 @@ impl Reporter {
 
     pub(super) fn read(&mut self, bytes: &[u8]) {
         self.reader.read(bytes, |message| {
-            let seen = self.seen.entry(message.number).or_insert(Seen {
+            let seen = self.seen.entry(message.number).or_insert(PendingReport {
                 message,
                 count: 0,
                 is_new: true,
@@ -98,13 +98,15 @@ impl Reporter {
         for seen in self.seen.values_mut().filter(|seen| seen.is_new) {
             seen.is_new = false;
 
-            let recent = seen.reported_at.is_some_and(|at| now - at < REPORT_EVERY);
+            let recent = seen
+                .reported_at
+                .is_some_and(|at| now - at < REPORT_INTERVAL);
             if recent && !lost && !ELECTION_MESSAGES.contains(&seen.message.number) {
                 continue;
             }
 
             // Sending fails when the page has ended.
-            let _ = self.reports.send(Passed {
+            let _ = self.reports.send(MessageReport {
                 from: self.from,
                 to: self.to,
                 message: seen.message,
@@ -119,7 +121,7 @@ impl Reporter {
 }
 
 /// The part of the connection that comes next.
-enum Part {
+enum Section {
     /// Not needed: the preamble, or the rest of a body.
     Skipped,
     Header,
@@ -130,17 +132,17 @@ enum Part {
 
 /// Parses one direction of a connection. Keeps only the start of each message.
 pub(super) struct FrameReader {
-    part: Part,
+    section: Section,
     /// How many bytes of this part are still missing.
-    missing: usize,
+    missing_bytes: usize,
     kept: Vec<u8>,
 }
 
 impl FrameReader {
     pub(super) fn new() -> FrameReader {
         FrameReader {
-            part: Part::Skipped,
-            missing: PREAMBLE_BYTES,
+            section: Section::Skipped,
+            missing_bytes: PREAMBLE_BYTES,
             kept: Vec::with_capacity(ENVELOPE_BYTES),
         }
     }
@@ -148,39 +150,39 @@ impl FrameReader {
     /// Parses the next bytes. Calls `found` for each message whose start is complete.
     pub(super) fn read(&mut self, mut bytes: &[u8], mut found: impl FnMut(Message)) {
         while !bytes.is_empty() {
-            let (these, rest) = bytes.split_at(self.missing.min(bytes.len()));
+            let (these, rest) = bytes.split_at(self.missing_bytes.min(bytes.len()));
             bytes = rest;
-            self.missing -= these.len();
-            if !matches!(self.part, Part::Skipped) {
+            self.missing_bytes -= these.len();
+            if !matches!(self.section, Section::Skipped) {
                 self.kept.extend_from_slice(these);
             }
 
-            while self.missing == 0 {
-                if matches!(self.part, Part::Envelope { .. }) {
+            while self.missing_bytes == 0 {
+                if matches!(self.section, Section::Envelope { .. }) {
                     message(&self.kept).into_iter().for_each(&mut found);
                 }
-                (self.part, self.missing) = self.next_part();
+                (self.section, self.missing_bytes) = self.next_section();
                 self.kept.clear();
             }
         }
     }
 
     /// The next part after a complete one, and its length.
-    fn next_part(&self) -> (Part, usize) {
-        match (&self.part, self.kept.as_slice()) {
-            (Part::Skipped, _) => (Part::Header, HEADER_BYTES),
-            (Part::Header, [a, b, c, d, kind, ..]) => {
+    fn next_section(&self) -> (Section, usize) {
+        match (&self.section, self.kept.as_slice()) {
+            (Section::Skipped, _) => (Section::Header, HEADER_BYTES),
+            (Section::Header, [a, b, c, d, kind, ..]) => {
                 let body_bytes = u32::from_le_bytes([*a, *b, *c, *d]) as usize;
                 match *kind {
                     ENVELOPE => (
-                        Part::Envelope { body_bytes },
+                        Section::Envelope { body_bytes },
                         body_bytes.min(ENVELOPE_BYTES),
                     ),
-                    _ => (Part::Skipped, body_bytes),
+                    _ => (Section::Skipped, body_bytes),
                 }
             }
-            (Part::Envelope { body_bytes }, kept) => (Part::Skipped, body_bytes - kept.len()),
-            (Part::Header, _) => unreachable!("a complete header has 24 bytes"),
+            (Section::Envelope { body_bytes }, kept) => (Section::Skipped, body_bytes - kept.len()),
+            (Section::Header, _) => unreachable!("a complete header has 24 bytes"),
         }
     }
 }
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_recognized_in_any_chunks() {
+    fn messages_are_recognized_however_the_stream_is_split() {
         let mut bytes = b"rafttcp\x01".to_vec();
         bytes.extend(frame(0xf0, &[1; 72]));
         for envelope in golden_envelopes() {
@@ -240,7 +242,7 @@ mod tests {
             term: 7,
             granted: [(2, true), (4, false)]
                 .into_iter()
-                .find_map(|(answer, granted)| (answer == number).then_some(granted)),
+                .find_map(|(response, granted)| (response == number).then_some(granted)),
         });
 
         let read = |chunks: &mut dyn Iterator<Item = &[u8]>| {

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_lines_are_kept() {
+    fn journal_keeps_only_the_newest_lines() {
         let journal = Journal::new(1, Echo::Off);
         let mut text: Vec<u8> = (0..LINES_KEPT + 5)
             .flat_map(|n| format!("line {n}\n").into_bytes())
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_the_lines_of_all_runs() {
+    fn log_file_keeps_the_lines_of_earlier_runs() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("n1.log");
 

@@ -115,7 +115,7 @@ impl Node {
 
         let status = process.reap()?;
         if status.is_some() {
-            self.forget();
+            self.clean_up_after_exit();
         }
         Ok(status)
     }
@@ -126,7 +126,7 @@ impl Node {
     /// If there is none.
     pub fn kill(&mut self) -> Result<()> {
         self.running()?.kill()?;
-        self.forget();
+        self.clean_up_after_exit();
         Ok(())
     }
 
@@ -187,7 +187,7 @@ impl Node {
     /// If it is still running after `within`, or there is none.
     pub fn wait(&mut self, within: Duration) -> Result<ExitStatus> {
         let status = self.running()?.wait(within)?;
-        self.forget();
+        self.clean_up_after_exit();
         Ok(status)
     }
 
@@ -196,7 +196,7 @@ impl Node {
     }
 
     /// Reads the rest of the output of a process that has ended.
-    fn forget(&mut self) {
+    fn clean_up_after_exit(&mut self) {
         self.process = None;
         self.is_paused = false;
         for reader in self.readers.drain(..) {
@@ -225,12 +225,12 @@ mod tests {
         node
     }
 
-    const SOON: Duration = Duration::from_secs(10);
+    const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
     #[test]
     fn the_last_output_of_a_process_is_kept() {
         let mut node = shell("echo out; echo the end >&2; exit 3");
-        assert_eq!(node.wait(SOON).unwrap().code(), Some(3));
+        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(3));
         assert_eq!(node.state(), NodeState::Down);
 
         let mut lines = node.journal.lines();
@@ -243,7 +243,7 @@ mod tests {
     fn a_paused_process_can_be_resumed_and_stopped() {
         let mut node = shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done");
         let ready = |node: &Node| node.journal.last_line().context("no line yet");
-        wait_for("the trap", SOON, || ready(&node)).unwrap();
+        wait_for("the trap", WAIT_TIMEOUT, || ready(&node)).unwrap();
 
         assert_eq!(
             node.start(Path::new("/bin/true"), &[])
@@ -259,7 +259,7 @@ mod tests {
         node.pause().unwrap();
 
         node.ask_to_stop().unwrap();
-        assert_eq!(node.wait(SOON).unwrap().code(), Some(7));
+        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(7));
     }
 
     #[test]

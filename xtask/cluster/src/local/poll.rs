@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-const PAUSE: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Repeats `ask` until it succeeds, and returns its result.
 ///
@@ -22,7 +22,7 @@ pub fn wait_for<T>(what: &str, within: Duration, mut ask: impl FnMut() -> Result
                     within.as_secs_f64()
                 ));
             }
-            Err(_) => thread::sleep(PAUSE),
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn returns_the_first_success_or_the_last_failure() {
+    fn wait_for_returns_the_first_success_or_the_last_failure() {
         let mut asked = 0;
         let mut ask = || {
             asked += 1;

@@ -9,8 +9,8 @@ use raft_net_tcp::tls::CertificateInfo;
 use raft_node_protocol::access::{Token, TokenHash};
 
 use super::{FIXED_BYTES, round_trip};
-use crate::cli::key_file::{self, Record};
-use crate::cli::{access_format, txn_format, values};
+use crate::cli::export_format::{self, Record};
+use crate::cli::{access_format, arg_parsers, txn_format};
 use crate::input::texts;
 use crate::parser::Parser;
 
@@ -55,14 +55,14 @@ fn import(file: Bytes) -> Option<Vec<Record>> {
         records.push(record);
         Ok(())
     };
-    key_file::parse(&file[..], "the input", accept).ok()?;
+    export_format::parse(&file[..], "the input", accept).ok()?;
     Some(records)
 }
 
 fn export(records: &[Record]) -> String {
-    let mut file = key_file::header_line(1, b"");
+    let mut file = export_format::header_line(1, b"");
     for Record { key, value, lease } in records.iter().cloned() {
-        file += &key_file::record_line(&KeyValue {
+        file += &export_format::record_line(&KeyValue {
             key,
             value,
             lease,
@@ -71,7 +71,7 @@ fn export(records: &[Record]) -> String {
             version: 1,
         });
     }
-    file + &key_file::trailer_line(records.len() as u64)
+    file + &export_format::trailer_line(records.len() as u64)
 }
 
 fn export_seeds() -> Vec<Vec<u8>> {
@@ -136,7 +136,7 @@ fn check_word(input: &[u8]) -> Option<()> {
         |bytes| TokenHash::from_hex(str::from_utf8(&bytes).ok()?),
         TokenHash::to_hex,
     );
-    let ttl = values::ttl(&String::from_utf8_lossy(input)).ok();
+    let ttl = arg_parsers::parse_ttl(&String::from_utf8_lossy(input)).ok();
 
     let accepted = [
         grant.map(drop),
@@ -148,7 +148,7 @@ fn check_word(input: &[u8]) -> Option<()> {
 }
 
 fn word_seeds() -> Vec<Vec<u8>> {
-    let token = Token::derived("web", &[7; _]);
+    let token = Token::from_password_hash("web", &[7; _]);
     texts(&[
         token.secret(),
         &token.hash().to_hex(),

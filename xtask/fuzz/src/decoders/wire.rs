@@ -17,7 +17,9 @@ use std::sync::LazyLock;
 use raft_kv_store::{ItemId, ItemIds};
 use raft_node_protocol::access::{Token, decode_hello, encode_hello};
 use raft_node_protocol::release::Release;
-use raft_node_replica::wire::{self, Countdown, Fallback, Inventory, MemberContext};
+use raft_node_replica::wire::{
+    self, FallbackMetadata, Inventory, MemberContext, ReplacementCountdown,
+};
 use xtask_fixtures::wire::{Encoding, Sample, join};
 
 use super::{FIXED_BYTES, round_trip};
@@ -115,11 +117,11 @@ fn decode_small(input: &[u8]) -> Option<()> {
 fn small_seeds() -> Vec<Vec<u8>> {
     let context = MemberContext {
         address: "a:1".into(),
-        standby: true,
-        countdown: Countdown {
-            set_after: 1,
+        is_standby: true,
+        countdown: ReplacementCountdown {
+            set_after_index: 1,
             pause_ms: 2,
-            wait_ms: 3,
+            cooldown_ms: 3,
         },
     };
     let inventory = Inventory {
@@ -132,7 +134,7 @@ fn small_seeds() -> Vec<Vec<u8>> {
     }]);
 
     let mut seeds = vec![
-        encode_hello("web", Some(&Token::derived("web", &[7; _]))),
+        encode_hello("web", Some(&Token::from_password_hash("web", &[7; _]))),
         wire::encode_node_info(&wire::NodeInfo {
             release: Release::default(),
             address: "a:1".to_owned(),
@@ -144,7 +146,7 @@ fn small_seeds() -> Vec<Vec<u8>> {
     ];
     for (_, value, _) in peers::samples() {
         if let peers::Value::Metadata(metadata) = value {
-            seeds.push(wire::encode_fallback(&Fallback {
+            seeds.push(wire::encode_fallback(&FallbackMetadata {
                 metadata,
                 is_only_voter: true,
             }));

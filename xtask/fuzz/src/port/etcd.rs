@@ -20,7 +20,7 @@ use super::etcd_seeds::seeds;
 use super::senders::{self, Sender};
 use crate::input;
 use crate::parser::Parser;
-use crate::running::{FIXED_BYTES, soon};
+use crate::running_node::{FIXED_BYTES, with_timeout};
 
 pub(super) const GRPC: Parser = Parser {
     name: "grpc",
@@ -54,7 +54,7 @@ fn send(format: Format, input: &[u8]) -> Option<()> {
 
     sender.with_node(async |node| {
         let stream = node.connect_http("h2").await;
-        let (mut client, connection) = soon(h2::client::handshake(stream)).await?;
+        let (mut client, connection) = with_timeout(h2::client::handshake(stream)).await?;
         tokio::spawn(connection);
 
         // Watches stay open while the later requests change keys.
@@ -75,7 +75,7 @@ fn send(format: Format, input: &[u8]) -> Option<()> {
                     .ok()?;
             }
 
-            let mut response = soon(response).await?;
+            let mut response = with_timeout(response).await?;
             accepted = check_response(format, sender, &mut response).await;
             open.push(response);
         }
@@ -131,7 +131,9 @@ async fn check_response(
     response: &mut Response<RecvStream>,
 ) -> Option<()> {
     let mut body = Vec::new();
-    while let Some(chunk) = soon(async { response.body_mut().data().await.transpose() }).await? {
+    while let Some(chunk) =
+        with_timeout(async { response.body_mut().data().await.transpose() }).await?
+    {
         let window = response.body_mut().flow_control();
         window.release_capacity(chunk.len()).ok()?;
         body.extend(chunk);

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::decoders::wire::{node, store};
 use crate::input;
 use crate::parser::Parser;
-use crate::running::{self, FIXED_BYTES, soon};
+use crate::running_node::{self, FIXED_BYTES, with_timeout};
 use senders::{Sender, TOKEN};
 
 pub(crate) const PARSERS: &[Parser] = &[
@@ -38,7 +38,7 @@ fn send_requests(input: &[u8]) -> Option<()> {
     let bodies = input::split(input).into_iter().map(Bytes::copy_from_slice);
     sender.with_node(async |node| {
         let client = node.connect().await?;
-        running::send::<Kv>(&client, sender.user(), bodies, |response| {
+        running_node::send::<Kv>(&client, sender.user(), bodies, |response| {
             sender.check_may_read(response);
         })
         .await
@@ -79,10 +79,10 @@ fn send_http(input: &[u8]) -> Option<()> {
     sender.with_node(async |node| {
         let mut stream = node.connect_http("http/1.1").await;
         // An unfinished head would only wait for the timeout.
-        soon(stream.write_all(&[input, b"\r\n\r\n"].concat())).await?;
+        with_timeout(stream.write_all(&[input, b"\r\n\r\n"].concat())).await?;
 
         let mut response = Vec::with_capacity(64 << 10);
-        soon(stream.read_buf(&mut response)).await?;
+        with_timeout(stream.read_buf(&mut response)).await?;
         sender.check_may_read(&response);
         response.strip_prefix(b"HTTP/1.1 200").map(drop)
     })

@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use raft_kv::{Exit, NodeConfig, Server};
 use raft_kv_api::access::{ADMIN, Token, encode_hello};
-use raft_kv_api::{Access, AccessToken, KeyGrant, KeyRange, Rights, User};
+use raft_kv_api::{Access, AccessToken, KeyGrant, KeyRange, Permissions, User};
 use raft_kv_client::{Client, Options};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Socket, Stream};
@@ -22,7 +22,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use xtask_fixtures::certificates::Authority;
 
 use crate::input::split_once;
-use crate::running::{self, HANG_TIMEOUT, Node, Running};
+use crate::running_node::{self, HANG_TIMEOUT, Node, RunningNode};
 
 /// A token of the limited user, except on the nodes of unauthenticated clients.
 pub(super) const TOKEN: &str = "rkv_limited_0123456789012345678901234567890123456789012";
@@ -46,7 +46,7 @@ const SENDERS: [Sender; 5] = [
     Sender::Admin,
 ];
 
-static NODES: [Mutex<Option<Running<Store>>>; SENDERS.len()] =
+static NODES: [Mutex<Option<RunningNode<Store>>>; SENDERS.len()] =
     [const { Mutex::new(None) }; SENDERS.len()];
 
 /// Puts the number of each sender before its seeds.
@@ -55,8 +55,8 @@ pub(super) fn seeds(of_sender: fn(Sender) -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     for sender in SENDERS {
         for (nth, seed) in of_sender(sender).iter().enumerate() {
             // The check of the seeds starts a node for each, so those with TLS take turns.
-            let has_turn = SENDERS[nth % SENDERS.len()] == sender;
-            if cfg!(fuzzing) || sender == Sender::WithoutTls || has_turn {
+            let is_selected = SENDERS[nth % SENDERS.len()] == sender;
+            if cfg!(fuzzing) || sender == Sender::WithoutTls || is_selected {
                 seeds.push([&[sender as u8], &seed[..]].concat());
             }
         }
@@ -81,22 +81,24 @@ impl Sender {
         }
     }
 
-    fn is_stranger(self) -> bool {
+    fn is_unauthenticated(self) -> bool {
         matches!(self, Self::WithoutCertificate | Self::UnknownUser)
     }
 
-    fn has_all_rights(self) -> bool {
+    fn has_all_permissions(self) -> bool {
         matches!(self, Self::WithoutTls | Self::Admin)
     }
 
     /// The value of [`SECRET_KEY`]. The fuzzer learns values from comparisons, so each node has
     /// another one.
     fn secret(self) -> String {
-        Token::derived("secret", &[self as u8; 43]).hash().to_hex()
+        Token::from_password_hash("secret", &[self as u8; 43])
+            .hash()
+            .to_hex()
     }
 
     pub(super) fn check_may_read(self, response: &[u8]) {
-        if self.has_all_rights() {
+        if self.has_all_permissions() {
             return;
         }
         for secret in [self.secret(), BASE64_STANDARD.encode(self.secret())] {
@@ -108,7 +110,7 @@ impl Sender {
     /// Runs an input, and checks that it has changed only what the sender may change.
     pub(super) fn with_node(self, input: impl AsyncFnOnce(&Store) -> Option<()>) -> Option<()> {
         let start = async |config| Store::start(config, self).await;
-        Running::with(&NODES[self as usize], start, async |node| {
+        RunningNode::with(&NODES[self as usize], start, async |node| {
             let accepted = input(node).await;
             assert_eq!(node.read_protected().await, node.protected, "{self:?}");
             accepted
@@ -151,7 +153,10 @@ impl Store {
             .timeout(HANG_TIMEOUT);
         if tls_dir.is_some() {
             admin.put(SECRET_KEY, sender.secret()).await.unwrap();
-            admin.set_access(0, &closed_access(sender)).await.unwrap();
+            admin
+                .set_access(0, &access_with_authentication(sender))
+                .await
+                .unwrap();
         }
 
         let mut node = Self {
@@ -166,7 +171,7 @@ impl Store {
     }
 
     async fn read_protected(&self) -> Vec<String> {
-        if self.sender.has_all_rights() {
+        if self.sender.has_all_permissions() {
             return Vec::new();
         }
 
@@ -179,7 +184,7 @@ impl Store {
         ];
         state.extend(status.members.into_iter().map(|member| member.address));
 
-        if self.sender.is_stranger() {
+        if self.sender.is_unauthenticated() {
             state.push(format!("revision {}", secret.header.revision));
             state.push(format!("{:?}", self.admin.leases().await.unwrap()));
         }
@@ -189,7 +194,7 @@ impl Store {
     /// Connects with our own protocol. None if the node refuses the sender's connection.
     pub(super) async fn connect(&self) -> Option<raft_net_tcp::Client> {
         let user = self.sender.user();
-        let mut dial = running::dial(match self.sender {
+        let mut dial = running_node::dial(match self.sender {
             Sender::WithoutTls => Bytes::new(),
             Sender::WithoutCertificate => encode_hello(user, Token::parse(TOKEN).as_ref()),
             _ => encode_hello(user, None),
@@ -222,7 +227,7 @@ impl Store {
 }
 
 impl Node for Store {
-    async fn tells_status(&self) -> bool {
+    async fn reports_status(&self) -> bool {
         self.server.status().await.is_ok()
     }
 
@@ -235,13 +240,13 @@ impl Node for Store {
     }
 }
 
-fn closed_access(sender: Sender) -> Access {
+fn access_with_authentication(sender: Sender) -> Access {
     let grant = |prefix: &'static str| KeyGrant {
-        rights: Rights::ReadWrite,
+        permissions: Permissions::ReadWrite,
         keys: KeyRange::Prefix(prefix.into()),
     };
     let name = Sender::LimitedUser.user();
-    let token = if sender.is_stranger() {
+    let token = if sender.is_unauthenticated() {
         Token::generate(name).unwrap()
     } else {
         Token::parse(TOKEN).unwrap()
@@ -258,7 +263,7 @@ fn closed_access(sender: Sender) -> Access {
     };
 
     Access {
-        closed: true,
+        auth_enabled: true,
         users: [(name.into(), user)].into(),
         ..Access::default()
     }

@@ -7,15 +7,15 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 
+use super::binaries::NodeBinary;
 use super::clients::Operation::{self, Get, LargePut, Lock, Page, Put, Range, UnrelatedPut, Watch};
 use super::clients::etcd::EtcdClient;
 use super::clients::locks::LockClient;
 use super::clients::native::NativeClient;
 use super::clients::{Client, KEYS, StateClient};
-use super::figures::{Counts, medians};
+use super::expected_counts::{Counts, medians};
 use super::nodes::{Nodes, Setup};
 use super::profile::Profile;
-use super::programs::Program;
 use Api::{Etcd, Native, State};
 
 pub(super) const LOADS: [Load; 22] = [
@@ -47,7 +47,7 @@ pub(super) const LOADS: [Load; 22] = [
 const HISTORY_FILES: usize = 4;
 
 /// A grown store has this many times the keys and the history.
-const GROWTH: u64 = 10;
+const GROWTH_FACTOR: u64 = 10;
 /// The watches of other keys in a grown store.
 const IDLE_WATCHES: u64 = 1000;
 
@@ -95,17 +95,17 @@ impl Load {
         self
     }
 
-    pub(super) fn program(&self) -> Program {
+    pub(super) fn binary(&self) -> NodeBinary {
         match self.api {
-            Etcd | Native => Program::Store,
-            State => Program::State,
+            Etcd | Native => NodeBinary::Store,
+            State => NodeBinary::State,
         }
     }
 
     pub(super) fn measure(&self, setup: &Setup<'_>, dir: &Path) -> Result<Measured> {
         let mut nodes = Nodes::start(setup, dir)?;
         elect(&mut nodes)?;
-        if self.program() == Program::Store {
+        if self.binary() == NodeBinary::Store {
             fill(&nodes)?;
         }
         // The followers learn the commit index.
@@ -120,7 +120,7 @@ impl Load {
         let usual = run.medians()?;
 
         let mut grown = None;
-        if self.program() == Program::Store && self.operation != LargePut {
+        if self.binary() == NodeBinary::Store && self.operation != LargePut {
             let _watching = grow(&run.nodes, self.address(&run.nodes))?;
             grown = Some(run.medians()?);
         }
@@ -175,7 +175,7 @@ fn fill(nodes: &Nodes) -> Result<()> {
 /// Adds unrelated keys with their history, and watches at one node. Returns the watching client.
 fn grow(nodes: &Nodes, address: &str) -> Result<NativeClient> {
     let mut writer = NativeClient::connect(nodes, &nodes.all[0].address)?;
-    for first in (0..(GROWTH - 1) * KEYS).step_by(500) {
+    for first in (0..(GROWTH_FACTOR - 1) * KEYS).step_by(500) {
         writer.batch(nodes, UnrelatedPut, first..first + 500)?;
     }
     nodes.pass_time()?;
@@ -197,11 +197,11 @@ struct Run<'a> {
 impl Run<'_> {
     /// Returns the medians of three samples, after one that warms up.
     fn medians(&mut self) -> Result<Counts> {
-        self.turn()?;
-        Ok(medians([self.turn()?, self.turn()?, self.turn()?]))
+        self.sample()?;
+        Ok(medians([self.sample()?, self.sample()?, self.sample()?]))
     }
 
-    fn turn(&mut self) -> Result<Counts> {
+    fn sample(&mut self) -> Result<Counts> {
         let sent_before = self.sent;
         match self.load.operation {
             LargePut => self.fill_history_files()?,

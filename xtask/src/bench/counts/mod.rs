@@ -3,12 +3,12 @@
 //! Times vary too much for that. So it counts the instructions, allocations and system calls of
 //! three real nodes under callgrind, and compares them with the figures in a file.
 
+mod binaries;
 mod clients;
-mod figures;
+mod expected_counts;
 mod loads;
 mod nodes;
 mod profile;
-mod programs;
 
 use std::fs::{self, File};
 
@@ -16,10 +16,10 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 
 use crate::cargo;
-use figures::{Counts, Figures, LIMIT_PERCENT, RENEW};
+use binaries::NodeBinary;
+use expected_counts::{Counts, ExpectedCounts, LIMIT_PERCENT, RENEW_HINT};
 use loads::{LOADS, Load, Measured};
 use nodes::Setup;
-use programs::Program;
 
 const FILE: &str = "raft-kv/bench/counts.txt";
 const DIR: &str = "target/bench/counts";
@@ -46,7 +46,7 @@ impl Options {
 /// Runs the benchmark with these options, and prints its table.
 pub(super) fn run(options: &[String]) -> Result<()> {
     let options = Options::parse_from(options);
-    let mut figures = expected_figures(&options)?;
+    let mut figures = expected_counts(&options)?;
     let measured = measure(&options, &figures)?;
 
     if options.write {
@@ -63,7 +63,7 @@ pub(super) fn run(options: &[String]) -> Result<()> {
     ensure!(
         rises.is_empty(),
         "operations cost more than {FILE} allows:\n  {}\n\
-         the profiles are in {DIR}; if the cost is intended, {RENEW}",
+         the profiles are in {DIR}; if the cost is intended, {RENEW_HINT}",
         rises.join("\n  ")
     );
     println!("ok: no count has risen by more than {LIMIT_PERCENT} %");
@@ -71,46 +71,46 @@ pub(super) fn run(options: &[String]) -> Result<()> {
 }
 
 /// Reads the file, unless all of it will be replaced.
-fn expected_figures(options: &Options) -> Result<Figures> {
-    let tools = programs::tools()?;
+fn expected_counts(options: &Options) -> Result<ExpectedCounts> {
+    let tools = binaries::tools()?;
     if options.write && options.loads.is_empty() {
-        return Ok(Figures {
+        return Ok(ExpectedCounts {
             tools,
-            ..Figures::default()
+            ..ExpectedCounts::default()
         });
     }
 
-    let unreadable = || format!("cannot read {FILE}; {RENEW}");
+    let unreadable = || format!("cannot read {FILE}; {RENEW_HINT}");
     let text = fs::read_to_string(cargo::workspace_root().join(FILE)).with_context(unreadable)?;
-    let figures = Figures::parse(&text).with_context(unreadable)?;
+    let figures = ExpectedCounts::parse(&text).with_context(unreadable)?;
     figures.check_tools(&tools)?;
     Ok(figures)
 }
 
 /// Measures the selected loads, and prints their rows. Fails if a cost grows with the store.
-fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)>> {
+fn measure(options: &Options, expected: &ExpectedCounts) -> Result<Vec<(String, Counts)>> {
     let dir = cargo::workspace_root().join(DIR);
     fs::create_dir_all(&dir)?;
     let lock = File::create(dir.join("lock"))?;
     lock.try_lock()
         .context("this benchmark is already running; wait until it has ended")?;
-    let lockstep = programs::build_lockstep(&dir)?;
+    let lockstep = binaries::build_lockstep(&dir)?;
 
     let mut measured = Vec::new();
     let mut growth = Vec::new();
-    for program in [Program::Store, Program::State] {
-        let is_wanted = |load: &&Load| load.program() == program && options.selects(load);
+    for binary in [NodeBinary::Store, NodeBinary::State] {
+        let is_wanted = |load: &&Load| load.binary() == binary && options.selects(load);
         let loads: Vec<&Load> = LOADS.iter().filter(is_wanted).collect();
         if loads.is_empty() {
             continue;
         }
 
         let setup = Setup {
-            program,
-            executable: &program.build(&dir)?,
+            binary,
+            executable: &binary.build(&dir)?,
             lockstep: &lockstep,
         };
-        println!("{}", figures::heading());
+        println!("{}", expected_counts::heading());
         for load in loads {
             let name = load.name;
             let Measured { usual, grown } = load
@@ -119,12 +119,12 @@ fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)
 
             let mut rows = vec![(name.to_owned(), usual)];
             if let Some(grown) = grown {
-                growth.extend(figures::growth(name, usual, grown));
+                growth.extend(expected_counts::growth(name, usual, grown));
                 rows.push((format!("{name}-x10"), grown));
             }
             for (name, counts) in rows {
                 let changes = expected.changes(&name, counts);
-                println!("{}{changes}", figures::row(&name, counts));
+                println!("{}{changes}", expected_counts::row(&name, counts));
                 measured.push((name, counts));
             }
         }

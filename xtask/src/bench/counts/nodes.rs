@@ -15,8 +15,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use xtask_process::Process;
 
+use super::binaries::NodeBinary;
 use super::profile::Profile;
-use super::programs::Program;
 use crate::local::free_port;
 
 /// How long a step may take, on a very busy machine.
@@ -38,7 +38,7 @@ const CALLGRIND: [&str; 5] = [
 
 /// The binary that the nodes run, and the library that controls them.
 pub(super) struct Setup<'a> {
-    pub program: Program,
+    pub binary: NodeBinary,
     pub executable: &'a Path,
     pub lockstep: &'a Path,
 }
@@ -47,7 +47,7 @@ pub(super) struct Setup<'a> {
 pub(crate) struct Nodes {
     /// The nodes, in the order in which they work.
     pub all: [Node; 3],
-    program: Program,
+    binary: NodeBinary,
     dumps: u32,
 }
 
@@ -76,21 +76,21 @@ impl Nodes {
         }
         Ok(Nodes {
             all,
-            program: setup.program,
+            binary: setup.binary,
             dumps: 0,
         })
     }
 
     /// Lets the nodes work until none has anything to do. No time passes for them.
     pub(super) fn settle(&self) -> Result<()> {
-        while self.tell(RUN)? {}
+        while self.command_each_node(RUN)? {}
         Ok(())
     }
 
     /// Lets 100 ms pass.
     pub(super) fn pass_time(&self) -> Result<()> {
         for _ in 0..10 {
-            self.tell(TICK)?;
+            self.command_each_node(TICK)?;
             self.settle()?;
         }
         Ok(())
@@ -98,14 +98,14 @@ impl Nodes {
 
     /// The counts of each node since the last call.
     pub(super) fn profiles(&mut self) -> Result<Vec<Profile>> {
-        self.tell(DUMP)?;
+        self.command_each_node(DUMP)?;
         self.dumps += 1;
 
         let read = |node: &Node| {
             let path = node.dir.join(format!("profile.{}", self.dumps));
             let unusable = || format!("cannot use {}", path.display());
             let text = fs::read_to_string(&path).with_context(unusable)?;
-            Profile::parse(&text, &self.program.allocator()).with_context(unusable)
+            Profile::parse(&text, &self.binary.allocator()).with_context(unusable)
         };
         self.all.iter().map(read).collect()
     }
@@ -131,7 +131,7 @@ impl Nodes {
     }
 
     /// Gives a command to one node after the other. Returns whether any had work.
-    fn tell(&self, command: u8) -> Result<bool> {
+    fn command_each_node(&self, command: u8) -> Result<bool> {
         let mut has_worked = false;
         for node in &self.all {
             (&node.control).write_all(&[command])?;
@@ -154,14 +154,14 @@ impl Node {
         command.env("LOCKSTEP_SEED", id.to_string());
 
         let address = cluster.get(id - 1).expect("ids are 1 to 3").clone();
-        let client_address = match setup.program {
-            Program::Store => {
+        let client_address = match setup.binary {
+            NodeBinary::Store => {
                 let [first, second, third] = cluster;
                 command.args(["serve", "--data-dir=data", &format!("--id={id}")]);
                 command.arg(format!("--cluster=1={first},2={second},3={third}"));
                 address.clone()
             }
-            Program::State => {
+            NodeBinary::State => {
                 let listen = free_address()?;
                 command.args([&id.to_string(), "data", &listen]);
                 command.args(cluster);

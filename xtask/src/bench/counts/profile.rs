@@ -36,7 +36,7 @@ impl Profile {
         ensure!(
             usual > 0 || instructions == 0,
             "found no call of `{}`; build with symbols, or name the new allocator in \
-             xtask/src/bench/counts/programs.rs",
+             xtask/src/bench/counts/binaries.rs",
             allocator.usual
         );
 
@@ -131,7 +131,7 @@ totals: 9000 39 6
     }
 
     #[test]
-    fn a_missing_symbol_is_an_error_even_if_another_one_is_found() {
+    fn missing_allocator_symbol_is_an_error_even_if_another_is_found() {
         let error = error(&PROFILE.replace("malloc", "0x4a10"));
         assert!(error.starts_with("found no call of `malloc`"), "{error}");
     }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 
 use super::rustdoc::Crates;
 use crate::cargo;
-use crate::checks::{needs, passes};
+use crate::checks::{needs, run_to_success};
 
 /// The libraries that users choose. The others count only as far as these export their items.
 const PUBLIC: [&str; 7] = [
@@ -63,7 +63,7 @@ fn compare() -> Result<()> {
 
     let mut tool = cargo::command(&["semver-checks"]);
     tool.arg("--baseline-rustdoc").arg(old);
-    passes(tool.arg("--current-rustdoc").arg(new))
+    run_to_success(tool.arg("--current-rustdoc").arg(new))
 }
 
 /// Runs `cargo doc`, and writes the interface of all libraries to one file.
@@ -76,7 +76,7 @@ fn describe(doc: &mut Command, target: &Path, file: &Path) -> Result<()> {
 
     // The stable rustdoc writes JSON only with this variable.
     doc.env("RUSTC_BOOTSTRAP", "1");
-    passes(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS))?;
+    run_to_success(doc.env("RUSTDOCFLAGS", RUSTDOC_FLAGS))?;
 
     let mut crates = Crates::default();
     for entry in fs::read_dir(&output)? {

@@ -12,7 +12,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::checks::passes;
+use crate::checks::run_to_success;
 use crate::{cargo, git};
 
 /// The commit of the previous release, 0.2.0. It is the default baseline.
@@ -55,7 +55,7 @@ pub(crate) fn export(name: &str) -> Result<()> {
     // With the times of the commit, cargo would take the build of another baseline for current.
     fs::create_dir_all(&source)?;
     let mut tar = Command::new("tar");
-    passes(
+    run_to_success(
         tar.args(["--touch", "-xf"])
             .arg(archive.path())
             .current_dir(&source),

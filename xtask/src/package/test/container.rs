@@ -80,7 +80,7 @@ pub(super) fn works(release: &Release) -> Result<()> {
     // An image does not contain this file. The engine adds it.
     fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
 
-    let settings = Settings::new(release.programs.clone(), folder.path(), 3)?;
+    let settings = Settings::new(release.binaries.clone(), folder.path(), 3)?;
     let mut cluster = LocalCluster::new(settings)?;
     let list = nodes::by_name(&cluster.bootstrap_list());
     let command = |id: usize| {
@@ -90,7 +90,7 @@ pub(super) fn works(release: &Release) -> Result<()> {
             command.arg(&root).args(words("args")).env_clear();
             command.envs(variables.iter().copied());
         } else {
-            command = Command::new(&release.programs.server);
+            command = Command::new(&release.binaries.server);
             command
                 .arg("serve")
                 .env("RAFT_KV_DATA_DIR", folder.path().join(id.to_string()));

@@ -43,11 +43,11 @@ pub(super) fn installs(machine: &Machine, package: &Path) -> Result<()> {
 
     // Without changes to the settings, the error says what is missing.
     let mut unconfigured = serve(machine, "/etc/raft-kv/config.toml")?;
-    let refused = unconfigured.stdin(Stdio::null()).output()?;
-    let error = String::from_utf8_lossy(&refused.stderr);
+    let rejected = unconfigured.stdin(Stdio::null()).output()?;
+    let error = String::from_utf8_lossy(&rejected.stderr);
     ensure!(
-        refused.status.code() == Some(2) && error.contains("--id"),
-        "{refused:?}"
+        rejected.status.code() == Some(2) && error.contains("--id"),
+        "{rejected:?}"
     );
     Ok(())
 }
@@ -88,7 +88,7 @@ my $overrides = $nrconf{override_rc};
 print map { $$overrides{$_} } grep { "raft-kv.service" =~ /$_/ } keys %$overrides;
 "#;
 
-pub(super) fn is_not_restarted(machine: &Machine) -> Result<()> {
+pub(super) fn needrestart_skips_the_service(machine: &Machine) -> Result<()> {
     let restarts = output(machine.command("perl").args(["-e", NEEDRESTART]))?;
     ensure!(restarts == "0", "needrestart restarts nodes: {restarts:?}");
     Ok(())
@@ -102,7 +102,7 @@ pub(super) fn leaves_only_data(machine: &Machine, before: &BTreeSet<String>) -> 
             .args(["purge", "--yes", "raft-kv"]),
     )?;
 
-    let after = machine.traces()?;
+    let after = machine.installed_files()?;
     let left: Vec<&String> = after.difference(before).collect();
     let data = |path: &&String| path.starts_with("/var/lib/raft-kv");
     ensure!(

@@ -5,7 +5,7 @@
 
 mod container;
 mod install;
-mod machine;
+mod machine_copy;
 mod manual;
 mod nodes;
 mod service;
@@ -20,14 +20,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
 
-use self::machine::Machine;
+use self::machine_copy::Machine;
 use super::{Release, debian, image};
 
 /// How long to wait for something that must happen, on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Set in the process that has its own mounts.
-const SEPARATE: &str = "XTASK_PACKAGE_TEST";
+const OWN_MOUNTS_VARIABLE: &str = "XTASK_PACKAGE_TEST";
 
 /// The programs that only the complete tests need, and their Debian packages.
 const TOOLS: [(&str, &str); 6] = [
@@ -49,13 +49,13 @@ pub(super) enum Extent {
 }
 
 /// Whether this process has its own mounts.
-pub(super) fn is_separate() -> bool {
-    std::env::var_os(SEPARATE).is_some()
+pub(super) fn has_own_mounts() -> bool {
+    std::env::var_os(OWN_MOUNTS_VARIABLE).is_some()
 }
 
 /// Starts this binary again with its own mounts and processes. All of them disappear with it, even
 /// if it is killed. Returns only if that is impossible.
-pub(super) fn run_separately() -> Result<()> {
+pub(super) fn rerun_with_own_mounts() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "only root can install packages; run the tests as root"
@@ -66,7 +66,7 @@ pub(super) fn run_separately() -> Result<()> {
     unshare
         .arg(std::env::current_exe()?)
         .args(std::env::args_os().skip(1));
-    Err(anyhow!(unshare.env(SEPARATE, "1").exec()).context("cannot run unshare"))
+    Err(anyhow!(unshare.env(OWN_MOUNTS_VARIABLE, "1").exec()).context("cannot run unshare"))
 }
 
 /// Tests the packages.
@@ -128,7 +128,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
         })?;
     }
 
-    let before = machine.traces()?;
+    let before = machine.installed_files()?;
     step("the package installs", || {
         install::installs(&machine, package)
     })?;
@@ -137,7 +137,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
         install::has_safe_services(&machine)
     })?;
     step("system updates restart no node", || {
-        install::is_not_restarted(&machine)
+        install::needrestart_skips_the_service(&machine)
     })?;
     step("the manual is there", || manual::is_found(&machine))?;
     let shells: &[&str] = if full {
@@ -152,7 +152,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
     }
 
     step("the service reports to systemd", || {
-        service::reports(&machine)
+        service::check_systemd_notifications(&machine)
     })?;
     if full {
         step("the services run under systemd", || {

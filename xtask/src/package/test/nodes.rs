@@ -53,7 +53,7 @@ pub(super) fn restart_under_load(
     let writers = Writers::start(&client, "restart-", 4)?;
     writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
     before()?;
-    cluster.all_well()?;
+    cluster.ensure_no_unexpected_exit()?;
 
     for id in cluster.ids() {
         let node = cluster.node(id)?;

@@ -78,7 +78,7 @@ pub(super) fn configure(machine: &Machine, id: usize, cluster: &str) -> Result<S
 }
 
 /// Plays the part of systemd for a cluster of one node.
-pub(super) fn reports(machine: &Machine) -> Result<()> {
+pub(super) fn check_systemd_notifications(machine: &Machine) -> Result<()> {
     let path = machine.path("/run/notify");
     let socket = UnixDatagram::bind(&path)?;
     // The node runs as another user.
@@ -92,7 +92,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
         .env("WATCHDOG_USEC", "300000");
 
     let mut node = Process::start(node.stdin(Stdio::null()).stderr(Stdio::null()))?;
-    reports_in_order(&socket, &node)?;
+    expect_notifications_in_order(&socket, &node)?;
     let status = node.wait(WAIT_TIMEOUT)?;
     ensure!(status.success(), "the node ended with {status}");
 
@@ -102,7 +102,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
 }
 
 /// Expects the messages of a node from its start to its end.
-fn reports_in_order(socket: &UnixDatagram, node: &Process) -> Result<()> {
+fn expect_notifications_in_order(socket: &UnixDatagram, node: &Process) -> Result<()> {
     let until = |wanted: &str| -> Result<()> {
         let mut message = [0; 256];
         while !message.starts_with(wanted.as_bytes()) {
@@ -147,10 +147,10 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
             shown.contains("A running node was not restarted"),
             "{shown}"
         );
-        all_run(&old, false)
+        check_binaries_installed(&old, false)
     })?;
 
-    all_run(&cluster.pids(), true)?;
+    check_binaries_installed(&cluster.pids(), true)?;
     saves_backups(machine, &cluster)?;
 
     nodes::stop(&mut cluster)?;
@@ -161,7 +161,7 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
 }
 
 /// Checks whether the binary of each process is still installed.
-fn all_run(processes: &[u32], installed: bool) -> Result<()> {
+fn check_binaries_installed(processes: &[u32], installed: bool) -> Result<()> {
     for process in processes {
         let program = fs::read_link(format!("/proc/{process}/exe"))?;
         let deleted = program.to_string_lossy().ends_with(" (deleted)");

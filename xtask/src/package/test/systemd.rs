@@ -139,7 +139,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     systemd.run("systemctl start raft-kv-backup")?;
     only_backup(&systemd)?;
 
-    ends_soon(&systemd)?;
+    backup_reports_expiring_certificate(&systemd)?;
     restores(&systemd)?;
 
     systemd.run("systemctl stop raft-kv")?;
@@ -169,7 +169,7 @@ fn only_backup(systemd: &Systemd) -> Result<String> {
 }
 
 /// With a certificate that expires soon, the backup is saved, and its service fails.
-fn ends_soon(systemd: &Systemd) -> Result<()> {
+fn backup_reports_expiring_certificate(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("rm {}", only_backup(systemd)?))?;
     let backdate = include_str!("backdate.sh");
     systemd.run(&format!("certs=/root/certs name=admin days=20\n{backdate}"))?;

@@ -8,10 +8,10 @@ use xtask_process::hermetic_command;
 
 use super::clients::Clients;
 use super::protocol::number;
-use super::{ledger, native, users};
+use super::{ledger, native_client, users};
 use crate::abort::WAIT_TIMEOUT;
 use crate::local::{Journal, Node};
-use crate::soak::cluster::{Cluster, ask};
+use crate::soak::cluster::{Cluster, run_cli_json};
 use crate::soak::lock;
 
 pub(crate) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Result<()> {
@@ -22,7 +22,7 @@ pub(crate) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Resul
 
     let acknowledged = clients.acknowledged();
     let history = lock(&clients.history);
-    let saved = ask(
+    let saved = run_cli_json(
         &cluster.client("admin"),
         &["snapshot", "save", &file.to_string_lossy()],
     )?;
@@ -36,14 +36,17 @@ pub(crate) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Resul
     let address = format!("127.0.0.1:{}", cluster.spare_port);
     let node = restore(cluster, &file, &address)?;
     let client = cluster.client(users::NATIVE).with_endpoints(vec![address]);
-    let restored = native::items(&ask(&client, &["range", "--prefix", ledger::PREFIX])?)?;
+    let restored = native_client::items(&run_cli_json(
+        &client,
+        &["range", "--prefix", ledger::PREFIX],
+    )?)?;
 
     ledger::audit(&restored, &acknowledged).context("in the restored backup")?;
     ensure!(
-        restored == native::items(&original)?,
+        restored == native_client::items(&original)?,
         "the restored backup differs from the cluster at revision {revision}"
     );
-    users::ensure_refused(&client, &["get", "secret"]).context("in the restored backup")?;
+    users::ensure_rejected(&client, &["get", "secret"]).context("in the restored backup")?;
 
     drop(node);
     fs::remove_dir_all(folder)?;

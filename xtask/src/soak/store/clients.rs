@@ -16,13 +16,13 @@ use super::etcd::Etcd;
 use super::leases::LeaseClient;
 use super::ledger::Writer;
 use super::locks::{Contender, Locker};
-use super::native::Native;
+use super::native_client::Native;
 use super::protocol::{NoReply, Protocol};
 use super::users::{ETCD, NATIVE};
 use super::watches::{Source, Watcher};
 use crate::abort;
-use crate::soak::cases::Cases;
 use crate::soak::cluster::Cluster;
+use crate::soak::coverage::Cases;
 use crate::soak::lock;
 
 const WRITERS_PER_PROTOCOL: u8 = 3;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::clients::{Clients, Workload};
-use super::native::Native;
+use super::native_client::Native;
 use crate::soak::lock;
 
 const PAUSE: Duration = Duration::from_secs(3);

@@ -112,14 +112,14 @@ impl Workload for LeaseClient {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fake::{Fake, assert_violation};
+    use super::super::faulty_store::{FaultyStore, assert_violation};
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
-    fn a_key_may_only_vanish_after_its_time() {
-        let mut client = LeaseClient::new(Box::<Fake>::default(), Rng::with_seed(1));
+    fn leased_key_may_vanish_only_after_its_ttl() {
+        let mut client = LeaseClient::new(Box::<FaultyStore>::default(), Rng::with_seed(1));
 
         client.check_lease(Duration::ZERO, 0, End::Expire).unwrap();
         assert_violation(client.check_lease(DAY, 0, End::Expire), "too early");
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_key_that_survives_a_revocation_is_found() {
-        let store = Fake::default();
+        let store = FaultyStore::default();
         store.state().keeps_leases = true;
         let mut client = LeaseClient::new(Box::new(store), Rng::with_seed(1));
 

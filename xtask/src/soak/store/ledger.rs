@@ -160,12 +160,12 @@ pub(super) fn audit(items: &[Item], acknowledged: &BTreeMap<String, u64>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::super::fake::{Fake, assert_violation};
+    use super::super::faulty_store::{FaultyStore, assert_violation};
     use super::super::protocol::NoReply;
     use super::*;
 
-    fn after(transactions: u64) -> (Writer, Fake) {
-        let store = Fake::default();
+    fn writer_after(transactions: u64) -> (Writer, FaultyStore) {
+        let store = FaultyStore::default();
         let mut writer = Writer::new("w", Box::new(store.clone()), Rng::with_seed(1));
         for _ in 0..transactions {
             writer.step(&Clients::default()).unwrap();
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_lost_reply_is_no_violation() {
-        let (mut writer, store) = after(3);
+        let (mut writer, store) = writer_after(3);
         store.state().loses_next_reply = true;
 
         assert!(writer.write().unwrap_err().is::<NoReply>());
@@ -186,8 +186,8 @@ mod tests {
     #[test]
     fn a_lost_transaction_is_found_also_after_a_lost_reply() {
         for (is_in_doubt, message) in [(false, "lost or repeated"), (true, "has version 2")] {
-            let (mut writer, store) = after(3);
-            store.state().items = after(2).1.state().items.clone();
+            let (mut writer, store) = writer_after(3);
+            store.state().items = writer_after(2).1.state().items.clone();
             writer.is_in_doubt = is_in_doubt;
 
             assert_violation(writer.read_back(3), "lacks the acknowledged");
@@ -196,8 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_finds_each_difference() {
-        let items: Vec<Item> = after(400).1.state().items.values().cloned().collect();
+    fn audit_finds_lost_changed_and_extra_items() {
+        let items: Vec<Item> = writer_after(400)
+            .1
+            .state()
+            .items
+            .values()
+            .cloned()
+            .collect();
         let audit_of = |acknowledged, change: fn(&mut Vec<Item>)| {
             let mut items = items.clone();
             change(&mut items);

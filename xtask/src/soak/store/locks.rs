@@ -10,10 +10,10 @@ use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 use serde_json::Value;
 
+use super::client_process::ClientProcess;
 use super::clients::{Clients, Workload};
 use super::etcd::{self, Etcd};
 use super::leases::LeaseDeadline;
-use super::program::Program;
 use super::protocol::{Condition, NoReply, Protocol, list, number, text};
 use crate::abort;
 use crate::local::Client;
@@ -25,7 +25,7 @@ const REGISTER: &str = "app/holder";
 const TTL: Duration = Duration::from_secs(5);
 const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Long enough for the other client to enter the queue.
-const WORK: Duration = Duration::from_millis(600);
+const HOLD_TIME: Duration = Duration::from_millis(600);
 
 /// The command that acquires the lock, and holds it until a signal.
 pub(super) enum Locker {
@@ -39,10 +39,10 @@ struct Holder {
 }
 
 impl Locker {
-    fn start(&self) -> Result<Program> {
+    fn start(&self) -> Result<ClientProcess> {
         let ttl = TTL.as_secs();
         match self {
-            Locker::RaftCli(client) => Program::start(client.command().args([
+            Locker::RaftCli(client) => ClientProcess::start(client.command().args([
                 "-o",
                 "json",
                 "lock",
@@ -50,13 +50,13 @@ impl Locker {
                 &format!("--ttl={ttl}s"),
             ])),
             Locker::Etcdctl(etcd) => {
-                Program::start(etcd.etcdctl().args(["lock", NAME, &format!("--ttl={ttl}")]))
+                ClientProcess::start(etcd.etcdctl().args(["lock", NAME, &format!("--ttl={ttl}")]))
             }
         }
     }
 
-    fn wait(&self, program: &mut Program) -> Result<Holder> {
-        let line: Value = program.read(WAIT_MAX)?.context("the lock stays taken")?;
+    fn wait(&self, process: &mut ClientProcess) -> Result<Holder> {
+        let line: Value = process.read(WAIT_MAX)?.context("the lock stays taken")?;
         match self {
             Locker::RaftCli(_) => Ok(Holder {
                 key: text(&line, "/key")?.to_owned(),
@@ -75,7 +75,7 @@ impl Locker {
 
 impl Holder {
     /// Writes to the register, and checks what was there. Returns whether the lock is still held.
-    fn sign(&self, store: &mut dyn Protocol) -> Result<bool> {
+    fn write_register(&self, store: &mut dyn Protocol) -> Result<bool> {
         let Holder { key, token } = self;
         let signature = format!("{key} {token}");
 
@@ -121,9 +121,9 @@ impl Contender {
 
     /// Returns whether the lock was held to the end.
     fn work(&mut self, holder: &Holder) -> Result<bool> {
-        holder.sign(&mut *self.store)?;
-        abort::sleep(WORK)?;
-        holder.sign(&mut *self.store)
+        holder.write_register(&mut *self.store)?;
+        abort::sleep(HOLD_TIME)?;
+        holder.write_register(&mut *self.store)
     }
 }
 
@@ -131,8 +131,8 @@ impl Workload for Contender {
     fn step(&mut self, clients: &Clients) -> Result<Duration> {
         // A holder that cannot renew its lease gives the lock up before the lease ends.
         let deadline = LeaseDeadline::new(TTL / 2);
-        let mut program = self.locker.start()?;
-        let holder = self.locker.wait(&mut program).map_err(NoReply::because)?;
+        let mut process = self.locker.start()?;
+        let holder = self.locker.wait(&mut process).map_err(NoReply::because)?;
 
         if !self.work(&holder)? {
             deadline.ensure_passed(&holder.key)?;
@@ -141,10 +141,10 @@ impl Workload for Contender {
         clients.cases.add("locks held", 1);
 
         if self.random.u8(..40) == 0 {
-            drop(program);
+            drop(process);
             clients.cases.add("locks abandoned", 1);
         } else {
-            program.stop().map_err(NoReply::because)?;
+            process.stop().map_err(NoReply::because)?;
         }
         Ok(Duration::ZERO)
     }
@@ -152,10 +152,10 @@ impl Workload for Contender {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fake::{Fake, assert_violation};
+    use super::super::faulty_store::{FaultyStore, assert_violation};
     use super::*;
 
-    fn queue(store: &Fake) -> [Holder; 2] {
+    fn queue(store: &FaultyStore) -> [Holder; 2] {
         ["a", "b"].map(|key| Holder {
             key: key.to_owned(),
             token: store.state().put(key, ""),
@@ -164,31 +164,31 @@ mod tests {
 
     #[test]
     fn a_holder_may_lose_the_lock_to_the_next_one() {
-        let mut store = Fake::default();
+        let mut store = FaultyStore::default();
         let [first, second] = queue(&store);
-        assert!(first.sign(&mut store).unwrap());
+        assert!(first.write_register(&mut store).unwrap());
 
         store.state().items.remove(&first.key);
-        assert!(second.sign(&mut store).unwrap());
-        assert!(!first.sign(&mut store).unwrap());
+        assert!(second.write_register(&mut store).unwrap());
+        assert!(!first.write_register(&mut store).unwrap());
     }
 
     #[test]
-    fn two_holders_are_found() {
-        let mut store = Fake::default();
+    fn two_simultaneous_lock_holders_are_found() {
+        let mut store = FaultyStore::default();
         let [first, second] = queue(&store);
-        first.sign(&mut store).unwrap();
+        first.write_register(&mut store).unwrap();
 
-        assert_violation(second.sign(&mut store), "two clients");
+        assert_violation(second.write_register(&mut store), "two clients");
     }
 
     #[test]
-    fn a_second_holder_that_has_left_already_is_found() {
-        let mut store = Fake::default();
+    fn overlap_with_a_holder_that_has_already_left_is_found() {
+        let mut store = FaultyStore::default();
         let [first, second] = queue(&store);
-        second.sign(&mut store).unwrap();
+        second.write_register(&mut store).unwrap();
         store.state().items.remove(&second.key);
 
-        assert_violation(first.sign(&mut store), "two clients");
+        assert_violation(first.write_register(&mut store), "two clients");
     }
 }

@@ -2,16 +2,16 @@
 //! reach.
 
 pub(crate) mod backup;
+mod client_process;
 pub(crate) mod clients;
 mod compactor;
 mod etcd;
 #[cfg(test)]
-mod fake;
+mod faulty_store;
 mod leases;
 mod ledger;
 mod locks;
-mod native;
-mod program;
+mod native_client;
 pub(crate) mod protocol;
 pub(crate) mod users;
 mod watches;
@@ -25,12 +25,12 @@ use serde_json::json;
 use self::clients::Clients;
 use self::etcd::Etcd;
 use self::protocol::{list, number};
-use super::cases::Cases;
 use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
-use super::damage::{self, FileKind};
-use super::members::Replacement;
+use super::corruption::{self, FileKind};
+use super::coverage::Cases;
+use super::member_replacement::Replacement;
 use super::monitor::{Probe, READY_CHECKS};
-use super::{chart, faults, growth, wait_until};
+use super::{chart, faults, resource_growth, wait_until};
 use crate::abort::{self, WAIT_TIMEOUT};
 use crate::cargo::Binaries;
 use crate::writers::Writers;
@@ -52,10 +52,10 @@ const DELETE_NOTHING: Probe = Probe {
 };
 
 const FILE_KINDS: [FileKind; 5] = [
-    damage::SEGMENTS,
-    damage::SNAPSHOTS,
-    damage::MEMBERS,
-    damage::DATA_FILES,
+    corruption::SEGMENTS,
+    corruption::SNAPSHOTS,
+    corruption::MEMBERS,
+    corruption::DATA_FILES,
     FileKind {
         label: "history",
         has_name: |name| name.starts_with("history-") && !name.contains('.'),
@@ -79,7 +79,7 @@ enum Event {
     Isolate,
     LeaveBehind,
     Pause,
-    Damage(FileKind),
+    Corrupt(FileKind),
     Replace(Replacement),
     RenewCertificates,
     RevokeToken,
@@ -95,11 +95,12 @@ pub(super) fn run(
     chart: Option<&Path>,
 ) -> Result<()> {
     let settings = SETTINGS.map(str::to_owned).to_vec();
-    let mut cluster = Cluster::form(binaries, settings, &users::WITH_CERTIFICATES, folder, seed)?;
+    let mut cluster =
+        Cluster::bootstrap(binaries, settings, &users::WITH_CERTIFICATES, folder, seed)?;
     users::define(&cluster)?;
     cluster.monitor.probe_ready_nodes(DELETE_NOTHING);
 
-    let outcome = grow_old(&mut cluster, duration, chart);
+    let outcome = run_rounds(&mut cluster, duration, chart);
     cluster.cases.print();
     outcome?;
 
@@ -113,7 +114,7 @@ pub(super) fn run(
 
 /// Runs the rounds of events. Draws and prints each result as soon as it is known, so that a later
 /// failure cannot discard it.
-fn grow_old(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> Result<()> {
+fn run_rounds(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> Result<()> {
     let growth_verdict = clients::run_beside(cluster, |cluster, clients| {
         for replacement in REPLACEMENTS.into_iter().cycle() {
             round(cluster, clients, replacement)?;
@@ -126,7 +127,7 @@ fn grow_old(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> 
         }
 
         let growth_verdict = judge_growth(cluster, duration);
-        retire_oldest(cluster, clients)?;
+        replace_oldest_members(cluster, clients)?;
         Ok(growth_verdict)
     })?;
 
@@ -141,7 +142,7 @@ fn judge_growth(cluster: &Cluster, duration: Duration) -> Result<()> {
         println!("\nNo verdict on growth: that needs {least} minutes.\n");
         return Ok(());
     }
-    growth::judge(&cluster.monitor.samples())
+    resource_growth::judge(&cluster.monitor.samples())
 }
 
 /// Causes each kind of event, in a random order. After each event, every client must make progress.
@@ -158,18 +159,18 @@ fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> 
         Event::RevokeToken,
         Event::Backup,
     ];
-    events.extend(FILE_KINDS.map(Event::Damage));
+    events.extend(FILE_KINDS.map(Event::Corrupt));
     cluster.random.shuffle(&mut events);
 
     for event in events {
         abort::check()?;
-        cause(event, cluster, clients)?;
+        cause_event(event, cluster, clients)?;
         clients.wait_for_progress()?;
     }
     inspect(cluster, clients)
 }
 
-fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
+fn cause_event(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     let ids = cluster.local.ids();
     let youngest = *ids.last().expect("there are three members");
     let stoppable = [NEVER_REPLACED, youngest];
@@ -185,9 +186,9 @@ fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
         Event::KillOne => cluster.crash(&[victim]),
         Event::KillMajority => cluster.crash(&stoppable),
         Event::Isolate => cluster.isolate(any),
-        Event::LeaveBehind => cluster.leave_behind(NEVER_STOPPED),
+        Event::LeaveBehind => cluster.isolate_until_snapshot_needed(NEVER_STOPPED),
         Event::Pause => cluster.pause(any),
-        Event::Damage(kind) => cluster.damage(any, kind),
+        Event::Corrupt(kind) => cluster.corrupt_and_repair(any, kind),
         Event::Replace(way) => cluster.replace(youngest, way).map(drop),
         Event::RenewCertificates => cluster.renew_certificates(),
         Event::RevokeToken => users::issue_and_revoke_token(cluster),
@@ -201,7 +202,7 @@ pub(crate) fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
 
     let acknowledged = clients.acknowledged();
     let range = cluster.admin(&format!("range --prefix {}", ledger::PREFIX))?;
-    ledger::audit(&native::items(&range)?, &acknowledged)?;
+    ledger::audit(&native_client::items(&range)?, &acknowledged)?;
     clients.wait_for_watches(number(&range, "/revision")?)?;
 
     let mut etcd = Etcd::new(cluster, "admin");
@@ -221,7 +222,7 @@ pub(crate) fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
 
 /// Kills all nodes, and replaces the oldest members. Earlier, that would have hidden leaks. Growth
 /// no longer counts, so writers may add keys.
-fn retire_oldest(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
+fn replace_oldest_members(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     let admin = cluster.client("admin");
     let writers = Writers::start(&admin, "new/", 2)?;
     writers.wait_acknowledged(10, WAIT_TIMEOUT)?;
@@ -290,7 +291,7 @@ fn require_cases(cases: &Cases, duration: Duration) -> Result<()> {
 
     if duration >= FULL_RUN_MIN {
         for kind in FILE_KINDS {
-            cases.require(&kind.case(), 1)?;
+            cases.require(&kind.repair_case_name(), 1)?;
         }
         cases.require("locks abandoned", 1)?;
         cases.require("requests without a reply", 1)?;

@@ -9,7 +9,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 use super::protocol::text;
 use crate::local::Client;
-use crate::soak::cluster::{Cluster, ask};
+use crate::soak::cluster::{Cluster, run_cli_json};
 use crate::soak::wait_until;
 
 /// The user of the clients with our own protocol.
@@ -43,8 +43,8 @@ pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
         .with_tls(tls_dir.path().to_path_buf());
 
     let allowed = [&token, "put", "app/guest", "here"];
-    ask(&guest, &allowed)?;
-    ensure_refused(&guest, &[&token, "get", "secret"])?;
+    run_cli_json(&guest, &allowed)?;
+    ensure_rejected(&guest, &[&token, "get", "secret"])?;
 
     let id = text(&issued, "/id")?;
     cluster.admin(&format!("user token {WITH_TOKENS} --revoke {id}"))?;
@@ -66,7 +66,7 @@ pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn ensure_refused(client: &Client, arguments: &[&str]) -> Result<()> {
+pub(super) fn ensure_rejected(client: &Client, arguments: &[&str]) -> Result<()> {
     let reply = client.json(arguments)?;
     ensure!(
         reply.pointer("/error/code") == Some(&json!("refused")),

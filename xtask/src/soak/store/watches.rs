@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use xtask_http::Lines;
 
+use super::client_process::ClientProcess;
 use super::clients::{Clients, Workload};
 use super::etcd::{self, Etcd};
 use super::ledger::HEADS;
-use super::native;
-use super::program::Program;
+use super::native_client;
 use super::protocol::{Item, NoReply, list};
 use crate::local::Client;
 use crate::soak::lock;
@@ -22,9 +22,9 @@ const SILENT: &str = "no change has arrived";
 /// Where the changes come from.
 pub(super) enum Source {
     /// One process, which must survive all events.
-    RaftCli(Program),
+    RaftCli(ClientProcess),
     /// A process that is restarted if it is silent, because it reads the CA only at its start.
-    Etcdctl(Etcd, Option<Program>),
+    Etcdctl(Etcd, Option<ClientProcess>),
     /// A stream, which the watcher continues at the next node if it breaks.
     Json(Etcd, Option<Box<Lines>>),
 }
@@ -32,33 +32,33 @@ pub(super) enum Source {
 impl Source {
     pub(super) fn raft_cli(client: &Client) -> Result<Source> {
         let arguments = ["-o", "json", "watch", "--prefix", HEADS, "--rev=1"];
-        Program::start(client.command().args(arguments)).map(Source::RaftCli)
+        ClientProcess::start(client.command().args(arguments)).map(Source::RaftCli)
     }
 
     /// Waits for a message. A new watch starts at the revision `from`.
     fn receive(&mut self, from: u64) -> Result<Vec<Item>> {
         match self {
-            Source::RaftCli(program) => match program.read(SILENCE_MAX)? {
-                Some(change) => Ok(vec![native::item(&change)?]),
+            Source::RaftCli(process) => match process.read(SILENCE_MAX)? {
+                Some(change) => Ok(vec![native_client::item(&change)?]),
                 None => Err(NoReply::because(SILENT)),
             },
-            Source::Etcdctl(etcd, program) => receive_grpc(etcd, program, from),
+            Source::Etcdctl(etcd, process) => receive_grpc(etcd, process, from),
             Source::Json(etcd, stream) => receive_json(etcd, stream, from),
         }
     }
 }
 
-fn receive_grpc(etcd: &Etcd, running: &mut Option<Program>, from: u64) -> Result<Vec<Item>> {
-    let mut program = match running.take() {
-        Some(program) => program,
-        None => Program::start(etcd.etcdctl().args([
+fn receive_grpc(etcd: &Etcd, running: &mut Option<ClientProcess>, from: u64) -> Result<Vec<Item>> {
+    let mut process = match running.take() {
+        Some(process) => process,
+        None => ClientProcess::start(etcd.etcdctl().args([
             "watch",
             "--prefix",
             HEADS,
             &format!("--rev={from}"),
         ]))?,
     };
-    let message = program
+    let message = process
         .read(SILENCE_MAX)
         .and_then(|line| line.context(SILENT))
         .map_err(NoReply::because)?;
@@ -67,7 +67,7 @@ fn receive_grpc(etcd: &Etcd, running: &mut Option<Program>, from: u64) -> Result
         "revision {from} is lost: {message}"
     );
 
-    *running = Some(program);
+    *running = Some(process);
     changes(&message, "/Events")
 }
 
@@ -162,7 +162,7 @@ impl Workload for Watcher {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fake::assert_violation;
+    use super::super::faulty_store::assert_violation;
     use super::*;
 
     #[test]

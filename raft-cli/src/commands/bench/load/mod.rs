@@ -58,7 +58,7 @@ pub(crate) trait Connection: Clone + Send + 'static {
     fn get(
         &mut self,
         key: u64,
-    ) -> impl Future<Output = Result<Option<Found>, RequestFailure>> + Send;
+    ) -> impl Future<Output = Result<Option<ObservedValue>, RequestFailure>> + Send;
 }
 
 /// The error of a failed put or get.
@@ -88,39 +88,39 @@ impl From<WriteError> for RequestFailure {
 }
 
 /// The revision and origin of a value that a get or a watch has returned.
-pub(crate) struct Found {
+pub(crate) struct ObservedValue {
     /// The revision at which the value was written.
     pub(crate) revision: u64,
     /// The sequence number of the write that produced the value. None if the value was not written
     /// for this key.
-    pub(crate) write: Option<u64>,
+    pub(crate) write_number: Option<u64>,
 }
 
 /// The keys that a load uses, with the acknowledged revisions that reads are checked against.
-pub(crate) struct Keys {
+pub(crate) struct KeySpace {
     value_size: usize,
     /// For each key, the newest revision of an acknowledged put.
-    acknowledged: Vec<AtomicU64>,
+    acknowledged_revision: Vec<AtomicU64>,
     /// The sequence number of the next write. Every write has its own number, so that no two values
     /// are equal.
     next_write: AtomicU64,
 }
 
-impl Keys {
-    pub(crate) fn new(count: u32, value_size: usize) -> Keys {
-        Keys {
+impl KeySpace {
+    pub(crate) fn new(count: u32, value_size: usize) -> KeySpace {
+        KeySpace {
             value_size,
-            acknowledged: (0..count).map(|_| AtomicU64::new(0)).collect(),
+            acknowledged_revision: (0..count).map(|_| AtomicU64::new(0)).collect(),
             next_write: AtomicU64::new(0),
         }
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.acknowledged.len() as u64
+        self.acknowledged_revision.len() as u64
     }
 
-    fn acknowledged(&self, key: u64) -> Option<&AtomicU64> {
-        self.acknowledged.get(usize::try_from(key).ok()?)
+    fn acknowledged_revision(&self, key: u64) -> Option<&AtomicU64> {
+        self.acknowledged_revision.get(usize::try_from(key).ok()?)
     }
 
     /// Writes a key. Returns the revision.
@@ -132,7 +132,7 @@ impl Keys {
         let write = self.next_write.fetch_add(1, Ordering::SeqCst);
         let value = value::encode(key, write, self.value_size);
         let revision = connection.put(key, value).await?;
-        if let Some(acknowledged) = self.acknowledged(key) {
+        if let Some(acknowledged) = self.acknowledged_revision(key) {
             // Puts of the same key can be acknowledged in any order.
             acknowledged.fetch_max(revision, Ordering::SeqCst);
         }
@@ -140,26 +140,26 @@ impl Keys {
     }
 
     /// Reads a key, and checks the reply. Returns a description of the violated guarantee, if any.
-    pub(crate) async fn check(
+    pub(crate) async fn read_and_verify(
         &self,
         connection: &mut impl Connection,
         key: u64,
     ) -> Result<Option<String>, RequestFailure> {
         // Load the acknowledged revision before the get, whose reply may miss concurrent puts.
-        let acknowledged = self.acknowledged(key);
+        let acknowledged = self.acknowledged_revision(key);
         let oldest = acknowledged.map_or(0, |revision| revision.load(Ordering::SeqCst));
-        let found = connection.get(key).await?;
+        let observed = connection.get(key).await?;
 
-        Ok(match found {
+        Ok(match observed {
             None if oldest == 0 => None,
             None => Some(format!(
                 "key {key} was written at revision {oldest} and is not found"
             )),
-            Some(found) if found.revision < oldest => Some(format!(
+            Some(observed) if observed.revision < oldest => Some(format!(
                 "key {key} was read at revision {}, but a put with revision {oldest} was acknowledged before",
-                found.revision
+                observed.revision
             )),
-            Some(found) => match found.write {
+            Some(observed) => match observed.write_number {
                 Some(write) if write < self.next_write.load(Ordering::SeqCst) => None,
                 _ => Some(format!(
                     "key {key} has a value that was never written for it"
@@ -171,7 +171,7 @@ impl Keys {
     /// Writes every key once, with `concurrency` requests at a time. Ends early after an error, or
     /// when `stop` is set. When it returns, no write is in progress.
     pub(crate) async fn fill<C: Connection>(
-        self: &Arc<Keys>,
+        self: &Arc<KeySpace>,
         connections: &[C],
         concurrency: usize,
         stop: &Arc<AtomicBool>,
@@ -206,7 +206,7 @@ impl Keys {
 
 /// The number of requests, by result.
 #[derive(Default)]
-pub(crate) struct Counts {
+pub(crate) struct RequestCounts {
     /// The number of requests that completed during the measurement.
     pub(crate) ops: u64,
     /// The number of puts among `ops`.
@@ -216,37 +216,37 @@ pub(crate) struct Counts {
     /// The number of failed requests that were certainly not applied.
     pub(crate) errors: u64,
     /// The number of failed writes that may have been applied.
-    pub(crate) unknown: u64,
+    pub(crate) unknown_outcomes: u64,
     /// The number of replies that violate a consistency guarantee.
-    pub(crate) wrong: u64,
+    pub(crate) violations: u64,
     pub(crate) first_error: Option<String>,
-    pub(crate) first_wrong: Option<String>,
+    pub(crate) first_violation: Option<String>,
 }
 
-impl Counts {
+impl RequestCounts {
     pub(crate) fn add_failure(&mut self, failure: RequestFailure) {
         if failure.maybe_applied {
-            self.unknown += 1;
+            self.unknown_outcomes += 1;
         } else {
             self.errors += 1;
         }
         self.first_error.get_or_insert(failure.message);
     }
 
-    pub(crate) fn add_wrong(&mut self, message: String) {
-        self.wrong += 1;
-        self.first_wrong.get_or_insert(message);
+    pub(crate) fn add_violation(&mut self, message: String) {
+        self.violations += 1;
+        self.first_violation.get_or_insert(message);
     }
 
-    pub(crate) fn merge(&mut self, other: Counts) {
+    pub(crate) fn merge(&mut self, other: RequestCounts) {
         self.ops += other.ops;
         self.puts += other.puts;
         self.total_ops += other.total_ops;
         self.errors += other.errors;
-        self.unknown += other.unknown;
-        self.wrong += other.wrong;
+        self.unknown_outcomes += other.unknown_outcomes;
+        self.violations += other.violations;
         self.first_error = self.first_error.take().or(other.first_error);
-        self.first_wrong = self.first_wrong.take().or(other.first_wrong);
+        self.first_violation = self.first_violation.take().or(other.first_violation);
     }
 }
 
@@ -256,26 +256,26 @@ pub(crate) fn latency_histogram() -> Histogram<u64> {
 }
 
 /// The results of a measurement.
-pub(crate) struct Results {
-    pub(crate) counts: Counts,
+pub(crate) struct LoadResults {
+    pub(crate) counts: RequestCounts,
     pub(crate) latencies: Histogram<u64>,
     pub(crate) elapsed: Duration,
 }
 
 /// A running load: client tasks that send requests until the load is finished.
 pub(crate) struct Load {
-    state: Arc<State>,
-    clients: JoinSet<Counts>,
+    state: Arc<SharedState>,
+    clients: JoinSet<RequestCounts>,
     started: Instant,
 }
 
 /// The state that all clients of a load share.
-struct State {
-    keys: Arc<Keys>,
+struct SharedState {
+    keys: Arc<KeySpace>,
     op: Op,
     is_measuring: AtomicBool,
     stop: AtomicBool,
-    answered: AtomicU64,
+    completed_requests: AtomicU64,
     /// One histogram for each connection. A histogram for each client would need too much memory.
     latencies: Vec<Mutex<Histogram<u64>>>,
 }
@@ -284,17 +284,17 @@ impl Load {
     /// Starts the clients, and spreads them over the connections.
     pub(crate) fn start<C: Connection>(
         connections: &[C],
-        keys: &Arc<Keys>,
+        keys: &Arc<KeySpace>,
         op: Op,
         clients: u32,
     ) -> Load {
         let latencies = connections.iter().map(|_| Mutex::new(latency_histogram()));
-        let state = Arc::new(State {
+        let state = Arc::new(SharedState {
             keys: keys.clone(),
             op,
             is_measuring: AtomicBool::new(false),
             stop: AtomicBool::new(false),
-            answered: AtomicU64::new(0),
+            completed_requests: AtomicU64::new(0),
             latencies: latencies.collect(),
         });
 
@@ -312,8 +312,8 @@ impl Load {
     }
 
     /// The number of requests that have completed since the start.
-    pub(crate) fn answered(&self) -> u64 {
-        self.state.answered.load(Ordering::Relaxed)
+    pub(crate) fn completed_requests(&self) -> u64 {
+        self.state.completed_requests.load(Ordering::Relaxed)
     }
 
     /// Starts the measurement. Earlier requests are for warming up.
@@ -323,27 +323,29 @@ impl Load {
     }
 
     /// Ends the measurement, and waits for the requests in progress.
-    pub(crate) async fn finish(mut self) -> Results {
+    pub(crate) async fn finish(mut self) -> LoadResults {
         self.state.is_measuring.store(false, Ordering::Relaxed);
         // Stop the clock before the clients end, because their last responses do not count.
         let elapsed = self.started.elapsed();
         self.state.stop.store(true, Ordering::Relaxed);
 
-        let mut counts = Counts::default();
+        let mut counts = RequestCounts::default();
         while let Some(client) = self.clients.join_next().await {
             match client {
-                Ok(part) => counts.merge(part),
-                Err(error) => counts.add_wrong(format!("a client stopped: {error}")),
+                Ok(client_share) => counts.merge(client_share),
+                Err(error) => counts.add_violation(format!("a client stopped: {error}")),
             }
         }
 
         let mut latencies = latency_histogram();
-        for part in &self.state.latencies {
-            let part = part.lock().unwrap_or_else(PoisonError::into_inner);
-            latencies.add(&*part).expect("all bounds are the same");
+        for client_share in &self.state.latencies {
+            let client_share = client_share.lock().unwrap_or_else(PoisonError::into_inner);
+            latencies
+                .add(&*client_share)
+                .expect("all bounds are the same");
         }
 
-        Results {
+        LoadResults {
             counts,
             latencies,
             elapsed,
@@ -353,13 +355,13 @@ impl Load {
 
 async fn run_client(
     mut connection: impl Connection,
-    state: Arc<State>,
+    state: Arc<SharedState>,
     connection_index: usize,
-    number: u64,
-) -> Counts {
-    let mut counts = Counts::default();
+    client_number: u64,
+) -> RequestCounts {
+    let mut counts = RequestCounts::default();
     // With fixed seeds, all measurements send the same requests.
-    let mut random = Rng::with_seed(number);
+    let mut random = Rng::with_seed(client_number);
     let mut last_revision = 0;
 
     while !state.stop.load(Ordering::Relaxed) {
@@ -370,13 +372,14 @@ async fn run_client(
             Op::Mix => random.u8(0..10) == 0,
         };
 
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let checked = if is_put {
             let revision = state.keys.put(&mut connection, key).await;
-            let checked = revision.map(|revision| check_order(&mut last_revision, revision));
+            let checked =
+                revision.map(|revision| check_revision_rises(&mut last_revision, revision));
             checked.map_err(Into::into)
         } else {
-            state.keys.check(&mut connection, key).await
+            state.keys.read_and_verify(&mut connection, key).await
         };
 
         match checked {
@@ -385,11 +388,11 @@ async fn run_client(
                 sleep(ERROR_PAUSE).await;
                 continue;
             }
-            Ok(Some(wrong)) => counts.add_wrong(wrong),
+            Ok(Some(violation)) => counts.add_violation(violation),
             Ok(None) => {}
         }
 
-        state.answered.fetch_add(1, Ordering::Relaxed);
+        state.completed_requests.fetch_add(1, Ordering::Relaxed);
         counts.total_ops += 1;
         // Count a request even if it was sent before the measurement. Otherwise slow responses
         // would be missing, and a slow cluster would look better.
@@ -398,14 +401,14 @@ async fn run_client(
             if is_put {
                 counts.puts += 1;
             }
-            state.record(connection_index, sent.elapsed());
+            state.record_latency(connection_index, sent_at.elapsed());
         }
     }
     counts
 }
 
 /// Checks that the revisions of a client's puts rise. Returns the error, if any.
-fn check_order(last: &mut u64, revision: u64) -> Option<String> {
+fn check_revision_rises(last: &mut u64, revision: u64) -> Option<String> {
     let previous = std::mem::replace(last, revision);
     if revision > previous {
         return None;
@@ -415,8 +418,8 @@ fn check_order(last: &mut u64, revision: u64) -> Option<String> {
     ))
 }
 
-impl State {
-    fn record(&self, connection_index: usize, latency: Duration) {
+impl SharedState {
+    fn record_latency(&self, connection_index: usize, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         if let Some(latencies) = self.latencies.get(connection_index) {
             let mut latencies = latencies.lock().unwrap_or_else(PoisonError::into_inner);
@@ -430,10 +433,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_revision_that_does_not_rise_is_wrong() {
+    fn put_revision_that_does_not_rise_is_a_violation() {
         let mut last = 0;
-        assert_eq!(check_order(&mut last, 5), None);
-        assert_eq!(check_order(&mut last, 6), None);
-        assert!(check_order(&mut last, 6).unwrap().contains("revision 6"));
+        assert_eq!(check_revision_rises(&mut last, 5), None);
+        assert_eq!(check_revision_rises(&mut last, 6), None);
+        assert!(
+            check_revision_rises(&mut last, 6)
+                .unwrap()
+                .contains("revision 6")
+        );
     }
 }

@@ -58,9 +58,9 @@ mod tests {
             assert_eq!(decode(8, &value), None, "another key");
             assert_eq!(decode(7, &value[..size - 1]), None);
             for at in 0..size {
-                let mut damaged = value.clone();
-                damaged[at] ^= 1;
-                assert_eq!(decode(7, &damaged), None, "byte {at} of {size}");
+                let mut corrupt = value.clone();
+                corrupt[at] ^= 1;
+                assert_eq!(decode(7, &corrupt), None, "byte {at} of {size}");
             }
         }
         assert_eq!(decode(0, b""), None);

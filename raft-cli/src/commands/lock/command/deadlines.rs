@@ -17,8 +17,8 @@ const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Bounds on the time between SIGKILL and the lock's expiry. The kernel needs a moment to end the
 /// processes, and a busy machine is late to send the signal.
-const MARGIN_MIN: Duration = Duration::from_millis(100);
-const MARGIN_MAX: Duration = Duration::from_secs(1);
+const KILL_MARGIN_MIN: Duration = Duration::from_millis(100);
+const KILL_MARGIN_MAX: Duration = Duration::from_secs(1);
 /// Limit on the time between SIGTERM and SIGKILL.
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
 
@@ -72,9 +72,9 @@ impl Deadlines {
     /// SIGKILL is sent a twentieth of the TTL before the end, and SIGTERM a tenth before that,
     /// within limits. The rest of the TTL is for renewing the lease.
     pub(super) fn new(until: Moment, ttl: Duration) -> Deadlines {
-        let kill = until.minus((ttl / 20).clamp(MARGIN_MIN, MARGIN_MAX));
+        let kill = until.minus((ttl / 20).clamp(KILL_MARGIN_MIN, KILL_MARGIN_MAX));
         Deadlines {
-            terminate: kill.minus((ttl / 10).clamp(MARGIN_MIN, GRACE_PERIOD_MAX)),
+            terminate: kill.minus((ttl / 10).clamp(KILL_MARGIN_MIN, GRACE_PERIOD_MAX)),
             kill,
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn sigterm_and_sigkill_come_before_the_lock_ends() {
+    fn sigterm_and_sigkill_come_before_the_lock_expires() {
         // TTL, and how long before the end the signals are sent, in milliseconds.
         let cases = [
             (SECOND, 200, 100),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn after_the_loss_of_a_lock_there_is_no_time() {
+    fn lost_lock_leaves_no_grace_period() {
         let deadlines = Deadlines::PASSED;
         assert!(deadlines.terminate <= Moment::now());
         assert_eq!(deadlines.kill_after_sigterm(Moment(7)), Moment(0));

@@ -19,9 +19,12 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::deadlines::{Deadlines, Moment};
-use super::launch::{AT_ONCE, WATCHDOG, WITH_GRACE_PERIOD, this_program};
-use super::messages::{Cause, LineBuffer, Order, Report, parse, send_with, to_line};
-use super::process_group::{ProcessGroup, Status, adopt_orphans};
+use super::launch::{GRACE_PERIOD_ARG, KILL_AT_ONCE_ARG, WATCHDOG_ARG, current_binary};
+use super::messages::{
+    EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, send_with_descriptor,
+    to_line,
+};
+use super::process_group::{ProcessGroup, ProcessStatus, adopt_orphans};
 use super::signals::Signals;
 
 /// How often the holder checks whether the watchdog, which may be stopped, has missed the lock's
@@ -39,9 +42,9 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) type HeldUntil = Option<Moment>;
 
 /// The command to run under a lock.
-pub(super) struct Task<'a> {
+pub(super) struct CommandSpec<'a> {
     /// The executable and its arguments.
-    pub(super) words: &'a [OsString],
+    pub(super) argv: &'a [OsString],
     /// Additional environment variables.
     pub(super) environment: Vec<(&'static str, OsString)>,
     /// Time to live of the lock's lease.
@@ -50,17 +53,17 @@ pub(super) struct Task<'a> {
 
 /// How the command under a lock has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct End {
+pub(super) struct CommandEnd {
     pub(super) reason: EndReason,
     /// Whether no process of the command's group is left, so that the lock can be released.
-    pub(super) gone: bool,
+    pub(super) is_group_gone: bool,
 }
 
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EndReason {
     /// The command exited, or was ended by a signal that the watchdog did not initiate.
-    Exited(Status),
+    Exited(ProcessStatus),
     /// The command was killed, or never started, because the lock might be lost.
     LockLost,
     /// The command was killed, because its watchdog was killed.
@@ -74,11 +77,11 @@ pub(super) enum EndReason {
 /// # Errors
 /// If the watchdog cannot be started. Then no process runs.
 pub(super) async fn run(
-    task: Task<'_>,
+    task: CommandSpec<'_>,
     held_until: watch::Receiver<HeldUntil>,
     signals: Signals,
-) -> io::Result<End> {
-    let mut holder = Holder::start(task, held_until)?;
+) -> io::Result<CommandEnd> {
+    let mut holder = LockHolder::start(task, held_until)?;
     let end = match holder.serve_watchdog(signals).await {
         Some(end) => end,
         None => holder.end_without_watchdog().await,
@@ -87,10 +90,10 @@ pub(super) async fn run(
     // In a script, the next step may need the terminal that this command had.
     if let (Some(terminal), Some(group)) = (&holder.terminal, holder.group) {
         let had_terminal = terminal.has_foreground(group.id());
-        terminal.take_back(group.id());
+        terminal.reclaim_foreground(group.id());
 
         // Ctrl-C has reached only the command. Pass it on to the script around this process.
-        let by_sigint = EndReason::Exited(Status::Signaled(Signal::INT.as_raw()));
+        let by_sigint = EndReason::Exited(ProcessStatus::Signaled(Signal::INT.as_raw()));
         if had_terminal && end.reason == by_sigint {
             let _ = kill_current_process_group(Signal::INT);
         }
@@ -98,7 +101,7 @@ pub(super) async fn run(
     Ok(end)
 }
 
-struct Holder {
+struct LockHolder {
     held_until: watch::Receiver<HeldUntil>,
     ttl: Duration,
     watchdog: Child,
@@ -107,11 +110,14 @@ struct Holder {
     /// The process group of the command. None until it has started.
     group: Option<ProcessGroup>,
     /// When the lock expires, unless it is renewed.
-    lock_end: Moment,
+    lock_expiry: Moment,
 }
 
-impl Holder {
-    fn start(task: Task<'_>, mut held_until: watch::Receiver<HeldUntil>) -> io::Result<Holder> {
+impl LockHolder {
+    fn start(
+        task: CommandSpec<'_>,
+        mut held_until: watch::Receiver<HeldUntil>,
+    ) -> io::Result<LockHolder> {
         // If the watchdog is killed, this process has to end the command.
         adopt_orphans()?;
         let (ours, theirs) = StdUnixStream::pair()?;
@@ -122,15 +128,15 @@ impl Holder {
             .iter()
             .any(|name| std::env::var_os(name).is_some_and(|token| !token.is_empty()));
 
-        let mut command = this_program();
+        let mut command = current_binary();
         command
-            .arg(WATCHDOG)
+            .arg(WATCHDOG_ARG)
             .arg(if is_nested {
-                AT_ONCE
+                KILL_AT_ONCE_ARG
             } else {
-                WITH_GRACE_PERIOD
+                GRACE_PERIOD_ARG
             })
-            .args(task.words)
+            .args(task.argv)
             .envs(task.environment)
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             // Ctrl-C at a terminal must not reach the watchdog.
@@ -140,25 +146,25 @@ impl Holder {
         drop(command);
 
         let until = *held_until.borrow_and_update();
-        let order = Order::SetDeadlines(deadlines(until, task.ttl));
+        let order = HolderMessage::SetDeadlines(deadlines(until, task.ttl));
         // If the watchdog has ended already, `serve_watchdog` notices it.
-        let _ = send_with(&ours, &to_line(order), io::stdin());
+        let _ = send_with_descriptor(&ours, &to_line(order), io::stdin());
         ours.set_nonblocking(true)?;
 
-        Ok(Holder {
+        Ok(LockHolder {
             held_until,
             ttl: task.ttl,
             watchdog,
             socket: UnixStream::from_std(ours)?,
             terminal: Terminal::open(),
             group: None,
-            lock_end: until.unwrap_or_else(Moment::now),
+            lock_expiry: until.unwrap_or_else(Moment::now),
         })
     }
 
     /// Exchanges messages with the watchdog until it reports the end of the command. Returns None
     /// if the watchdog exits without that report.
-    async fn serve_watchdog(&mut self, mut signals: Signals) -> Option<End> {
+    async fn serve_watchdog(&mut self, mut signals: Signals) -> Option<CommandEnd> {
         let mut lines = LineBuffer::default();
         let mut is_lost = false;
         loop {
@@ -170,10 +176,10 @@ impl Holder {
                     is_lost = until.is_none();
                     // If the key of the lock was deleted, the lock is lost before its lease
                     // expires.
-                    self.lock_end = until.unwrap_or_else(|| self.lock_end.min(Moment::now()));
-                    self.send(Order::SetDeadlines(deadlines(until, self.ttl)));
+                    self.lock_expiry = until.unwrap_or_else(|| self.lock_expiry.min(Moment::now()));
+                    self.send(HolderMessage::SetDeadlines(deadlines(until, self.ttl)));
                 }
-                signal = signals.next() => self.send(Order::Forward(signal)),
+                signal = signals.next() => self.send(HolderMessage::Forward(signal)),
                 read = self.socket.read(&mut bytes) => {
                     let count = read.unwrap_or(0);
                     if count == 0 || lines.push(bytes.get(..count).unwrap_or_default()).is_err() {
@@ -192,30 +198,33 @@ impl Holder {
 
     /// Handles a message of the watchdog. Returns how the command ended, if the message reports
     /// that.
-    fn on_report(&mut self, line: &str) -> Option<End> {
-        match parse(line)? {
-            Report::Started(id) => {
+    fn on_report(&mut self, line: &str) -> Option<CommandEnd> {
+        match parse_message(line)? {
+            WatchdogMessage::Started(id) => {
                 self.group = Pid::from_raw(id).map(ProcessGroup::new);
                 None
             }
-            Report::Stopped(signal) => {
+            WatchdogMessage::Stopped(signal) => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
-                    self.on_stopped(signal);
+                    self.on_command_stopped(signal);
                 }
                 None
             }
-            Report::Ended {
+            WatchdogMessage::Ended {
                 status,
                 cause,
-                gone,
+                gone: is_group_gone,
             } => {
                 let reason = match cause {
-                    Cause::Exit => EndReason::Exited(status),
-                    Cause::Deadline => EndReason::LockLost,
+                    EndCause::Exit => EndReason::Exited(status),
+                    EndCause::Deadline => EndReason::LockLost,
                     // This holder is not gone, so the connection between the two has failed.
-                    Cause::HolderGone => EndReason::WatchdogKilled,
+                    EndCause::HolderGone => EndReason::WatchdogKilled,
                 };
-                Some(End { reason, gone })
+                Some(CommandEnd {
+                    reason,
+                    is_group_gone,
+                })
             }
         }
     }
@@ -223,7 +232,7 @@ impl Holder {
     /// Handles a stopped command. For the user of a terminal, the holder and its command are one
     /// job: the command gets the terminal when it reads from it, and both stop and continue
     /// together.
-    fn on_stopped(&mut self, signal: Signal) {
+    fn on_command_stopped(&mut self, signal: Signal) {
         // Without a terminal, there is no shell that controls jobs.
         let (Some(terminal), Some(group)) = (&self.terminal, self.group) else {
             return;
@@ -231,8 +240,8 @@ impl Holder {
 
         match signal {
             // The command uses the terminal from the background: move it to the foreground.
-            Signal::TTIN | Signal::TTOU if terminal.give(group.id()) => {
-                self.send(Order::Forward(Signal::CONT.as_raw()));
+            Signal::TTIN | Signal::TTOU if terminal.give_foreground(group.id()) => {
+                self.send(HolderMessage::Forward(Signal::CONT.as_raw()));
             }
             // The holder itself is in the background. Stop it too, until `fg` continues both.
             Signal::TTIN | Signal::TTOU => {
@@ -240,13 +249,13 @@ impl Holder {
             }
             // Ctrl-Z without a shell: nobody could continue the job, so the kernel would ignore it.
             Signal::TSTP if !terminal.has_shell() => {
-                self.send(Order::Forward(Signal::CONT.as_raw()));
+                self.send(HolderMessage::Forward(Signal::CONT.as_raw()));
             }
             Signal::TSTP | Signal::STOP
                 // A stopped command in the foreground would block the terminal.
                 if signal == Signal::TSTP || terminal.has_foreground(group.id()) =>
             {
-                terminal.take_back(group.id());
+                terminal.reclaim_foreground(group.id());
                 // SIGCONT for the holder is forwarded to the command. Until then, the lock is not
                 // renewed, and the watchdog ends the command in time.
                 let _ = kill_current_process_group(Signal::STOP);
@@ -259,7 +268,7 @@ impl Holder {
     /// and kills one that does not work.
     fn check_watchdog(&mut self) {
         let now = Moment::now();
-        if now < self.lock_end {
+        if now < self.lock_expiry {
             return;
         }
 
@@ -270,26 +279,26 @@ impl Holder {
         if let Some(id) = id {
             let _ = kill_process(id, Signal::CONT);
         }
-        if now >= self.lock_end.plus(WATCHDOG_TIMEOUT) {
+        if now >= self.lock_expiry.plus(WATCHDOG_TIMEOUT) {
             let _ = self.watchdog.kill();
         }
     }
 
     /// Sends a message to the watchdog without blocking. If the socket is full, the message is
     /// lost, and the watchdog ends the command by the earlier deadlines.
-    fn send(&self, order: Order) {
+    fn send(&self, order: HolderMessage) {
         let _ = self.socket.try_write(to_line(order).as_bytes());
     }
 
     /// Ends the command after the watchdog has ended unexpectedly.
-    async fn end_without_watchdog(&mut self) -> End {
+    async fn end_without_watchdog(&mut self) -> CommandEnd {
         let was_killed = self
             .watchdog
             .wait()
             .is_ok_and(|status| status.signal().is_some());
         let Some(group) = self.group else {
             // The watchdog starts no command after this time.
-            let terminate = deadlines(Some(self.lock_end), self.ttl).terminate;
+            let terminate = deadlines(Some(self.lock_expiry), self.ttl).terminate;
             let reason = if was_killed {
                 EndReason::WatchdogKilled
             } else if Moment::now() >= terminate {
@@ -298,8 +307,11 @@ impl Holder {
                 EndReason::NotStarted
             };
             // A killed watchdog may have started the command without reporting it.
-            let gone = !was_killed;
-            return End { reason, gone };
+            let is_group_gone = !was_killed;
+            return CommandEnd {
+                reason,
+                is_group_gone,
+            };
         };
 
         let give_up = Moment::now().plus(KILL_TIMEOUT);
@@ -309,15 +321,18 @@ impl Holder {
             group.signal(Signal::KILL);
             group.reap();
 
-            let gone = group.is_gone();
+            let is_group_gone = group.is_gone();
             let now = Moment::now();
-            if gone || now >= give_up {
-                let reason = if now >= self.lock_end {
+            if is_group_gone || now >= give_up {
+                let reason = if now >= self.lock_expiry {
                     EndReason::LockLost
                 } else {
                     EndReason::WatchdogKilled
                 };
-                return End { reason, gone };
+                return CommandEnd {
+                    reason,
+                    is_group_gone,
+                };
             }
             sleep(GROUP_CHECK_INTERVAL).await;
         }
@@ -351,7 +366,7 @@ impl Terminal {
 
     /// Moves a group to the foreground, if this process is in the foreground. Returns whether that
     /// worked.
-    fn give(&self, group: Pid) -> bool {
+    fn give_foreground(&self, group: Pid) -> bool {
         self.has_foreground(getpgrp()) && tcsetpgrp(&self.device, group).is_ok()
     }
 
@@ -362,7 +377,7 @@ impl Terminal {
     }
 
     /// Moves this process back to the foreground, if `group` is there.
-    fn take_back(&self, group: Pid) {
+    fn reclaim_foreground(&self, group: Pid) {
         if !self.has_foreground(group) {
             return;
         }

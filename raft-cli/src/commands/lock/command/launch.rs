@@ -7,29 +7,29 @@ use std::process::{Command, ExitCode};
 
 use rustix::process::{Pid, getpid, getppid};
 
-use super::FAILED;
+use super::EXIT_FAILED;
 
 /// The exit status if the command cannot be executed, as in a shell.
-const CANNOT_RUN: u8 = 126;
+const EXIT_CANNOT_RUN: u8 = 126;
 /// The exit status if the command does not exist, as in a shell.
-const NOT_FOUND: u8 = 127;
+const EXIT_NOT_FOUND: u8 = 127;
 
 /// The first argument that makes raft-cli run as the watchdog.
-pub(super) const WATCHDOG: &str = "__lock-watchdog";
+pub(super) const WATCHDOG_ARG: &str = "__lock-watchdog";
 /// The first argument that makes raft-cli run as the launcher.
-pub(super) const LAUNCHER: &str = "__lock-launch";
+pub(super) const LAUNCHER_ARG: &str = "__lock-launch";
 
 /// The second argument of the watchdog: whether its command gets SIGTERM before SIGKILL when the
 /// holder is gone.
 ///
 /// The command gets no grace period if this lock is held under another one. When the outer watchdog
 /// kills the holder, the outer lock is about to end, so the inner command must end at once too.
-pub(super) const WITH_GRACE_PERIOD: &str = "with-grace-period";
-pub(super) const AT_ONCE: &str = "at-once";
+pub(super) const GRACE_PERIOD_ARG: &str = "with-grace-period";
+pub(super) const KILL_AT_ONCE_ARG: &str = "at-once";
 
 /// Builds a `Command` that starts the running binary again. On Linux, that works even if its file
 /// was replaced.
-pub(super) fn this_program() -> Command {
+pub(super) fn current_binary() -> Command {
     #[cfg(target_os = "linux")]
     let path = std::path::PathBuf::from("/proc/self/exe");
     #[cfg(not(target_os = "linux"))]
@@ -42,9 +42,12 @@ pub(super) fn this_program() -> Command {
 
 /// Builds the `Command` for the launcher, which will be a child of this process, and lead a new
 /// process group.
-pub(super) fn launcher(words: &[OsString]) -> Command {
-    let mut command = this_program();
-    command.arg(LAUNCHER).arg(getpid().to_string()).args(words);
+pub(super) fn launcher_command(argv: &[OsString]) -> Command {
+    let mut command = current_binary();
+    command
+        .arg(LAUNCHER_ARG)
+        .arg(getpid().to_string())
+        .args(argv);
     command.process_group(0);
     command
 }
@@ -54,35 +57,35 @@ pub(super) fn launcher(words: &[OsString]) -> Command {
 /// The launcher first asks the kernel for SIGKILL when its parent, the watchdog, ends. A process
 /// can only request this for itself, and the request survives `exec`, unless the executable gains
 /// privileges (set-user-ID).
-pub(super) fn execute(parent: &OsStr, words: &[OsString]) -> ExitCode {
+pub(super) fn execute(parent: &OsStr, argv: &[OsString]) -> ExitCode {
     let parent = parent
         .to_str()
         .and_then(|text| text.parse().ok())
         .and_then(Pid::from_raw);
-    let (Some((program, arguments)), Some(parent)) = (words.split_first(), parent) else {
-        return ExitCode::from(FAILED);
+    let (Some((program, arguments)), Some(parent)) = (argv.split_first(), parent) else {
+        return ExitCode::from(EXIT_FAILED);
     };
 
     #[cfg(target_os = "linux")]
     if let Err(error) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
     {
-        return failed(FAILED, program, &error.into());
+        return report_exec_failure(EXIT_FAILED, program, &error.into());
     }
     // The watchdog may have ended before the parent death signal was set.
     if getppid() != Some(parent) {
-        return ExitCode::from(FAILED);
+        return ExitCode::from(EXIT_FAILED);
     }
 
     let error = Command::new(program).args(arguments).exec();
     let code = match error.kind() {
-        io::ErrorKind::NotFound => NOT_FOUND,
-        _ => CANNOT_RUN,
+        io::ErrorKind::NotFound => EXIT_NOT_FOUND,
+        _ => EXIT_CANNOT_RUN,
     };
-    failed(code, program, &error)
+    report_exec_failure(code, program, &error)
 }
 
-fn failed(code: u8, program: &OsStr, error: &io::Error) -> ExitCode {
+fn report_exec_failure(code: u8, program: &OsStr, error: &io::Error) -> ExitCode {
     let program = program.display();
     // If standard error cannot be written, there is no other place to report that.
     let _ = writeln!(io::stderr(), "error: cannot run {program}: {error}");

@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::deadlines::Deadlines;
-use super::process_group::Status;
+use super::process_group::ProcessStatus;
 
 /// Limit on the length of a line. All messages are shorter.
 const LINE_BYTES_MAX: usize = 256;
 
 /// A message from the lock's holder to the watchdog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Order {
+pub(super) enum HolderMessage {
     /// Replaces the deadlines of the command. The first such message starts the command.
     SetDeadlines(Deadlines),
     /// Forwards a signal to the command.
@@ -33,15 +33,15 @@ pub(super) enum Order {
 
 /// A message from the watchdog to the lock's holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub(super) enum WatchdogMessage {
     /// The command has started. Its process id is also that of its process group.
     Started(i32),
     /// The command was stopped by the signal with this number.
     Stopped(i32),
     /// The command has ended. This is the last message.
     Ended {
-        status: Status,
-        cause: Cause,
+        status: ProcessStatus,
+        cause: EndCause,
         /// Whether no process of the command's group is left.
         gone: bool,
     },
@@ -49,7 +49,7 @@ pub(super) enum Report {
 
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Cause {
+pub(super) enum EndCause {
     /// The command exited, or was ended by a signal that the watchdog did not initiate.
     Exit,
     /// The watchdog ended the command, because the lock might be lost.
@@ -64,7 +64,7 @@ pub(super) fn to_line(message: impl Serialize) -> String {
 }
 
 /// Parses a line of JSON as a message. None if the line is malformed.
-pub(super) fn parse<T: DeserializeOwned>(line: &str) -> Option<T> {
+pub(super) fn parse_message<T: DeserializeOwned>(line: &str) -> Option<T> {
     serde_json::from_str(line).ok()
 }
 
@@ -95,7 +95,11 @@ impl LineBuffer {
 }
 
 /// Sends a line together with a file descriptor.
-pub(super) fn send_with(socket: &UnixStream, line: &str, descriptor: impl AsFd) -> io::Result<()> {
+pub(super) fn send_with_descriptor(
+    socket: &UnixStream,
+    line: &str,
+    descriptor: impl AsFd,
+) -> io::Result<()> {
     let descriptors = [descriptor.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -114,7 +118,7 @@ pub(super) fn send_with(socket: &UnixStream, line: &str, descriptor: impl AsFd) 
 
 /// Waits for data. Returns the number of bytes, and the file descriptor that came with them, if
 /// any. Zero bytes mean that the other side is gone.
-pub(super) fn receive(
+pub(super) fn receive_with_descriptor(
     socket: &UnixStream,
     bytes: &mut [u8],
 ) -> io::Result<(usize, Option<OwnedFd>)> {
@@ -145,30 +149,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_message_is_a_short_line() {
+    fn watchdog_messages_round_trip_within_the_line_limit() {
         fn check<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(message: T) {
             let line = to_line(&message);
             assert!(line.len() < LINE_BYTES_MAX, "{line}");
-            assert_eq!(parse(line.trim_end()), Some(message));
+            assert_eq!(parse_message(line.trim_end()), Some(message));
         }
         let latest = Moment(u64::MAX);
-        check(Order::SetDeadlines(Deadlines {
+        check(HolderMessage::SetDeadlines(Deadlines {
             terminate: latest,
             kill: latest,
         }));
-        check(Order::Forward(i32::MIN));
-        check(Report::Started(i32::MIN));
-        check(Report::Stopped(20));
-        check(Report::Ended {
-            status: Status::Signaled(i32::MIN),
-            cause: Cause::HolderGone,
+        check(HolderMessage::Forward(i32::MIN));
+        check(WatchdogMessage::Started(i32::MIN));
+        check(WatchdogMessage::Stopped(20));
+        check(WatchdogMessage::Ended {
+            status: ProcessStatus::Signaled(i32::MIN),
+            cause: EndCause::HolderGone,
             gone: false,
         });
-        assert_eq!(parse::<Order>("{\"Forward\": \"x\"}"), None);
+        assert_eq!(parse_message::<HolderMessage>("{\"Forward\": \"x\"}"), None);
     }
 
     #[test]
-    fn lines_are_joined_and_their_length_is_limited() {
+    fn line_buffer_joins_partial_lines_and_rejects_overlong_ones() {
         let mut lines = LineBuffer::default();
         lines.push(b"forward 1\nfor").unwrap();
         assert_eq!(lines.next().as_deref(), Some("forward 1"));
@@ -182,9 +186,9 @@ mod tests {
     fn a_line_can_carry_a_file_descriptor() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let (mut kept, sent) = UnixStream::pair().unwrap();
-        send_with(&ours, "forward 1\n", sent).unwrap();
+        send_with_descriptor(&ours, "forward 1\n", sent).unwrap();
         let mut bytes = [0; 64];
-        let (count, descriptor) = receive(&theirs, &mut bytes).unwrap();
+        let (count, descriptor) = receive_with_descriptor(&theirs, &mut bytes).unwrap();
         assert_eq!(&bytes[..count], b"forward 1\n");
         UnixStream::from(descriptor.unwrap())
             .write_all(b"hello")
@@ -193,6 +197,9 @@ mod tests {
         kept.read_to_string(&mut text).unwrap();
         assert_eq!(text, "hello");
         drop(ours);
-        assert!(matches!(receive(&theirs, &mut bytes), Ok((0, None))));
+        assert!(matches!(
+            receive_with_descriptor(&theirs, &mut bytes),
+            Ok((0, None))
+        ));
     }
 }

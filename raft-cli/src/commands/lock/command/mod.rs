@@ -48,11 +48,12 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::deadlines::Moment;
-use self::holder::{End, EndReason, HeldUntil, Task};
-use self::launch::{AT_ONCE, LAUNCHER, WATCHDOG};
+use self::holder::{CommandEnd, CommandSpec, EndReason, HeldUntil};
+use self::launch::{KILL_AT_ONCE_ARG, LAUNCHER_ARG, WATCHDOG_ARG};
 pub(super) use self::signals::Signals;
 use super::{
-    ExitResult, FAILED, LockRequest, abandon, cannot, end_at_signals, lost, status_of_signal,
+    EXIT_FAILED, ExitResult, LockRequest, abandon_lost_lock, exit_on_next_signal,
+    exit_status_of_signal, io_failure, lost_lock_failure,
 };
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
@@ -68,12 +69,12 @@ pub(super) fn check_supported() -> Outcome {
 
 /// Runs as the watchdog or the launcher, if `arguments` ask for one. Returns its exit status.
 pub(crate) fn run_helper(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let words: Vec<OsString> = arguments.skip(1).collect();
-    let (helper, rest) = words.split_first()?;
-    if helper == WATCHDOG {
-        let (at_end, command) = rest.split_first()?;
-        Some(watchdog::run(command, at_end == AT_ONCE))
-    } else if helper == LAUNCHER {
+    let argv: Vec<OsString> = arguments.skip(1).collect();
+    let (helper, rest) = argv.split_first()?;
+    if helper == WATCHDOG_ARG {
+        let (kill_mode, command) = rest.split_first()?;
+        Some(watchdog::run(command, kill_mode == KILL_AT_ONCE_ARG))
+    } else if helper == LAUNCHER_ARG {
         let (parent, command) = rest.split_first()?;
         Some(launch::execute(parent, command))
     } else {
@@ -89,16 +90,17 @@ impl LockRequest {
         lock: Lock,
         mut early_signals: Signals,
     ) -> ExitResult {
-        let signals = Signals::forwarded().map_err(|error| cannot("catch signals", error))?;
+        let signals =
+            Signals::catch_forwarded().map_err(|error| io_failure("catch signals", error))?;
         // Signals that arrive from now on are also in `signals`, so none is missed.
         if let Some(signal) = early_signals.try_next() {
             lock.release().await?;
-            return Ok(status_of_signal(signal));
+            return Ok(exit_status_of_signal(signal));
         }
         drop(early_signals);
 
-        let task = Task {
-            words: &self.hold.command,
+        let task = CommandSpec {
+            argv: &self.hold.command,
             environment: self.environment(&lock, context),
             ttl: self.hold.ttl,
         };
@@ -112,34 +114,39 @@ impl LockRequest {
             }
         };
 
-        let End { reason, gone } = match end {
+        let CommandEnd {
+            reason,
+            is_group_gone,
+        } = match end {
             Ok(end) => end,
             Err(error) => {
                 lock.release().await?;
-                return Err(cannot("start the watchdog of the command", error));
+                return Err(io_failure("start the watchdog of the command", error));
             }
         };
 
-        let released = match (gone, reason) {
+        let released = match (is_group_gone, reason) {
             // A process may still run, so the lock is held until its lease expires.
             (false, _) => {
                 mem::forget(lock);
                 Ok(())
             }
             (true, EndReason::LockLost) => {
-                abandon(lock).await;
+                abandon_lost_lock(lock).await;
                 Ok(())
             }
             (true, _) => lock.release().await.map(drop),
         };
 
-        end_at_signals(context);
-        if !gone {
+        exit_on_next_signal(context);
+        if !is_group_gone {
             let message =
                 "some processes of the command could not be stopped, so the lock is not released";
-            let failure = Failure::new(Exit::Other, message).answered().hint(
-                "the lock becomes free when its lease expires, even if they are still running",
-            );
+            let failure = Failure::new(Exit::Other, message)
+                .without_json_error()
+                .hint(
+                    "the lock becomes free when its lease expires, even if they are still running",
+                );
             failure.print(&mut context.output)?;
         }
 
@@ -147,11 +154,13 @@ impl LockRequest {
             EndReason::Exited(status) => {
                 // The command has succeeded, even if the lock is only free when its lease expires.
                 if let Err(error) = released {
-                    Failure::from(error).answered().print(&mut context.output)?;
+                    Failure::from(error)
+                        .without_json_error()
+                        .print(&mut context.output)?;
                 }
                 Ok(status.code())
             }
-            EndReason::LockLost => Err(lost(
+            EndReason::LockLost => Err(lost_lock_failure(
                 context,
                 "the lock was lost, so the command was stopped",
             )),
@@ -160,13 +169,13 @@ impl LockRequest {
                 "the command's watchdog was killed, so the command was killed too",
             )),
             // The watchdog has already printed the error.
-            EndReason::NotStarted => Ok(FAILED),
+            EndReason::NotStarted => Ok(EXIT_FAILED),
         }
     }
 
     /// The environment variables that tell the command about its lock and the cluster.
     fn environment(&self, lock: &Lock, context: &Context) -> Vec<(&'static str, OsString)> {
-        let mut environment = context.cluster_variables();
+        let mut environment = context.cluster_env_vars();
 
         let name = self.name.clone();
         let key = system::os_string(lock.key().into());

@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Status {
+pub(super) enum ProcessStatus {
     /// The process exited with this status.
     Exited(i32),
     /// The process was terminated by the signal with this number.
     Signaled(i32),
 }
 
-impl Status {
+impl ProcessStatus {
     /// The exit status as a shell reports it: 128 + N if signal N ended the process.
     pub(super) fn code(self) -> u8 {
         let code = match self {
-            Status::Exited(code) => code,
-            Status::Signaled(signal) => 128 + signal,
+            ProcessStatus::Exited(code) => code,
+            ProcessStatus::Signaled(signal) => 128 + signal,
         };
         u8::try_from(code & 0xff).unwrap_or(u8::MAX)
     }
@@ -35,10 +35,10 @@ impl Status {
 
 /// A state change of the process group's leader, which is the command itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Change {
+pub(super) enum ProcessChange {
     /// The command was stopped by the signal with this number.
     Stopped(i32),
-    Ended(Status),
+    Ended(ProcessStatus),
 }
 
 /// A process group. Its processes are children of this process, or become that when their parents
@@ -62,24 +62,24 @@ impl ProcessGroup {
     pub(super) fn signal(self, signal: Signal) -> bool {
         // `waitid` fails if no process of the group is a child of this one. NOWAIT leaves the
         // status of an ended child to `reap`.
-        let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pgid(Some(self.id)), look).is_ok()
+        let peek_options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pgid(Some(self.id)), peek_options).is_ok()
             && kill_process_group(self.id, signal).is_ok()
     }
 
     /// Reaps all children that have ended, including those outside the group. Returns the state
     /// change of the group's leader, if any.
-    pub(super) fn reap(self) -> Option<Change> {
+    pub(super) fn reap(self) -> Option<ProcessChange> {
         let mut change = None;
         // One signal can report several children, so wait until none is left.
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
             if pid != self.id {
                 continue;
             }
-            let exited = status.exit_status().map(Status::Exited);
-            let ended = exited.or_else(|| status.terminating_signal().map(Status::Signaled));
-            let stopped = status.stopping_signal().map(Change::Stopped);
-            change = ended.map(Change::Ended).or(stopped).or(change);
+            let exited = status.exit_status().map(ProcessStatus::Exited);
+            let ended = exited.or_else(|| status.terminating_signal().map(ProcessStatus::Signaled));
+            let stopped = status.stopping_signal().map(ProcessChange::Stopped);
+            change = ended.map(ProcessChange::Ended).or(stopped).or(change);
         }
         change
     }
@@ -104,13 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_has_the_code_of_a_shell() {
+    fn exit_code_is_128_plus_the_signal_as_in_a_shell() {
         let cases = [
-            (Status::Exited(0), 0),
-            (Status::Exited(255), 255),
-            (Status::Signaled(15), 143),
-            (Status::Signaled(9), 137),
-            (Status::Signaled(64), 192),
+            (ProcessStatus::Exited(0), 0),
+            (ProcessStatus::Exited(255), 255),
+            (ProcessStatus::Signaled(15), 143),
+            (ProcessStatus::Signaled(9), 137),
+            (ProcessStatus::Signaled(64), 192),
         ];
         for (status, code) in cases {
             assert_eq!(status.code(), code, "{status:?}");
@@ -119,7 +119,7 @@ mod tests {
 
     /// The group of process 1 exists, but has no child of this process.
     #[test]
-    fn a_group_without_a_child_gets_no_signal() {
+    fn process_group_without_our_child_is_not_signalled() {
         let init = ProcessGroup::new(Pid::INIT);
         assert!(!init.signal(Signal::WINCH));
     }

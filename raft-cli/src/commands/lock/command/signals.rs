@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::system::catch_signal;
 
 /// The signals that the holder forwards to its command.
-const FORWARDED: [Signal; 9] = [
+const FORWARDED_SIGNALS: [Signal; 9] = [
     Signal::INT,
     Signal::TERM,
     Signal::HUP,
@@ -22,7 +22,7 @@ const FORWARDED: [Signal; 9] = [
 ];
 
 /// The signals that ask the holder to release the lock.
-const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+const TERMINATING_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// A stream of caught signals. Dropping it does not restore the kernel's default actions.
 pub(crate) struct Signals {
@@ -40,7 +40,10 @@ impl Signals {
     /// # Panics
     /// Outside of a tokio runtime.
     pub(crate) fn catch_terminating(with_command: bool) -> io::Result<Signals> {
-        Signals::catch(&ENDING, if with_command { &[] } else { &[Signal::INT] })
+        Signals::catch(
+            &TERMINATING_SIGNALS,
+            if with_command { &[] } else { &[Signal::INT] },
+        )
     }
 
     /// Catches the signals to forward. Ignored ones stay ignored, because the command inherits
@@ -48,8 +51,8 @@ impl Signals {
     ///
     /// # Panics
     /// Outside of a tokio runtime.
-    pub(super) fn forwarded() -> io::Result<Signals> {
-        Signals::catch(&FORWARDED, &[])
+    pub(super) fn catch_forwarded() -> io::Result<Signals> {
+        Signals::catch(&FORWARDED_SIGNALS, &[])
     }
 
     fn catch(signals: &[Signal], even_if_ignored: &[Signal]) -> io::Result<Signals> {

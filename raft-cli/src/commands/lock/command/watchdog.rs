@@ -20,11 +20,14 @@ use rustix::process::{Pid, Signal};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::low_level::pipe;
 
-use super::FAILED;
+use super::EXIT_FAILED;
 use super::deadlines::{Deadlines, Moment};
-use super::launch::launcher;
-use super::messages::{Cause, LineBuffer, Order, Report, parse, receive, to_line};
-use super::process_group::{Change, ProcessGroup, Status, adopt_orphans};
+use super::launch::launcher_command;
+use super::messages::{
+    EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, receive_with_descriptor,
+    to_line,
+};
+use super::process_group::{ProcessChange, ProcessGroup, ProcessStatus, adopt_orphans};
 use super::signals::is_ignored;
 
 /// The longest time between two checks of the clock. The time limit of `poll` does not include the
@@ -38,7 +41,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 struct Watchdog {
     holder: UnixStream,
     lines: LineBuffer,
-    holder_gone: bool,
+    is_holder_gone: bool,
     /// Whether to kill the command at once when the holder is gone.
     kill_at_once: bool,
     /// A socket that becomes readable when the watchdog receives a signal.
@@ -46,45 +49,45 @@ struct Watchdog {
     group: ProcessGroup,
     deadlines: Deadlines,
     /// How the command has ended. None while it runs.
-    status: Option<Status>,
+    status: Option<ProcessStatus>,
     /// The progress of terminating the command. None until its process group gets SIGTERM.
-    ending: Option<Ending>,
+    termination: Option<Termination>,
 }
 
 /// The state of a process group that has been sent SIGTERM.
-struct Ending {
-    cause: Cause,
+struct Termination {
+    cause: EndCause,
     /// When to send SIGKILL.
-    kill: Moment,
+    kill_at: Moment,
     /// When SIGKILL was sent. None until then.
-    killed: Option<Moment>,
+    killed_at: Option<Moment>,
 }
 
 /// Runs the watchdog of a command. Its standard input is the socket to the holder.
-pub(super) fn run(words: &[OsString], kill_at_once: bool) -> ExitCode {
-    match start(words, kill_at_once) {
+pub(super) fn run(argv: &[OsString], kill_at_once: bool) -> ExitCode {
+    match start(argv, kill_at_once) {
         Ok(Some(watchdog)) => {
-            watchdog.watch();
+            watchdog.supervise();
             ExitCode::SUCCESS
         }
         // The holder notices that the command was not started.
         Ok(None) => ExitCode::SUCCESS,
         Err(error) => {
             let _ = writeln!(io::stderr(), "error: cannot start the command: {error}");
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
 /// Starts the command. Returns None if the holder is gone, or the lock is about to expire.
-fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> {
+fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> {
     let holder = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Catch signals before the command starts, because its end is reported by a signal too.
     let signals = catch_signals()?;
     adopt_orphans()?;
 
     let mut lines = LineBuffer::default();
-    let Some((deadlines, input)) = first_order(&holder, &mut lines)? else {
+    let Some((deadlines, input)) = receive_first_message(&holder, &mut lines)? else {
         return Ok(None);
     };
     holder.set_nonblocking(true)?;
@@ -95,7 +98,7 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
         return Ok(None);
     }
 
-    let child = launcher(words).stdin(Stdio::from(input)).spawn()?;
+    let child = launcher_command(argv).stdin(Stdio::from(input)).spawn()?;
     let id = i32::try_from(child.id())
         .ok()
         .and_then(Pid::from_raw)
@@ -104,15 +107,15 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
     let mut watchdog = Watchdog {
         holder,
         lines,
-        holder_gone: false,
+        is_holder_gone: false,
         kill_at_once,
         signals,
         group: ProcessGroup::new(id),
         deadlines,
         status: None,
-        ending: None,
+        termination: None,
     };
-    watchdog.report(Report::Started(id.as_raw_nonzero().get()));
+    watchdog.send_to_holder(WatchdogMessage::Started(id.as_raw_nonzero().get()));
     Ok(Some(watchdog))
 }
 
@@ -124,10 +127,10 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
 fn catch_signals() -> io::Result<UnixStream> {
     let (readable, written) = UnixStream::pair()?;
     readable.set_nonblocking(true)?;
-    let ending = [SIGTERM, SIGINT, SIGHUP, SIGQUIT]
+    let terminating = [SIGTERM, SIGINT, SIGHUP, SIGQUIT]
         .into_iter()
         .filter(|signal| !is_ignored(*signal));
-    for signal in ending.chain([SIGCHLD]) {
+    for signal in terminating.chain([SIGCHLD]) {
         pipe::register(signal, written.try_clone()?)?;
     }
     Ok(readable)
@@ -135,14 +138,14 @@ fn catch_signals() -> io::Result<UnixStream> {
 
 /// Waits for the first message. Returns the deadlines, and the standard input for the command. None
 /// if the holder is gone.
-fn first_order(
+fn receive_first_message(
     holder: &UnixStream,
     lines: &mut LineBuffer,
 ) -> io::Result<Option<(Deadlines, OwnedFd)>> {
     let mut input = None;
     loop {
         let mut bytes = [0; 256];
-        let (count, descriptor) = receive(holder, &mut bytes)?;
+        let (count, descriptor) = receive_with_descriptor(holder, &mut bytes)?;
         // The descriptor comes with the first bytes, but the line may arrive in several reads.
         input = descriptor.or(input);
         if count == 0 {
@@ -151,8 +154,10 @@ fn first_order(
 
         lines.push(bytes.get(..count).unwrap_or_default())?;
         if let Some(line) = lines.next() {
-            return match (parse(&line), input) {
-                (Some(Order::SetDeadlines(deadlines)), Some(input)) => Ok(Some((deadlines, input))),
+            return match (parse_message(&line), input) {
+                (Some(HolderMessage::SetDeadlines(deadlines)), Some(input)) => {
+                    Ok(Some((deadlines, input)))
+                }
                 _ => Err(io::Error::from(io::ErrorKind::InvalidData)),
             };
         }
@@ -161,77 +166,79 @@ fn first_order(
 
 impl Watchdog {
     /// Runs until the process group of the command is gone.
-    fn watch(mut self) {
+    fn supervise(mut self) {
         loop {
             match self.group.reap() {
-                Some(Change::Stopped(signal)) => self.report(Report::Stopped(signal)),
-                Some(Change::Ended(status)) => {
+                Some(ProcessChange::Stopped(signal)) => {
+                    self.send_to_holder(WatchdogMessage::Stopped(signal));
+                }
+                Some(ProcessChange::Ended(status)) => {
                     self.status = Some(status);
                     // End the processes that the command has left behind.
-                    self.terminate(Cause::Exit);
+                    self.terminate(EndCause::Exit);
                 }
                 None => {}
             }
 
             let now = Moment::now();
             if now >= self.deadlines.terminate {
-                self.terminate(Cause::Deadline);
+                self.terminate(EndCause::Deadline);
             }
             self.kill_if_due(now);
 
-            if let Some(cause) = self.finished_by(now) {
-                let killed = Status::Signaled(Signal::KILL.as_raw());
-                return self.report(Report::Ended {
+            if let Some(cause) = self.final_cause(now) {
+                let killed = ProcessStatus::Signaled(Signal::KILL.as_raw());
+                return self.send_to_holder(WatchdogMessage::Ended {
                     // Without a status, the command hangs although it was killed.
                     status: self.status.unwrap_or(killed),
                     cause,
                     gone: self.group.is_gone(),
                 });
             }
-            self.wait(now);
+            self.wait_for_event(now);
         }
     }
 
     /// Sends SIGTERM to the group, unless that was done before.
-    fn terminate(&mut self, cause: Cause) {
-        if self.ending.is_some() {
+    fn terminate(&mut self, cause: EndCause) {
+        if self.termination.is_some() {
             return;
         }
 
         self.group.signal(Signal::TERM);
         // A stopped process handles SIGTERM only when it continues.
         self.group.signal(Signal::CONT);
-        self.ending = Some(Ending {
+        self.termination = Some(Termination {
             cause,
-            kill: self.deadlines.kill_after_sigterm(Moment::now()),
-            killed: None,
+            kill_at: self.deadlines.kill_after_sigterm(Moment::now()),
+            killed_at: None,
         });
     }
 
     fn kill_if_due(&mut self, now: Moment) {
-        if let Some(ending) = &mut self.ending
-            && ending.killed.is_none()
+        if let Some(termination) = &mut self.termination
+            && termination.killed_at.is_none()
             // With a new deadline, SIGKILL can only be sent earlier.
-            && now >= ending.kill.min(self.deadlines.kill)
+            && now >= termination.kill_at.min(self.deadlines.kill)
         {
             self.group.signal(Signal::KILL);
-            ending.killed = Some(now);
+            termination.killed_at = Some(now);
         }
     }
 
     /// Returns why the command has ended, when there is nothing left to do.
-    fn finished_by(&self, now: Moment) -> Option<Cause> {
-        let ending = self.ending.as_ref()?;
+    fn final_cause(&self, now: Moment) -> Option<EndCause> {
+        let termination = self.termination.as_ref()?;
         // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
         // lock expires.
         let hangs = |killed: Moment| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
         let gone = self.status.is_some() && self.group.is_gone();
-        (gone || ending.killed.is_some_and(hangs)).then_some(ending.cause)
+        (gone || termination.killed_at.is_some_and(hangs)).then_some(termination.cause)
     }
 
     /// Waits for a signal, a message, or the next check of the clock.
-    fn wait(&mut self, now: Moment) {
-        let time = match &self.ending {
+    fn wait_for_event(&mut self, now: Moment) {
+        let time = match &self.termination {
             None => self
                 .deadlines
                 .terminate
@@ -247,25 +254,25 @@ impl Watchdog {
 
         let mut sources = vec![PollFd::new(&self.signals, PollFlags::IN)];
         // A closed socket is always readable, so `poll` would not wait.
-        if !self.holder_gone {
+        if !self.is_holder_gone {
             sources.push(PollFd::new(&self.holder, PollFlags::IN));
         }
         // The result of `poll` does not matter, because the loop checks every source anyway.
         let _ = poll(&mut sources, Some(&timeout));
 
         while matches!(self.signals.read(&mut [0; 64]), Ok(1..)) {}
-        self.read_orders();
-        if self.holder_gone {
+        self.read_holder_messages();
+        if self.is_holder_gone {
             if self.kill_at_once {
                 self.deadlines = Deadlines::PASSED;
             }
-            self.terminate(Cause::HolderGone);
+            self.terminate(EndCause::HolderGone);
         }
     }
 
     /// Reads the messages that have arrived, and notices if the holder is gone.
-    fn read_orders(&mut self) {
-        while !self.holder_gone {
+    fn read_holder_messages(&mut self) {
+        while !self.is_holder_gone {
             let mut bytes = [0; 256];
             match self.holder.read(&mut bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
@@ -273,22 +280,22 @@ impl Watchdog {
                 Ok(count) if count > 0 => {
                     let pushed = self.lines.push(bytes.get(..count).unwrap_or_default());
                     while let Some(line) = self.lines.next() {
-                        self.on_order(&line);
+                        self.on_holder_message(&line);
                     }
                     // Treat an overlong line, which no holder sends, like a closed socket.
-                    self.holder_gone = pushed.is_err();
+                    self.is_holder_gone = pushed.is_err();
                 }
-                Ok(_) | Err(_) => self.holder_gone = true,
+                Ok(_) | Err(_) => self.is_holder_gone = true,
             }
         }
     }
 
-    fn on_order(&mut self, line: &str) {
-        match parse(line) {
+    fn on_holder_message(&mut self, line: &str) {
+        match parse_message(line) {
             // New deadlines do not cancel a termination that has begun. SIGKILL still follows.
-            Some(Order::SetDeadlines(deadlines)) => self.deadlines = deadlines,
+            Some(HolderMessage::SetDeadlines(deadlines)) => self.deadlines = deadlines,
             // After the deadline, a signal such as SIGCONT must not let the command do more work.
-            Some(Order::Forward(signal)) if Moment::now() < self.deadlines.terminate => {
+            Some(HolderMessage::Forward(signal)) if Moment::now() < self.deadlines.terminate => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     self.group.signal(signal);
                 }
@@ -298,7 +305,7 @@ impl Watchdog {
     }
 
     /// Sends a message to the holder, and never waits for it.
-    fn report(&mut self, report: Report) {
+    fn send_to_holder(&mut self, report: WatchdogMessage) {
         // The write fails if the holder is gone, or does not read.
         let _ = self.holder.write_all(to_line(report).as_bytes());
     }

@@ -5,10 +5,10 @@ use raft_kv_api::*;
 
 use super::{Sample, Value, command, reply, respond};
 
-fn document() -> Access {
-    let grant = |rights, keys| KeyGrant { rights, keys };
+fn access_document() -> Access {
+    let grant = |permissions, keys| KeyGrant { permissions, keys };
     let web = User {
-        grants: vec![grant(Rights::ReadWrite, KeyRange::Prefix("/a".into()))],
+        grants: vec![grant(Permissions::ReadWrite, KeyRange::Prefix("/a".into()))],
         roles: ["r".to_owned()].into(),
         tokens: vec![AccessToken {
             hash: TokenHash::from_hex(&"5a".repeat(32)).expect("64 digits"),
@@ -19,11 +19,11 @@ fn document() -> Access {
         data_percent: Some(20),
     };
     let role = Role {
-        grants: vec![grant(Rights::Read, KeyRange::Key("k".into()))],
+        grants: vec![grant(Permissions::Read, KeyRange::Key("k".into()))],
         data_percent: None,
     };
     Access {
-        closed: true,
+        auth_enabled: true,
         users: [("web".to_owned(), web)].into(),
         roles: [("r".to_owned(), role)].into(),
         removed: ["old".to_owned()].into(),
@@ -36,7 +36,7 @@ pub(super) fn access() -> Vec<Sample> {
             "set access",
             Value::Command(command(Operation::SetAccess(SetAccess::new(
                 300,
-                &document(),
+                &access_document(),
             )))),
             "01010005ac0202026d650108ac0246010103776562010201022f61010172015a5a5a5a5a5a5a5a5a5a \
                 5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5aac0201ad02000114010172010000016b000103 \
@@ -55,27 +55,27 @@ pub(super) fn access() -> Vec<Sample> {
     ]
 }
 
-pub(super) fn refusals() -> Vec<Sample> {
+pub(super) fn rejections() -> Vec<Sample> {
     let denied = |action| Denied {
         user: "web".into(),
         action,
     };
     let keys = || Box::new(KeyRange::Key("k".into()));
-    let refused = |refusal| reply(CommandReply::Refused(refusal));
+    let rejected = |rejection| reply(CommandReply::Rejected(rejection));
     vec![
         (
             "may not write",
-            refused(Refusal::Forbidden(denied(DeniedAction::Write(keys())))),
+            rejected(Rejection::Forbidden(denied(DeniedAction::Write(keys())))),
             "0100 636c75737465722d6964656e7469747901020304 0106037765620200016b",
         ),
         (
             "access was changed",
-            refused(Refusal::AccessChanged { version: 300 }),
+            rejected(Rejection::AccessChanged { version: 300 }),
             "0100 636c75737465722d6964656e7469747901020304 0107ac02",
         ),
         (
             "a user is missing",
-            refused(Refusal::UserForgotten("web".into())),
+            rejected(Rejection::UserForgotten("web".into())),
             "0100 636c75737465722d6964656e7469747901020304 010803776562",
         ),
         (

@@ -1,8 +1,8 @@
 //! A value of every type that has an encoding, with its exact bytes.
 
 mod access;
-mod clients;
-mod coordination;
+mod reads_and_writes;
+mod transactions_leases_watches;
 
 use bytes::Bytes;
 use raft_kv_api::wire::{DecodeError, KEY_VALUES_MAX};
@@ -83,19 +83,19 @@ fn reply(reply: CommandReply) -> Value {
 /// All samples.
 pub(crate) fn samples() -> Vec<Sample> {
     [
-        clients::commands(),
-        clients::requests(),
-        clients::command_replies(),
-        clients::refusals(),
-        clients::other_replies(),
-        coordination::commands(),
-        coordination::replies(),
-        coordination::read_transactions(),
-        coordination::refusals(),
-        coordination::questions(),
-        coordination::watches(),
+        reads_and_writes::commands(),
+        reads_and_writes::requests(),
+        reads_and_writes::command_replies(),
+        reads_and_writes::rejections(),
+        reads_and_writes::query_replies(),
+        transactions_leases_watches::commands(),
+        transactions_leases_watches::replies(),
+        transactions_leases_watches::read_transactions(),
+        transactions_leases_watches::rejections(),
+        transactions_leases_watches::lease_requests(),
+        transactions_leases_watches::watches(),
         access::access(),
-        access::refusals(),
+        access::rejections(),
     ]
     .concat()
 }
@@ -105,7 +105,7 @@ pub(crate) fn crafted() -> Vec<Crafted> {
     let mut all = Vec::new();
     // The most elements that a response may have, and one more: key-values of six bytes, and steps
     // of two.
-    for (count, good) in [(KEY_VALUES_MAX, true), (KEY_VALUES_MAX + 1, false)] {
+    for (count, is_valid) in [(KEY_VALUES_MAX, true), (KEY_VALUES_MAX + 1, false)] {
         let empty = KeyValue {
             key: Bytes::new(),
             value: Bytes::new(),
@@ -114,23 +114,23 @@ pub(crate) fn crafted() -> Vec<Crafted> {
             version: 0,
             lease: 0,
         };
-        let found = QueryReply {
+        let query_reply = QueryReply {
             kvs: vec![empty; count],
             count: 0,
             more: false,
         };
-        let done = TransactionReply {
+        let transaction_reply = TransactionReply {
             succeeded: true,
             revision: 0,
             steps: vec![StepReply::Put { previous: None }; count],
         };
         for reply in [
-            Reply::App(KvReply::Query(found)),
-            Reply::Command(CommandReply::Transaction(done)),
+            Reply::App(KvReply::Query(query_reply)),
+            Reply::Command(CommandReply::Transaction(transaction_reply)),
         ] {
             let value = respond(Ok(reply));
             let bytes = join(&value.encode()).to_vec();
-            all.push((value, bytes, good));
+            all.push((value, bytes, is_valid));
         }
     }
     all

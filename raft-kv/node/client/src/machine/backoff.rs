@@ -24,15 +24,15 @@ impl Backoff {
     }
 
     /// Returns a random delay between half and all of the current one, and doubles the current one.
-    pub(super) fn next(&mut self, rng: &mut Rng) -> Duration {
-        let wait = with_jitter(self.current, rng);
+    pub(super) fn next_delay(&mut self, rng: &mut Rng) -> Duration {
+        let delay = with_jitter(self.current, rng);
         self.current = (self.current * 2).min(self.max);
-        wait
+        delay
     }
 
     /// The delay for a single request that has already been retried `retries` times.
-    pub(super) fn after(&self, waits: u8, rng: &mut Rng) -> Duration {
-        let factor = 2_u32.saturating_pow(waits.into());
+    pub(super) fn delay_after_retries(&self, retries: u8, rng: &mut Rng) -> Duration {
+        let factor = 2_u32.saturating_pow(retries.into());
         with_jitter(self.min.saturating_mul(factor).min(self.max), rng)
     }
 
@@ -41,9 +41,9 @@ impl Backoff {
     }
 }
 
-fn with_jitter(wait: Duration, rng: &mut Rng) -> Duration {
-    let whole = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
-    Duration::from_micros(rng.u64(whole / 2..=whole))
+fn with_jitter(delay: Duration, rng: &mut Rng) -> Duration {
+    let max_micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_micros(rng.u64(max_micros / 2..=max_micros))
 }
 
 #[cfg(test)]
@@ -51,29 +51,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_the_limit_and_are_never_zero() {
+    fn backoff_doubles_up_to_its_maximum_and_is_never_zero() {
         let mut rng = Rng::with_seed(7);
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(80));
-        for whole in [10, 20, 40, 80, 80, 80] {
-            let wait = backoff.next(&mut rng);
+        for max_ms in [10, 20, 40, 80, 80, 80] {
+            let delay = backoff.next_delay(&mut rng);
             assert!(
-                wait >= Duration::from_millis(whole / 2),
-                "{wait:?} of {whole}"
+                delay >= Duration::from_millis(max_ms / 2),
+                "{delay:?} of {max_ms}"
             );
-            assert!(wait <= Duration::from_millis(whole), "{wait:?} of {whole}");
+            assert!(
+                delay <= Duration::from_millis(max_ms),
+                "{delay:?} of {max_ms}"
+            );
         }
         backoff.reset();
-        assert!(backoff.next(&mut rng) <= Duration::from_millis(10));
+        assert!(backoff.next_delay(&mut rng) <= Duration::from_millis(10));
     }
 
     #[test]
-    fn waiting_times_depend_on_the_seed() {
-        let draw = |seed| {
+    fn backoff_jitter_depends_on_the_seed() {
+        let delays_for_seed = |seed| {
             let mut rng = Rng::with_seed(seed);
             let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-            [backoff.next(&mut rng), backoff.next(&mut rng)]
+            [backoff.next_delay(&mut rng), backoff.next_delay(&mut rng)]
         };
-        assert_eq!(draw(1), draw(1));
-        assert_ne!(draw(1), draw(2));
+        assert_eq!(delays_for_seed(1), delays_for_seed(1));
+        assert_ne!(delays_for_seed(1), delays_for_seed(2));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 /// The upper limit for configured durations, so that their sums and multiples cannot overflow.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Which node a client asks first for a linearizable read.
 ///
@@ -94,8 +94,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Caps all durations at [`WAIT_MAX`].
-    pub(super) fn limit_times(&mut self) {
+    /// Caps all durations at [`DURATION_MAX`].
+    pub(super) fn cap_durations(&mut self) {
         for time in [
             &mut self.suspect_after,
             &mut self.stale_retry_after,
@@ -111,7 +111,7 @@ impl Config {
             &mut self.stream_check,
             &mut self.stream_silence,
         ] {
-            *time = WAIT_MAX.min(*time);
+            *time = DURATION_MAX.min(*time);
         }
     }
 }

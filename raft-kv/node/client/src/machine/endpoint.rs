@@ -19,7 +19,7 @@ pub(super) type EndpointIndex = usize;
 
 /// The state of the connection to an endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Link {
+pub(super) enum LinkState {
     Down,
     Connecting(ConnectionId),
     Up(ConnectionId),
@@ -42,10 +42,10 @@ pub(super) enum Route {
 pub(super) struct Endpoint<E: AppError> {
     pub(super) address: String,
     /// Whether the caller gave the address when it created the machine.
-    given: bool,
+    is_configured: bool,
     /// Whether this is the address of a current member.
-    member: bool,
-    pub(super) link: Link,
+    is_member: bool,
+    pub(super) link: LinkState,
     pub(super) route: Route,
     /// Since when the connected node has failed to show that it is in contact with the rest of the
     /// cluster. Only set for an address that is no member's, such as a load balancer's.
@@ -54,28 +54,28 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
     /// The request id of the open status request, if there is one.
-    pub(super) probe: Option<u64>,
+    pub(super) probe_id: Option<u64>,
     /// The number of requests in flight, without status requests.
     pub(super) in_flight: usize,
     /// The time of the last request or response.
-    pub(super) used_at: Time,
+    pub(super) last_used_at: Time,
     /// The id of the newest request that the node has responded to. Ids rise, so it shows how far
     /// the node has worked through its queue.
-    pub(super) served_id: u64,
+    pub(super) newest_served_id: u64,
     /// When `newest_served_id` last rose.
-    pub(super) served_at: Time,
+    pub(super) last_served_at: Time,
     /// The number of streams on this endpoint.
-    pub(super) streams: usize,
+    pub(super) stream_count: usize,
     /// When the endpoint last showed that it is in contact with the rest of the cluster. Only valid
     /// while it has streams.
-    pub(super) proved_at: Time,
+    pub(super) cluster_contact_at: Time,
     /// The index that the node must have applied to count as in contact with the cluster: the
     /// highest applied index that the client knew at the previous stream check.
-    pub(super) wanted_applied: u64,
+    pub(super) required_applied: u64,
     /// The highest applied index that the client knew at the last stream check.
-    pub(super) known_applied: u64,
+    pub(super) applied_at_last_check: u64,
     /// The time of the next stream check. Only valid while the endpoint has streams.
-    pub(super) check_at: Time,
+    pub(super) next_stream_check_at: Time,
     /// The earliest time to send a linearizable read, unless the node leads.
     pub(super) reads_paused_until: Time,
     /// When the first follower read since the node's last response was sent.
@@ -83,77 +83,77 @@ pub(super) struct Endpoint<E: AppError> {
     /// The earliest time to open a connection for follower reads.
     pub(super) connect_for_reads_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
-    pub(super) waiting: Vec<RequestKey>,
+    pub(super) requests_awaiting_connection: Vec<RequestKey>,
 }
 
 impl<E: AppError> Endpoint<E> {
     fn new(address: String) -> Endpoint<E> {
         Endpoint {
             address,
-            given: false,
-            member: false,
-            link: Link::Down,
+            is_configured: false,
+            is_member: false,
+            link: LinkState::Down,
             route: Route::Unknown,
             cut_off_since: None,
             protocol: ProtocolVersion::NEWEST,
             state: EndpointState::NotAsked,
-            probe: None,
+            probe_id: None,
             in_flight: 0,
-            used_at: Time::ZERO,
-            served_id: 0,
-            served_at: Time::ZERO,
-            streams: 0,
-            proved_at: Time::ZERO,
-            wanted_applied: 0,
-            known_applied: 0,
-            check_at: Time::ZERO,
+            last_used_at: Time::ZERO,
+            newest_served_id: 0,
+            last_served_at: Time::ZERO,
+            stream_count: 0,
+            cluster_contact_at: Time::ZERO,
+            required_applied: 0,
+            applied_at_last_check: 0,
+            next_stream_check_at: Time::ZERO,
             reads_paused_until: Time::ZERO,
             silent_since: None,
             connect_for_reads_at: Time::ZERO,
-            waiting: Vec::new(),
+            requests_awaiting_connection: Vec::new(),
         }
     }
 
     pub(super) fn connection(&self) -> Option<ConnectionId> {
         match self.link {
-            Link::Up(connection) => Some(connection),
-            Link::Down | Link::Connecting(_) => None,
+            LinkState::Up(connection) => Some(connection),
+            LinkState::Down | LinkState::Connecting(_) => None,
         }
     }
 
     /// Whether the request to start a stream still waits in the node's queue.
     pub(super) fn is_stream_queued(&self, request_id: u64) -> bool {
         // A node of 0.1.0 does not say that it has accepted a stream.
-        self.protocol >= ProtocolVersion::V3 && request_id > self.served_id
+        self.protocol >= ProtocolVersion::V3 && request_id > self.newest_served_id
     }
 
     fn is_unused(&self) -> bool {
-        !self.given && !self.member && self.link == Link::Down
+        !self.is_configured && !self.is_member && self.link == LinkState::Down
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Endpoints<E: AppError> {
     /// The endpoints, by `EndpointIndex`. A `None` slot is free for reuse.
-    list: Vec<Option<Endpoint<E>>>,
+    slots: Vec<Option<Endpoint<E>>>,
     /// The log index of the newest membership that a node has sent; 0 before the first.
-    members_at: u64,
+    membership_index: u64,
     /// The position that round-robin selection chose last.
-    rotation: usize,
+    round_robin_index: usize,
 }
 
 impl<E: AppError> Endpoints<E> {
     pub(super) fn new(addresses: impl IntoIterator<Item = String>) -> Endpoints<E> {
         let mut endpoints = Endpoints {
-            list: Vec::new(),
-            members_at: 0,
-            rotation: 0,
+            slots: Vec::new(),
+            membership_index: 0,
+            round_robin_index: 0,
         };
 
         for address in addresses {
-            let index = endpoints.index_of(&address);
+            let index = endpoints.find_or_insert(&address);
             if let Some(endpoint) = endpoints.get_mut(index) {
-                endpoint.given = true;
+                endpoint.is_configured = true;
             }
         }
         endpoints
@@ -161,45 +161,49 @@ impl<E: AppError> Endpoints<E> {
 
     /// Returns the position of an address, and adds the address if it is missing. The caller must
     /// then connect to it.
-    pub(super) fn index_of(&mut self, address: &str) -> EndpointIndex {
+    pub(super) fn find_or_insert(&mut self, address: &str) -> EndpointIndex {
         if let Some(index) = self.find(address) {
             return index;
         }
 
         let endpoint = Some(Endpoint::new(address.to_owned()));
         // Reuse a free slot, so that the list does not grow with every address that was ever named.
-        let free = self.list.iter_mut().enumerate().find(|(_, e)| e.is_none());
+        let free = self.slots.iter_mut().enumerate().find(|(_, e)| e.is_none());
         if let Some((index, free)) = free {
             *free = endpoint;
             return index;
         }
 
-        self.list.push(endpoint);
-        self.list.len() - 1
+        self.slots.push(endpoint);
+        self.slots.len() - 1
     }
 
     /// Replaces the addresses of the members. Ignores a list that is not newer than the current
     /// one, because a node may lag behind.
     pub(super) fn set_members(&mut self, members: &MemberAddresses) {
-        if members.at <= self.members_at {
+        if members.at <= self.membership_index {
             return;
         }
 
-        self.members_at = members.at;
-        for endpoint in self.list.iter_mut().flatten() {
-            endpoint.member = false;
+        self.membership_index = members.at;
+        for endpoint in self.slots.iter_mut().flatten() {
+            endpoint.is_member = false;
         }
 
         // Validate the addresses, because a faulty node could send anything.
-        for address in members.addresses.iter().filter(|address| fits(address)) {
-            let index = self.index_of(address);
+        for address in members
+            .addresses
+            .iter()
+            .filter(|address| is_valid_address(address))
+        {
+            let index = self.find_or_insert(address);
             if let Some(endpoint) = self.get_mut(index) {
-                endpoint.member = true;
+                endpoint.is_member = true;
             }
         }
 
         // Former members are only needed as long as they are connected.
-        for index in 0..self.list.len() {
+        for index in 0..self.slots.len() {
             self.remove_unused(index);
         }
     }
@@ -207,22 +211,22 @@ impl<E: AppError> Endpoints<E> {
     /// Treats an address that was reached as a member's, until a node sends the addresses of the
     /// members.
     pub(super) fn presume_member(&mut self, index: EndpointIndex) {
-        if self.members_at == 0
+        if self.membership_index == 0
             && let Some(endpoint) = self.get_mut(index)
-            && !endpoint.given
+            && !endpoint.is_configured
         {
-            endpoint.member = true;
+            endpoint.is_member = true;
         }
     }
 
     /// Whether `address` is valid, and not in the list yet.
-    pub(super) fn is_new(&self, address: &str) -> bool {
-        fits(address) && self.find(address).is_none()
+    pub(super) fn is_new_address(&self, address: &str) -> bool {
+        is_valid_address(address) && self.find(address).is_none()
     }
 
     /// Removes an endpoint that is not connected and was neither given nor belongs to a member.
     pub(super) fn remove_unused(&mut self, index: EndpointIndex) {
-        if let Some(slot) = self.list.get_mut(index)
+        if let Some(slot) = self.slots.get_mut(index)
             && slot.as_ref().is_some_and(Endpoint::is_unused)
         {
             *slot = None;
@@ -230,7 +234,7 @@ impl<E: AppError> Endpoints<E> {
     }
 
     pub(super) fn find(&self, address: &str) -> Option<EndpointIndex> {
-        self.list.iter().position(|endpoint| {
+        self.slots.iter().position(|endpoint| {
             endpoint
                 .as_ref()
                 .is_some_and(|endpoint| endpoint.address == address)
@@ -238,70 +242,75 @@ impl<E: AppError> Endpoints<E> {
     }
 
     pub(super) fn get(&self, index: EndpointIndex) -> Option<&Endpoint<E>> {
-        self.list.get(index)?.as_ref()
+        self.slots.get(index)?.as_ref()
     }
 
     pub(super) fn get_mut(&mut self, index: EndpointIndex) -> Option<&mut Endpoint<E>> {
-        self.list.get_mut(index)?.as_mut()
+        self.slots.get_mut(index)?.as_mut()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Endpoint<E>> {
-        self.list.iter().flatten()
+        self.slots.iter().flatten()
     }
 
     /// The number of slots, including the free ones.
-    pub(super) fn len(&self) -> usize {
-        self.list.len()
+    pub(super) fn slot_count(&self) -> usize {
+        self.slots.len()
     }
 
     /// The position of the endpoint with this connection, which may still be opening.
     pub(super) fn by_connection(&self, connection: ConnectionId) -> Option<EndpointIndex> {
-        (0..self.len()).find(|&index| {
+        (0..self.slot_count()).find(|&index| {
             self.get(index).is_some_and(|endpoint| match endpoint.link {
-                Link::Up(id) | Link::Connecting(id) => id == connection,
-                Link::Down => false,
+                LinkState::Up(id) | LinkState::Connecting(id) => id == connection,
+                LinkState::Down => false,
             })
         })
     }
 
-    pub(super) fn any_up(&self) -> bool {
+    pub(super) fn is_any_connected(&self) -> bool {
         self.iter().any(|endpoint| endpoint.connection().is_some())
     }
 
     /// The next connected endpoint, in round-robin order.
-    pub(super) fn rotate(&mut self) -> Option<EndpointIndex> {
-        self.rotate_but(None)
+    pub(super) fn next_connected(&mut self) -> Option<EndpointIndex> {
+        self.next_connected_except(None)
     }
 
     /// The next connected endpoint other than `avoid`, in round-robin order.
-    pub(super) fn rotate_but(&mut self, avoid: Option<EndpointIndex>) -> Option<EndpointIndex> {
-        self.rotate_to(|index, endpoint| Some(index) != avoid && endpoint.connection().is_some())
+    pub(super) fn next_connected_except(
+        &mut self,
+        avoid: Option<EndpointIndex>,
+    ) -> Option<EndpointIndex> {
+        self.next_matching(|index, endpoint| {
+            Some(index) != avoid && endpoint.connection().is_some()
+        })
     }
 
     /// The next endpoint that is not connected, in round-robin order.
-    pub(super) fn rotate_down(&mut self) -> Option<EndpointIndex> {
-        self.rotate_to(|_, endpoint| endpoint.link == Link::Down)
+    pub(super) fn next_disconnected(&mut self) -> Option<EndpointIndex> {
+        self.next_matching(|_, endpoint| endpoint.link == LinkState::Down)
     }
 
     /// The next member or given endpoint, in round-robin order, whether it is connected or not.
-    pub(super) fn rotate_all(&mut self) -> Option<EndpointIndex> {
-        self.rotate_to(|_, endpoint| endpoint.member || endpoint.given)
+    pub(super) fn next_member_or_configured(&mut self) -> Option<EndpointIndex> {
+        self.next_matching(|_, endpoint| endpoint.is_member || endpoint.is_configured)
     }
 
-    fn rotate_to(
+    fn next_matching(
         &mut self,
-        fits: impl Fn(EndpointIndex, &Endpoint<E>) -> bool,
+        is_eligible: impl Fn(EndpointIndex, &Endpoint<E>) -> bool,
     ) -> Option<EndpointIndex> {
-        let count = self.list.len();
+        let count = self.slots.len();
         // Start after the last choice, and return to it only if no other endpoint is eligible.
         let index = (1..=count)
-            .map(|step| (self.rotation + step) % count)
+            .map(|step| (self.round_robin_index + step) % count)
             .find(|&index| {
                 self.get(index)
-                    .is_some_and(|endpoint| fits(index, endpoint))
+                    .is_some_and(|endpoint| is_eligible(index, endpoint))
             })?;
 
-        self.rotation = index;
+        self.round_robin_index = index;
         Some(index)
     }
 
@@ -316,14 +325,14 @@ impl<E: AppError> Endpoints<E> {
     /// All addresses: first the connected ones, then the other members, then the other given ones.
     pub(super) fn addresses(&self) -> Vec<String> {
         let mut all: Vec<&Endpoint<E>> = self.iter().collect();
-        all.sort_by_key(|endpoint| (endpoint.connection().is_none(), !endpoint.member));
+        all.sort_by_key(|endpoint| (endpoint.connection().is_none(), !endpoint.is_member));
         all.iter()
             .map(|endpoint| endpoint.address.clone())
             .collect()
     }
 }
 
-fn fits(address: &str) -> bool {
+fn is_valid_address(address: &str) -> bool {
     !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX
 }
 
@@ -333,11 +342,11 @@ mod tests {
 
     type Endpoints = super::Endpoints<raft_node_protocol::Never>;
 
-    fn known(endpoints: &Endpoints) -> Vec<&str> {
+    fn known_addresses(endpoints: &Endpoints) -> Vec<&str> {
         endpoints.iter().map(|e| e.address.as_str()).collect()
     }
 
-    fn members(at: u64, addresses: &[&str]) -> MemberAddresses {
+    fn member_addresses(at: u64, addresses: &[&str]) -> MemberAddresses {
         MemberAddresses {
             at,
             addresses: addresses.iter().map(|&address| address.into()).collect(),
@@ -345,16 +354,16 @@ mod tests {
     }
 
     #[test]
-    fn members_are_replaced_by_newer_ones_and_given_addresses_stay() {
+    fn newer_membership_replaces_member_addresses_but_keeps_configured_endpoints() {
         let mut endpoints = Endpoints::new(["a:1", "b:1", "a:1"].map(str::to_owned));
-        assert_eq!(known(&endpoints), ["a:1", "b:1"]);
-        endpoints.set_members(&members(5, &["b:1", "c:1", "", &"x".repeat(1025)]));
-        assert_eq!(known(&endpoints), ["a:1", "b:1", "c:1"]);
-        endpoints.set_members(&members(7, &["d:1"]));
-        assert_eq!(known(&endpoints), ["a:1", "b:1", "d:1"]);
-        endpoints.set_members(&members(5, &["c:1"]));
+        assert_eq!(known_addresses(&endpoints), ["a:1", "b:1"]);
+        endpoints.set_members(&member_addresses(5, &["b:1", "c:1", "", &"x".repeat(1025)]));
+        assert_eq!(known_addresses(&endpoints), ["a:1", "b:1", "c:1"]);
+        endpoints.set_members(&member_addresses(7, &["d:1"]));
+        assert_eq!(known_addresses(&endpoints), ["a:1", "b:1", "d:1"]);
+        endpoints.set_members(&member_addresses(5, &["c:1"]));
         assert_eq!(
-            known(&endpoints),
+            known_addresses(&endpoints),
             ["a:1", "b:1", "d:1"],
             "a node was behind"
         );
@@ -363,24 +372,24 @@ mod tests {
     #[test]
     fn an_old_address_of_a_member_is_removed_when_its_connection_ends() {
         let mut endpoints = Endpoints::new(["a:1".to_owned()]);
-        endpoints.set_members(&members(5, &["b:1"]));
-        let index = endpoints.index_of("b:1");
-        endpoints.get_mut(index).unwrap().link = Link::Up(ConnectionId(1));
-        endpoints.set_members(&members(7, &["c:1"]));
-        assert_eq!(known(&endpoints), ["a:1", "b:1", "c:1"]);
+        endpoints.set_members(&member_addresses(5, &["b:1"]));
+        let index = endpoints.find_or_insert("b:1");
+        endpoints.get_mut(index).unwrap().link = LinkState::Up(ConnectionId(1));
+        endpoints.set_members(&member_addresses(7, &["c:1"]));
+        assert_eq!(known_addresses(&endpoints), ["a:1", "b:1", "c:1"]);
         assert_eq!(endpoints.addresses(), ["b:1", "c:1", "a:1"]);
-        endpoints.get_mut(index).unwrap().link = Link::Down;
+        endpoints.get_mut(index).unwrap().link = LinkState::Down;
         endpoints.remove_unused(index);
-        assert_eq!(known(&endpoints), ["a:1", "c:1"]);
+        assert_eq!(known_addresses(&endpoints), ["a:1", "c:1"]);
     }
 
     #[test]
-    fn the_rotation_visits_every_connected_endpoint() {
+    fn round_robin_visits_every_connected_endpoint() {
         let mut endpoints = Endpoints::new(["a", "b", "c"].map(str::to_owned));
-        assert_eq!(endpoints.rotate(), None);
-        endpoints.get_mut(0).unwrap().link = Link::Up(ConnectionId(1));
-        endpoints.get_mut(2).unwrap().link = Link::Up(ConnectionId(2));
-        let visited: Vec<_> = (0..4).map(|_| endpoints.rotate()).collect();
+        assert_eq!(endpoints.next_connected(), None);
+        endpoints.get_mut(0).unwrap().link = LinkState::Up(ConnectionId(1));
+        endpoints.get_mut(2).unwrap().link = LinkState::Up(ConnectionId(2));
+        let visited: Vec<_> = (0..4).map(|_| endpoints.next_connected()).collect();
         assert_eq!(visited, [Some(2), Some(0), Some(2), Some(0)]);
     }
 }

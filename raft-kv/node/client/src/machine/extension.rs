@@ -22,14 +22,14 @@ pub type Message<P, X> = <<X as Extension<P>>::Stream as Stream<P>>::Message;
 /// A read: a request with one reply, which is safe to retry.
 pub trait Read<P: Protocol>: Clone + Send + Sync + 'static {
     /// Builds the protocol's request. A node serves it only after applying the index `min_applied`.
-    fn request(&self, freshness: Freshness, min_applied: u64) -> P::Request;
+    fn to_request(&self, freshness: Freshness, min_applied: u64) -> P::Request;
 
     /// Whether only the leader can serve the read, because the reply depends on more than the
     /// replicated state, such as the leader's clock.
     fn needs_leader(&self) -> bool;
 
     /// Whether `reply` has the type that this read expects.
-    fn accepts(&self, reply: &P::Reply) -> bool;
+    fn expects_reply(&self, reply: &P::Reply) -> bool;
 
     /// Whether the read is time-critical, and so is sent ahead of all other queued requests.
     fn is_urgent(&self) -> bool;
@@ -47,25 +47,25 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
     fn validate(&self) -> Result<(), RequestError<P::Error>>;
 
     /// Builds the request that starts the stream on a node, at the current position.
-    fn start(&mut self) -> P::Request;
+    fn start_request(&mut self) -> P::Request;
 
     /// Builds the request that ends the stream with this id on its node.
-    fn stop(request_id: u64) -> P::Request;
+    fn stop_request(request_id: u64) -> P::Request;
 
     /// Classifies a reply to a stream. None if the reply belongs to another kind of request.
-    fn kind(reply: &P::Reply) -> Option<StreamReply>;
+    fn reply_kind(reply: &P::Reply) -> Option<StreamReplyKind>;
 
     /// Splits a reply that is for several streams of one connection into their request ids, and the
     /// reply that each of them receives. None for any other reply.
-    fn shared(reply: &P::Reply) -> Option<(&[u64], P::Reply)>;
+    fn split_shared_reply(reply: &P::Reply) -> Option<(&[u64], P::Reply)>;
 
     /// Records that a node has accepted the stream. Returns a message for the caller the first
     /// time.
-    fn accepted(&mut self) -> Option<Self::Message>;
+    fn on_accepted(&mut self) -> Option<Self::Message>;
 
     /// Like [`on_accepted`](Self::on_accepted), for a node of 0.1.0, which confirms no stream and
     /// may still reject it.
-    fn presumed_accepted(&mut self) -> Option<Self::Message>;
+    fn on_presumed_accepted(&mut self) -> Option<Self::Message>;
 
     /// Advances the stream's position past `reply`. Returns a message if the reply has anything new
     /// for the caller.
@@ -77,21 +77,21 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
 
     /// The number of consecutive rejections after which the stream ends with `error`. None if the
     /// error is a problem of the node, and not of the stream.
-    fn refusals_max(&self, error: &RequestError<P::Error>) -> Option<u32>;
+    fn rejections_max(&self, error: &RequestError<P::Error>) -> Option<u32>;
 
     /// The approximate size of a message in memory, in bytes.
-    fn bytes(message: &Self::Message) -> usize;
+    fn message_bytes(message: &Self::Message) -> usize;
 
     /// Builds the last message of a stream, which reports why the stream has ended.
-    fn end(failure: Failure<P::Error>) -> Self::Message;
+    fn end_message(failure: Failure<P::Error>) -> Self::Message;
 
     /// Whether `message` is a stream's last one, from [`end_message`](Stream::end_message).
-    fn is_end(message: &Self::Message) -> bool;
+    fn is_end_message(message: &Self::Message) -> bool;
 }
 
 /// The kind of a reply to a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StreamReply {
+pub enum StreamReplyKind {
     /// The node has accepted the stream.
     Started,
     /// The node has applied something new, so it is connected to the rest of the cluster.
@@ -108,7 +108,7 @@ impl<P: Protocol> Extension<P> for () {
 }
 
 impl<P: Protocol> Read<P> for Never {
-    fn request(&self, _: Freshness, _: u64) -> P::Request {
+    fn to_request(&self, _: Freshness, _: u64) -> P::Request {
         match *self {}
     }
 
@@ -116,7 +116,7 @@ impl<P: Protocol> Read<P> for Never {
         match *self {}
     }
 
-    fn accepts(&self, _: &P::Reply) -> bool {
+    fn expects_reply(&self, _: &P::Reply) -> bool {
         match *self {}
     }
 
@@ -132,27 +132,27 @@ impl<P: Protocol> Stream<P> for Never {
         match *self {}
     }
 
-    fn start(&mut self) -> P::Request {
+    fn start_request(&mut self) -> P::Request {
         match *self {}
     }
 
-    fn stop(_: u64) -> P::Request {
+    fn stop_request(_: u64) -> P::Request {
         unreachable!("a stream that cannot exist was started")
     }
 
-    fn kind(_: &P::Reply) -> Option<StreamReply> {
+    fn reply_kind(_: &P::Reply) -> Option<StreamReplyKind> {
         None
     }
 
-    fn shared(_: &P::Reply) -> Option<(&[u64], P::Reply)> {
+    fn split_shared_reply(_: &P::Reply) -> Option<(&[u64], P::Reply)> {
         None
     }
 
-    fn accepted(&mut self) -> Option<()> {
+    fn on_accepted(&mut self) -> Option<()> {
         match *self {}
     }
 
-    fn presumed_accepted(&mut self) -> Option<()> {
+    fn on_presumed_accepted(&mut self) -> Option<()> {
         match *self {}
     }
 
@@ -164,17 +164,17 @@ impl<P: Protocol> Stream<P> for Never {
         match *self {}
     }
 
-    fn refusals_max(&self, _: &RequestError<P::Error>) -> Option<u32> {
+    fn rejections_max(&self, _: &RequestError<P::Error>) -> Option<u32> {
         None
     }
 
-    fn bytes((): &()) -> usize {
+    fn message_bytes((): &()) -> usize {
         0
     }
 
-    fn end(_: Failure<P::Error>) {}
+    fn end_message(_: Failure<P::Error>) {}
 
-    fn is_end((): &()) -> bool {
+    fn is_end_message((): &()) -> bool {
         true
     }
 }

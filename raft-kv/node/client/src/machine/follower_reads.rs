@@ -7,20 +7,20 @@
 use raft_node_protocol::{Freshness, Protocol, Request};
 
 use super::extension::Read;
-use super::{Ask, Attempt, Extension, Machine, Purpose, ReadFrom, RequestKey, Time};
+use super::{Attempt, AttemptPurpose, Extension, Machine, ReadFrom, RequestKey, Submission, Time};
 
 /// A silent follower gets no reads for this multiple of `Config::pass_on_after`.
-const PAUSE_FACTOR: u32 = 5;
+const SILENT_FOLLOWER_PAUSE_FACTOR: u32 = 5;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Builds the first attempt of a new request, if the request is a read that goes to a follower.
-    pub(super) fn follower_attempt(
+    pub(super) fn follower_read_attempt(
         &mut self,
         now: Time,
         key: RequestKey,
-        ask: &Ask<P, X::Read>,
+        submission: &Submission<P, X::Read>,
     ) -> Option<(Attempt, Request<P>)> {
-        let Ask::Read { read, stale: false } = ask else {
+        let Submission::Read { read, stale: false } = submission else {
             return None;
         };
         if read.needs_leader() {
@@ -29,7 +29,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         let index = match self.config.read_from {
             ReadFrom::Leader => return None,
-            ReadFrom::AllNodes => self.endpoints.rotate_all()?,
+            ReadFrom::AllNodes => self.endpoints.next_member_or_configured()?,
             ReadFrom::FirstEndpoint => 0,
         };
         if self.leader.is_some_and(|leader| leader.endpoint == index) {
@@ -46,8 +46,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return None;
         };
 
-        let is_full =
-            endpoint.in_flight >= endpoint.streams.saturating_add(self.config.in_flight_max);
+        let is_full = endpoint.in_flight
+            >= endpoint
+                .stream_count
+                .saturating_add(self.config.in_flight_max);
         if is_full || now < endpoint.reads_paused_until {
             return None;
         }
@@ -56,28 +58,28 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let attempt = Attempt {
             endpoint: index,
             connection,
-            purpose: Purpose::Request(key),
+            purpose: AttemptPurpose::Request(key),
             bytes: 0,
             to_leader: false,
         };
-        let request = read.request(Freshness::LinearizableUnlessLagging, 0);
+        let request = read.to_request(Freshness::LinearizableUnlessLagging, 0);
         Some((attempt, Request::App(request)))
     }
 
     /// The time at which a follower read falls back to the leader, which gets at least half of the
     /// remaining time.
-    pub(super) fn pass_on_at(&self, now: Time, deadline: Time) -> Time {
+    pub(super) fn follower_read_deadline(&self, now: Time, deadline: Time) -> Time {
         let half = deadline.saturating_sub(now) / 2;
         now + half.min(self.config.pass_on_after)
     }
 
     pub(super) fn is_linearizable_read(&self, key: RequestKey) -> bool {
         let open = self.requests.get(&key);
-        open.is_some_and(|open| matches!(open.ask, Ask::Read { stale: false, .. }))
+        open.is_some_and(|open| matches!(open.submission, Submission::Read { stale: false, .. }))
     }
 
     /// Sends a read to the leader, because a follower has not served it in time.
-    pub(super) fn pass_on_late_read(&mut self, now: Time, key: RequestKey, id: u64) {
+    pub(super) fn redirect_late_read_to_leader(&mut self, now: Time, key: RequestKey, id: u64) {
         // The read may have gone to the leader already.
         let Some(&attempt) = self.attempts.get(&id).filter(|attempt| !attempt.to_leader) else {
             return;
@@ -89,7 +91,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
             && endpoint.silent_since.is_some_and(|at| now >= at + timeout)
         {
-            endpoint.reads_paused_until = now + timeout * PAUSE_FACTOR;
+            endpoint.reads_paused_until = now + timeout * SILENT_FOLLOWER_PAUSE_FACTOR;
         }
 
         self.drop_attempt(id);

@@ -12,11 +12,11 @@
 use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{MemberStatus, Protocol};
 
-use super::endpoint::{Endpoint, EndpointIndex, Link, Route};
+use super::endpoint::{Endpoint, EndpointIndex, LinkState, Route};
 use super::{ConnectionId, Extension, Machine, Output, Time};
 
 /// After this multiple of `Config::suspect_after`, a node without a leader is probably cut off.
-const CUT_OFF_FACTOR: u32 = 2;
+const CUT_OFF_TIMEOUT_FACTOR: u32 = 2;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports that a connection was opened through the node of an [`Output::Forward`], before it
@@ -29,7 +29,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Reports that the attempt of an [`Output::Forward`] has failed, while the direct one is open.
-    pub fn not_forwarded(&mut self, connection: ConnectionId) {
+    pub fn on_forwarding_failed(&mut self, connection: ConnectionId) {
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             // The direct attempt may hang for seconds, so the next hint starts another one.
@@ -39,19 +39,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Races a direct and a forwarded connection to an endpoint that is not connected. Does nothing
     /// if no node can forward. `preferred` is a forwarder that is known to reach the endpoint.
-    pub(super) fn connect_somehow(
+    pub(super) fn connect_with_forwarding(
         &mut self,
         index: EndpointIndex,
         preferred: Option<EndpointIndex>,
     ) {
-        let via = self.forwarder(preferred);
+        let via = self.choose_forwarder(preferred);
         let Some(via) = via.map(|via| via.address.clone()) else {
             return;
         };
 
         self.connect(index);
         if let Some(endpoint) = self.endpoints.get_mut(index)
-            && let Link::Connecting(connection) = endpoint.link
+            && let LinkState::Connecting(connection) = endpoint.link
             && endpoint.route == Route::Unknown
         {
             endpoint.route = Route::Racing;
@@ -61,18 +61,18 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Tries forwarding to each endpoint that has requests waiting for a connection, because the
     /// client has just reached a node that may forward.
-    pub(super) fn forward_waiting(&mut self) {
-        for index in 0..self.endpoints.len() {
+    pub(super) fn forward_awaited_connections(&mut self) {
+        for index in 0..self.endpoints.slot_count() {
             let endpoint = self.endpoints.get(index);
-            if endpoint.is_some_and(|endpoint| !endpoint.waiting.is_empty()) {
-                self.connect_somehow(index, None);
+            if endpoint.is_some_and(|endpoint| !endpoint.requests_awaiting_connection.is_empty()) {
+                self.connect_with_forwarding(index, None);
             }
         }
     }
 
     /// An endpoint that the client has reached directly, and that can forward. Its connection may
     /// have been closed as idle since.
-    fn forwarder(&self, preferred: Option<EndpointIndex>) -> Option<&Endpoint<P::Error>> {
+    fn choose_forwarder(&self, preferred: Option<EndpointIndex>) -> Option<&Endpoint<P::Error>> {
         if !self.config.forwarding {
             return None;
         }
@@ -90,7 +90,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Closes the connection to a node that has been cut off for a while, if its endpoint may be a
     /// load balancer. The next connection can then lead to another node. `members` are from the
     /// node's status, if it has given one.
-    pub(super) fn leave_if_cut_off(
+    pub(super) fn disconnect_if_cut_off(
         &mut self,
         now: Time,
         index: EndpointIndex,
@@ -108,8 +108,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .iter()
             .any(|member| member.address == endpoint.address);
         // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
-        let is_dead_end = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
-        let is_useful = endpoint.proved_at == now && !is_dead_end;
+        let cannot_reach_leader = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
+        let is_useful = endpoint.cluster_contact_at == now && !cannot_reach_leader;
         if !self.config.forwarding || is_member || is_useful {
             endpoint.cut_off_since = None;
             return;
@@ -117,8 +117,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         let since = *endpoint.cut_off_since.get_or_insert(now);
         // Streams continue on the next connection, but requests for this endpoint would fail.
-        let has_requests = endpoint.in_flight > endpoint.streams;
-        if now >= since + self.config.suspect_after * CUT_OFF_FACTOR && !has_requests {
+        let has_requests = endpoint.in_flight > endpoint.stream_count;
+        if now >= since + self.config.suspect_after * CUT_OFF_TIMEOUT_FACTOR && !has_requests {
             let state = endpoint.state.clone();
             self.disconnect(now, index, connection, state);
         }

@@ -32,13 +32,13 @@ mod endpoint;
 mod extension;
 mod follower_reads;
 mod forwarding;
-mod interface;
+mod inputs_outputs;
 mod keep_connected;
-mod leader;
+mod leader_discovery;
+mod permanent_failure;
 mod responses;
 mod send;
 mod session;
-mod stop_waiting;
 mod streams;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -49,13 +49,15 @@ use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
-pub(crate) use self::config::WAIT_MAX;
+pub(crate) use self::config::DURATION_MAX;
 pub use self::config::{Config, ReadFrom};
-use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link, Route};
-pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
-pub use self::interface::{Ask, ConnectionId, End, NotSent, Output, RequestKey};
-use self::keep_connected::Contact;
-use self::session::{Number, Session};
+use self::endpoint::{Endpoint, EndpointIndex, Endpoints, LinkState, Route};
+pub use self::extension::{Extension, Message, Read, Stream, StreamReplyKind};
+pub use self::inputs_outputs::{
+    ConnectionId, Output, RequestKey, RequestOutcome, SendFailure, Submission,
+};
+use self::keep_connected::ReconnectSchedule;
+use self::session::{Session, WriteNumber};
 pub use self::streams::StreamKey;
 use self::streams::Streams;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
@@ -71,18 +73,18 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     rng: Rng,
     endpoints: Endpoints<P::Error>,
     /// The id of the first cluster that responded; zeros until then.
-    cluster: [u8; 16],
+    cluster_id: [u8; 16],
     /// Whether any node has ever accepted a connection.
     was_connected: bool,
     /// Since when only nodes of other clusters have responded.
-    only_others_since: Option<Time>,
+    only_other_clusters_since: Option<Time>,
     /// Since when no node has accepted a connection, and at least one has rejected the credentials.
-    unidentified_since: Option<Time>,
-    requests: BTreeMap<RequestKey, Open<P, X::Read>>,
+    credentials_rejected_since: Option<Time>,
+    requests: BTreeMap<RequestKey, OpenRequest<P, X::Read>>,
     /// The next timeout of each open request. Each request has exactly one entry.
     timers: BTreeSet<(Time, RequestKey)>,
     /// Queued writes that have no sequence number yet.
-    fresh_writes: BTreeSet<RequestKey>,
+    new_writes: BTreeSet<RequestKey>,
     /// Writes to send again with their sequence numbers.
     retried_writes: BTreeSet<RequestKey>,
     /// Queued time-critical reads, which are sent first.
@@ -95,7 +97,7 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     /// counter.
     last_id: u64,
     session: Session,
-    leader: Option<Leader>,
+    leader: Option<KnownLeader>,
     /// The highest term in which a node has claimed to lead.
     leader_term: u64,
     /// The number of requests in flight to a leader.
@@ -103,51 +105,51 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     in_flight_bytes: usize,
     /// Since when the leader has not responded, although it was sent requests. Those requests may
     /// have expired meanwhile.
-    unanswered_since: Option<Time>,
+    leader_silent_since: Option<Time>,
     /// The number of probes that access control has denied since a node last returned its status.
-    denials: usize,
-    seek_backoff: Backoff,
+    denied_probes: usize,
+    discovery_backoff: Backoff,
     /// The earliest time for the next discovery round, which asks all endpoints who leads.
-    next_round_at: Time,
+    next_discovery_at: Time,
     busy_backoff: Backoff,
     /// The earliest time to send a request to the leader.
-    hold_until: Time,
+    leader_backoff_until: Time,
     stale_backoff: Backoff,
     /// The earliest time to send a stale read.
-    stale_hold_until: Time,
+    stale_backoff_until: Time,
     /// The highest applied index in any reply so far. Stale reads must not return an older state.
-    applied_max: u64,
-    contact: Contact,
+    highest_applied_seen: u64,
+    reconnect_schedule: ReconnectSchedule,
     streams: Streams<X::Stream>,
     outputs: VecDeque<Output<P, X>>,
 }
 
 /// The node that the client believes to be the leader.
 #[derive(Clone, Copy, Debug)]
-struct Leader {
+struct KnownLeader {
     endpoint: EndpointIndex,
     connection: ConnectionId,
     term: u64,
 }
 
 /// A request that was submitted and has no outcome yet.
-struct Open<P: Protocol, R> {
-    ask: Ask<P, R>,
+struct OpenRequest<P: Protocol, R> {
+    submission: Submission<P, R>,
     bytes: usize,
     deadline: Time,
-    timer: Time,
+    timer_at: Time,
     /// Whether an earlier attempt may have been applied, or may still be.
     maybe_applied: bool,
-    number: Option<Number>,
+    number: Option<WriteNumber>,
     /// The request id of the attempt in flight, if there is one.
     attempt: Option<u64>,
     /// How long the next attempt of a stale read may take before another node is asked.
     stale_retry_after: Duration,
     /// How often a read has been retried because a node was busy.
-    busy_waits: u8,
+    busy_retries: u8,
 }
 
-impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
+impl<P: Protocol, R> std::fmt::Debug for OpenRequest<P, R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OpenRequest")
             .field("bytes", &self.bytes)
@@ -161,9 +163,9 @@ impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
 
 /// Why an attempt was sent, which decides how its response is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Purpose {
+enum AttemptPurpose {
     Request(RequestKey),
-    Register,
+    RegisterSession,
     Probe,
     Stream(StreamKey),
     /// Waits for the confirmation that a stream has ended.
@@ -175,7 +177,7 @@ enum Purpose {
 struct Attempt {
     endpoint: EndpointIndex,
     connection: ConnectionId,
-    purpose: Purpose,
+    purpose: AttemptPurpose,
     bytes: usize,
     /// Whether the attempt was sent to its node because that node is the leader.
     to_leader: bool,
@@ -185,19 +187,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Creates a machine that knows these endpoints. They may be any part of the cluster. `seed`
     /// determines the backoff jitter.
     pub fn new(mut config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Self {
-        config.limit_times();
+        config.cap_durations();
 
         Machine {
             now: Time::ZERO,
             rng: Rng::with_seed(seed),
             endpoints: Endpoints::new(endpoints),
-            cluster: [0; 16],
+            cluster_id: [0; 16],
             was_connected: false,
-            only_others_since: None,
-            unidentified_since: None,
+            only_other_clusters_since: None,
+            credentials_rejected_since: None,
             requests: BTreeMap::new(),
             timers: BTreeSet::new(),
-            fresh_writes: BTreeSet::new(),
+            new_writes: BTreeSet::new(),
             retried_writes: BTreeSet::new(),
             urgent_reads: BTreeSet::new(),
             reads: BTreeSet::new(),
@@ -209,16 +211,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             leader_term: 0,
             in_flight: 0,
             in_flight_bytes: 0,
-            unanswered_since: None,
-            denials: 0,
-            seek_backoff: Backoff::new(config.seek_wait.0, config.seek_wait.1),
-            next_round_at: Time::ZERO,
+            leader_silent_since: None,
+            denied_probes: 0,
+            discovery_backoff: Backoff::new(config.seek_wait.0, config.seek_wait.1),
+            next_discovery_at: Time::ZERO,
             busy_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
-            hold_until: Time::ZERO,
+            leader_backoff_until: Time::ZERO,
             stale_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
-            stale_hold_until: Time::ZERO,
-            applied_max: 0,
-            contact: Contact::new(&config),
+            stale_backoff_until: Time::ZERO,
+            highest_applied_seen: 0,
+            reconnect_schedule: ReconnectSchedule::new(&config),
             streams: Streams::new(&config),
             outputs: VecDeque::new(),
             config,
@@ -229,85 +231,96 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// machine's own, such as a probe.
     pub fn request_of(&self, request_id: u64) -> Option<RequestKey> {
         match self.attempts.get(&request_id)?.purpose {
-            Purpose::Request(key) => Some(key),
-            Purpose::Register | Purpose::Probe | Purpose::Stream(_) | Purpose::CloseStream => None,
+            AttemptPurpose::Request(key) => Some(key),
+            AttemptPurpose::RegisterSession
+            | AttemptPurpose::Probe
+            | AttemptPurpose::Stream(_)
+            | AttemptPurpose::CloseStream => None,
         }
     }
 
     /// Submits a request. It ends with an [`Output::Complete`] with the returned key, at `deadline`
     /// at the latest.
-    pub fn submit(&mut self, now: Time, ask: Ask<P, X::Read>, deadline: Time) -> RequestKey {
-        let key = RequestKey(self.fresh_id());
+    pub fn submit(
+        &mut self,
+        now: Time,
+        submission: Submission<P, X::Read>,
+        deadline: Time,
+    ) -> RequestKey {
+        let key = RequestKey(self.next_id());
         if self.requests.len() >= self.config.requests_max {
             let failure = Failure {
                 cause: Cause::Busy,
                 endpoints: Vec::new(),
             };
-            let end = End::NotApplied(failure);
-            self.outputs.push_back(Output::Complete { key, end });
+            let outcome = RequestOutcome::NotApplied(failure);
+            self.outputs.push_back(Output::Complete { key, outcome });
             return key;
         }
 
         // A request that has already expired must not be sent.
         let to_follower = if now < deadline {
-            self.follower_attempt(now, key, &ask)
+            self.follower_read_attempt(now, key, &submission)
         } else {
             None
         };
-        let timer = match to_follower {
-            Some(_) => self.pass_on_at(now, deadline),
+        let timer_at = match to_follower {
+            Some(_) => self.follower_read_deadline(now, deadline),
             None => deadline,
         };
 
-        let bytes = ask.bytes();
-        self.timers.insert((timer, key));
-        let open = Open {
-            ask,
+        let bytes = submission.size_bytes();
+        self.timers.insert((timer_at, key));
+        let open = OpenRequest {
+            submission,
             bytes,
             deadline,
-            timer,
+            timer_at,
             maybe_applied: false,
             number: None,
             attempt: None,
             stale_retry_after: self.config.stale_retry_after,
-            busy_waits: 0,
+            busy_retries: 0,
         };
 
-        match &open.ask {
+        match &open.submission {
             // Either there is no session to end, or it still has open writes. In the second case,
             // the session is left to expire.
-            Ask::EndSession if !self.session_is_idle() => {
+            Submission::EndSession if !self.is_session_idle() => {
                 self.requests.insert(key, open);
                 let reply = Reply::Session(SessionReply::Ended);
                 self.complete(
                     key,
-                    End::Replied {
+                    RequestOutcome::Replied {
                         header: Header::default(),
                         reply,
                     },
                 );
                 return key;
             }
-            Ask::ReadNode { address, .. }
-            | Ask::Status { address }
-            | Ask::Admin { address, .. }
-            | Ask::Backup { address, .. } => {
-                let index = self.endpoints.index_of(address);
+            Submission::ReadNode { address, .. }
+            | Submission::Status { address }
+            | Submission::Admin { address, .. }
+            | Submission::Backup { address, .. } => {
+                let index = self.endpoints.find_or_insert(address);
                 self.requests.insert(key, open);
-                self.ask_endpoint(now, index, key);
+                self.send_to_endpoint(now, index, key);
             }
-            Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Confirm => {
+            Submission::Write(_)
+            | Submission::EndSession
+            | Submission::Read { .. }
+            | Submission::Confirm => {
                 self.requests.insert(key, open);
                 match to_follower {
                     Some((attempt, request)) => {
-                        self.start(now, attempt, request);
+                        self.start_attempt(now, attempt, request);
                     }
                     None => self.enqueue(key),
                 }
             }
         }
 
-        self.advance(now);
+        self.run_due_work(now);
         key
     }
 
@@ -320,16 +333,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // A connection to another cluster counts too, because it shows that the TLS settings work.
         self.was_connected = true;
-        self.unidentified_since = None;
-        if self.is_foreign(cluster) {
+        self.credentials_rejected_since = None;
+        if self.is_other_cluster(cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
-            self.advance(now);
+            self.run_due_work(now);
             return;
         }
 
         let mut waiting = Vec::new();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
-            endpoint.link = Link::Up(connection);
+            endpoint.link = LinkState::Up(connection);
             if endpoint.route != Route::Forwarded {
                 endpoint.route = Route::Direct;
             }
@@ -339,21 +352,21 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if !endpoint.state.lacks_leader() {
                 endpoint.state = EndpointState::Silent;
             }
-            endpoint.used_at = now;
-            waiting = std::mem::take(&mut endpoint.waiting);
+            endpoint.last_used_at = now;
+            waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
         }
         for key in waiting {
-            self.ask_endpoint(now, index, key);
+            self.send_to_endpoint(now, index, key);
         }
 
-        self.note_contact(now);
-        self.forward_waiting();
+        self.schedule_refresh(now);
+        self.forward_awaited_connections();
         // This node may know the leader.
-        if self.is_seeking(now) {
-            self.probe(now, index);
+        if self.needs_leader_discovery(now) {
+            self.probe_status(now, index);
         }
 
-        self.advance(now);
+        self.run_due_work(now);
     }
 
     /// Reports the protocol that a connection has negotiated, before it is
@@ -367,7 +380,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has
     /// stopped waiting.
-    pub fn timed_out(&self) -> Failure<P::Error> {
+    pub fn deadline_failure(&self) -> Failure<P::Error> {
         Failure {
             cause: Cause::Deadline,
             endpoints: self.endpoints.report(),
@@ -396,14 +409,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
         self.drop_connection(now, index, connection, state);
-        self.advance(now);
+        self.run_due_work(now);
     }
 
     /// Reports a request that was not sent.
-    pub fn not_sent(&mut self, now: Time, request_id: u64, why: NotSent) {
-        let refused = match why {
-            NotSent::Later => None,
-            NotSent::TooLarge { bytes, max } => Some(RequestError::TooLarge {
+    pub fn not_sent(&mut self, now: Time, request_id: u64, failure: SendFailure) {
+        let rejection = match failure {
+            SendFailure::Retryable => None,
+            SendFailure::TooLarge { bytes, max } => Some(RequestError::TooLarge {
                 what: "the request".to_owned(),
                 bytes,
                 max,
@@ -415,19 +428,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .get(&request_id)
             .map(|attempt| attempt.purpose);
         // Streams have queues of their own.
-        if let Some(purpose @ (Purpose::Stream(_) | Purpose::CloseStream)) = purpose {
-            self.stream_not_sent(now, request_id, purpose, refused);
-            return self.advance(now);
+        if let Some(purpose @ (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream)) = purpose {
+            self.stream_not_sent(now, request_id, purpose, rejection);
+            return self.run_due_work(now);
         }
 
         let Some(attempt) = self.drop_attempt(request_id) else {
             return;
         };
         // The queue of the connection is full, so another attempt would fail at once.
-        self.hold(now);
-        if let Purpose::Request(key) = attempt.purpose {
-            match refused {
-                Some(error) => self.fail(key, Cause::Refused(error)),
+        self.back_off_leader_requests(now);
+        if let AttemptPurpose::Request(key) = attempt.purpose {
+            match rejection {
+                Some(error) => self.fail(key, Cause::Rejected(error)),
                 // A retry would find the connection's queue still full.
                 None if self.is_for_one_endpoint(key) => {
                     let state = EndpointState::Lost("the request was not sent".to_owned());
@@ -435,20 +448,20 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 }
                 None => self.requeue(key, false),
             }
-        } else if attempt.purpose == Purpose::Register {
+        } else if attempt.purpose == AttemptPurpose::RegisterSession {
             // The next write registers again.
             self.session = Session::None;
         }
 
-        self.advance(now);
+        self.run_due_work(now);
     }
 
     /// Advances the machine's clock, and handles all timeouts that are due.
     pub fn tick(&mut self, now: Time) {
-        self.advance(now);
+        self.run_due_work(now);
         // A request that was just sent can make a silent leader suspect again. Start the discovery
         // round now, so that the caller needs no second tick at the same time.
-        self.run_round_if_due(now);
+        self.discover_leader_if_due(now);
     }
 
     /// Returns the next action for the I/O layer. None if there is nothing to do until the next
@@ -464,31 +477,37 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let mut next = self.timers.first().map(|(time, _)| *time);
         let mut consider = |time: Time| next = Some(next.map_or(time, |next| next.min(time)));
 
-        if self.is_seeking(now) {
-            consider(self.next_round_at);
-        } else if let Some(at) = self.suspect_at() {
+        if self.needs_leader_discovery(now) {
+            consider(self.next_discovery_at);
+        } else if let Some(at) = self.leader_suspect_at() {
             consider(at);
         }
 
         // Only times in the future count. After the backoff, the requests wait for something else,
         // and a deadline in the past would wake the I/O layer without end.
-        if self.leader.is_some() && self.has_leader_bound_waiting() && self.hold_until > now {
-            consider(self.hold_until);
+        if self.leader.is_some()
+            && self.has_requests_queued_for_leader()
+            && self.leader_backoff_until > now
+        {
+            consider(self.leader_backoff_until);
         }
-        if !self.stale_reads.is_empty() && self.stale_hold_until > now {
-            consider(self.stale_hold_until);
+        if !self.stale_reads.is_empty() && self.stale_backoff_until > now {
+            consider(self.stale_backoff_until);
         }
 
-        let others = [
+        let other_deadlines = [
             self.streams.next_deadline(now),
             self.next_stream_check(),
-            self.next_contact(),
+            self.next_reconnect_at(),
         ];
-        others.into_iter().flatten().for_each(&mut consider);
+        other_deadlines
+            .into_iter()
+            .flatten()
+            .for_each(&mut consider);
 
         for endpoint in self.endpoints.iter() {
             if self.may_close_when_idle(now, endpoint) {
-                consider(endpoint.used_at + self.config.idle_close);
+                consider(endpoint.last_used_at + self.config.idle_close);
             }
         }
 
@@ -496,7 +515,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// The number of open requests.
-    pub fn open_requests(&self) -> usize {
+    pub fn open_request_count(&self) -> usize {
         self.requests.len()
     }
 
@@ -517,33 +536,33 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let keys: Vec<RequestKey> = self.requests.keys().copied().collect();
         for key in keys {
             // Only a request that was sent can have been applied.
-            let sent = self
+            let was_sent = self
                 .requests
                 .get(&key)
                 .is_some_and(|open| open.attempt.is_some());
-            self.note_maybe_applied(key, sent);
+            self.mark_maybe_applied(key, was_sent);
             self.fail(key, Cause::Closed);
         }
     }
 
     /// Does the work that is due after an input: timeouts, leader discovery, sending, and
     /// connection upkeep.
-    fn advance(&mut self, now: Time) {
+    fn run_due_work(&mut self, now: Time) {
         self.now = now;
         // Expire requests first, so that no expired request is sent.
-        self.expire(now);
+        self.fire_request_timers(now);
 
-        self.run_round_if_due(now);
+        self.discover_leader_if_due(now);
         self.check_streams(now);
-        self.flush(now);
-        self.flush_streams(now);
+        self.send_queued_requests(now);
+        self.send_stream_requests(now);
 
         // Close idle connections only after sending, because a request keeps its connection in use.
-        self.close_idle(now);
-        self.stay_in_contact(now);
+        self.close_idle_connections(now);
+        self.keep_connected(now);
     }
 
-    fn expire(&mut self, now: Time) {
+    fn fire_request_timers(&mut self, now: Time) {
         while let Some(&(time, key)) = self.timers.first() {
             if time > now {
                 return;
@@ -557,16 +576,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let attempt = open.attempt;
             if now >= deadline {
                 let cause = self.deadline_cause(key);
-                self.note_maybe_applied(key, attempt.is_some());
+                self.mark_maybe_applied(key, attempt.is_some());
                 self.fail(key, cause);
             } else {
                 // Only reads have a timer before their deadline.
                 self.set_timer(key, deadline);
                 match attempt {
                     Some(id) if self.is_linearizable_read(key) => {
-                        self.pass_on_late_read(now, key, id);
+                        self.redirect_late_read_to_leader(now, key, id);
                     }
-                    Some(id) => self.move_stale_read(now, key, id),
+                    Some(id) => self.retry_stale_read_elsewhere(now, key, id),
                     None => self.enqueue(key),
                 }
             }
@@ -575,7 +594,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     fn deadline_cause(&self, key: RequestKey) -> Cause<P::Error> {
         let open = self.requests.get(&key);
-        match open.and_then(|open| open.ask.address()) {
+        match open.and_then(|open| open.submission.address()) {
             // The state of the request's endpoint is more informative than "deadline passed".
             Some(address) => {
                 let endpoint = self
@@ -583,20 +602,25 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     .iter()
                     .find(|endpoint| endpoint.address == address);
                 let state = match endpoint.map(|endpoint| endpoint.link) {
-                    Some(Link::Up(_)) => EndpointState::Silent,
+                    Some(LinkState::Up(_)) => EndpointState::Silent,
                     _ => EndpointState::Connecting,
                 };
                 Cause::Endpoint(state)
             }
-            None if self.is_unidentified() => Cause::Refused(RequestError::Unauthenticated),
+            None if self.are_credentials_rejected() => {
+                Cause::Rejected(RequestError::Unauthenticated)
+            }
             None => Cause::Deadline,
         }
     }
 
     /// Records whether an attempt of a write may be applied. Has no effect on reads.
-    fn note_maybe_applied(&mut self, key: RequestKey, may_be_applied: bool) {
+    fn mark_maybe_applied(&mut self, key: RequestKey, may_be_applied: bool) {
         if let Some(open) = self.requests.get_mut(&key)
-            && matches!(open.ask, Ask::Write(_) | Ask::Admin { .. })
+            && matches!(
+                open.submission,
+                Submission::Write(_) | Submission::Admin { .. }
+            )
         {
             open.maybe_applied |= may_be_applied;
         }
@@ -604,12 +628,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     fn is_for_one_endpoint(&self, key: RequestKey) -> bool {
         let open = self.requests.get(&key);
-        open.is_some_and(|open| open.ask.address().is_some())
+        open.is_some_and(|open| open.submission.address().is_some())
     }
 
     /// Queues a request again after an attempt has ended.
     fn requeue(&mut self, key: RequestKey, may_be_applied: bool) {
-        self.note_maybe_applied(key, may_be_applied);
+        self.mark_maybe_applied(key, may_be_applied);
         if let Some(open) = self.requests.get_mut(&key) {
             open.attempt = None;
         }
@@ -620,18 +644,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(open) = self.requests.get(&key) else {
             return;
         };
-        match &open.ask {
-            Ask::Write(_) | Ask::EndSession if open.number.is_some() => {
+        match &open.submission {
+            Submission::Write(_) | Submission::EndSession if open.number.is_some() => {
                 self.retried_writes.insert(key)
             }
-            Ask::Write(_) | Ask::EndSession => self.fresh_writes.insert(key),
-            Ask::Read { stale: true, .. } => self.stale_reads.insert(key),
-            Ask::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
-            Ask::Read { .. } | Ask::Confirm => self.reads.insert(key),
+            Submission::Write(_) | Submission::EndSession => self.new_writes.insert(key),
+            Submission::Read { stale: true, .. } => self.stale_reads.insert(key),
+            Submission::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
+            Submission::Read { .. } | Submission::Confirm => self.reads.insert(key),
             // `send_to_endpoint` sends the requests for one endpoint, so they have no queue.
-            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
-                false
-            }
+            Submission::ReadNode { .. }
+            | Submission::Status { .. }
+            | Submission::Admin { .. }
+            | Submission::Backup { .. } => false,
         };
     }
 
@@ -645,15 +670,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             cause,
             endpoints: self.endpoints.report(),
         };
-        let end = if open.maybe_applied {
-            End::Unknown(failure)
+        let outcome = if open.maybe_applied {
+            RequestOutcome::Unknown(failure)
         } else {
-            End::NotApplied(failure)
+            RequestOutcome::NotApplied(failure)
         };
-        self.complete(key, end);
+        self.complete(key, outcome);
     }
 
-    fn complete(&mut self, key: RequestKey, end: End<P>) {
+    fn complete(&mut self, key: RequestKey, outcome: RequestOutcome<P>) {
         let Some(open) = self.requests.remove(&key) else {
             return;
         };
@@ -663,9 +688,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.drop_attempt(id);
         }
 
-        self.timers.remove(&(open.timer, key));
+        self.timers.remove(&(open.timer_at, key));
         for queue in [
-            &mut self.fresh_writes,
+            &mut self.new_writes,
             &mut self.retried_writes,
             &mut self.urgent_reads,
             &mut self.reads,
@@ -676,33 +701,33 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // Release the sequence number, so that the cluster may discard the cached reply.
         if let (Some(number), Session::Open(session)) = (open.number, &mut self.session) {
-            session.finish(number);
+            session.release(number);
         }
 
-        self.outputs.push_back(Output::Complete { key, end });
+        self.outputs.push_back(Output::Complete { key, outcome });
     }
 
     fn set_timer(&mut self, key: RequestKey, time: Time) {
         let Some(open) = self.requests.get_mut(&key) else {
             return;
         };
-        self.timers.remove(&(open.timer, key));
-        open.timer = time.min(open.deadline);
-        self.timers.insert((open.timer, key));
+        self.timers.remove(&(open.timer_at, key));
+        open.timer_at = time.min(open.deadline);
+        self.timers.insert((open.timer_at, key));
     }
 
-    fn session_is_idle(&self) -> bool {
+    fn is_session_idle(&self) -> bool {
         matches!(&self.session, Session::Open(session) if session.is_idle())
     }
 
-    fn has_leader_bound_waiting(&self) -> bool {
-        !(self.fresh_writes.is_empty()
+    fn has_requests_queued_for_leader(&self) -> bool {
+        !(self.new_writes.is_empty()
             && self.retried_writes.is_empty()
             && self.urgent_reads.is_empty()
             && self.reads.is_empty())
     }
 
-    fn fresh_id(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }

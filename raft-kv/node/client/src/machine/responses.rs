@@ -1,37 +1,40 @@
 //! Handles responses: their effect on requests, the session and the known leader.
 
-use raft_node_protocol::wire::NOT_ASKED;
+use raft_node_protocol::wire::UNSOLICITED_REQUEST_ID;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, Response, SessionReply};
 
 use super::endpoint::{Endpoint, EndpointIndex};
 use super::extension::Read;
 use super::session::{OpenSession, Session};
-use super::{Ask, Attempt, ConnectionId, End, Extension, Machine, Purpose, RequestKey, Time};
+use super::{
+    Attempt, AttemptPurpose, ConnectionId, Extension, Machine, RequestKey, RequestOutcome,
+    Submission, Time,
+};
 use crate::failure::{Cause, EndpointState};
 
 /// The number of denied probes per connected node after which the denial counts as final.
-const DENIALS_MAX: usize = 3;
+const DENIALS_PER_NODE_MAX: usize = 3;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Handles a response. Ignores it if its attempt has already ended.
-    pub fn received(
+    pub fn on_response(
         &mut self,
         now: Time,
         connection: ConnectionId,
         request_id: u64,
         response: Response<P>,
     ) {
-        if request_id == NOT_ASKED {
-            return self.on_announcement(now, connection, &response);
+        if request_id == UNSOLICITED_REQUEST_ID {
+            return self.on_address_announcement(now, connection, &response);
         }
 
         // Even a late response shows that the node works.
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             endpoint.silent_since = None;
-            if request_id > endpoint.served_id {
-                endpoint.served_id = request_id;
-                endpoint.served_at = now;
+            if request_id > endpoint.newest_served_id {
+                endpoint.newest_served_id = request_id;
+                endpoint.last_served_at = now;
             }
         }
 
@@ -44,61 +47,66 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            endpoint.used_at = now;
+            endpoint.last_used_at = now;
         }
         // Check the cluster id of each response, because the node may have joined its cluster only
         // now.
-        if self.is_foreign(response.header.cluster) {
+        if self.is_other_cluster(response.header.cluster) {
             let state = EndpointState::OtherCluster;
             self.disconnect(now, attempt.endpoint, connection, state);
-            return self.advance(now);
+            return self.run_due_work(now);
         }
 
-        if let Purpose::Stream(_) | Purpose::CloseStream = attempt.purpose {
+        if let AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream = attempt.purpose {
             // A stream has many responses to one request.
             self.on_stream_response(now, request_id, attempt, response);
-            return self.advance(now);
+            return self.run_due_work(now);
         }
 
         self.drop_attempt(request_id);
         if attempt.to_leader {
             // The leader is alive, so restart its silence timer for the remaining requests.
-            self.unanswered_since = (self.in_flight > 0).then_some(now);
+            self.leader_silent_since = (self.in_flight > 0).then_some(now);
         }
 
         let header = response.header;
         match (attempt.purpose, response.body) {
-            (Purpose::Probe, Ok(Reply::Status(status))) => {
+            (AttemptPurpose::Probe, Ok(Reply::Status(status))) => {
                 self.on_status(now, attempt.endpoint, connection, &status);
-                self.leave_if_cut_off(now, attempt.endpoint, &status.members);
+                self.disconnect_if_cut_off(now, attempt.endpoint, &status.members);
             }
             // A node that has not caught up since its start may be unable to authenticate the user.
-            (Purpose::Probe, Err(error @ RequestError::NotNow(_))) => {
-                self.on_refusal(attempt.endpoint, error);
-                self.leave_if_cut_off(now, attempt.endpoint, &[]);
+            (AttemptPurpose::Probe, Err(error @ RequestError::NotNow(_))) => {
+                self.on_probe_error(attempt.endpoint, error);
+                self.disconnect_if_cut_off(now, attempt.endpoint, &[]);
             }
-            (Purpose::Probe, Err(error)) => self.on_refusal(attempt.endpoint, error),
-            (Purpose::Register, Ok(Reply::Session(SessionReply::Registered { session }))) => {
+            (AttemptPurpose::Probe, Err(error)) => self.on_probe_error(attempt.endpoint, error),
+            (
+                AttemptPurpose::RegisterSession,
+                Ok(Reply::Session(SessionReply::Registered { session })),
+            ) => {
                 self.session = Session::Open(OpenSession::new(session, self.config.session_window));
-                self.note_progress();
+                self.reset_discovery_backoff();
             }
-            (Purpose::Register, Err(error)) => {
+            (AttemptPurpose::RegisterSession, Err(error)) => {
                 self.session = Session::None;
                 self.on_request_error(now, attempt, None, error);
             }
-            (Purpose::Request(key), Ok(reply)) => self.on_reply(now, attempt, key, header, reply),
-            (Purpose::Request(key), Err(error)) => {
+            (AttemptPurpose::Request(key), Ok(reply)) => {
+                self.on_reply(now, attempt, key, header, reply);
+            }
+            (AttemptPurpose::Request(key), Err(error)) => {
                 self.on_request_error(now, attempt, Some(key), error);
             }
-            (Purpose::Register, Ok(_)) => {
+            (AttemptPurpose::RegisterSession, Ok(_)) => {
                 self.session = Session::None;
                 self.on_unexpected_response(now, attempt);
             }
-            (Purpose::Probe, Ok(_)) => self.on_unexpected_response(now, attempt),
-            (Purpose::Stream(_) | Purpose::CloseStream, _) => {}
+            (AttemptPurpose::Probe, Ok(_)) => self.on_unexpected_response(now, attempt),
+            (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream, _) => {}
         }
 
-        self.advance(now);
+        self.run_due_work(now);
     }
 
     pub(super) fn on_unexpected_response(&mut self, now: Time, attempt: Attempt) {
@@ -119,41 +127,45 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
         open.attempt = None;
 
-        match (&open.ask, reply) {
+        match (&open.submission, reply) {
             (
-                ask @ (Ask::Write(_) | Ask::EndSession),
+                submission @ (Submission::Write(_) | Submission::EndSession),
                 reply @ (Reply::Command(_) | Reply::Session(_)),
             ) => {
-                let ends_session = matches!(ask, Ask::EndSession);
+                let ends_session = matches!(submission, Submission::EndSession);
                 self.on_command_reply(now, key, header, reply, ends_session);
             }
-            (Ask::Read { read, stale }, Reply::App(reply)) if read.accepts(&reply) => {
+            (Submission::Read { read, stale }, Reply::App(reply)) if read.expects_reply(&reply) => {
                 if *stale {
                     // Any node may have served a stale read, so the reply says nothing about the
                     // leader.
                     self.stale_backoff.reset();
                 } else if attempt.to_leader {
-                    self.note_leader_answer();
+                    self.reset_leader_backoffs();
                 }
-                self.answer(key, header, Reply::App(reply));
+                self.complete_with_reply(key, header, Reply::App(reply));
             }
-            (Ask::Confirm, reply @ Reply::Confirmed) => {
-                self.note_leader_answer();
-                self.answer(key, header, reply);
+            (Submission::Confirm, reply @ Reply::Confirmed) => {
+                self.reset_leader_backoffs();
+                self.complete_with_reply(key, header, reply);
             }
             // These nodes were asked by their address, and need not lead.
-            (Ask::ReadNode { read, .. }, Reply::App(reply)) if read.accepts(&reply) => {
-                self.answer(key, header, Reply::App(reply));
+            (Submission::ReadNode { read, .. }, Reply::App(reply))
+                if read.expects_reply(&reply) =>
+            {
+                self.complete_with_reply(key, header, Reply::App(reply));
             }
-            (Ask::Admin { .. }, reply @ Reply::Admin(_))
-            | (Ask::Backup { .. }, reply @ Reply::Backup(_)) => self.answer(key, header, reply),
-            (Ask::Status { .. }, Reply::Status(status)) => {
+            (Submission::Admin { .. }, reply @ Reply::Admin(_))
+            | (Submission::Backup { .. }, reply @ Reply::Backup(_)) => {
+                self.complete_with_reply(key, header, reply);
+            }
+            (Submission::Status { .. }, Reply::Status(status)) => {
                 // The status also shows who leads.
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
-                self.leave_if_cut_off(now, attempt.endpoint, &status.members);
+                self.disconnect_if_cut_off(now, attempt.endpoint, &status.members);
                 self.complete(
                     key,
-                    End::Replied {
+                    RequestOutcome::Replied {
                         header,
                         reply: Reply::Status(status),
                     },
@@ -162,7 +174,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             _ => {
                 // The reply does not fit the request, so the client cannot tell whether the node
                 // applied it.
-                self.note_maybe_applied(key, true);
+                self.mark_maybe_applied(key, true);
                 self.fail(key, Cause::Protocol);
                 self.on_unexpected_response(now, attempt);
             }
@@ -183,21 +195,21 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             Reply::Session(SessionReply::Forgotten) => {
                 // The write was applied, but its reply is gone.
-                self.note_leader_answer();
-                self.note_maybe_applied(key, true);
+                self.reset_leader_backoffs();
+                self.mark_maybe_applied(key, true);
                 self.fail(key, Cause::Forgotten);
             }
             Reply::Session(SessionReply::TooManyOutstanding) => {
                 // Back off until earlier writes have their replies.
-                self.hold(now);
-                self.renumber(key);
+                self.back_off_leader_requests(now);
+                self.retry_with_new_sequence(key);
             }
             reply => {
-                self.note_leader_answer();
+                self.reset_leader_backoffs();
                 if ends_session {
                     self.session = Session::None;
                 }
-                self.answer(key, header, reply);
+                self.complete_with_reply(key, header, reply);
             }
         }
     }
@@ -223,93 +235,99 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         {
             self.session = Session::None;
             // A new session may also expire at once, so wait before registering it.
-            self.hold(now);
+            self.back_off_leader_requests(now);
         }
 
         if ends_session {
             let ended = Reply::Session(SessionReply::Ended);
-            self.answer(key, header, ended);
+            self.complete_with_reply(key, header, ended);
         } else if maybe_applied {
             self.fail(key, Cause::SessionExpired);
         } else {
-            self.renumber(key);
+            self.retry_with_new_sequence(key);
         }
     }
 
     /// Handles a sequence number that the cluster has rejected permanently. No attempt with this
     /// number was applied or will be, so the request can get a new number.
-    fn renumber(&mut self, key: RequestKey) {
+    fn retry_with_new_sequence(&mut self, key: RequestKey) {
         let Some(open) = self.requests.get_mut(&key) else {
             return;
         };
         open.maybe_applied = false;
         if let (Some(number), Session::Open(session)) = (open.number.take(), &mut self.session) {
-            session.finish(number);
+            session.release(number);
         }
         self.requeue(key, false);
     }
 
-    fn answer(&mut self, key: RequestKey, header: Header, reply: Reply<P>) {
+    fn complete_with_reply(&mut self, key: RequestKey, header: Header, reply: Reply<P>) {
         // Later stale reads must not return an older state.
-        self.applied_max = self.applied_max.max(header.applied);
-        self.complete(key, End::Replied { header, reply });
+        self.highest_applied_seen = self.highest_applied_seen.max(header.applied);
+        self.complete(key, RequestOutcome::Replied { header, reply });
     }
 
-    fn note_leader_answer(&mut self) {
-        self.note_progress();
+    fn reset_leader_backoffs(&mut self) {
+        self.reset_discovery_backoff();
         self.busy_backoff.reset();
     }
 
     /// Delays all requests to the leader by the next backoff interval.
-    pub(super) fn hold(&mut self, now: Time) {
+    pub(super) fn back_off_leader_requests(&mut self, now: Time) {
         // Many "busy" responses arrive together, and must cause only one backoff.
-        if now >= self.hold_until {
-            self.hold_until = now + self.busy_backoff.next(&mut self.rng);
+        if now >= self.leader_backoff_until {
+            self.leader_backoff_until = now + self.busy_backoff.next_delay(&mut self.rng);
         }
     }
 
-    fn hold_stale(&mut self, now: Time) {
-        if now >= self.stale_hold_until {
-            self.stale_hold_until = now + self.stale_backoff.next(&mut self.rng);
+    fn back_off_stale_reads(&mut self, now: Time) {
+        if now >= self.stale_backoff_until {
+            self.stale_backoff_until = now + self.stale_backoff.next_delay(&mut self.rng);
         }
     }
 
     /// Handles an error in response to a probe.
-    fn on_refusal(&mut self, index: EndpointIndex, error: RequestError<P::Error>) {
+    fn on_probe_error(&mut self, index: EndpointIndex, error: RequestError<P::Error>) {
         self.unset_leader(index);
         let is_denial = error.is_denial();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.state = EndpointState::Error(error.clone());
         }
         if is_denial {
-            self.on_denial(&error);
+            self.on_probe_denied(&error);
         }
     }
 
     /// Counts a probe that access control has denied. Fails the requests that are queued for the
     /// leader once every connected node denies this user. Each node is asked several times, because
     /// a follower may not know a new token or user yet.
-    fn on_denial(&mut self, error: &RequestError<P::Error>) {
-        self.denials += 1;
+    fn on_probe_denied(&mut self, error: &RequestError<P::Error>) {
+        self.denied_probes += 1;
         let connected = self.endpoints.iter().filter(|e| e.connection().is_some());
         let denies = |endpoint: &Endpoint<P::Error>| matches!(&endpoint.state, EndpointState::Error(error) if error.is_denial());
-        let (all, denying) = connected.fold((0, 0), |(all, denying), endpoint| {
-            (all + 1, denying + usize::from(denies(endpoint)))
-        });
-        if denying < all || self.denials < DENIALS_MAX * all {
+        let (connected_count, denying_count) =
+            connected.fold((0, 0), |(connected_count, denying_count), endpoint| {
+                (
+                    connected_count + 1,
+                    denying_count + usize::from(denies(endpoint)),
+                )
+            });
+        if denying_count < connected_count
+            || self.denied_probes < DENIALS_PER_NODE_MAX * connected_count
+        {
             return;
         }
 
         // The leader itself responds to the requests that were already sent.
         let queues = [
-            &self.fresh_writes,
+            &self.new_writes,
             &self.retried_writes,
             &self.urgent_reads,
             &self.reads,
         ];
         let waiting: Vec<RequestKey> = queues.into_iter().flatten().copied().collect();
         for key in waiting {
-            self.fail(key, Cause::Refused(error.clone()));
+            self.fail(key, Cause::Rejected(error.clone()));
         }
     }
 
@@ -324,12 +342,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     ) {
         if let Some(key) = key.filter(|key| self.is_for_one_endpoint(*key)) {
             // With every other error, the node says that it has not applied the request.
-            self.note_maybe_applied(key, error == RequestError::Unknown);
+            self.mark_maybe_applied(key, error == RequestError::Unknown);
             self.fail(key, Cause::Endpoint(EndpointState::Error(error)));
             return;
         }
 
-        self.note_error(attempt.endpoint, &error);
+        self.record_endpoint_error(attempt.endpoint, &error);
         if let Some(key) = key {
             // Only the leader's error is final for a linearizable read.
             if !attempt.to_leader && self.is_linearizable_read(key) {
@@ -340,14 +358,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
         }
         if !attempt.to_leader {
-            self.hold_stale(now);
+            self.back_off_stale_reads(now);
         }
 
         match error {
             // A follower may not know a new token or permission yet.
             error if error.is_denial() && !attempt.to_leader => {
                 if let Some(key) = key {
-                    self.ask_leader_instead(key);
+                    self.redirect_stale_read_to_leader(key);
                 }
             }
             // The node has not applied the request, so it is safe to look for the leader and send
@@ -368,45 +386,47 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // can.
             RequestError::Busy | RequestError::DiskFull => {
                 if attempt.to_leader {
-                    self.hold(now);
+                    self.back_off_leader_requests(now);
                 }
                 self.retry(key, false);
             }
             // All other errors reject the request itself, or its user.
             error => match key {
-                Some(key) => self.fail(key, Cause::Refused(error)),
+                Some(key) => self.fail(key, Cause::Rejected(error)),
                 // The user may not open a session, so it may not write.
                 None if error.is_denial() => {
-                    for key in std::mem::take(&mut self.fresh_writes) {
-                        self.fail(key, Cause::Refused(error.clone()));
+                    for key in std::mem::take(&mut self.new_writes) {
+                        self.fail(key, Cause::Rejected(error.clone()));
                     }
                 }
                 // A registration is always valid, so this is a problem of the node. Try again
                 // later.
-                None => self.hold(now),
+                None => self.back_off_leader_requests(now),
             },
         }
     }
 
     fn is_read(&self, key: RequestKey) -> bool {
         let open = self.requests.get(&key);
-        open.is_some_and(|open| matches!(open.ask, Ask::Read { .. }))
+        open.is_some_and(|open| matches!(open.submission, Submission::Read { .. }))
     }
 
     /// Retries a read after a backoff of its own. Other requests continue, because a node without
     /// memory for a large reply still has some for small ones.
     fn delay_read(&mut self, now: Time, key: RequestKey) {
         let open = self.requests.get_mut(&key).expect("the read is open");
-        let wait = self.busy_backoff.after(open.busy_waits, &mut self.rng);
-        open.busy_waits = open.busy_waits.saturating_add(1);
+        let wait = self
+            .busy_backoff
+            .delay_after_retries(open.busy_retries, &mut self.rng);
+        open.busy_retries = open.busy_retries.saturating_add(1);
         open.attempt = None;
         self.set_timer(key, now + wait);
     }
 
     /// Sends a stale read to the leader, after another node has rejected it.
-    fn ask_leader_instead(&mut self, key: RequestKey) {
+    fn redirect_stale_read_to_leader(&mut self, key: RequestKey) {
         if let Some(open) = self.requests.get_mut(&key)
-            && let Ask::Read { stale, .. } = &mut open.ask
+            && let Submission::Read { stale, .. } = &mut open.submission
         {
             *stale = false;
         }
@@ -419,10 +439,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn note_error(&mut self, index: EndpointIndex, error: &RequestError<P::Error>) {
+    fn record_endpoint_error(&mut self, index: EndpointIndex, error: &RequestError<P::Error>) {
         let state = match error {
             RequestError::NotLeader { leader } => {
-                self.follow_hint(index, leader.as_ref());
+                self.follow_leader_hint(index, leader.as_ref());
                 EndpointState::Follows(leader.clone())
             }
             error => EndpointState::Error(error.clone()),

@@ -3,19 +3,21 @@
 use raft_node_protocol::{Command, Freshness, Protocol, Request};
 
 use super::extension::Read;
-use super::session::{Number, Session};
-use super::{Ask, Attempt, Extension, Leader, Machine, Output, Purpose, RequestKey, Time};
+use super::session::{Session, WriteNumber};
+use super::{
+    Attempt, AttemptPurpose, Extension, KnownLeader, Machine, Output, RequestKey, Submission, Time,
+};
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Sends the queued requests that backoff and the in-flight limits allow.
-    pub(super) fn flush(&mut self, now: Time) {
-        self.flush_stale(now);
+    pub(super) fn send_queued_requests(&mut self, now: Time) {
+        self.send_stale_reads(now);
 
         let Some(leader) = self.leader else { return };
-        while now >= self.hold_until && self.has_capacity() {
+        while now >= self.leader_backoff_until && self.has_in_flight_capacity() {
             // Only writes need a session. Reads do not wait for it.
-            if matches!(self.session, Session::None) && !self.fresh_writes.is_empty() {
-                self.register(now, leader);
+            if matches!(self.session, Session::None) && !self.new_writes.is_empty() {
+                self.register_session(now, leader);
                 // The registration is in flight too, so check the capacity again.
                 continue;
             }
@@ -26,7 +28,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
             for queue in [
                 &mut self.urgent_reads,
-                &mut self.fresh_writes,
+                &mut self.new_writes,
                 &mut self.retried_writes,
                 &mut self.reads,
             ] {
@@ -36,7 +38,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn has_capacity(&self) -> bool {
+    fn has_in_flight_capacity(&self) -> bool {
         self.in_flight < self.config.in_flight_max.max(1)
     }
 
@@ -53,23 +55,23 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return self.reads.first().copied();
         }
 
-        let fresh = match &self.session {
-            Session::Open(session) if session.has_capacity() => self.fresh_writes.first(),
+        let new_write = match &self.session {
+            Session::Open(session) if session.has_capacity() => self.new_writes.first(),
             _ => None,
         };
         // Keys rise, so the lowest one is the oldest.
-        [fresh, self.retried_writes.first(), self.reads.first()]
+        [new_write, self.retried_writes.first(), self.reads.first()]
             .into_iter()
             .flatten()
             .min()
             .copied()
     }
 
-    fn register(&mut self, now: Time, leader: Leader) {
+    fn register_session(&mut self, now: Time, leader: KnownLeader) {
         // Set the state first, so that `send_queued_requests` does not register twice.
         self.session = Session::Registering;
 
-        let Leader {
+        let KnownLeader {
             endpoint: index,
             connection,
             ..
@@ -77,7 +79,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let attempt = Attempt {
             endpoint: index,
             connection,
-            purpose: Purpose::Register,
+            purpose: AttemptPurpose::RegisterSession,
             bytes: 0,
             to_leader: true,
         };
@@ -87,19 +89,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             principal: self.config.user.clone(),
             ..Command::register_session()
         };
-        self.start(now, attempt, Request::Write(register));
+        self.start_attempt(now, attempt, Request::Write(register));
     }
 
-    fn send_to_leader(&mut self, now: Time, leader: Leader, key: RequestKey) {
+    fn send_to_leader(&mut self, now: Time, leader: KnownLeader, key: RequestKey) {
         let Some(open) = self.requests.get_mut(&key) else {
             return;
         };
 
         let bytes = open.bytes;
-        let request = match &open.ask {
-            Ask::Write(_) | Ask::EndSession => {
-                let operation = match &open.ask {
-                    Ask::Write(operation) => Some(operation.clone()),
+        let request = match &open.submission {
+            Submission::Write(_) | Submission::EndSession => {
+                let operation = match &open.submission {
+                    Submission::Write(operation) => Some(operation.clone()),
                     _ => None,
                 };
                 let number = match (open.number, &mut self.session) {
@@ -110,15 +112,20 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                         unreachable!("`next_sendable` returns no new write without a session")
                     }
                 };
-                Request::Write(self.command(number, operation))
+                Request::Write(self.build_command(number, operation))
             }
-            Ask::Read { read, .. } => Request::App(read.request(Freshness::Linearizable, 0)),
-            Ask::Confirm => Request::Confirm {
+            Submission::Read { read, .. } => {
+                Request::App(read.to_request(Freshness::Linearizable, 0))
+            }
+            Submission::Confirm => Request::Confirm {
                 stale: false,
                 min_applied: 0,
             },
             // `send_to_endpoint` sends the requests for one endpoint.
-            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
+            Submission::ReadNode { .. }
+            | Submission::Status { .. }
+            | Submission::Admin { .. }
+            | Submission::Backup { .. } => {
                 return;
             }
         };
@@ -126,16 +133,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let attempt = Attempt {
             endpoint: leader.endpoint,
             connection: leader.connection,
-            purpose: Purpose::Request(key),
+            purpose: AttemptPurpose::Request(key),
             bytes,
             to_leader: true,
         };
-        self.start(now, attempt, request);
+        self.start_attempt(now, attempt, request);
     }
 
-    pub(super) fn command(
+    pub(super) fn build_command(
         &self,
-        number: Number,
+        number: WriteNumber,
         operation: Option<P::Operation>,
     ) -> Command<P::Operation> {
         let principal = self.config.user.clone();
@@ -161,12 +168,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn flush_stale(&mut self, now: Time) {
-        while now >= self.stale_hold_until
+    fn send_stale_reads(&mut self, now: Time) {
+        while now >= self.stale_backoff_until
             && let Some(&key) = self.stale_reads.first()
         {
             // Use round-robin, so that all connected nodes share the load.
-            let Some(index) = self.endpoints.rotate() else {
+            let Some(index) = self.endpoints.next_connected() else {
                 return;
             };
             let Some(connection) = self
@@ -181,20 +188,20 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let Some(open) = self.requests.get(&key) else {
                 continue;
             };
-            let Some(request) = self.stale_request(&open.ask) else {
+            let Some(request) = self.build_stale_request(&open.submission) else {
                 continue;
             };
 
             let attempt = Attempt {
                 endpoint: index,
                 connection,
-                purpose: Purpose::Request(key),
+                purpose: AttemptPurpose::Request(key),
                 bytes: open.bytes,
                 to_leader: false,
             };
 
             let timeout = open.stale_retry_after;
-            self.start(now, attempt, request);
+            self.start_attempt(now, attempt, request);
             // If this node is slow, another one gets the request.
             self.set_timer(key, now + timeout);
         }
@@ -202,31 +209,35 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Builds the request for a stale read, which any node may serve. None if `submission` is not a
     /// read.
-    pub(super) fn stale_request(&self, ask: &Ask<P, X::Read>) -> Option<Request<P>> {
-        let (Ask::Read { read, .. } | Ask::ReadNode { read, .. }) = ask else {
+    pub(super) fn build_stale_request(
+        &self,
+        submission: &Submission<P, X::Read>,
+    ) -> Option<Request<P>> {
+        let (Submission::Read { read, .. } | Submission::ReadNode { read, .. }) = submission else {
             return None;
         };
 
-        let min_applied = match ask {
-            Ask::ReadNode {
-                has_seen: false, ..
+        let min_applied = match submission {
+            Submission::ReadNode {
+                is_monotonic: false,
+                ..
             } => 0,
             // Monotonic reads: the reply must not be older than an earlier one.
-            _ => self.applied_max,
+            _ => self.highest_applied_seen,
         };
-        Some(Request::App(read.request(Freshness::Stale, min_applied)))
+        Some(Request::App(read.to_request(Freshness::Stale, min_applied)))
     }
 
     /// Retries a slow stale read on another node. If no other node is connected, keeps waiting and
     /// connects to the others.
-    pub(super) fn move_stale_read(&mut self, now: Time, key: RequestKey, id: u64) {
+    pub(super) fn retry_stale_read_elsewhere(&mut self, now: Time, key: RequestKey, id: u64) {
         let Some(attempt) = self.attempts.get(&id) else {
             return;
         };
-        if self.is_only_contact(attempt.connection) {
+        if self.is_only_connection(attempt.connection) {
             self.set_timer(key, now + self.config.stale_retry_after);
-            if now >= self.next_round_at {
-                self.run_round(now);
+            if now >= self.next_discovery_at {
+                self.run_discovery_round(now);
             }
             return;
         }
@@ -240,19 +251,24 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Sends a request, and records the attempt as in flight. Returns its request id.
-    pub(super) fn start(&mut self, now: Time, attempt: Attempt, request: Request<P>) -> u64 {
-        let request_id = self.fresh_id();
+    pub(super) fn start_attempt(
+        &mut self,
+        now: Time,
+        attempt: Attempt,
+        request: Request<P>,
+    ) -> u64 {
+        let request_id = self.next_id();
         if attempt.to_leader {
             // Keep the time of the first request since the leader's last response.
-            self.unanswered_since.get_or_insert(now);
+            self.leader_silent_since.get_or_insert(now);
             self.in_flight += 1;
             self.in_flight_bytes += attempt.bytes;
         }
 
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            endpoint.used_at = now;
+            endpoint.last_used_at = now;
             // A pending probe must not keep a connection open.
-            if attempt.purpose != Purpose::Probe {
+            if attempt.purpose != AttemptPurpose::Probe {
                 endpoint.in_flight += 1;
             }
         }
@@ -263,7 +279,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             request,
         });
         self.attempts.insert(request_id, attempt);
-        if let Purpose::Request(key) = attempt.purpose
+        if let AttemptPurpose::Request(key) = attempt.purpose
             && let Some(open) = self.requests.get_mut(&key)
         {
             open.attempt = Some(request_id);
@@ -280,13 +296,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            if attempt.purpose != Purpose::Probe {
+            if attempt.purpose != AttemptPurpose::Probe {
                 endpoint.in_flight -= 1;
-            } else if endpoint.probe == Some(id) {
-                endpoint.probe = None;
+            } else if endpoint.probe_id == Some(id) {
+                endpoint.probe_id = None;
             }
-            if let Purpose::Stream(_) = attempt.purpose {
-                endpoint.streams -= 1;
+            if let AttemptPurpose::Stream(_) = attempt.purpose {
+                endpoint.stream_count -= 1;
             }
         }
         Some(attempt)

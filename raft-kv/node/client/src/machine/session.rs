@@ -11,7 +11,7 @@ use raft_node_protocol::SessionId;
 
 /// The session and sequence number that identify a write across retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Number {
+pub(super) struct WriteNumber {
     pub(super) session: SessionId,
     pub(super) sequence: u64,
 }
@@ -30,7 +30,7 @@ pub(super) enum Session {
 #[derive(Debug)]
 pub(super) struct OpenSession {
     id: SessionId,
-    next: u64,
+    next_sequence: u64,
     outstanding: BTreeSet<u64>,
     window: u64,
 }
@@ -41,7 +41,7 @@ impl OpenSession {
     pub(super) fn new(id: SessionId, window: u64) -> OpenSession {
         OpenSession {
             id,
-            next: 1,
+            next_sequence: 1,
             outstanding: BTreeSet::new(),
             window: window.max(1),
         }
@@ -52,7 +52,10 @@ impl OpenSession {
     }
 
     pub(super) fn first_outstanding(&self) -> u64 {
-        self.outstanding.first().copied().unwrap_or(self.next)
+        self.outstanding
+            .first()
+            .copied()
+            .unwrap_or(self.next_sequence)
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -63,22 +66,22 @@ impl OpenSession {
     /// of outstanding writes, because the cluster keeps all replies from the first outstanding
     /// number on.
     pub(super) fn has_capacity(&self) -> bool {
-        self.next - self.first_outstanding() < self.window
+        self.next_sequence - self.first_outstanding() < self.window
     }
 
     /// Allocates the sequence number for a new write.
-    pub(super) fn assign(&mut self) -> Number {
-        let sequence = self.next;
-        self.next += 1;
+    pub(super) fn assign(&mut self) -> WriteNumber {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
         self.outstanding.insert(sequence);
-        Number {
+        WriteNumber {
             session: self.id,
             sequence,
         }
     }
 
     /// Releases the sequence number of a write that has its reply or was abandoned.
-    pub(super) fn finish(&mut self, number: Number) {
+    pub(super) fn release(&mut self, number: WriteNumber) {
         // A late response may belong to an earlier session.
         if number.session == self.id {
             self.outstanding.remove(&number.sequence);
@@ -91,27 +94,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_unanswered_write_limits_the_window() {
+    fn oldest_outstanding_write_limits_the_session_window() {
         let mut session = OpenSession::new(9, 3);
         assert_eq!(session.first_outstanding(), 1);
         let numbers = [session.assign(), session.assign(), session.assign()];
         assert_eq!(numbers.map(|n| n.sequence), [1, 2, 3]);
         assert!(!session.has_capacity());
 
-        session.finish(numbers[1]);
-        session.finish(numbers[2]);
+        session.release(numbers[1]);
+        session.release(numbers[2]);
         assert_eq!(session.first_outstanding(), 1);
         assert!(
             !session.has_capacity(),
             "only one is unanswered, but the span is full"
         );
 
-        session.finish(Number {
+        session.release(WriteNumber {
             session: 8,
             sequence: 1,
         });
         assert_eq!(session.first_outstanding(), 1, "another session's number");
-        session.finish(numbers[0]);
+        session.release(numbers[0]);
         assert_eq!(session.first_outstanding(), 4);
         assert!(session.has_capacity() && session.is_idle());
     }

@@ -5,38 +5,38 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entries, Index};
-use raft_node_machine::hash::Scanned;
+use raft_node_machine::hash::StateScanResult;
 use raft_node_replica::fetch::Block;
 use raft_node_replica::{Lane, Notice};
 
-use super::{Context, Offered};
-use crate::engine::Failure;
-use crate::host::{Applied, PendingScan};
-use crate::objects::Offer;
-use crate::records::Position;
+use super::{Context, OfferedImage};
+use crate::database_host::{AppliedBatch, PendingScan};
+use crate::erased_database::Failure;
+use crate::image_transfer::Offer;
+use crate::records::AppliedPosition;
 
 /// Work on the database, for another thread.
-pub struct Job(pub(crate) Work);
+pub struct Job(pub(crate) JobKind);
 
 /// The result of a [`Job`].
-pub struct JobResult(pub(crate) Done);
+pub struct JobResult(pub(crate) JobOutcome);
 
-pub(crate) enum Work {
+pub(crate) enum JobKind {
     Apply {
         cluster: ClusterId,
         entries: Vec<Entries>,
-        may_compare: bool,
+        may_check_divergence: bool,
     },
     Sync,
     /// Open the database, which must belong to the given cluster.
     Open(ClusterId),
     /// Hash the database's content for a divergence check.
-    Hash(PendingScan),
+    HashContent(PendingScan),
     /// Create an image and its manifest, to offer them to other members.
-    Offer,
+    PrepareOffer,
     /// Drop an offered image, which may block on disk I/O.
-    Forget(Arc<Offered>),
-    Replace(Step),
+    DropImage(Arc<OfferedImage>),
+    Replace(ReplacementStep),
     /// Free the memory and file handles of a failed replacement. The staged files stay for the next
     /// attempt.
     EndReplacement,
@@ -45,43 +45,46 @@ pub(crate) enum Work {
 }
 
 /// The steps that replace the database with another member's image, in order.
-pub(crate) enum Step {
+pub(crate) enum ReplacementStep {
     /// Close the database, and hash the blocks that this node has.
-    Survey { block_bytes: u64 },
+    HashLocalFiles { block_bytes: u64 },
     /// Find out which blocks of an image this node lacks.
     Plan { offer: Offer, manifest: Bytes },
     /// Write fetched blocks to the staged files.
-    Write(Vec<Block>),
+    WriteBlocks(Vec<Block>),
     /// Copy the reusable blocks from the old files, verify the staged files, and make them the
     /// database.
-    Install { cluster: ClusterId, needed: Index },
+    Install {
+        cluster: ClusterId,
+        needed_index: Index,
+    },
 }
 
 /// The outcome of each kind of job.
-pub(crate) enum Done {
-    Applied(Box<Applied>),
+pub(crate) enum JobOutcome {
+    Applied(Box<AppliedBatch>),
     /// The batch was not applied, because the database is closed or corrupt, or its disk is full.
     NotApplied {
-        position: Option<Position>,
-        full: Option<Failure>,
+        position: Option<AppliedPosition>,
+        disk_full: Option<Failure>,
     },
     Synced(Result<Index, Failure>),
-    Opened(Result<Position, Failure>),
-    Hashed(Index, Result<Scanned, String>),
-    Offered(Option<Arc<Offered>>),
-    Step(Result<StepDone, Failure>),
+    Opened(Result<AppliedPosition, Failure>),
+    Hashed(Index, Result<StateScanResult, String>),
+    OfferPrepared(Option<Arc<OfferedImage>>),
+    ReplacementStep(Result<StepOutcome, Failure>),
 }
 
 /// The result of a successful step of a replacement.
-pub(crate) enum StepDone {
-    Surveyed,
+pub(crate) enum StepOutcome {
+    LocalFilesHashed,
     /// The numbers of the blocks to fetch.
     Planned(Vec<u32>),
     Written,
-    Installed(Position),
+    Installed(AppliedPosition),
 }
 
-impl Work {
+impl JobKind {
     pub(super) fn start(self, context: &mut Context<'_>) {
         context.start_job(self.lane(), Job(self));
     }
@@ -91,9 +94,9 @@ impl Work {
     fn lane(&self) -> Lane {
         match self {
             Self::Apply { .. } | Self::Sync => Lane::StateWrite,
-            Self::Hash(_) | Self::Offer | Self::Forget(_) => Lane::StateRead,
+            Self::HashContent(_) | Self::PrepareOffer | Self::DropImage(_) => Lane::StateRead,
             Self::Open(_) | Self::Replace(_) | Self::EndReplacement | Self::RemoveStaged => {
-                Lane::Receive
+                Lane::SnapshotReceive
             }
         }
     }
@@ -103,7 +106,7 @@ impl Job {
     /// Whether the job installs fetched files as the database.
     #[must_use]
     pub fn installs_database(&self) -> bool {
-        matches!(self.0, Work::Replace(Step::Install { .. }))
+        matches!(self.0, JobKind::Replace(ReplacementStep::Install { .. }))
     }
 }
 
@@ -111,24 +114,30 @@ impl JobResult {
     /// Whether fetched files have become the database.
     #[must_use]
     pub fn has_installed_database(&self) -> bool {
-        matches!(self.0, Done::Step(Ok(StepDone::Installed(_))))
+        matches!(
+            self.0,
+            JobOutcome::ReplacementStep(Ok(StepOutcome::Installed(_)))
+        )
     }
 }
 
-impl Done {
+impl JobOutcome {
     /// Returns the notice that tells the node's status whether the state was saved, if any.
     pub(super) fn notice(&self) -> Option<Notice> {
         match self {
-            Self::Synced(Err(failure)) | Self::Opened(Err(failure)) | Self::Step(Err(failure)) => {
-                let why = failure.why.clone();
-                Some(Notice::StateNotSaved { why })
+            Self::Synced(Err(failure))
+            | Self::Opened(Err(failure))
+            | Self::ReplacementStep(Err(failure)) => {
+                let reason = failure.reason.clone();
+                Some(Notice::StateNotSaved { reason })
             }
-            Self::Synced(Ok(_)) | Self::Opened(Ok(_)) | Self::Step(Ok(_)) => {
+            Self::Synced(Ok(_)) | Self::Opened(Ok(_)) | Self::ReplacementStep(Ok(_)) => {
                 Some(Notice::StateSaved)
             }
-            Self::Applied(_) | Self::NotApplied { .. } | Self::Hashed(..) | Self::Offered(_) => {
-                None
-            }
+            Self::Applied(_)
+            | Self::NotApplied { .. }
+            | Self::Hashed(..)
+            | Self::OfferPrepared(_) => None,
         }
     }
 }
@@ -137,18 +146,18 @@ impl fmt::Debug for Job {
     /// Prints only the kind of job, without its commands or blocks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match &self.0 {
-            Work::Apply { .. } => "Apply",
-            Work::Sync => "Sync",
-            Work::Open(_) => "Open",
-            Work::Hash(_) => "Hash",
-            Work::Offer => "Offer",
-            Work::Forget(_) => "Forget",
-            Work::Replace(Step::Survey { .. }) => "Survey",
-            Work::Replace(Step::Plan { .. }) => "Plan",
-            Work::Replace(Step::Write(_)) => "WriteBlocks",
-            Work::Replace(Step::Install { .. }) => "Install",
-            Work::EndReplacement => "EndReplacement",
-            Work::RemoveStaged => "RemoveStaged",
+            JobKind::Apply { .. } => "Apply",
+            JobKind::Sync => "Sync",
+            JobKind::Open(_) => "Open",
+            JobKind::HashContent(_) => "Hash",
+            JobKind::PrepareOffer => "Offer",
+            JobKind::DropImage(_) => "Forget",
+            JobKind::Replace(ReplacementStep::HashLocalFiles { .. }) => "Survey",
+            JobKind::Replace(ReplacementStep::Plan { .. }) => "Plan",
+            JobKind::Replace(ReplacementStep::WriteBlocks(_)) => "WriteBlocks",
+            JobKind::Replace(ReplacementStep::Install { .. }) => "Install",
+            JobKind::EndReplacement => "EndReplacement",
+            JobKind::RemoveStaged => "RemoveStaged",
         })
     }
 }

@@ -5,9 +5,9 @@
 //! failure, `backoff` delays the next task. Threads record corruption at any time, so the
 //! [`Fitness`] is computed once for each round and job result, and all decisions in between agree.
 
-mod applying;
+mod applier;
+mod image_offers;
 mod job;
-mod offers;
 mod replacement;
 mod state;
 
@@ -24,41 +24,41 @@ use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::{FileKind, Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use raft_node_replica::{
-    Applied, Backend, BackendReport, BackendStatus, Fatal, FoundDamage, HashEvent,
-    IncomingSnapshot, NotReceived, ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot,
-    WithSessions,
+    Applied, Backend, BackendReport, BackendStatus, Corruption, DownloadPriority, Fatal, HashEvent,
+    IncomingSnapshot, ObjectToRead, SessionBackend, SnapshotReceiveError, SnapshotRequest,
+    SnapshotStateStatus,
 };
 
-use crate::damage::{Damage, Usage};
-use crate::engine::Failure;
+use crate::corruption::{DatabaseCorruption, UsageLevel};
+use crate::erased_database::Failure;
 use crate::files::DATABASE_DIR;
-use crate::objects::{Answer, Name};
-use crate::records::{Position, raise_command};
-use crate::{Fault, Host, ReadAccess};
-use applying::Applying;
-pub(crate) use job::{Done, Step, StepDone, Work};
+use crate::image_transfer::{ObjectName, OfferResponse};
+use crate::records::{AppliedPosition, upgrade_command};
+use crate::{DatabaseHost, Fault, ReadAccess};
+use applier::Applier;
+pub use image_offers::Object;
+use image_offers::Offers;
+pub(crate) use image_offers::{ObjectKind, OfferedImage};
 pub use job::{Job, JobResult};
-pub use offers::Object;
-use offers::Offers;
-pub(crate) use offers::{Offered, Readable};
+pub(crate) use job::{JobKind, JobOutcome, ReplacementStep, StepOutcome};
 use replacement::Replacement;
-use state::{DatabaseState, Fitness, Task};
+use state::{DatabaseState, Health, Task};
 
 /// How long the staged files of a failed replacement are kept, in election timeouts.
-const STAGED_TIMEOUTS: u64 = 60;
+const STAGED_RETENTION_TIMEOUTS: u64 = 60;
 /// The longest backoff after fetching a corrupt image, in election timeouts.
-const DAMAGED_IMAGE_TIMEOUTS_MAX: u64 = 30;
+const CORRUPT_IMAGE_BACKOFF_TIMEOUTS_MAX: u64 = 30;
 
 /// A function that writes the state for a backup, with at least the entry at the given index.
 type WriteBackup = dyn Fn(Index, &mut dyn io::Write) -> io::Result<()> + Send + Sync;
 
 /// The backend of a node whose state is a database.
 pub struct DatabaseBackend {
-    pub(crate) host: Arc<Host>,
+    pub(crate) host: Arc<DatabaseHost>,
     /// Writes a backup. `None` until the files are attached.
     pub(crate) write_backup: Option<Arc<WriteBackup>>,
     /// The replica's applied index. The database may be ahead of it.
-    passed: Index,
+    replica_applied: Index,
     /// The versions that were in force when the database was last open.
     versions: FormatVersions,
     database: DatabaseState,
@@ -67,40 +67,40 @@ pub struct DatabaseBackend {
     /// healthy database needs one if it is behind the snapshot that the node receives.
     needs_image: bool,
     /// The index up to which the database is known to be durable.
-    synced: Index,
+    synced_index: Index,
     /// The applied index at which the database was copied from another member, as of when it was
     /// last open.
     copied_at: Index,
-    applying: Applying,
+    applier: Applier,
     offers: Offers,
-    replacements: Replacements,
+    replacements: ReplacementHistory,
     backoff: Option<Backoff>,
     /// Whether the disk has recorded that the node belongs to a cluster.
     has_cluster: bool,
     /// The time of the last `poll` since the node has belonged to a cluster, in ticks.
-    now: u64,
+    now_ticks: u64,
 }
 
 /// The state that is kept across attempts to replace the database with another member's image.
 #[derive(Default)]
-struct Replacements {
+struct ReplacementHistory {
     /// The number of attempts that have begun since the last successful one.
     attempts: usize,
     /// The number of attempts since the last successful one that have fetched a corrupt image.
-    damaged_images: u64,
+    corrupt_images: u64,
     /// The members that have no intact database either, according to their latest responses.
-    unfit: BTreeSet<MemberId>,
+    unhealthy_members: BTreeSet<MemberId>,
     /// The other members that may have an intact database. Updated while this database is corrupt.
-    awaited: Vec<MemberId>,
+    possible_sources: Vec<MemberId>,
     /// Whether the last attempt has failed because no member has offered an intact image.
-    has_found_none: bool,
+    found_no_intact_image: bool,
     /// Whether the last attempt has asked the sources of an incoming snapshot.
     was_for_snapshot: bool,
     /// A counter that increases while an attempt makes progress. The leader keeps its log for this
     /// node meanwhile.
-    steps: u64,
+    progress_counter: u64,
     /// The tick at which to remove the staged files of an attempt, unless another attempt begins.
-    tidy_at: Option<u64>,
+    remove_staged_at_ticks: Option<u64>,
 }
 
 /// The delay before a retry, after a failure to write, sync, open or replace the database.
@@ -114,23 +114,23 @@ type Context<'a> = raft_node_replica::Context<'a, DatabaseBackend>;
 impl DatabaseBackend {
     /// Creates the backend for a database that is not open yet.
     #[must_use]
-    pub fn new(host: Arc<Host>) -> Self {
+    pub fn new(host: Arc<DatabaseHost>) -> Self {
         Self {
             host,
             write_backup: None,
-            passed: Index::ZERO,
+            replica_applied: Index::ZERO,
             versions: FormatVersions::FIRST,
             database: DatabaseState::Closed,
             task: Task::Idle,
             needs_image: false,
-            synced: Index::ZERO,
+            synced_index: Index::ZERO,
             copied_at: Index::ZERO,
-            applying: Applying::default(),
+            applier: Applier::default(),
             offers: Offers::default(),
-            replacements: Replacements::default(),
+            replacements: ReplacementHistory::default(),
             backoff: None,
             has_cluster: false,
-            now: 0,
+            now_ticks: 0,
         }
     }
 
@@ -140,74 +140,76 @@ impl DatabaseBackend {
     pub fn read_access(&self) -> Option<ReadAccess> {
         self.database.is_readable().then(|| ReadAccess {
             host: self.host.clone(),
-            needed: self.passed,
+            needed_index: self.replica_applied,
         })
     }
 
-    fn update_version(&mut self) {
+    fn update_versions(&mut self) {
         if let Some(position) = self.database.position() {
             self.versions = position.versions;
         }
     }
 
     /// Resets the backend after the database was opened at `position`, or closed (`None`).
-    pub(crate) fn set_position(&mut self, position: Option<Position>) {
-        self.database = DatabaseState::at(position);
-        self.synced = Index::ZERO;
-        self.update_version();
-        self.applying.forget_results();
+    pub(crate) fn set_position(&mut self, position: Option<AppliedPosition>) {
+        self.database = DatabaseState::from_position(position);
+        self.synced_index = Index::ZERO;
+        self.update_versions();
+        self.applier.discard_results();
     }
 
-    fn damage(&self) -> Option<Damage> {
-        self.host.damage()
+    fn corruption(&self) -> Option<DatabaseCorruption> {
+        self.host.corruption()
     }
 
     /// Whether the database waits for free disk space.
-    fn is_full(&self) -> bool {
-        self.why_full().is_some()
+    fn is_disk_full(&self) -> bool {
+        self.disk_full_reason().is_some()
     }
 
     /// Returns the error message if a full disk has failed the last batch, or the last attempt to
     /// open or replace the database.
-    fn why_full(&self) -> Option<&str> {
+    fn disk_full_reason(&self) -> Option<&str> {
         match &self.backoff {
             Some(Backoff { cause, .. })
                 if cause.fault == Fault::Full && !self.database.is_writable() =>
             {
-                Some(&cause.why)
+                Some(&cause.reason)
             }
-            _ => self.applying.full(),
+            _ => self.applier.disk_full(),
         }
     }
 
     /// Tells the host how a corrupt database may be used, given the responses of the other members.
     fn update_allowed_usage(&mut self, context: &Context<'_>) {
-        let Replacements {
-            unfit,
-            awaited,
-            has_found_none,
+        let ReplacementHistory {
+            unhealthy_members,
+            possible_sources,
+            found_no_intact_image,
             ..
         } = &mut self.replacements;
-        if self.host.damage().is_none() {
-            unfit.clear();
-            *has_found_none = false;
+        if self.host.corruption().is_none() {
+            unhealthy_members.clear();
+            *found_no_intact_image = false;
             return;
         }
 
-        *awaited = context.sources();
-        let knows_members = !awaited.is_empty();
-        awaited.retain(|member| *member != context.me() && !unfit.contains(member));
+        *possible_sources = context.fetch_sources();
+        let knows_members = !possible_sources.is_empty();
+        possible_sources
+            .retain(|member| *member != context.me() && !unhealthy_members.contains(member));
 
-        self.host.allow(if knows_members && awaited.is_empty() {
-            Usage::Commands
-        } else if *has_found_none {
-            Usage::Reads
-        } else {
-            Usage::Nothing
-        });
+        self.host
+            .set_allowed_usage(if knows_members && possible_sources.is_empty() {
+                UsageLevel::Commands
+            } else if *found_no_intact_image {
+                UsageLevel::Reads
+            } else {
+                UsageLevel::Nothing
+            });
     }
 
-    fn update_fitness(&mut self, context: &Context<'_>) {
+    fn update_health(&mut self, context: &Context<'_>) {
         self.update_allowed_usage(context);
         let Some(position) = self.database.position() else {
             return;
@@ -215,15 +217,15 @@ impl DatabaseBackend {
         self.copied_at = position.copied_at;
 
         let was_writable = self.database.is_writable();
-        let fitness = self.fitness_at(position, context.applied());
-        self.database = DatabaseState::Open { position, fitness };
+        let health = self.health_at(position, context.applied());
+        self.database = DatabaseState::Open { position, health };
         if self.database.is_writable() != was_writable {
-            self.applying.wake();
+            self.applier.wake_replica();
         }
     }
 
     /// Returns the health of the open database, given the replica's applied index `passed`.
-    fn fitness_at(&self, position: Position, passed: Index) -> Fitness {
+    fn health_at(&self, position: AppliedPosition, passed: Index) -> Health {
         let applied = position.applied.index;
         // A new or restored database learns its cluster with the next entry. A restored database
         // has the wrong state if its node has joined another cluster instead.
@@ -233,43 +235,45 @@ impl DatabaseBackend {
             applied >= passed
         };
         if !has_state {
-            return Fitness::Unreadable;
+            return Health::Unreadable;
         }
 
         match self.host.usage() {
-            Usage::Nothing => Fitness::Unreadable,
-            Usage::Reads => Fitness::ReadOnly,
-            Usage::Commands if self.damage().is_some() => Fitness::Degraded,
-            Usage::Commands => Fitness::Healthy,
+            UsageLevel::Nothing => Health::Unreadable,
+            UsageLevel::Reads => Health::ReadOnly,
+            UsageLevel::Commands if self.corruption().is_some() => Health::Degraded,
+            UsageLevel::Commands => Health::Healthy,
         }
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_full() || (self.has_cluster && !self.database.is_writable())
+        self.is_disk_full() || (self.has_cluster && !self.database.is_writable())
     }
 
     fn problem(&self) -> Option<Problem> {
-        if let Some(why) = self.why_full() {
+        if let Some(reason) = self.disk_full_reason() {
             return Some(ProblemKind::DiskFull.with_text(format!(
-                "the disk of the database is full, so this node applies no commands: {why}; free some space"
+                "the disk of the database is full, so this node applies no commands: {reason}; free some space"
             )));
         }
         if self.database.is_healthy() || !self.has_cluster {
             return None;
         }
 
-        let awaited: Vec<_> = self
+        let possible_sources: Vec<_> = self
             .replacements
-            .awaited
+            .possible_sources
             .iter()
             .map(|member| format!("node {}", member.node))
             .collect();
-        let state = match (self.damage(), &self.backoff) {
+        let state = match (self.corruption(), &self.backoff) {
             (Some(_), Some(_)) if self.database.is_writable() => "is corrupt, but stays in use",
-            (Some(_), Some(_)) if self.database.is_readable() && !awaited.is_empty() => &format!(
-                "is corrupt, and serves only reads while {} may have an intact one",
-                awaited.join(" or ")
-            ),
+            (Some(_), Some(_)) if self.database.is_readable() && !possible_sources.is_empty() => {
+                &format!(
+                    "is corrupt, and serves only reads while {} may have an intact one",
+                    possible_sources.join(" or ")
+                )
+            }
             (Some(_), Some(_)) if self.database.is_readable() => {
                 "is corrupt, and serves only reads"
             }
@@ -282,60 +286,63 @@ impl DatabaseBackend {
                 format!("the database {state}, so this node fetches a copy from another member")
             }
             Some(Backoff {
-                cause: Failure { why, .. },
+                cause: Failure { reason, .. },
                 ..
             }) => format!(
-                "the database {state}: {why}. If no member has an intact one, keep a copy of the \
+                "the database {state}: {reason}. If no member has an intact one, keep a copy of the \
                  directory `{DATABASE_DIR}`, and restore a backup"
             ),
         }))
     }
 
     /// Returns the failure that has caused the backoff, until the backoff expires.
-    fn pause(&self) -> Option<&Failure> {
+    fn active_backoff_cause(&self) -> Option<&Failure> {
         let backoff = self.backoff.as_ref()?;
-        (self.now < backoff.retry_at_ticks).then_some(&backoff.cause)
+        (self.now_ticks < backoff.retry_at_ticks).then_some(&backoff.cause)
     }
 
     fn back_off(&mut self, failure: Failure, context: &Context<'_>) {
         self.backoff = Some(Backoff {
             cause: failure,
-            retry_at_ticks: context.ticks() + context.timeouts(1),
+            retry_at_ticks: context.ticks() + context.election_timeouts_to_ticks(1),
         });
     }
 
     /// Starts to open, sync or replace the database, if it lacks the state that the replica needs:
     /// the state at the replica's applied index, and at the snapshot that the node is receiving.
-    fn provide_state(&mut self, context: &mut Context<'_>) {
-        let snapshot_index = context.receiving().map(|incoming| incoming.file.last.index);
+    fn ensure_needed_state(&mut self, context: &mut Context<'_>) {
+        let snapshot_index = context
+            .incoming_snapshot()
+            .map(|incoming| incoming.file.last.index);
         let needed_index = context.applied().max(snapshot_index.unwrap_or_default());
-        let healthy = self.database.healthy();
+        let healthy = self.database.healthy_position();
         let has_state = healthy.is_some_and(|position| position.applied.index >= needed_index);
-        self.needs_image = !has_state && (self.database.is_open() || self.damage().is_some());
+        self.needs_image = !has_state && (self.database.is_open() || self.corruption().is_some());
 
         // The database may have caught up from the log meanwhile. Installing an older image would
         // then lose entries.
-        let can_cancel = matches!(&self.task, Task::Replacing(attempt) if !attempt.has_closed());
+        let can_cancel =
+            matches!(&self.task, Task::Replacing(attempt) if !attempt.has_closed_database());
         if has_state && can_cancel {
             self.task = Task::Idle;
         }
         match &mut self.task {
-            Task::Replacing(replacement) => return replacement.require(needed_index),
+            Task::Replacing(replacement) => return replacement.require_index(needed_index),
             Task::Opening | Task::Syncing => return,
             Task::Idle => {}
         }
 
         // The database is closed after a failed replacement, or if the disk was full at startup.
         let can_open = self
-            .damage()
-            .is_none_or(|corruption| corruption.possible > Usage::Nothing);
+            .corruption()
+            .is_none_or(|corruption| corruption.possible_usage > UsageLevel::Nothing);
         let is_closed = !self.database.is_open() && can_open;
         let is_full = self
-            .pause()
+            .active_backoff_cause()
             .is_some_and(|failure| failure.fault == Fault::Full);
         if is_closed && !is_full {
             self.task = Task::Opening;
-            Work::Open(context.cluster()).start(context);
+            JobKind::Open(context.cluster()).start(context);
         } else if has_state {
             self.make_durable(snapshot_index.unwrap_or_default(), context);
         } else if !is_closed {
@@ -344,42 +351,42 @@ impl DatabaseBackend {
     }
 
     /// Starts a sync of the database, unless it is durable up to `needed_index`.
-    fn make_durable(&mut self, needed: Index, context: &mut Context<'_>) {
-        if needed <= self.synced {
+    fn make_durable(&mut self, needed_index: Index, context: &mut Context<'_>) {
+        if needed_index <= self.synced_index {
             self.backoff = None;
-        } else if self.pause().is_none() {
+        } else if self.active_backoff_cause().is_none() {
             self.task = Task::Syncing;
-            Work::Sync.start(context);
+            JobKind::Sync.start(context);
         }
     }
 
     /// Begins to fetch an image that has applied `needed_index`, unless an attempt has just failed.
-    fn begin_replacement(&mut self, needed: Index, context: &Context<'_>) {
+    fn begin_replacement(&mut self, needed_index: Index, context: &Context<'_>) {
         if self.has_new_sources(context) {
             self.backoff = None;
         }
-        if self.pause().is_some() {
+        if self.active_backoff_cause().is_some() {
             return;
         }
 
-        let sources = self.sources(context);
+        let sources = self.image_sources(context);
         self.replacements.attempts += 1;
-        self.replacements.was_for_snapshot = context.receiving().is_some();
-        self.task = Task::Replacing(Box::new(Replacement::new(needed, sources)));
+        self.replacements.was_for_snapshot = context.incoming_snapshot().is_some();
+        self.task = Task::Replacing(Box::new(Replacement::new(needed_index, sources)));
     }
 
     /// Whether the node receives a snapshot, and the last attempt began without one. A snapshot
     /// comes with its own sources, so the failure of that attempt says nothing about them.
     fn has_new_sources(&self, context: &Context<'_>) -> bool {
-        context.receiving().is_some() && !self.replacements.was_for_snapshot
+        context.incoming_snapshot().is_some() && !self.replacements.was_for_snapshot
     }
 
     /// Returns the members to ask for an image. Each attempt begins with a different member,
     /// because the image of the previous one may be corrupt.
-    fn sources(&self, context: &Context<'_>) -> Vec<MemberId> {
-        let mut sources = match context.receiving() {
+    fn image_sources(&self, context: &Context<'_>) -> Vec<MemberId> {
+        let mut sources = match context.incoming_snapshot() {
             Some(snapshot) => snapshot.sources.clone(),
-            None => context.sources(),
+            None => context.fetch_sources(),
         };
         sources.retain(|member| *member != context.me());
 
@@ -397,24 +404,29 @@ impl DatabaseBackend {
             return;
         };
 
-        let may_close = !self.applying.is_running();
-        let steps = &mut self.replacements.steps;
-        match replacement.poll(may_close, steps, &mut self.replacements.unfit, context) {
-            Ok(()) if replacement.has_closed() && self.database.is_open() => {
+        let may_close = !self.applier.is_running();
+        let progress_counter = &mut self.replacements.progress_counter;
+        match replacement.poll(
+            may_close,
+            progress_counter,
+            &mut self.replacements.unhealthy_members,
+            context,
+        ) {
+            Ok(()) if replacement.has_closed_database() && self.database.is_open() => {
                 self.set_position(None);
-                self.update_fitness(context);
+                self.update_health(context);
             }
             Ok(()) => {}
-            Err(failure) => self.give_up_replacement(failure, context),
+            Err(failure) => self.abort_replacement(failure, context),
         }
     }
 
-    fn on_step(
+    fn on_replacement_step(
         &mut self,
-        done: Result<StepDone, Failure>,
+        done: Result<StepOutcome, Failure>,
         context: &mut Context<'_>,
     ) -> Option<HashEvent<Job>> {
-        self.replacements.steps += 1;
+        self.replacements.progress_counter += 1;
         let Task::Replacing(replacement) = &mut self.task else {
             unreachable!("a replacement does not end while a step runs");
         };
@@ -424,68 +436,74 @@ impl DatabaseBackend {
             Ok(Some(position)) => {
                 self.task = Task::Idle;
                 self.replacements.attempts = 0;
-                self.replacements.damaged_images = 0;
+                self.replacements.corrupt_images = 0;
                 self.backoff = None;
                 self.set_position(Some(position));
-                self.synced = position.applied.index;
+                self.synced_index = position.applied.index;
                 Some(HashEvent::StateReplaced)
             }
             Err(failure) => {
-                self.give_up_replacement(failure, context);
+                self.abort_replacement(failure, context);
                 None
             }
         }
     }
 
-    fn give_up_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
+    fn abort_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
         let Task::Replacing(replacement) = mem::replace(&mut self.task, Task::Idle) else {
             unreachable!("only a running replacement fails");
         };
-        self.replacements.has_found_none =
-            !replacement.has_closed() || failure.fault == Fault::Damaged;
-        Work::EndReplacement.start(context);
-        self.keep_staged(context);
+        self.replacements.found_no_intact_image =
+            !replacement.has_closed_database() || failure.fault == Fault::Corrupt;
+        JobKind::EndReplacement.start(context);
+        self.schedule_staged_removal(context);
 
         // Back off for longer after each corrupt image: its source may not have detected the
         // corruption yet, and each attempt closes this node's database.
         let mut timeouts = 1;
-        if failure.fault == Fault::Damaged && self.damage().is_some() {
-            self.replacements.damaged_images += 1;
+        if failure.fault == Fault::Corrupt && self.corruption().is_some() {
+            self.replacements.corrupt_images += 1;
             timeouts = self
                 .replacements
-                .damaged_images
-                .min(DAMAGED_IMAGE_TIMEOUTS_MAX);
+                .corrupt_images
+                .min(CORRUPT_IMAGE_BACKOFF_TIMEOUTS_MAX);
         }
         // A backoff would abort the snapshot transfer before the snapshot's sources are asked.
         if self.has_new_sources(context) && failure.fault != Fault::Full {
             timeouts = 0;
         }
         self.backoff = Some(Backoff {
-            cause: failure.during("cannot replace the database"),
-            retry_at_ticks: context.ticks() + context.timeouts(timeouts),
+            cause: failure.context("cannot replace the database"),
+            retry_at_ticks: context.ticks() + context.election_timeouts_to_ticks(timeouts),
         });
     }
 
     fn check_invariants(&self) {
-        if matches!(&self.task, Task::Replacing(attempt) if attempt.has_closed()) {
+        if matches!(&self.task, Task::Replacing(attempt) if attempt.has_closed_database()) {
             let is_open = self.database.is_open();
             assert!(!is_open, "only its replacement opens the database again");
             assert!(
-                !self.applying.is_running(),
+                !self.applier.is_running(),
                 "a batch runs although the database is closed"
             );
         }
     }
 
-    fn keep_staged(&mut self, context: &Context<'_>) {
-        self.replacements.tidy_at = Some(context.ticks() + context.timeouts(STAGED_TIMEOUTS));
+    fn schedule_staged_removal(&mut self, context: &Context<'_>) {
+        self.replacements.remove_staged_at_ticks =
+            Some(context.ticks() + context.election_timeouts_to_ticks(STAGED_RETENTION_TIMEOUTS));
     }
 
-    fn remove_staged(&mut self, context: &mut Context<'_>) {
+    fn remove_expired_staged_files(&mut self, context: &mut Context<'_>) {
         let is_needed = self.task.is_replacing() || !self.database.is_writable();
-        if !is_needed && self.replacements.tidy_at.is_some_and(|at| at <= self.now) {
-            self.replacements.tidy_at = None;
-            Work::RemoveStaged.start(context);
+        if !is_needed
+            && self
+                .replacements
+                .remove_staged_at_ticks
+                .is_some_and(|at| at <= self.now_ticks)
+        {
+            self.replacements.remove_staged_at_ticks = None;
+            JobKind::RemoveStaged.start(context);
         }
     }
 }
@@ -510,11 +528,11 @@ impl Backend for DatabaseBackend {
         let is_blocked = self.is_blocked();
         BackendStatus {
             versions: self.versions,
-            is_waiting: self.applying.is_awaited(),
-            is_applying: self.applying.is_running(),
+            is_waiting_for_job: self.applier.is_awaited(),
+            is_applying: self.applier.is_running(),
             applies_on_thread: true,
             // The core limits the entries that wait for the database.
-            is_behind: false,
+            has_write_backlog: false,
             is_blocked,
             is_unusable: self.has_cluster && (is_blocked || !self.database.is_healthy()),
             reuses_state: true,
@@ -523,14 +541,14 @@ impl Backend for DatabaseBackend {
     }
 
     fn report(&self) -> BackendReport {
-        let found = |Damage { why, .. }| {
-            let what = format!("the directory `{DATABASE_DIR}`: {why}");
-            FoundDamage::new(FileKind::Database, Path::new(DATABASE_DIR), what)
+        let to_corruption = |DatabaseCorruption { reason, .. }| {
+            let what = format!("the directory `{DATABASE_DIR}`: {reason}");
+            Corruption::new(FileKind::Database, Path::new(DATABASE_DIR), what)
         };
         BackendReport {
             problems: Vec::from_iter(self.problem()),
-            damaged_files: Vec::from_iter(self.damage().map(found)),
-            knows_its_files: true,
+            corrupt_files: Vec::from_iter(self.corruption().map(to_corruption)),
+            is_file_list_complete: true,
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
@@ -556,11 +574,11 @@ impl Backend for DatabaseBackend {
         _: &[Entry],
         _: &mut Context<'_>,
     ) -> Poll<Result<Applied<EntryReply>, Fatal>> {
-        let writable = self.database.writable();
+        let writable = self.database.writable_position();
         let applied = writable.map(|position| position.applied);
-        let reply = ready!(self.applying.reply(entry.id, applied))?;
-        self.passed = entry.id.index;
-        self.update_version();
+        let reply = ready!(self.applier.reply(entry.id, applied))?;
+        self.replica_applied = entry.id.index;
+        self.update_versions();
         Poll::Ready(Ok(reply))
     }
 
@@ -569,7 +587,7 @@ impl Backend for DatabaseBackend {
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
-        Some(raise_command(self.versions.cluster, version))
+        Some(upgrade_command(self.versions.cluster, version))
     }
 
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_>) {
@@ -582,20 +600,23 @@ impl Backend for DatabaseBackend {
         &mut self,
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_>,
-    ) -> StateOfSnapshot {
+    ) -> SnapshotStateStatus {
         if snapshot.parts.is_some() {
-            return context.refuse_parts(snapshot);
+            return context.reject_snapshot_with_parts(snapshot);
         }
-        if self.database.is_writable() && snapshot.file.last.index <= self.synced {
-            return StateOfSnapshot::Present;
+        if self.database.is_writable() && snapshot.file.last.index <= self.synced_index {
+            return SnapshotStateStatus::Present;
         }
 
-        match self.pause() {
-            Some(Failure { why, fault }) => {
+        match self.active_backoff_cause() {
+            Some(Failure { reason, fault }) => {
                 let is_full = *fault == Fault::Full;
-                StateOfSnapshot::Unavailable(NotReceived::not_stored(why.clone(), is_full))
+                SnapshotStateStatus::Unavailable(SnapshotReceiveError::not_stored(
+                    reason.clone(),
+                    is_full,
+                ))
             }
-            None => StateOfSnapshot::Coming(self.replacements.steps),
+            None => SnapshotStateStatus::Fetching(self.replacements.progress_counter),
         }
     }
 
@@ -604,20 +625,20 @@ impl Backend for DatabaseBackend {
     }
 
     fn install(&mut self, last: Index) -> Index {
-        self.applying.wake();
-        mem::replace(&mut self.passed, last)
+        self.applier.wake_replica();
+        mem::replace(&mut self.replica_applied, last)
     }
 
-    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
-        let healthy = self.database.healthy();
-        let object = Name::decode(name).and_then(|name| {
-            match self.offers.object(name, healthy, self.now) {
+    fn object_to_read(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
+        let healthy = self.database.healthy_position();
+        let object = ObjectName::decode(name).and_then(|name| {
+            match self.offers.object(name, healthy, self.now_ticks) {
                 // A node that waits for an image does not catch up, so other members must not wait
                 // for it.
-                None | Some(Object(Readable::Answer(Answer::Behind(_))))
-                    if self.needs_image && matches!(name, Name::Offer { .. }) =>
+                None | Some(Object(ObjectKind::OfferResponse(OfferResponse::Behind(_))))
+                    if self.needs_image && matches!(name, ObjectName::Offer { .. }) =>
                 {
-                    Some(Object(Readable::Answer(Answer::Unfit)))
+                    Some(Object(ObjectKind::OfferResponse(OfferResponse::Unhealthy)))
                 }
                 object => object,
             }
@@ -625,9 +646,9 @@ impl Backend for DatabaseBackend {
         Some(object.map_or(ObjectToRead::Unknown, ObjectToRead::Backend))
     }
 
-    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
+    fn downloads(&mut self, priority: DownloadPriority) -> impl Iterator<Item = &mut Download> {
         let download = match (priority, &mut self.task) {
-            (Priority::Low, Task::Replacing(replacement)) => replacement.download(),
+            (DownloadPriority::Low, Task::Replacing(replacement)) => replacement.download(),
             _ => None,
         };
         download.into_iter()
@@ -635,7 +656,7 @@ impl Backend for DatabaseBackend {
 
     fn file_list(&self) {}
 
-    fn on_result(
+    fn on_job_result(
         &mut self,
         JobResult(done): JobResult,
         context: &mut Context<'_>,
@@ -646,34 +667,37 @@ impl Backend for DatabaseBackend {
 
         let mut event = None;
         match done {
-            Done::Applied(applied) => {
-                self.database = DatabaseState::at(Some(applied.position));
-                let scan = self.applying.on_applied(*applied);
+            JobOutcome::Applied(applied) => {
+                self.database = DatabaseState::from_position(Some(applied.position));
+                let scan = self.applier.on_applied(*applied);
                 event = scan.map(HashEvent::ScanPrepared);
             }
-            Done::NotApplied { position, full } => {
-                self.database = DatabaseState::at(position);
-                self.applying.on_not_applied(full, context);
+            JobOutcome::NotApplied {
+                position,
+                disk_full,
+            } => {
+                self.database = DatabaseState::from_position(position);
+                self.applier.on_not_applied(disk_full, context);
             }
-            Done::Hashed(at, scanned) => event = Some(HashEvent::ScanEnded(at, scanned)),
-            Done::Synced(synced) => {
+            JobOutcome::Hashed(at, scanned) => event = Some(HashEvent::ScanEnded(at, scanned)),
+            JobOutcome::Synced(synced) => {
                 self.task = Task::Idle;
                 match synced {
-                    Ok(synced) => self.synced = synced,
+                    Ok(synced) => self.synced_index = synced,
                     Err(failure) => self.back_off(failure, context),
                 }
             }
-            Done::Opened(opened) => {
+            JobOutcome::Opened(opened) => {
                 self.task = Task::Idle;
                 match opened {
                     Ok(position) => self.set_position(Some(position)),
                     Err(failure) => self.back_off(failure, context),
                 }
             }
-            Done::Offered(offered) => self.offers.on_offered(offered, context),
-            Done::Step(done) => event = self.on_step(done, context),
+            JobOutcome::OfferPrepared(offered) => self.offers.on_offer_prepared(offered, context),
+            JobOutcome::ReplacementStep(done) => event = self.on_replacement_step(done, context),
         }
-        self.update_fitness(context);
+        self.update_health(context);
         event
     }
 
@@ -686,24 +710,24 @@ impl Backend for DatabaseBackend {
         // A crash may have interrupted a replacement, and left staged files to remove.
         if !self.has_cluster {
             self.has_cluster = true;
-            self.keep_staged(context);
+            self.schedule_staged_removal(context);
         }
-        self.now = context.ticks();
-        self.update_fitness(context);
+        self.now_ticks = context.ticks();
+        self.update_health(context);
 
-        self.provide_state(context);
+        self.ensure_needed_state(context);
         self.poll_replacement(context);
-        let writable = self.database.writable();
-        self.applying.poll(writable, context);
+        let writable = self.database.writable_position();
+        self.applier.poll(writable, context);
         self.offers.poll(self.database.is_healthy(), context);
-        self.remove_staged(context);
+        self.remove_expired_staged_files(context);
 
-        self.update_version();
+        self.update_versions();
         self.check_invariants();
     }
 }
 
-impl WithSessions for DatabaseBackend {
+impl SessionBackend for DatabaseBackend {
     fn session_count(&self) -> usize {
         self.database
             .position()
@@ -717,7 +741,7 @@ impl WithSessions for DatabaseBackend {
         let write = self.write_backup.clone().expect("the files are attached");
         StateSnapshot::new(move |out| {
             let being_replaced = || io::Error::other("the database is being replaced");
-            write(access.ok_or_else(being_replaced)?.needed, out)
+            write(access.ok_or_else(being_replaced)?.needed_index, out)
         })
     }
 }

@@ -14,32 +14,32 @@ use std::iter;
 use raft_core::{Index, MemberId};
 use raft_node_replica::fetch::{Block, Download};
 
-use super::{Context, Step, StepDone, Work};
-use crate::engine::Failure;
-use crate::objects::{Answer, Name, Offer, PIECE_BYTES, block_id};
-use crate::records::Position;
+use super::{Context, JobKind, ReplacementStep, StepOutcome};
+use crate::erased_database::Failure;
+use crate::image_transfer::{MANIFEST_CHUNK_BYTES, ObjectName, Offer, OfferResponse, block_id};
+use crate::records::AppliedPosition;
 
 /// How long a thread that reads a whole database counts as making progress, in election timeouts.
 /// This applies both on this node and on the source. After that time, its disk is assumed to hang.
-const READING_TIMEOUTS: u64 = 1800;
+const FULL_READ_TIMEOUTS_MAX: u64 = 1800;
 
 pub(super) struct Replacement {
     /// The lowest applied index that the image must have.
-    needed: Index,
+    needed_index: Index,
     /// The members that may offer an image. The first of them is currently being asked.
     sources: VecDeque<MemberId>,
     /// When the current source was first asked, in ticks.
-    asked_at: Option<u64>,
+    asked_at_ticks: Option<u64>,
     /// The members that have not applied the needed entry yet.
-    behind: BTreeMap<MemberId, Progress>,
-    has_closed: bool,
+    lagging_sources: BTreeMap<MemberId, SourceProgress>,
+    has_closed_database: bool,
     stage: Stage,
 }
 
 /// A source's applied index, and the tick of the request that first showed that index.
-struct Progress {
-    applied: u64,
-    since: u64,
+struct SourceProgress {
+    applied_index: u64,
+    since_ticks: u64,
 }
 
 enum Stage {
@@ -47,10 +47,10 @@ enum Stage {
     Pausing(u64),
     Asking(Download),
     /// A thread has been hashing the local files since the given tick.
-    Surveying(u64),
-    Manifest(Offer, Download, Vec<u8>),
+    HashingLocalFiles(u64),
+    FetchingManifest(Offer, Download, Vec<u8>),
     Planning(Offer),
-    Blocks {
+    FetchingBlocks {
         download: Download,
         /// The number of blocks that a thread is writing.
         writing: Option<usize>,
@@ -60,70 +60,74 @@ enum Stage {
 }
 
 impl Replacement {
-    pub(super) fn new(needed: Index, sources: Vec<MemberId>) -> Self {
+    pub(super) fn new(needed_index: Index, sources: Vec<MemberId>) -> Self {
         Self {
-            needed,
+            needed_index,
             sources: sources.into(),
-            asked_at: None,
-            behind: BTreeMap::new(),
-            has_closed: false,
+            asked_at_ticks: None,
+            lagging_sources: BTreeMap::new(),
+            has_closed_database: false,
             stage: Stage::Pausing(0),
         }
     }
 
     /// Whether this attempt has started the job that closes the database.
-    pub(super) fn has_closed(&self) -> bool {
-        self.has_closed
+    pub(super) fn has_closed_database(&self) -> bool {
+        self.has_closed_database
     }
 
     /// Increases the index that the image must have applied. An attempt that has already closed the
     /// database keeps its index and continues, because that makes the next attempt much shorter.
-    pub(super) fn require(&mut self, needed: Index) {
-        if !self.has_closed {
-            self.needed = self.needed.max(needed);
+    pub(super) fn require_index(&mut self, needed_index: Index) {
+        if !self.has_closed_database {
+            self.needed_index = self.needed_index.max(needed_index);
         }
     }
 
     pub(super) fn download(&mut self) -> Option<&mut Download> {
         match &mut self.stage {
             Stage::Asking(download)
-            | Stage::Manifest(_, download, _)
-            | Stage::Blocks { download, .. } => Some(download),
-            Stage::Pausing(_) | Stage::Surveying(_) | Stage::Planning(_) | Stage::Installing(_) => {
-                None
-            }
+            | Stage::FetchingManifest(_, download, _)
+            | Stage::FetchingBlocks { download, .. } => Some(download),
+            Stage::Pausing(_)
+            | Stage::HashingLocalFiles(_)
+            | Stage::Planning(_)
+            | Stage::Installing(_) => None,
         }
     }
 
     /// Advances the attempt with the blocks that have arrived. `may_close` says that no batch is
     /// running. `progress_counter` increases while the attempt waits for a member or a thread that
-    /// is at work. `unhealthy_members` has the members that have responded with [`Answer::Unfit`],
+    /// is at work. `unhealthy_members` has the members that have responded with [`Answer::Unhealthy`],
     /// and have offered no image since.
     pub(super) fn poll(
         &mut self,
         may_close: bool,
-        steps: &mut u64,
-        unfit: &mut BTreeSet<MemberId>,
+        progress_counter: &mut u64,
+        unhealthy_members: &mut BTreeSet<MemberId>,
         context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         match &mut self.stage {
-            Stage::Pausing(until) if context.ticks() >= *until => self.ask(context),
+            Stage::Pausing(until) if context.ticks() >= *until => self.request_offer(context),
             Stage::Asking(download) => {
-                let answer = download.arrived().next();
-                if answer.is_none() && download.not_found(context.repair_timeout_ticks()).is_none()
+                let response = download.arrived().next();
+                if response.is_none()
+                    && download
+                        .missing_block(context.repair_timeout_ticks())
+                        .is_none()
                 {
                     return Ok(());
                 }
-                *steps += 1;
-                let answer = answer.and_then(|block| Answer::decode(&block.content));
-                self.note_fitness(answer, unfit);
-                self.note_progress(answer);
-                self.on_answer(answer, may_close, context)
+                *progress_counter += 1;
+                let response = response.and_then(|block| OfferResponse::decode(&block.content));
+                self.record_source_health(response, unhealthy_members);
+                self.record_source_progress(response);
+                self.on_offer_response(response, may_close, context)
             }
-            Stage::Manifest(offer, download, manifest) => {
-                let pieces: Vec<Block> = download.arrived().collect();
-                download.accept(pieces.len());
-                manifest.extend(pieces.iter().flat_map(|piece| &piece.content));
+            Stage::FetchingManifest(offer, download, manifest) => {
+                let chunks: Vec<Block> = download.arrived().collect();
+                download.accept(chunks.len());
+                manifest.extend(chunks.iter().flat_map(|chunk| &chunk.content));
                 if manifest.len() as u64 > offer.manifest_bytes {
                     return Err(Failure::other("the manifest is longer than announced"));
                 }
@@ -133,141 +137,163 @@ impl Replacement {
 
                 let offer = *offer;
                 let manifest = std::mem::take(manifest).into();
-                Work::Replace(Step::Plan { offer, manifest }).start(context);
+                JobKind::Replace(ReplacementStep::Plan { offer, manifest }).start(context);
                 self.stage = Stage::Planning(offer);
                 Ok(())
             }
-            Stage::Blocks { download, .. } if download.is_complete() => {
+            Stage::FetchingBlocks { download, .. } if download.is_complete() => {
                 let cluster = context.cluster();
-                let needed = self.needed;
-                Work::Replace(Step::Install { cluster, needed }).start(context);
+                let needed_index = self.needed_index;
+                JobKind::Replace(ReplacementStep::Install {
+                    cluster,
+                    needed_index,
+                })
+                .start(context);
                 self.stage = Stage::Installing(context.ticks());
                 Ok(())
             }
-            Stage::Blocks { download, writing } if writing.is_none() => {
+            Stage::FetchingBlocks { download, writing } if writing.is_none() => {
                 let blocks: Vec<Block> = download.arrived().collect();
                 if blocks.is_empty() {
                     return check_source(download, context);
                 }
                 *writing = Some(blocks.len());
-                Work::Replace(Step::Write(blocks)).start(context);
+                JobKind::Replace(ReplacementStep::WriteBlocks(blocks)).start(context);
                 Ok(())
             }
-            Stage::Surveying(since) | Stage::Installing(since) => {
-                *steps += u64::from(context.ticks() < *since + context.timeouts(READING_TIMEOUTS));
+            Stage::HashingLocalFiles(since) | Stage::Installing(since) => {
+                *progress_counter += u64::from(
+                    context.ticks()
+                        < *since + context.election_timeouts_to_ticks(FULL_READ_TIMEOUTS_MAX),
+                );
                 Ok(())
             }
-            Stage::Pausing(_) | Stage::Planning(_) | Stage::Blocks { .. } => Ok(()),
+            Stage::Pausing(_) | Stage::Planning(_) | Stage::FetchingBlocks { .. } => Ok(()),
         }
     }
 
-    fn ask(&mut self, context: &Context<'_>) -> Result<(), Failure> {
-        let needed = self.needed.0;
-        self.asked_at.get_or_insert(context.ticks());
-        self.stage = Stage::Asking(self.fetch(Name::Offer { needed }, iter::once(0))?);
+    fn request_offer(&mut self, context: &Context<'_>) -> Result<(), Failure> {
+        let needed_index = self.needed_index.0;
+        self.asked_at_ticks.get_or_insert(context.ticks());
+        self.stage = Stage::Asking(self.fetch(ObjectName::Offer { needed_index }, iter::once(0))?);
         Ok(())
     }
 
-    fn asked(&self) -> MemberId {
+    fn current_source(&self) -> MemberId {
         *self.sources.front().expect("the member was asked")
     }
 
-    fn note_progress(&mut self, answer: Option<Answer>) {
-        let applied = match answer {
-            Some(Answer::Behind(applied)) => applied,
+    fn record_source_progress(&mut self, response: Option<OfferResponse>) {
+        let applied_index = match response {
+            Some(OfferResponse::Behind(applied_index)) => applied_index,
             // A silent member may be about to open its database, so it counts as behind.
             None => 0,
             Some(_) => return,
         };
 
-        let source = self.asked();
-        let known = self.behind.get(&source);
-        if known.is_none_or(|known| applied > known.applied) {
-            let since = self.asked_at.expect("the member was asked");
-            self.behind.insert(source, Progress { applied, since });
+        let source = self.current_source();
+        let previous = self.lagging_sources.get(&source);
+        if previous.is_none_or(|previous| applied_index > previous.applied_index) {
+            let since_ticks = self.asked_at_ticks.expect("the member was asked");
+            self.lagging_sources.insert(
+                source,
+                SourceProgress {
+                    applied_index,
+                    since_ticks,
+                },
+            );
         }
     }
 
     /// Returns for how many ticks the current source has been behind without applying an entry.
     fn stalled_ticks(&self, now: u64) -> u64 {
-        let progress = self.behind.get(&self.asked());
+        let progress = self.lagging_sources.get(&self.current_source());
         now - progress
             .expect("the response of the member was recorded")
-            .since
+            .since_ticks
     }
 
-    fn note_fitness(&self, answer: Option<Answer>, unfit: &mut BTreeSet<MemberId>) {
-        let source = self.asked();
-        match answer {
-            Some(Answer::Unfit) => {
-                unfit.insert(source);
+    fn record_source_health(
+        &self,
+        response: Option<OfferResponse>,
+        unhealthy_members: &mut BTreeSet<MemberId>,
+    ) {
+        let source = self.current_source();
+        match response {
+            Some(OfferResponse::Unhealthy) => {
+                unhealthy_members.insert(source);
             }
-            Some(Answer::Preparing | Answer::Ready(_)) => {
-                unfit.remove(&source);
+            Some(OfferResponse::Preparing | OfferResponse::Ready(_)) => {
+                unhealthy_members.remove(&source);
             }
             // An unhealthy member also responds like this between its own attempts to get an image.
-            Some(Answer::Behind(_)) | None => {}
+            Some(OfferResponse::Behind(_)) | None => {}
         }
     }
 
     /// Chooses the next stage after a request for an offer. `response` is `None` if the member is
     /// silent, or has no image.
-    fn on_answer(
+    fn on_offer_response(
         &mut self,
-        answer: Option<Answer>,
+        response: Option<OfferResponse>,
         may_close: bool,
         context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         let now = context.ticks();
-        let asked_at = self.asked_at.expect("the member was asked");
-        let gives_up_at = asked_at + context.timeouts(READING_TIMEOUTS);
-        let pause = Stage::Pausing(now + context.timeouts(1) / 20 + 1);
+        let asked_at = self.asked_at_ticks.expect("the member was asked");
+        let gives_up_at = asked_at + context.election_timeouts_to_ticks(FULL_READ_TIMEOUTS_MAX);
+        let pause = Stage::Pausing(now + context.election_timeouts_to_ticks(1) / 20 + 1);
 
-        self.stage = match answer {
-            Some(Answer::Ready(offer)) if self.has_closed => {
-                let pieces = 0..offer.manifest_bytes.div_ceil(PIECE_BYTES);
-                let download = self.fetch(Name::Manifest(offer.id), pieces)?;
-                Stage::Manifest(offer, download, Vec::new())
+        self.stage = match response {
+            Some(OfferResponse::Ready(offer)) if self.has_closed_database => {
+                let chunks = 0..offer.manifest_bytes.div_ceil(MANIFEST_CHUNK_BYTES);
+                let download = self.fetch(ObjectName::Manifest(offer.manifest_hash), chunks)?;
+                Stage::FetchingManifest(offer, download, Vec::new())
             }
-            Some(Answer::Ready(Offer { block_bytes, .. })) if may_close => {
-                self.has_closed = true;
-                Work::Replace(Step::Survey { block_bytes }).start(context);
-                Stage::Surveying(now)
+            Some(OfferResponse::Ready(Offer { block_bytes, .. })) if may_close => {
+                self.has_closed_database = true;
+                JobKind::Replace(ReplacementStep::HashLocalFiles { block_bytes }).start(context);
+                Stage::HashingLocalFiles(now)
             }
-            Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => pause,
+            Some(OfferResponse::Ready(_) | OfferResponse::Preparing) if now < gives_up_at => pause,
             // Under load, each follower is behind its leader. Giving up on a member that is
             // catching up would let a corrupt database serve reads.
-            Some(Answer::Behind(_)) | None
+            Some(OfferResponse::Behind(_)) | None
                 if self.stalled_ticks(now) < context.repair_timeout_ticks() =>
             {
                 self.sources.rotate_left(1);
-                self.asked_at = None;
+                self.asked_at_ticks = None;
                 pause
             }
             Some(_) | None => {
                 self.sources.pop_front();
-                self.asked_at = None;
-                return self.ask(context);
+                self.asked_at_ticks = None;
+                return self.request_offer(context);
             }
         };
         Ok(())
     }
 
     /// Handles the result of a step. Returns the position of the new database after the last step.
-    pub(super) fn on_step(&mut self, done: StepDone) -> Result<Option<Position>, Failure> {
+    pub(super) fn on_step(
+        &mut self,
+        done: StepOutcome,
+    ) -> Result<Option<AppliedPosition>, Failure> {
         match (&mut self.stage, done) {
-            (Stage::Surveying(_), StepDone::Surveyed) => self.stage = Stage::Pausing(0),
-            (&mut Stage::Planning(offer), StepDone::Planned(missing)) => {
+            (Stage::HashingLocalFiles(_), StepOutcome::LocalFilesHashed) => {
+                self.stage = Stage::Pausing(0);
+            }
+            (&mut Stage::Planning(offer), StepOutcome::Planned(missing)) => {
                 let missing = missing.into_iter().map(u64::from);
-                self.stage = Stage::Blocks {
-                    download: self.fetch(Name::Blocks(offer.id), missing)?,
+                self.stage = Stage::FetchingBlocks {
+                    download: self.fetch(ObjectName::Blocks(offer.manifest_hash), missing)?,
                     writing: None,
                 };
             }
-            (Stage::Blocks { download, writing }, StepDone::Written) => {
+            (Stage::FetchingBlocks { download, writing }, StepOutcome::Written) => {
                 download.accept(writing.take().expect("blocks were being written"));
             }
-            (Stage::Installing(_), StepDone::Installed(position)) => return Ok(Some(position)),
+            (Stage::Installing(_), StepOutcome::Installed(position)) => return Ok(Some(position)),
             _ => unreachable!("a replacement neither goes on nor ends while a step runs"),
         }
         Ok(None)
@@ -276,13 +302,13 @@ impl Replacement {
     /// Begins to fetch blocks from the current source. Fails if no source is left.
     fn fetch(
         &self,
-        name: Name,
+        name: ObjectName,
         blocks: impl Iterator<Item = u64> + Send + Sync + 'static,
     ) -> Result<Download, Failure> {
         let Some(&source) = self.sources.front() else {
             return Err(Failure::other(format_args!(
                 "no other member offers one with entry {}",
-                self.needed
+                self.needed_index
             )));
         };
         Ok(Download::new(
@@ -295,7 +321,7 @@ impl Replacement {
 
 /// Fails if the source is silent, or no longer has the image.
 fn check_source(download: &Download, context: &Context<'_>) -> Result<(), Failure> {
-    match download.not_found(context.repair_timeout_ticks()) {
+    match download.missing_block(context.repair_timeout_ticks()) {
         Some(_) => Err(Failure::other("the member has stopped sending its image")),
         None => Ok(()),
     }
@@ -308,23 +334,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_catches_up_is_not_stalled_although_another_one_is() {
+    fn stall_time_is_tracked_separately_for_each_source() {
         let member = |node| MemberId {
             node: NodeId(node),
             incarnation: Incarnation(1),
         };
         let mut attempt = Replacement::new(Index(100), vec![member(2), member(3)]);
-        let mut next_answers = |applied, now| {
+        let mut next_source_responds = |applied, now| {
             attempt.sources.rotate_left(1);
-            attempt.asked_at = Some(now);
-            attempt.note_progress(Some(Answer::Behind(applied)));
+            attempt.asked_at_ticks = Some(now);
+            attempt.record_source_progress(Some(OfferResponse::Behind(applied)));
             attempt.stalled_ticks(now)
         };
 
         for round in 0..10 {
             let now = 1000 * round;
-            assert_eq!(next_answers(99, now), now);
-            assert_eq!(next_answers(round, now), 0);
+            assert_eq!(next_source_responds(99, now), now);
+            assert_eq!(next_source_responds(round, now), 0);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The two state machines of the backend: what the database can do, and what is being done to it.
 
 use super::replacement::Replacement;
-use crate::records::Position;
+use crate::records::AppliedPosition;
 
 /// Whether the database is open, and what it can do.
 #[derive(Clone, Copy, Debug)]
@@ -11,14 +11,14 @@ pub(super) enum DatabaseState {
     Closed,
     /// The engine has the database open.
     Open {
-        position: Position,
-        fitness: Fitness,
+        position: AppliedPosition,
+        health: Health,
     },
 }
 
 /// What an open database can do. Each level can do everything that the levels before it can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fitness {
+pub(super) enum Health {
     /// The database is behind the replica's applied index, or its [corruption](crate::damage)
     /// allows no reads.
     Unreadable,
@@ -33,35 +33,35 @@ pub(super) enum Fitness {
 impl DatabaseState {
     /// Returns `Open` at the position that a thread has reported, or `Closed` for `None`. An open
     /// database is unreadable until the backend has determined its health.
-    pub(super) fn at(position: Option<Position>) -> Self {
+    pub(super) fn from_position(position: Option<AppliedPosition>) -> Self {
         match position {
             Some(position) => Self::Open {
                 position,
-                fitness: Fitness::Unreadable,
+                health: Health::Unreadable,
             },
             None => Self::Closed,
         }
     }
 
     /// The position of the database, if it is open.
-    pub(super) fn position(self) -> Option<Position> {
-        self.position_if(Fitness::Unreadable)
+    pub(super) fn position(self) -> Option<AppliedPosition> {
+        self.position_with_health(Health::Unreadable)
     }
 
     /// The position of the database, if it applies commands.
-    pub(super) fn writable(self) -> Option<Position> {
-        self.position_if(Fitness::Degraded)
+    pub(super) fn writable_position(self) -> Option<AppliedPosition> {
+        self.position_with_health(Health::Degraded)
     }
 
     /// The position of the database, if it has no known corruption.
-    pub(super) fn healthy(self) -> Option<Position> {
-        self.position_if(Fitness::Healthy)
+    pub(super) fn healthy_position(self) -> Option<AppliedPosition> {
+        self.position_with_health(Health::Healthy)
     }
 
     /// The position of the database, if it is open and has at least the `required` health.
-    fn position_if(self, required: Fitness) -> Option<Position> {
+    fn position_with_health(self, required: Health) -> Option<AppliedPosition> {
         match self {
-            Self::Open { position, fitness } if fitness >= required => Some(position),
+            Self::Open { position, health } if health >= required => Some(position),
             Self::Open { .. } | Self::Closed => None,
         }
     }
@@ -71,15 +71,15 @@ impl DatabaseState {
     }
 
     pub(super) fn is_readable(self) -> bool {
-        self.position_if(Fitness::ReadOnly).is_some()
+        self.position_with_health(Health::ReadOnly).is_some()
     }
 
     pub(super) fn is_writable(self) -> bool {
-        self.writable().is_some()
+        self.writable_position().is_some()
     }
 
     pub(super) fn is_healthy(self) -> bool {
-        self.healthy().is_some()
+        self.healthy_position().is_some()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The database's files in a data directory: opens, creates, restores and scrubs them.
 
-mod folder;
-mod staging;
-mod trial;
+mod directories;
+mod staged_image;
+mod trial_restore;
 mod worker;
 
 use std::io::{self, Read};
@@ -12,33 +12,33 @@ use std::sync::Arc;
 use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_log::Files;
 use raft_node_disk::{
-    BackendFiles, CheckDepth, DirectoryError, LoadError, StateReader, StateSource,
+    BackendFiles, DirectoryError, LoadError, ScrubDepth, StateReader, StateSource,
 };
 use raft_node_protocol::StateKind;
-use raft_node_replica::FormedDisk;
+use raft_node_replica::RecoveredDisk;
 use tracing::{info, warn};
 
-use crate::backup::{read_file_list, read_files, read_reference};
-use crate::engine::Failure;
-use crate::records::Position;
-use crate::{DatabaseBackend, Fault, Host};
-pub use folder::DATABASE_DIR;
-use folder::Folder;
-use trial::Trials;
+use crate::backup_format::{extract_files, read_file_list, read_snapshot_state};
+use crate::erased_database::Failure;
+use crate::records::AppliedPosition;
+use crate::{DatabaseBackend, DatabaseHost, Fault};
+pub use directories::DATABASE_DIR;
+use directories::DatabaseDirs;
+use trial_restore::TrialRestores;
 pub use worker::DatabaseWorker;
 
 /// The files of the database in an open data directory.
 #[derive(Clone, Debug)]
 pub struct DatabaseFiles<F> {
-    folder: Folder<F>,
-    host: Arc<Host>,
-    trials: Arc<Trials>,
+    folder: DatabaseDirs<F>,
+    host: Arc<DatabaseHost>,
+    trial_restores: Arc<TrialRestores>,
     incarnation: Incarnation,
 }
 
 impl<F: Files> DatabaseFiles<F> {
     /// Opens the database, or creates it. `cluster` is the cluster that the log belongs to.
-    fn open_database(&self, cluster: Option<ClusterId>) -> Result<Position, Failure> {
+    fn open_database(&self, cluster: Option<ClusterId>) -> Result<AppliedPosition, Failure> {
         let Self { folder, host, .. } = self;
         let open = || {
             self.finish_replacement()?;
@@ -54,7 +54,8 @@ impl<F: Files> DatabaseFiles<F> {
         };
 
         let path = folder.current.display();
-        open().map_err(|failure| failure.during(format_args!("cannot open the database in {path}")))
+        open()
+            .map_err(|failure| failure.context(format_args!("cannot open the database in {path}")))
     }
 
     /// Scans the node's whole database. The host records any corruption that the scan finds.
@@ -70,7 +71,7 @@ impl<F: Files> DatabaseFiles<F> {
 
     fn finish_replacement(&self) -> io::Result<()> {
         if self.folder.finish_replacement()? {
-            self.host.forget_damage();
+            self.host.clear_corruption();
         }
         Ok(())
     }
@@ -82,13 +83,13 @@ impl<F: Files> DatabaseFiles<F> {
         let files = read_file_list(at, from)?;
         self.finish_replacement()?;
         folder.clear_staged()?;
-        read_files(files, from, &folder.files, &folder.staged)?;
+        extract_files(files, from, &folder.files, &folder.staged)?;
 
-        let mut store = host.adopt(&folder.staged)?;
-        store.verify(&|| false)?;
-        store.ledger.restart_at(at);
-        store.save_ledger()?;
-        drop(store);
+        let mut loaded = host.load_initial_state(&folder.staged)?;
+        loaded.verify_and_sync(&|| false)?;
+        loaded.metadata.restart_at(at);
+        loaded.save_metadata()?;
+        drop(loaded);
         Ok(self.replace_by_staged()?)
     }
 }
@@ -107,16 +108,16 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
         backend: &DatabaseBackend,
     ) -> Result<Self, raft_log::Failure> {
         Ok(Self {
-            folder: Folder::new(files, dir),
+            folder: DatabaseDirs::new(files, dir),
             host: backend.host.clone(),
-            trials: Arc::new(Trials::new(incarnation)),
+            trial_restores: Arc::new(TrialRestores::new(incarnation)),
             incarnation,
         })
     }
 
     fn load(&self, from: StateReader<'_, F>, last: &mut Index) -> Result<(), LoadError> {
         match from.source {
-            StateSource::Snapshot { .. } => read_reference(from.last, from.content)?,
+            StateSource::Snapshot { .. } => read_snapshot_state(from.last, from.content)?,
             StateSource::Backup { .. } => self
                 .restore(from.last, from.content)
                 .map_err(io::Error::from)?,
@@ -128,10 +129,10 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
     fn attach(
         &self,
         backend: &mut DatabaseBackend,
-        log: Option<&FormedDisk>,
+        log: Option<&RecoveredDisk>,
     ) -> Result<(), DirectoryError> {
         match self.open_database(log.map(|log| log.cluster)) {
-            Ok(Position { applied, .. }) => info!(%applied, "database opened"),
+            Ok(AppliedPosition { applied, .. }) => info!(%applied, "database opened"),
             Err(failure) if failure.fault == Fault::Other => {
                 return Err(DirectoryError::OtherState {
                     dir: self.folder.data_dir.clone(),
@@ -139,13 +140,15 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
                 });
             }
             // The node starts without its database, and waits for free space or fetches an image.
-            Err(failure) => warn!("{}", failure.why),
+            Err(failure) => warn!("{}", failure.reason),
         }
 
         // A crash during a backup may have left the copy for a trial restore.
-        self.remove_trial();
+        self.remove_trial_copy();
         let files = self.clone();
-        backend.write_backup = Some(Arc::new(move |needed, out| files.write_backup(needed, out)));
+        backend.write_backup = Some(Arc::new(move |needed_index, out| {
+            files.write_backup(needed_index, out)
+        }));
 
         backend.set_position(self.host.position());
         Ok(())
@@ -153,16 +156,16 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
 
     /// Scrubs the database with a full scan. The scan ignores the scrub's rate limit, because most
     /// engines cannot reuse the space of old pages while a scan runs.
-    fn check(&self, (): &(), depth: CheckDepth<'_>) {
+    fn scrub(&self, (): &(), depth: ScrubDepth<'_>) {
         // Only the storage engine knows which files must exist.
-        let CheckDepth::Content(progress) = depth else {
+        let ScrubDepth::Content(progress) = depth else {
             return;
         };
 
         match self.scan(&|| false) {
             Ok(()) => progress.add_files(1),
             // The backend learns of corruption from the host.
-            Err(failure) => warn!(error = failure.why, "cannot check the database"),
+            Err(failure) => warn!(error = failure.reason, "cannot check the database"),
         }
     }
 

@@ -47,7 +47,7 @@ struct Cancellable<'a, T> {
 }
 
 impl<T> Cancellable<'_, T> {
-    fn check(&self) -> io::Result<()> {
+    fn fail_if_cancelled(&self) -> io::Result<()> {
         if (self.is_cancelled)() {
             Err(io::Error::other("the node is stopping"))
         } else {
@@ -58,14 +58,14 @@ impl<T> Cancellable<'_, T> {
 
 impl<R: Read> Read for Cancellable<'_, R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.check()?;
+        self.fail_if_cancelled()?;
         self.inner.read(to)
     }
 }
 
 impl<W: Write> Write for Cancellable<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check()?;
+        self.fail_if_cancelled()?;
         self.inner.write(bytes)
     }
 
@@ -110,7 +110,7 @@ pub(crate) fn catch_panic<T, E: From<io::Error>>(
 /// Reads a snapshot into an empty state. This verifies the whole file.
 pub fn restore<D: BackendFiles<F>, F: Files>(
     snapshots: &Snapshots<F>,
-    data: &D,
+    backend_files: &D,
     file: SnapshotFile,
     state: &mut <D::Backend as Backend>::State,
     is_cancelled: &dyn Fn() -> bool,
@@ -121,22 +121,22 @@ pub fn restore<D: BackendFiles<F>, F: Files>(
     let (head, parts) = wire::read_head_and_ids(&mut reader)?;
     check_head(head, file)?;
 
-    let watched = Cancellable {
+    let cancellable = Cancellable {
         inner: reader,
         is_cancelled,
     };
-    let mut reader = io::BufReader::with_capacity(64 << 10, watched);
+    let mut reader = io::BufReader::with_capacity(64 << 10, cancellable);
     let from = StateReader {
         last: file.last,
         content: &mut reader,
         source: StateSource::Snapshot { parts },
         is_cancelled,
     };
-    catch_panic(|| data.load(from, state))?;
+    catch_panic(|| backend_files.load(from, state))?;
 
     // Unread bytes would be missing from the state, so this replica would diverge.
-    let left = io::copy(&mut reader.by_ref().take(1), &mut io::sink())?;
-    if left > 0 {
+    let unread_bytes = io::copy(&mut reader.by_ref().take(1), &mut io::sink())?;
+    if unread_bytes > 0 {
         let what = "the state machine did not read its whole snapshot";
         return Err(io::Error::new(io::ErrorKind::InvalidData, what).into());
     }

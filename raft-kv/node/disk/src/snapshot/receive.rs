@@ -5,12 +5,12 @@ use std::io;
 use raft_core::ClusterId;
 use raft_log::{Files, SnapshotReceiver, Snapshots};
 use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
-use raft_node_replica::Written;
+use raft_node_replica::BlockWriteResult;
 use raft_node_replica::convert::snapshot_id;
 use raft_node_replica::fetch::Block;
 
 use super::check_head;
-use crate::is_full;
+use crate::is_disk_full;
 
 /// Writes the file of a snapshot that this node receives, block by block.
 pub(crate) struct Receiver<F: Files> {
@@ -35,12 +35,12 @@ impl<F: Files> Receiver<F> {
         file: SnapshotFile,
         cluster: ClusterId,
         blocks: &[Block],
-    ) -> Written {
+    ) -> BlockWriteResult {
         self.try_write(file, cluster, blocks)
             .unwrap_or_else(|error| {
                 // The next attempt begins at the start of the file.
                 self.discard();
-                failed(&error)
+                write_failure(&error)
             })
     }
 
@@ -49,7 +49,7 @@ impl<F: Files> Receiver<F> {
         file: SnapshotFile,
         cluster: ClusterId,
         blocks: &[Block],
-    ) -> io::Result<Written> {
+    ) -> io::Result<BlockWriteResult> {
         let draft = match &mut self.draft {
             Some(draft) => draft,
             none => none.insert(self.snapshots.receive(snapshot_id(file))?),
@@ -63,28 +63,28 @@ impl<F: Files> Receiver<F> {
         for (count, Block { id, content }) in blocks.iter().enumerate() {
             let length = id.minor as usize;
             if content.len() != length || draft.valid_bytes(content) != length {
-                return Ok(Written::Blocks(count));
+                return Ok(BlockWriteResult::Blocks(count));
             }
             draft.write(content)?;
         }
         if draft.received() < file.bytes {
-            return Ok(Written::Blocks(blocks.len()));
+            return Ok(BlockWriteResult::Blocks(blocks.len()));
         }
 
         // The checksums are right, but the file may belong to another cluster.
         let (head, parts) = wire::read_head_and_ids(&mut draft.open()?)?;
         self.head = Some(check_cluster(check_head(head, file)?, cluster)?);
-        Ok(Written::Complete { parts })
+        Ok(BlockWriteResult::Complete { parts })
     }
 
     /// Makes the received snapshot durable, and gives the file its final name.
-    pub(crate) fn finish(&mut self) -> Written {
+    pub(crate) fn finish(&mut self) -> BlockWriteResult {
         let complete = self.draft.take().zip(self.head.take());
         let (draft, head) = complete.expect("only a complete file is finished");
 
         match draft.finish() {
-            Ok(finished) => Written::Durable(Box::new(head), finished),
-            Err(error) => failed(&error.into()),
+            Ok(finished) => BlockWriteResult::Durable(Box::new(head), finished),
+            Err(error) => write_failure(&error.into()),
         }
     }
 
@@ -95,10 +95,10 @@ impl<F: Files> Receiver<F> {
     }
 }
 
-fn failed(error: &io::Error) -> Written {
-    Written::Failed {
-        why: error.to_string(),
-        is_full: is_full(error),
+fn write_failure(error: &io::Error) -> BlockWriteResult {
+    BlockWriteResult::Failed {
+        reason: error.to_string(),
+        is_full: is_disk_full(error),
     }
 }
 

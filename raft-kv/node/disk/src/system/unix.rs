@@ -17,7 +17,7 @@ pub(crate) const RESOURCE_EXHAUSTION_CODES: &[i32] = &[
 
 /// Restricts a directory to its owner if all users have access to it, because it holds all data.
 pub(crate) fn make_private(dir: &Path) {
-    let mode = fs::metadata(dir).map_or(0, |found| found.permissions().mode());
+    let mode = fs::metadata(dir).map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o007 == 0 {
         return;
     }
@@ -35,12 +35,13 @@ pub(crate) fn make_private(dir: &Path) {
 
 /// Returns the device and the inode number of an open file.
 pub(crate) fn inode_of(file: &File) -> io::Result<(u64, u64)> {
-    file.metadata().map(|found| (found.dev(), found.ino()))
+    file.metadata()
+        .map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// Returns the device and the inode number of the file that is now at `path`.
 pub(crate) fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
-    fs::metadata(path).map(|found| (found.dev(), found.ino()))
+    fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// The free space in the file system of a directory, if it is known.

@@ -1,69 +1,69 @@
 //! Metrics in the text format of Prometheus.
 
-mod list;
+mod definitions;
 
 use std::fmt::Write;
 
 use raft_node_disk::DiskSpace;
 use raft_node_runtime::monitoring::{Histogram, NodeMetrics};
 
-pub(super) use crate::system::Process;
-use list::METRICS;
+pub(super) use crate::process_stats::ProcessStats;
+use definitions::METRICS;
 
 /// The content type of the text format.
-pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The measurements from which all metrics are computed.
-pub(super) struct All {
+pub(super) struct MetricInputs {
     pub(super) node: NodeMetrics,
     pub(super) disk: DiskSpace,
-    pub(super) process: Process,
+    pub(super) process: ProcessStats,
 }
 
 struct Sample {
     /// The Prometheus labels of the sample, such as `To="2"`; may be empty.
     labels: String,
-    value: Value,
+    value: SampleValue,
 }
 
-enum Value {
+enum SampleValue {
     Number(f64),
-    Times(Histogram),
+    Histogram(Histogram),
 }
 
 impl Sample {
     /// Creates a sample in seconds from a time in microseconds.
-    fn micros(labels: String, micros: u32) -> Self {
-        let value = Value::Number(f64::from(micros) / 1e6);
+    fn from_micros(labels: String, micros: u32) -> Self {
+        let value = SampleValue::Number(f64::from(micros) / 1e6);
         Self { labels, value }
     }
 
     /// Creates a sample from 0 to 1 from a percentage.
-    fn percent(labels: String, percent: u8) -> Self {
-        let value = Value::Number(f64::from(percent) / 100.0);
+    fn from_percent(labels: String, percent: u8) -> Self {
+        let value = SampleValue::Number(f64::from(percent) / 100.0);
         Self { labels, value }
     }
 
     fn number(labels: String, value: u64) -> Self {
-        let value = Value::Number(value as f64);
+        let value = SampleValue::Number(value as f64);
         Self { labels, value }
     }
 
-    fn times(labels: String, value: Histogram) -> Self {
-        let value = Value::Times(value);
+    fn from_histogram(labels: String, value: Histogram) -> Self {
+        let value = SampleValue::Histogram(value);
         Self { labels, value }
     }
 }
 
 /// Writes all metrics in the text format.
-pub(super) fn render(all: &All) -> String {
+pub(super) fn render(inputs: &MetricInputs) -> String {
     let mut text = String::new();
     for metric in METRICS {
-        let samples = (metric.read)(all);
+        let samples = (metric.read_samples)(inputs);
         write_metric(&mut text, metric.kind, metric.names, metric.help, &samples);
     }
 
-    for gauge in &all.node.gauges {
+    for gauge in &inputs.node.gauges {
         let sample = gauge
             .value
             .map(|value| Sample::number(String::new(), value));
@@ -101,30 +101,30 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
     };
 
     let histogram = match value {
-        Value::Number(value) => {
+        SampleValue::Number(value) => {
             let _ = writeln!(text, "{name}{} {value}", in_brackets(labels));
             return;
         }
-        Value::Times(histogram) => histogram,
+        SampleValue::Histogram(histogram) => histogram,
     };
 
     let comma = if labels.is_empty() { "" } else { "," };
-    let mut end = histogram.first;
+    let mut upper_bound = histogram.first_bucket_bound;
     let mut count = 0;
-    for (range, more) in histogram.counts.iter().enumerate() {
+    for (bucket, bucket_count) in histogram.counts.iter().enumerate() {
         // In Prometheus, each bucket includes all smaller ones.
-        count += more;
-        let end_seconds = if range + 1 == histogram.counts.len() {
+        count += bucket_count;
+        let upper_bound_seconds = if bucket + 1 == histogram.counts.len() {
             "+Inf".to_owned()
         } else {
             // One division rounds correctly. `as_secs_f64` would print 1.6383999999999999.
-            (end.as_micros() as f64 / 1e6).to_string()
+            (upper_bound.as_micros() as f64 / 1e6).to_string()
         };
         let _ = writeln!(
             text,
-            "{name}_bucket{{{labels}{comma}le=\"{end_seconds}\"}} {count}"
+            "{name}_bucket{{{labels}{comma}le=\"{upper_bound_seconds}\"}} {count}"
         );
-        end *= 2;
+        upper_bound *= 2;
     }
 
     let labels = in_brackets(labels);
@@ -144,12 +144,12 @@ mod tests {
     use raft_log::Counters;
     use raft_node_protocol::{FileKind, MemberStatus, NodeRole, NodeStatus};
     use raft_node_runtime::monitoring::{
-        AtomicHistogram, Gauge, PeerMetrics, TaskMetrics, Traffic,
+        AtomicHistogram, ClientTraffic, Gauge, PeerMetrics, TaskMetrics,
     };
 
     use super::*;
 
-    fn all(peers: u64) -> All {
+    fn largest_inputs(peers: u64) -> MetricInputs {
         let peer = |node| PeerMetrics {
             node,
             sent_bytes: 1 << 50,
@@ -172,27 +172,27 @@ mod tests {
         status.role = NodeRole::Leader;
         status.state_max = 1 << 50;
         status.members = vec![MemberStatus::default(); 1 + peers as usize];
-        All {
+        MetricInputs {
             node: NodeMetrics {
                 node: status,
                 cluster: ClusterId([255; 16]),
                 leader_changes: 1 << 50,
                 proposals_failed: 1 << 50,
                 proposals_pending: 1 << 50,
-                replacements: 1 << 50,
+                voter_replacements: 1 << 50,
                 ready_standbys: Some(64),
                 log: Counters::default(),
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],
-                plain_connections: 6,
+                plaintext_connections: 6,
                 certificate_expiry: Some(1 << 50),
                 renewal_deadline: Some(1 << 50),
-                certificates_failed: false,
-                unusable: false,
-                repaired: false,
+                has_certificate_reload_failed: false,
+                is_unusable_for_clients: false,
+                has_found_corruption: false,
                 repairs: vec![(FileKind::Data, 1 << 50)],
-                damaged_files: 0,
-                hanging_seconds: 0,
+                corrupt_files: 0,
+                disk_hang_seconds: 0,
                 tasks: vec![TaskMetrics {
                     name: "snapshot",
                     is_failing: false,
@@ -201,11 +201,11 @@ mod tests {
                 lacks_entries: false,
                 diverged_members: 0,
                 compared_index: 1 << 50,
-                is_comparable: true,
+                is_state_comparable: true,
                 slow_members: Vec::new(),
-                processor_wait_percent: 1,
+                cpu_wait_percent: 1,
                 sessions: 1 << 50,
-                traffic: Traffic::new(&["watch", "lease"]).metrics(),
+                traffic: ClientTraffic::new(&["watch", "lease"]).metrics(),
                 budgets: vec![raft_node_runtime::monitoring::BudgetMetrics {
                     name: "replies",
                     size_bytes: 256 << 20,
@@ -218,13 +218,13 @@ mod tests {
                 used_bytes: 1 << 50,
                 free_bytes: Some(1 << 50),
             },
-            process: Process::read(),
+            process: ProcessStats::read(),
         }
     }
 
     #[test]
-    fn a_cluster_of_nine_nodes_fits_into_64_kib() {
-        let text = render(&all(8));
+    fn metrics_of_a_nine_node_cluster_fit_into_64_kib() {
+        let text = render(&largest_inputs(8));
         assert!(text.len() < 64 << 10, "{} bytes", text.len());
         assert!(
             text.contains(r#"{version="0.1.0 \"x\"\\",cluster="ffff"#),
@@ -233,12 +233,12 @@ mod tests {
     }
 
     /// Renders the table of `docs/metrics.md`. The labels are those of a leader with a follower.
-    fn table() -> String {
-        let all = all(1);
+    fn documentation_table() -> String {
+        let inputs = largest_inputs(1);
         let mut table =
             String::from("| name | type | also as | meaning |\n| --- | --- | --- | --- |\n");
         for metric in METRICS {
-            let samples = (metric.read)(&all);
+            let samples = (metric.read_samples)(&inputs);
             let labels = samples[0]
                 .labels
                 .split(',')
@@ -268,7 +268,7 @@ mod tests {
         let text = fs::read_to_string(file).unwrap();
         let (before, rest) = text.split_once("| name |").unwrap();
         let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
-        let expected = format!("{before}{}\n{after}", table());
+        let expected = format!("{before}{}\n{after}", documentation_table());
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             fs::write(file, &expected).unwrap();
         } else {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ranges_of_a_histogram_add_up() {
+    fn histogram_buckets_are_cumulative() {
         let times = AtomicHistogram::default();
         for micros in [50, 150, 10_000_000] {
             times.record(Duration::from_micros(micros));
@@ -286,7 +286,7 @@ mod tests {
         write_sample(
             &mut text,
             "x",
-            &Sample::times("a=\"b\"".into(), times.histogram()),
+            &Sample::from_histogram("a=\"b\"".into(), times.histogram()),
         );
         let lines: Vec<&str> = text.lines().collect();
         let long = lines.iter().find(|line| line.len() > 30);

@@ -38,7 +38,7 @@ pub enum BackupError {
     },
     /// The file is corrupt, truncated, or not a backup.
     #[error("{}: corrupt or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
-    Damaged {
+    Corrupt {
         /// The path of the backup.
         file: PathBuf,
         /// The offset of the first part whose checksum is wrong.
@@ -130,7 +130,7 @@ impl BackupError {
 
     /// Returns whether the caller passed the wrong input, as opposed to a corrupt backup.
     #[must_use]
-    pub fn is_misnamed(&self) -> bool {
+    pub fn is_wrong_input(&self) -> bool {
         matches!(
             self,
             Self::Missing { .. }
@@ -140,11 +140,11 @@ impl BackupError {
         )
     }
 
-    pub(super) fn of_file(path: &Path, error: SnapshotReadError) -> Self {
+    pub(super) fn from_snapshot_error(path: &Path, error: SnapshotReadError) -> Self {
         let file = path.to_path_buf();
         match error {
             SnapshotReadError::Missing { .. } => Self::Missing { file },
-            SnapshotReadError::Corrupt { offset, what, .. } => Self::Damaged {
+            SnapshotReadError::Corrupt { offset, what, .. } => Self::Corrupt {
                 file,
                 offset,
                 what: what.to_string(),
@@ -181,7 +181,7 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
 
     // `SnapshotReader` wraps its own errors in `io::Error`.
     let inner = match inner.downcast::<SnapshotReadError>() {
-        Ok(error) => return BackupError::of_file(path, *error),
+        Ok(error) => return BackupError::from_snapshot_error(path, *error),
         Err(inner) => inner,
     };
     match inner.downcast_ref::<DecodeError>() {

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use raft_log::{SnapshotReadError, SnapshotReader};
 
-use super::{BackupError, padding, read_error, scratch};
+use super::{BackupError, etcdctl_padding, read_error, temp_file};
 use crate::system;
 use crate::wire::{self, SnapshotHead};
 
 /// The compression, archive and encryption formats in which backups are often stored. Each has the
 /// offset and the magic bytes that identify it, a description, and the command that extracts the
 /// backup.
-const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
+const WRAPPER_FORMATS: [(usize, &[u8], &str, &str); 19] = [
     (0, b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
     (0, b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
     (1, b"\x2a\x4d\x18", "compressed with zstd", "zstd -dc"),
@@ -37,7 +37,7 @@ const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
 ];
 
 /// The offset and the magic bytes of a bbolt database, in which etcd keeps its data.
-const ETCD: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
+const BBOLT_MAGIC: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
 
 /// An open backup with random access. A backup from a pipe is held in a temporary file.
 #[derive(Debug)]
@@ -50,9 +50,9 @@ pub struct BackupInput<'a> {
 impl<'a> BackupInput<'a> {
     /// Opens a backup. A pipe is first copied to a temporary file.
     pub(super) fn open(path: &'a Path) -> Result<Self, BackupError> {
-        let failed = |error: io::Error| match error.kind() {
+        let to_backup_error = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => BackupError::Missing { file: path.into() },
-            _ => unreadable(path, &error),
+            _ => io_error(path, &error),
         };
         // Standard input cannot be opened by its path if it is a socket, or belongs to another
         // user, as in a container.
@@ -61,28 +61,28 @@ impl<'a> BackupInput<'a> {
         } else {
             File::open(path)
         };
-        let mut file = file.map_err(failed)?;
+        let mut file = file.map_err(to_backup_error)?;
 
-        if system::is_on_disk(&file).map_err(failed)? {
+        if system::is_on_disk(&file).map_err(to_backup_error)? {
             return Ok(Self { path, file });
         }
         if file.is_terminal() {
             return Err(BackupError::NoInput { file: path.into() });
         }
 
-        let uncopied = |error| BackupError::Io {
+        let copy_error = |error| BackupError::Io {
             file: path.into(),
-            what: format!("cannot copy it to {}: {error}", scratch::NAME),
+            what: format!("cannot copy it to {}: {error}", temp_file::LABEL),
         };
-        let mut copy = scratch::create().map_err(uncopied)?;
-        if io::copy(&mut file, &mut copy).map_err(uncopied)? == 0 {
+        let mut copy = temp_file::create().map_err(copy_error)?;
+        if io::copy(&mut file, &mut copy).map_err(copy_error)? == 0 {
             return Err(BackupError::NoInput { file: path.into() });
         }
         Ok(Self { path, file: copy })
     }
 
     /// Wraps a regular file that is already open.
-    pub(super) fn of(file: File, path: &'a Path) -> Self {
+    pub(super) fn from_file(file: File, path: &'a Path) -> Self {
         Self { path, file }
     }
 
@@ -101,7 +101,7 @@ impl<'a> BackupInput<'a> {
         }
     }
 
-    pub(super) fn foreign(&self, detail: &'static str) -> BackupError {
+    pub(super) fn not_a_backup_error(&self, detail: &'static str) -> BackupError {
         let file = self.path.to_path_buf();
         BackupError::Foreign { file, detail }
     }
@@ -111,48 +111,51 @@ impl<'a> BackupInput<'a> {
     /// # Errors
     /// See [`BackupError`].
     pub fn reader(&self) -> Result<SnapshotReader, BackupError> {
-        let failed = |error| unreadable(self.path, &error);
-        let start = |bytes| {
-            let file = self.file.try_clone().map_err(failed)?;
-            SnapshotReader::from_handle(file, self.path, bytes).map_err(|why| self.explain(why))
+        let to_backup_error = |error| io_error(self.path, &error);
+        let open_reader = |bytes| {
+            let file = self.file.try_clone().map_err(to_backup_error)?;
+            SnapshotReader::from_handle(file, self.path, bytes)
+                .map_err(|read_failure| self.diagnose_read_error(read_failure))
         };
 
         // Try the whole file before looking for etcdctl's padding, because a value near the end of
         // a plain backup may look like padding.
-        let whole = start(self.file.metadata().map_err(failed)?.len());
-        whole.or_else(|error| start(padding::backup_bytes(&self.file).ok_or(error)?))
+        let whole = open_reader(self.file.metadata().map_err(to_backup_error)?.len());
+        whole.or_else(|error| open_reader(etcdctl_padding::backup_bytes(&self.file).ok_or(error)?))
     }
 
     /// Converts a read error to a [`BackupError`], and distinguishes a file of another known format
     /// from a corrupt backup.
-    fn explain(&self, error: SnapshotReadError) -> BackupError {
+    fn diagnose_read_error(&self, error: SnapshotReadError) -> BackupError {
         let file = self.path.to_path_buf();
-        let has = |offset: usize, magic: &[u8]| {
-            let mut found = vec![0; magic.len()];
-            system::read_exact_at(&self.file, &mut found, offset as u64).is_ok() && found == magic
+        let has_magic = |offset: usize, magic: &[u8]| {
+            let mut actual = vec![0; magic.len()];
+            system::read_exact_at(&self.file, &mut actual, offset as u64).is_ok() && actual == magic
         };
-        if has(ETCD.0, ETCD.1) {
+        if has_magic(BBOLT_MAGIC.0, BBOLT_MAGIC.1) {
             return BackupError::EtcdSnapshot { file };
         }
-        if has(0, b"SQLite format 3\0") {
+        if has_magic(0, b"SQLite format 3\0") {
             return BackupError::SqliteFile { file };
         }
 
-        let mut wrappers = WRAPPERS.into_iter();
-        match wrappers.find(|(offset, magic, ..)| has(*offset, magic)) {
+        let mut wrappers = WRAPPER_FORMATS.into_iter();
+        match wrappers.find(|(offset, magic, ..)| has_magic(*offset, magic)) {
             // Corruption may have changed the first byte of a backup to the magic byte of a
             // wrapper.
-            Some((_, _, what, command)) if !has(1, b"LOG-SNP") => BackupError::Wrapped {
-                file,
-                what,
-                command,
-            },
-            _ => BackupError::of_file(self.path, error),
+            Some((_, _, description, command)) if !has_magic(1, b"LOG-SNP") => {
+                BackupError::Wrapped {
+                    file,
+                    what: description,
+                    command,
+                }
+            }
+            _ => BackupError::from_snapshot_error(self.path, error),
         }
     }
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> BackupError {
+fn io_error(path: &Path, error: &io::Error) -> BackupError {
     BackupError::Io {
         file: path.into(),
         what: error.to_string(),

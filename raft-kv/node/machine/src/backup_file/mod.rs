@@ -5,11 +5,11 @@
 //!
 //! Each path may also be a pipe, or `-` for standard input or output.
 
+mod encoded_state;
 mod error;
+mod etcdctl_padding;
 mod input;
-mod padding;
-mod scratch;
-mod state;
+mod temp_file;
 mod writer;
 
 use std::io::BufReader;
@@ -22,9 +22,9 @@ use raft_node_protocol::StateKind;
 use crate::StateSnapshot;
 use crate::wire::{self, SnapshotFile, SnapshotHead};
 
+pub use encoded_state::{EncodedState, JumpTooFar, RESTORED_INDEX_AND_REVISION_END};
 pub use error::{BackupError, NewerBackup, read_error};
 pub use input::BackupInput;
-pub use state::{EncodedState, JumpTooFar, RESTORED_NUMBERS_END};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
 
 /// The size of the buffers for reading and writing.
@@ -116,9 +116,9 @@ impl<S: BackupContent> Backup<S> {
             // The checksums still show whether the file is complete and intact.
             Err(BackupError::Newer(mut newer)) => {
                 let reader = input.reader()?;
-                let file = identity_of(&reader);
+                let file = file_identity(&reader);
                 let verified = reader.verify();
-                verified.map_err(|error| BackupError::of_file(input.path, error))?;
+                verified.map_err(|error| BackupError::from_snapshot_error(input.path, error))?;
 
                 newer.intact = Some(file);
                 Err(BackupError::Newer(newer))
@@ -129,14 +129,14 @@ impl<S: BackupContent> Backup<S> {
 
     fn decode_content(input: &BackupInput<'_>) -> Result<Self, BackupError> {
         let reader = input.reader()?;
-        let file = identity_of(&reader);
+        let file = file_identity(&reader);
         let head = input.read_head(&mut BufReader::new(reader))?;
 
         if head.snapshot.last != file.last {
-            return Err(input.foreign("its header names another last entry"));
+            return Err(input.not_a_backup_error("its header names another last entry"));
         }
         if wire::cluster_id(&head.initial_membership) != head.cluster {
-            return Err(input.foreign("its first membership belongs to another cluster"));
+            return Err(input.not_a_backup_error("its first membership belongs to another cluster"));
         }
 
         let state = S::read(input, file.last)?;
@@ -151,7 +151,7 @@ impl<S: BackupContent> Backup<S> {
     }
 }
 
-fn identity_of(reader: &SnapshotReader) -> SnapshotFile {
+fn file_identity(reader: &SnapshotReader) -> SnapshotFile {
     let id = reader.id();
     SnapshotFile {
         last: LogId::new(id.index, id.term),

@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 
 use raft_log::{Files, OsFiles, SnapshotEncoder};
 
-use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, NewerBackup, scratch};
+use super::{
+    BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, NewerBackup, temp_file,
+};
 use crate::StateSnapshot;
-use crate::system::{self, stdout_if};
+use crate::system::{self, stdout_if_same_file};
 use crate::wire::{self, SnapshotHead};
 
 /// Why a backup was not written, or not verified. No partial file is left.
@@ -27,7 +29,7 @@ pub enum BackupWriteError {
     Directory(PathBuf),
     /// The path is neither a file nor a pipe. It is never replaced.
     #[error("{} is {what}; give the name of a file or a pipe", file.display())]
-    Unfit {
+    UnsupportedFileType {
         /// The output path.
         file: PathBuf,
         /// The kind of file at the path, such as "a terminal".
@@ -78,14 +80,14 @@ pub struct BackupWriter {
     /// The temporary file, which holds the backup until it is verified.
     file: File,
     path: PathBuf,
-    target: Target,
+    target: BackupTarget,
 }
 
 /// The destination of a backup.
 #[derive(Debug)]
-enum Target {
+enum BackupTarget {
     /// A regular file. The temporary file at `temp_path` is renamed to it at the end.
-    File { part: PathBuf, force: bool },
+    File { temp_path: PathBuf, force: bool },
     /// A pipe, or a device such as `/dev/null`. It is written to and never replaced.
     Stream(File),
 }
@@ -94,13 +96,13 @@ impl BackupWriteError {
     /// Returns whether the output path is unsuitable, so that the caller should choose another
     /// path.
     #[must_use]
-    pub fn is_misnamed(&self) -> bool {
+    pub fn is_unsuitable_path(&self) -> bool {
         matches!(
             self,
             Self::Exists(_)
                 | Self::NoName(_)
                 | Self::Directory(_)
-                | Self::Unfit { .. }
+                | Self::UnsupportedFileType { .. }
                 | Self::NoDirectory { .. }
         )
     }
@@ -110,18 +112,18 @@ impl BackupWriter {
     /// The temporary file that holds the backup until it is complete. If the process is
     /// interrupted, remove it. None for a pipe, whose temporary file has no name.
     #[must_use]
-    pub fn part_of(path: &Path) -> Option<PathBuf> {
+    pub fn temp_path_for(path: &Path) -> Option<PathBuf> {
         let path = match path.metadata() {
-            _ if names_stdout(path) => return None,
-            Ok(found) if is_stream(&found) => return None,
+            _ if is_stdout_name(path) => return None,
+            Ok(metadata) if is_stream(&metadata) => return None,
             Ok(_) => path.canonicalize().ok()?,
             Err(_) => path.to_path_buf(),
         };
 
-        let mut part = path.file_name()?.to_owned();
+        let mut temp_path = path.file_name()?.to_owned();
         // Two processes that save to the same path must not share a temporary file.
-        part.push(format!(".{}.part", std::process::id()));
-        Some(path.with_file_name(part))
+        temp_path.push(format!(".{}.part", std::process::id()));
+        Some(path.with_file_name(temp_path))
     }
 
     /// Creates the temporary file for a backup to `path`. On Unix, only its owner can read it,
@@ -134,22 +136,23 @@ impl BackupWriter {
     /// # Errors
     /// See [`BackupWriteError`].
     pub fn create(path: &Path, force: bool) -> Result<Self, BackupWriteError> {
-        let unmade = |file: &Path, source| BackupWriteError::Io {
+        let create_error = |file: &Path, source| BackupWriteError::Io {
             file: file.to_path_buf(),
             what: "make the file",
             source,
         };
         if let Some(stream) = open_stream(path)? {
             return Ok(Self {
-                file: scratch::create().map_err(|why| unmade(scratch::NAME.as_ref(), why))?,
+                file: temp_file::create()
+                    .map_err(|error| create_error(temp_file::LABEL.as_ref(), error))?,
                 path: path.to_path_buf(),
-                target: Target::Stream(stream),
+                target: BackupTarget::Stream(stream),
             });
         }
 
         // Keep a symbolic link, and replace its target.
         let target = path.canonicalize().unwrap_or_else(|_| path.to_path_buf());
-        let Some(part) = Self::part_of(path) else {
+        let Some(temp_path) = Self::temp_path_for(path) else {
             return Err(BackupWriteError::NoName(path.to_path_buf()));
         };
         if !force && target.exists() {
@@ -164,13 +167,15 @@ impl BackupWriter {
 
         // An earlier process with the same process id may have been killed. `create_new` below does
         // not follow links of other users.
-        let _ = fs::remove_file(&part);
+        let _ = fs::remove_file(&temp_path);
         let mut options = system::private_file();
         options.read(true).write(true).create_new(true);
         Ok(Self {
-            file: options.open(&part).map_err(|why| unmade(&part, why))?,
+            file: options
+                .open(&temp_path)
+                .map_err(|error| create_error(&temp_path, error))?,
             path: target,
-            target: Target::File { part, force },
+            target: BackupTarget::File { temp_path, force },
         })
     }
 
@@ -198,21 +203,21 @@ impl BackupWriter {
     /// See [`BackupWriteError`]. No file is left, except after
     /// [`SavedUnverified`](BackupWriteError::SavedUnverified).
     pub fn finish<S: BackupContent>(mut self) -> Result<Backup<S>, BackupWriteError> {
-        let failed = |what, source| BackupWriteError::Io {
+        let io_error = |what, source| BackupWriteError::Io {
             file: self.path.clone(),
             what,
             source,
         };
         self.file
             .sync_all()
-            .map_err(|source| failed("sync it", source))?;
+            .map_err(|source| io_error("sync it", source))?;
 
         // Verify the file, so that corruption is noticed now, and not when the backup is needed.
         let written = self
             .file
             .try_clone()
-            .map_err(|source| failed("read it", source))?;
-        let saved = match Backup::decode(&BackupInput::of(written, &self.path)) {
+            .map_err(|source| io_error("read it", source))?;
+        let saved = match Backup::decode(&BackupInput::from_file(written, &self.path)) {
             Ok(backup) => Ok(backup),
             // Keep a backup of a newer release: the cluster may be upgraded before the host that
             // saves its backups.
@@ -220,26 +225,26 @@ impl BackupWriter {
             Err(error) => return Err(error.into()),
         };
 
-        let (part, force) = match &mut self.target {
-            Target::File { part, force } => (part, *force),
-            Target::Stream(stream) => {
+        let (temp_path, force) = match &mut self.target {
+            BackupTarget::File { temp_path, force } => (temp_path, *force),
+            BackupTarget::Stream(stream) => {
                 let rewound = self.file.rewind();
                 let copied = rewound.and_then(|()| io::copy(&mut self.file, stream));
-                copied.map_err(|source| failed("write to it", source))?;
+                copied.map_err(|source| io_error("write to it", source))?;
                 return saved;
             }
         };
 
         // Another process may have created the file meanwhile.
-        if let Ok(found) = self.path.symlink_metadata()
-            && !(force && found.is_file())
+        if let Ok(metadata) = self.path.symlink_metadata()
+            && !(force && metadata.is_file())
         {
             return Err(BackupWriteError::Exists(self.path.clone()));
         }
-        fs::rename(part, &self.path).map_err(|source| failed("give it its name", source))?;
+        fs::rename(temp_path, &self.path).map_err(|source| io_error("give it its name", source))?;
         OsFiles
             .sync_dir(directory_of(&self.path))
-            .map_err(|source| failed("sync its directory", source))?;
+            .map_err(|source| io_error("sync its directory", source))?;
         saved
     }
 }
@@ -249,27 +254,29 @@ impl BackupWriter {
 pub fn is_stdout(path: &Path) -> bool {
     // A character device such as `/dev/null` does not count, because other output does no harm
     // there.
-    let is_same = |found: Metadata| !system::is_char_device(&found) && stdout_if(&found).is_some();
-    names_stdout(path) || path.metadata().is_ok_and(is_same)
+    let is_same = |metadata: Metadata| {
+        !system::is_char_device(&metadata) && stdout_if_same_file(&metadata).is_some()
+    };
+    is_stdout_name(path) || path.metadata().is_ok_and(is_same)
 }
 
 /// Whether the path is `-` or `/dev/stdout`. These names work even without `/dev` and `/proc`.
-fn names_stdout(path: &Path) -> bool {
+fn is_stdout_name(path: &Path) -> bool {
     path == Path::new("-") || path == Path::new("/dev/stdout")
 }
 
 /// Opens the pipe or the device at `path`. Returns `None` for a regular file, or if nothing is
 /// there.
 fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
-    let opened = if names_stdout(path) {
+    let opened = if is_stdout_name(path) {
         system::stdout()
     } else {
-        let Some(found) = find_stream(path)? else {
+        let Some(metadata) = find_stream(path)? else {
             return Ok(None);
         };
         // Reuse standard output instead of reopening it: a socket cannot be opened by its path, and
         // a file would be overwritten from its start.
-        match stdout_if(&found) {
+        match stdout_if_same_file(&metadata) {
             Some(stdout) => Ok(stdout),
             None => OpenOptions::new().write(true).open(path),
         }
@@ -281,7 +288,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
     })?;
 
     if stream.is_terminal() {
-        Err(unfit(path, "a terminal"))
+        Err(unsupported_file_type(path, "a terminal"))
     } else {
         Ok(Some(stream))
     }
@@ -290,25 +297,29 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
 /// The metadata of the pipe or device at `path`. None for a regular file, or if nothing is there.
 fn find_stream(path: &Path) -> Result<Option<Metadata>, BackupWriteError> {
     match path.metadata() {
-        Ok(found) if found.is_dir() => Err(BackupWriteError::Directory(path.to_path_buf())),
-        Ok(found) if is_stream(&found) => Ok(Some(found)),
-        Ok(found) if found.is_file() => Ok(None),
-        Ok(_) => Err(unfit(path, "neither a file nor a pipe")),
-        Err(_) if path.is_symlink() => Err(unfit(path, "a link that leads nowhere")),
+        Ok(metadata) if metadata.is_dir() => Err(BackupWriteError::Directory(path.to_path_buf())),
+        Ok(metadata) if is_stream(&metadata) => Ok(Some(metadata)),
+        Ok(metadata) if metadata.is_file() => Ok(None),
+        Ok(_) => Err(unsupported_file_type(path, "neither a file nor a pipe")),
+        Err(_) if path.is_symlink() => {
+            Err(unsupported_file_type(path, "a link that leads nowhere"))
+        }
         Err(_) => Ok(None),
     }
 }
 
-fn unfit(path: &Path, what: &'static str) -> BackupWriteError {
-    BackupWriteError::Unfit {
+fn unsupported_file_type(path: &Path, what: &'static str) -> BackupWriteError {
+    BackupWriteError::UnsupportedFileType {
         file: path.to_path_buf(),
         what,
     }
 }
 
 /// Whether to write to the file instead of replacing it. `/dev/stdout` may lead to a regular file.
-fn is_stream(found: &Metadata) -> bool {
-    system::is_pipe(found) || system::is_char_device(found) || stdout_if(found).is_some()
+fn is_stream(metadata: &Metadata) -> bool {
+    system::is_pipe(metadata)
+        || system::is_char_device(metadata)
+        || stdout_if_same_file(metadata).is_some()
 }
 
 /// The parent directory of a path, or `.` for a bare file name.
@@ -324,9 +335,9 @@ impl Write for BackupWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes);
         written.map_err(|error| match self.target {
-            Target::File { .. } => error,
-            Target::Stream(_) => {
-                io::Error::new(error.kind(), format!("{}: {error}", scratch::NAME))
+            BackupTarget::File { .. } => error,
+            BackupTarget::Stream(_) => {
+                io::Error::new(error.kind(), format!("{}: {error}", temp_file::LABEL))
             }
         })
     }
@@ -340,8 +351,8 @@ impl Drop for BackupWriter {
     fn drop(&mut self) {
         // After `finish`, the temporary file no longer exists. Other errors have been reported
         // already.
-        if let Target::File { part, .. } = &self.target {
-            let _ = fs::remove_file(part);
+        if let BackupTarget::File { temp_path, .. } = &self.target {
+            let _ = fs::remove_file(temp_path);
         }
     }
 }

@@ -4,26 +4,26 @@
 //! A hash shows whether two replicas differ. It is the same on every platform. It does not
 //! protect against somebody who constructs collisions.
 
-mod scan;
-mod shape;
+mod state_scan;
 #[cfg(test)]
 mod tests;
+mod type_shape;
 mod value;
 
-pub use scan::{Scanned, StateScan, hash_of_snapshot};
-pub(crate) use shape::{Shape, hash_identity, part_hashes};
+pub use state_scan::{StateScan, StateScanResult, hash_of_snapshot};
+pub(crate) use type_shape::{TypeShape, component_hashes, hash_type_in_build};
 pub(crate) use value::{hash_value, is_unordered};
 
 /// Identifies the build of the state machine code that computes a node's outputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Build {
+pub struct BuildInfo {
     /// Identifies the executable, and the state machine in it.
     pub id: u64,
     /// See [`StateMachine::output_shape`](crate::StateMachine::output_shape).
     pub output_shape: Vec<u64>,
 }
 
-impl Build {
+impl BuildInfo {
     /// Whether each output of an earlier build would have the same hash in this one.
     #[must_use]
     pub fn has_output_shape_of(&self, earlier: &Self) -> bool {
@@ -34,7 +34,7 @@ impl Build {
 
 /// The hash function's constants, which have well-mixed bits. Changing them would change every
 /// state hash, including those in snapshots.
-const SECRET: [u64; 4] = [
+const MIX_CONSTANTS: [u64; 4] = [
     0x9e37_79b9_7f4a_7c15,
     0xbf58_476d_1ce4_e5b9,
     0x94d0_49bb_1331_11eb,
@@ -44,13 +44,13 @@ const SECRET: [u64; 4] = [
 /// The kind of an item. Items of different kinds have different hashes, even if their fields are
 /// equal. A state machine numbers its own kinds, and leaves out the three numbers here.
 #[derive(Clone, Copy, Debug)]
-pub struct Kind(pub u64);
+pub struct HashItemKind(pub u64);
 
-impl Kind {
+impl HashItemKind {
     pub(crate) const SESSION: Self = Self(2);
     pub(crate) const REPLY: Self = Self(3);
     /// A whole state, whose fields are the hashes of its parts.
-    pub const WHOLE: Self = Self(4);
+    pub const WHOLE_STATE: Self = Self(4);
 }
 
 /// Computes the hash of an item, field by field.
@@ -59,14 +59,17 @@ pub struct ItemHash(pub u64);
 
 impl ItemHash {
     /// Begins the hash of an item.
-    pub const fn new(kind: Kind) -> Self {
-        Self(fold(SECRET[0], kind.0 ^ SECRET[1]))
+    pub const fn new(kind: HashItemKind) -> Self {
+        Self(folded_multiply(MIX_CONSTANTS[0], kind.0 ^ MIX_CONSTANTS[1]))
     }
 
     /// Adds a number.
     #[must_use]
     pub const fn word(self, word: u64) -> Self {
-        Self(fold(word ^ SECRET[2], self.0 ^ SECRET[0]))
+        Self(folded_multiply(
+            word ^ MIX_CONSTANTS[2],
+            self.0 ^ MIX_CONSTANTS[0],
+        ))
     }
 
     /// Adds a byte string.
@@ -81,7 +84,7 @@ impl ItemHash {
         let mut hash = self.word(bytes.len() as u64).0;
         for chunk in chunks.iter().chain([&last]) {
             let both = u128::from_le_bytes(*chunk);
-            hash = fold(both as u64 ^ SECRET[2], (both >> 64) as u64 ^ hash);
+            hash = folded_multiply(both as u64 ^ MIX_CONSTANTS[2], (both >> 64) as u64 ^ hash);
         }
         Self(hash)
     }
@@ -89,13 +92,13 @@ impl ItemHash {
     /// The hash of the item.
     #[must_use]
     pub const fn finish(self) -> u64 {
-        fold(self.0 ^ SECRET[1], SECRET[3])
+        folded_multiply(self.0 ^ MIX_CONSTANTS[1], MIX_CONSTANTS[3])
     }
 }
 
 /// Multiplies two words and combines the halves of the product, so that every input bit affects
 /// every output bit.
-const fn fold(a: u64, b: u64) -> u64 {
+const fn folded_multiply(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64
 }

@@ -12,11 +12,11 @@ use super::*;
 use crate::{Machine, State, StateMachine};
 
 fn hash_shape<T: DeserializeOwned + 'static>() -> u64 {
-    Shape::of::<T>().hash
+    TypeShape::of::<T>().hash
 }
 
 fn hash_value<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Option<u64> {
-    super::hash_value(value, &Shape::of::<T>())
+    super::hash_value(value, &TypeShape::of::<T>())
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,7 +49,7 @@ enum Tree<T> {
 
 /// Otherwise, members of two releases would report a difference during an upgrade.
 #[test]
-fn the_hash_of_a_value_does_not_change() {
+fn value_hash_is_stable_across_releases() {
     let old = Old {
         id: 300,
         name: "name".into(),
@@ -66,7 +66,7 @@ fn the_hash_of_a_value_does_not_change() {
 }
 
 #[test]
-fn the_order_of_maps_and_sets_does_not_count() {
+fn value_hash_ignores_the_order_of_maps_and_sets() {
     let random: HashMap<u8, HashSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();
     let sorted: BTreeMap<u8, BTreeSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();
     assert_eq!(hash_value(&random), hash_value(&sorted));
@@ -78,28 +78,28 @@ fn the_order_of_maps_and_sets_does_not_count() {
 #[test]
 fn different_values_have_different_hashes() {
     #[track_caller]
-    fn differ<T: Serialize + DeserializeOwned + 'static>(one: T, other: T) {
+    fn assert_hashes_differ<T: Serialize + DeserializeOwned + 'static>(one: T, other: T) {
         assert_ne!(hash_value(&one), hash_value(&other));
     }
 
-    differ(vec![1, 2], vec![2, 1]);
-    differ(vec![0], vec![0, 0]);
-    differ(vec![vec![1], vec![]], vec![vec![], vec![1]]);
-    differ(None, Some(0));
-    differ(Some(None), Some(Some(0)));
+    assert_hashes_differ(vec![1, 2], vec![2, 1]);
+    assert_hashes_differ(vec![0], vec![0, 0]);
+    assert_hashes_differ(vec![vec![1], vec![]], vec![vec![], vec![1]]);
+    assert_hashes_differ(None, Some(0));
+    assert_hashes_differ(Some(None), Some(Some(0)));
     assert_ne!(hash_value(&true), hash_value(&1));
     assert_ne!(hash_value(&String::new()), hash_value(&0));
-    differ(Ok(0), Err(0));
-    differ(HashSet::from([1, 4]), HashSet::from([2, 3]));
-    differ(HashMap::from([(1, 0)]), HashMap::new());
-    differ(
+    assert_hashes_differ(Ok(0), Err(0));
+    assert_hashes_differ(HashSet::from([1, 4]), HashSet::from([2, 3]));
+    assert_hashes_differ(HashMap::from([(1, 0)]), HashMap::new());
+    assert_hashes_differ(
         HashMap::from([(1, 2), (3, 4)]),
         HashMap::from([(1, 4), (3, 2)]),
     );
 }
 
 #[test]
-fn safe_edits_keep_the_hash_of_a_value() {
+fn compatible_type_edits_keep_the_value_hash() {
     let name = || "job".to_owned();
     let old = hash_value(&Old {
         id: 7,
@@ -126,7 +126,7 @@ fn safe_edits_keep_the_hash_of_a_value() {
 }
 
 #[test]
-fn edits_that_may_change_hashes_change_the_shape() {
+fn type_edits_that_may_change_value_hashes_change_the_shape_hash() {
     assert_eq!(hash_shape::<Tree<Old>>(), hash_shape::<Tree<Reordered>>());
 
     assert_ne!(hash_shape::<Tree<Old>>(), hash_shape::<Tree<Extended>>());
@@ -137,7 +137,7 @@ fn edits_that_may_change_hashes_change_the_shape() {
 }
 
 #[test]
-fn an_edit_that_cannot_be_traced_changes_the_shape_too() {
+fn edit_inside_an_untraceable_type_changes_the_shape_hash() {
     #[derive(Serialize, Deserialize)]
     struct Flat<T> {
         #[serde(flatten)]
@@ -153,13 +153,13 @@ fn an_edit_that_cannot_be_traced_changes_the_shape_too() {
 }
 
 #[test]
-fn the_chunks_of_an_output_do_not_count() {
+fn output_hash_ignores_chunk_boundaries() {
     assert_eq!(hash_chunks(["a", "bc"]), hash_chunks(["ab", "", "c"]));
     assert_ne!(hash_chunks(["abc"]), hash_chunks(["abd"]));
 }
 
 #[test]
-fn a_set_that_is_written_as_a_list_has_no_order() {
+fn set_serialized_as_a_list_is_hashed_without_its_order() {
     #[derive(Serialize, Deserialize)]
     struct Jobs {
         #[serde(serialize_with = "as_list")]
@@ -194,7 +194,7 @@ fn a_set_that_is_written_as_a_list_has_no_order() {
 }
 
 #[test]
-fn empty_json_values_differ_in_a_field() {
+fn different_empty_json_values_in_a_field_have_different_hashes() {
     #[derive(Serialize, Deserialize)]
     struct Field<T> {
         value: T,
@@ -206,7 +206,7 @@ fn empty_json_values_differ_in_a_field() {
 }
 
 #[test]
-fn a_state_that_begins_to_leave_out_a_default_has_another_format() {
+fn adding_skip_serializing_if_changes_the_hash_format() {
     #[derive(Default, Serialize, Deserialize)]
     enum Mode {
         #[default]
@@ -241,7 +241,7 @@ mod outputs {
     use serde::Deserialize;
     use serde::de::DeserializeOwned;
 
-    use crate::hash::{Build, part_hashes};
+    use crate::hash::{BuildInfo, component_hashes};
 
     #[derive(Deserialize)]
     enum Reply {
@@ -279,35 +279,35 @@ mod outputs {
         Done,
     }
 
-    fn are_compared<Old: DeserializeOwned, New: DeserializeOwned>() -> bool {
-        let build = |output_shape| Build {
+    fn is_replay_compared<Old: DeserializeOwned, New: DeserializeOwned>() -> bool {
+        let build = |output_shape| BuildInfo {
             id: 0,
             output_shape,
         };
-        build(part_hashes::<New>()).has_output_shape_of(&build(part_hashes::<Old>()))
+        build(component_hashes::<New>()).has_output_shape_of(&build(component_hashes::<Old>()))
     }
 
     #[test]
-    fn a_replay_is_compared_while_old_values_keep_their_hashes() {
-        assert!(are_compared::<Reply, Extended>());
-        assert!(are_compared::<Result<u8, Reply>, Result<u8, Extended>>());
-        assert!(are_compared::<Renamed, Renamed>());
-        assert!(are_compared::<Tagged, Tagged>());
+    fn replay_outputs_are_compared_only_if_old_outputs_keep_their_hashes() {
+        assert!(is_replay_compared::<Reply, Extended>());
+        assert!(is_replay_compared::<Result<u8, Reply>, Result<u8, Extended>>());
+        assert!(is_replay_compared::<Renamed, Renamed>());
+        assert!(is_replay_compared::<Tagged, Tagged>());
 
-        assert!(!are_compared::<Reply, Result<Reply, u8>>());
-        assert!(!are_compared::<(u8, String), (String, u8)>());
-        assert!(!are_compared::<Reply, Renamed>());
-        assert!(!are_compared::<Reply, WithField>());
-        assert!(!are_compared::<Tagged, Reply>());
-        assert!(!are_compared::<u8, Option<u8>>());
-        assert!(!are_compared::<(u8, u8), (u8, u8, u8)>());
+        assert!(!is_replay_compared::<Reply, Result<Reply, u8>>());
+        assert!(!is_replay_compared::<(u8, String), (String, u8)>());
+        assert!(!is_replay_compared::<Reply, Renamed>());
+        assert!(!is_replay_compared::<Reply, WithField>());
+        assert!(!is_replay_compared::<Tagged, Reply>());
+        assert!(!is_replay_compared::<u8, Option<u8>>());
+        assert!(!is_replay_compared::<(u8, u8), (u8, u8, u8)>());
     }
 
     /// Otherwise, an upgrade of the toolkit would leave its replay unchecked.
     #[test]
-    fn the_hashes_of_a_shape_do_not_change() {
+    fn output_shape_hashes_are_stable_across_releases() {
         assert_eq!(
-            part_hashes::<Reply>(),
+            component_hashes::<Reply>(),
             [
                 3_920_752_045_555_366_974,
                 12_730_500_927_384_621_118,

@@ -10,7 +10,7 @@ use std::fmt::Error;
 
 use serde::ser::{self, Serialize, Serializer};
 
-use super::{ItemHash, Kind, Shape};
+use super::{HashItemKind, ItemHash, TypeShape};
 
 // The kinds of values. The empty value of each kind hashes to the kind's number, such as 2 for
 // `false`.
@@ -21,11 +21,11 @@ const FLOAT: u64 = 3;
 const TEXT: u64 = 4;
 const LIST: u64 = 5;
 const MAP: u64 = 6;
-const EMPTY_MAX: u64 = MAP;
+const EMPTY_HASH_MAX: u64 = MAP;
 
 /// Hashes a value whose type has the given shape. Returns `None` if its `Serialize` fails.
-pub(crate) fn hash_value(value: &impl Serialize, shape: &Shape) -> Option<u64> {
-    value.serialize(Hasher::of_field(shape, "")).ok()
+pub(crate) fn hash_value(value: &impl Serialize, shape: &TypeShape) -> Option<u64> {
+    value.serialize(ValueHasher::of_field(shape, "")).ok()
 }
 
 /// Whether `T` is an unordered collection, or an iterator over one.
@@ -65,45 +65,51 @@ pub(super) fn is_index_map<T>() -> bool {
 }
 
 #[inline]
-pub(super) fn pair(first: u64, second: u64) -> u64 {
-    ItemHash::new(Kind::WHOLE).word(first).word(second).finish()
+pub(super) fn hash_pair(first: u64, second: u64) -> u64 {
+    ItemHash::new(HashItemKind::WHOLE_STATE)
+        .word(first)
+        .word(second)
+        .finish()
 }
 
 #[inline]
-pub(super) fn text(text: impl AsRef<[u8]>) -> u64 {
+pub(super) fn hash_text(text: impl AsRef<[u8]>) -> u64 {
     match text.as_ref() {
         [] => TEXT,
-        bytes => ItemHash::new(Kind(TEXT)).bytes(bytes).finish(),
+        bytes => ItemHash::new(HashItemKind(TEXT)).bytes(bytes).finish(),
     }
 }
 
 #[inline]
-fn number(kind: u64, bits: u128) -> u64 {
+fn hash_number(kind: u64, bits: u128) -> u64 {
     if bits == 0 {
         return kind;
     }
-    let low = ItemHash::new(Kind(kind)).word(bits as u64);
+    let low = ItemHash::new(HashItemKind(kind)).word(bits as u64);
     low.word((bits >> 64) as u64).finish()
 }
 
 /// A serde serializer whose result is the hash of the value.
 #[derive(Clone, Copy)]
-struct Hasher<'a> {
-    shape: &'a Shape,
+struct ValueHasher<'a> {
+    shape: &'a TypeShape,
     /// Whether the lists in the innermost field or variant are really sets.
-    has_sets: bool,
+    lists_are_sets: bool,
 }
 
-impl<'a> Hasher<'a> {
+impl<'a> ValueHasher<'a> {
     #[inline]
-    fn of_field(shape: &'a Shape, name: Name) -> Self {
-        let has_sets = shape.sets.contains(&name);
-        Self { shape, has_sets }
+    fn of_field(shape: &'a TypeShape, name: Name) -> Self {
+        let lists_are_sets = shape.set_fields.contains(&name);
+        Self {
+            shape,
+            lists_are_sets,
+        }
     }
 
     #[inline]
-    fn parts(self, hash: u64) -> Parts<'a> {
-        Parts {
+    fn begin_compound(self, hash: u64) -> CompoundHasher<'a> {
+        CompoundHasher {
             hasher: self,
             hash,
             is_set: false,
@@ -111,7 +117,7 @@ impl<'a> Hasher<'a> {
     }
 }
 
-type Hashed = Result<u64, Error>;
+type HashResult = Result<u64, Error>;
 type Name = &'static str;
 
 macro_rules! integers {
@@ -122,79 +128,79 @@ macro_rules! integers {
     )*};
 }
 
-impl<'a> Serializer for Hasher<'a> {
+impl<'a> Serializer for ValueHasher<'a> {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = Parts<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
-    type SerializeMap = Entries<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+    type SerializeSeq = CompoundHasher<'a>;
+    type SerializeTuple = CompoundHasher<'a>;
+    type SerializeTupleStruct = CompoundHasher<'a>;
+    type SerializeTupleVariant = CompoundHasher<'a>;
+    type SerializeMap = MapHasher<'a>;
+    type SerializeStruct = CompoundHasher<'a>;
+    type SerializeStructVariant = CompoundHasher<'a>;
 
     integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
     integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
     integers!(serialize_i128: i128);
 
-    fn serialize_bool(self, value: bool) -> Hashed {
-        Ok(number(BOOL, value.into()))
+    fn serialize_bool(self, value: bool) -> HashResult {
+        Ok(hash_number(BOOL, value.into()))
     }
 
-    fn serialize_u128(self, value: u128) -> Hashed {
-        Ok(number(INTEGER, value))
+    fn serialize_u128(self, value: u128) -> HashResult {
+        Ok(hash_number(INTEGER, value))
     }
 
-    fn serialize_f32(self, value: f32) -> Hashed {
+    fn serialize_f32(self, value: f32) -> HashResult {
         self.serialize_f64(value.into())
     }
 
-    fn serialize_f64(self, value: f64) -> Hashed {
+    fn serialize_f64(self, value: f64) -> HashResult {
         // The bits of a NaN depend on the CPU, so all NaNs get the same hash.
         let bits = if value.is_nan() {
             u64::MAX
         } else {
             value.to_bits()
         };
-        Ok(number(FLOAT, bits.into()))
+        Ok(hash_number(FLOAT, bits.into()))
     }
 
-    fn serialize_char(self, value: char) -> Hashed {
+    fn serialize_char(self, value: char) -> HashResult {
         self.serialize_str(value.encode_utf8(&mut [0; 4]))
     }
 
-    fn serialize_str(self, value: &str) -> Hashed {
-        Ok(text(value))
+    fn serialize_str(self, value: &str) -> HashResult {
+        Ok(hash_text(value))
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Hashed {
-        Ok(text(value))
+    fn serialize_bytes(self, value: &[u8]) -> HashResult {
+        Ok(hash_text(value))
     }
 
-    fn serialize_none(self) -> Hashed {
+    fn serialize_none(self) -> HashResult {
         Ok(NOTHING)
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> HashResult {
         Ok(match value.serialize(self)? {
-            empty @ ..=EMPTY_MAX => pair(NOTHING, empty),
+            empty @ ..=EMPTY_HASH_MAX => hash_pair(NOTHING, empty),
             hash => hash,
         })
     }
 
-    fn serialize_unit(self) -> Hashed {
+    fn serialize_unit(self) -> HashResult {
         Ok(NOTHING)
     }
 
-    fn serialize_unit_struct(self, _: Name) -> Hashed {
+    fn serialize_unit_struct(self, _: Name) -> HashResult {
         Ok(NOTHING)
     }
 
-    fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> Hashed {
-        Ok(text(variant))
+    fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> HashResult {
+        Ok(hash_text(variant))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Hashed {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> HashResult {
         value.serialize(self)
     }
 
@@ -204,24 +210,24 @@ impl<'a> Serializer for Hasher<'a> {
         _: u32,
         variant: Name,
         value: &T,
-    ) -> Hashed {
+    ) -> HashResult {
         let hasher = Self::of_field(self.shape, variant);
-        Ok(pair(text(variant), value.serialize(hasher)?))
+        Ok(hash_pair(hash_text(variant), value.serialize(hasher)?))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
-        Ok(Parts {
-            is_set: self.has_sets,
-            ..self.parts(LIST)
+    fn serialize_seq(self, _: Option<usize>) -> Result<CompoundHasher<'a>, Error> {
+        Ok(CompoundHasher {
+            is_set: self.lists_are_sets,
+            ..self.begin_compound(LIST)
         })
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
-        Ok(self.parts(LIST))
+    fn serialize_tuple(self, _: usize) -> Result<CompoundHasher<'a>, Error> {
+        Ok(self.begin_compound(LIST))
     }
 
-    fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<Parts<'a>, Error> {
-        Ok(self.parts(LIST))
+    fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<CompoundHasher<'a>, Error> {
+        Ok(self.begin_compound(LIST))
     }
 
     fn serialize_tuple_variant(
@@ -230,19 +236,19 @@ impl<'a> Serializer for Hasher<'a> {
         _: u32,
         variant: Name,
         _: usize,
-    ) -> Result<Parts<'a>, Error> {
-        Ok(Self::of_field(self.shape, variant).parts(text(variant)))
+    ) -> Result<CompoundHasher<'a>, Error> {
+        Ok(Self::of_field(self.shape, variant).begin_compound(hash_text(variant)))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Entries<'a>, Error> {
-        Ok(Entries {
-            parts: self.parts(MAP),
+    fn serialize_map(self, _: Option<usize>) -> Result<MapHasher<'a>, Error> {
+        Ok(MapHasher {
+            compound: self.begin_compound(MAP),
             key: NOTHING,
         })
     }
 
-    fn serialize_struct(self, _: Name, _: usize) -> Result<Parts<'a>, Error> {
-        Ok(self.parts(LIST))
+    fn serialize_struct(self, _: Name, _: usize) -> Result<CompoundHasher<'a>, Error> {
+        Ok(self.begin_compound(LIST))
     }
 
     fn serialize_struct_variant(
@@ -251,50 +257,50 @@ impl<'a> Serializer for Hasher<'a> {
         _: u32,
         variant: Name,
         _: usize,
-    ) -> Result<Parts<'a>, Error> {
-        Ok(Self::of_field(self.shape, variant).parts(text(variant)))
+    ) -> Result<CompoundHasher<'a>, Error> {
+        Ok(Self::of_field(self.shape, variant).begin_compound(hash_text(variant)))
     }
 
     fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
         self,
         entries: I,
-    ) -> Hashed {
+    ) -> HashResult {
         let has_order = is_index_map::<I>();
-        let mut parts = self.parts(MAP);
+        let mut compound = self.begin_compound(MAP);
         for (key, value) in entries {
             let mut key = key.serialize(self)?;
             if has_order {
-                key = pair(parts.hash, key);
+                key = hash_pair(compound.hash, key);
             }
-            parts.insert(key, value.serialize(self)?);
+            compound.add_unordered(key, value.serialize(self)?);
         }
-        Ok(parts.hash)
+        Ok(compound.hash)
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
-        let mut parts = self.parts(LIST);
-        parts.is_set = self.has_sets || is_unordered::<I>();
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> HashResult {
+        let mut compound = self.begin_compound(LIST);
+        compound.is_set = self.lists_are_sets || is_unordered::<I>();
         for item in items {
-            parts.add_element(&item)?;
+            compound.add_element(&item)?;
         }
-        Ok(parts.hash)
+        Ok(compound.hash)
     }
 }
 
 /// The running hash of a compound value: a list, set, tuple, map or struct.
-struct Parts<'a> {
-    hasher: Hasher<'a>,
+struct CompoundHasher<'a> {
+    hasher: ValueHasher<'a>,
     hash: u64,
     is_set: bool,
 }
 
-impl Parts<'_> {
+impl CompoundHasher<'_> {
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         let value = value.serialize(self.hasher)?;
         if self.is_set {
-            self.insert(NOTHING, value);
+            self.add_unordered(NOTHING, value);
         } else {
-            self.hash = pair(self.hash, value);
+            self.hash = hash_pair(self.hash, value);
         }
         Ok(())
     }
@@ -302,26 +308,26 @@ impl Parts<'_> {
     #[inline]
     fn add_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Result<(), Error> {
         let shape = self.hasher.shape;
-        let value = value.serialize(Hasher::of_field(shape, name))?;
+        let value = value.serialize(ValueHasher::of_field(shape, name))?;
 
         let has_one_kind = type_name::<T>() != "serde_json::value::Value";
-        let is_absent = value == NOTHING || (has_one_kind && value <= EMPTY_MAX);
+        let is_absent = value == NOTHING || (has_one_kind && value <= EMPTY_HASH_MAX);
         if !is_absent {
-            self.insert(text(name), value);
+            self.add_unordered(hash_text(name), value);
         }
         Ok(())
     }
 
     /// Adds a key and its value to the hash, independently of their position.
     #[inline]
-    fn insert(&mut self, key: u64, value: u64) {
-        self.hash = self.hash.wrapping_add(pair(key, value));
+    fn add_unordered(&mut self, key: u64, value: u64) {
+        self.hash = self.hash.wrapping_add(hash_pair(key, value));
     }
 }
 
 macro_rules! parts {
     ($trait:ident, $method:ident, $add:ident $(, $name:ident)?) => {
-        impl ser::$trait for Parts<'_> {
+        impl ser::$trait for CompoundHasher<'_> {
             type Ok = u64;
             type Error = Error;
 
@@ -346,27 +352,27 @@ parts!(SerializeTupleVariant, serialize_field, add_element);
 parts!(SerializeStruct, serialize_field, add_field, name);
 parts!(SerializeStructVariant, serialize_field, add_field, name);
 
-struct Entries<'a> {
-    parts: Parts<'a>,
+struct MapHasher<'a> {
+    compound: CompoundHasher<'a>,
     key: u64,
 }
 
-impl ser::SerializeMap for Entries<'_> {
+impl ser::SerializeMap for MapHasher<'_> {
     type Ok = u64;
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = key.serialize(self.parts.hasher)?;
+        self.key = key.serialize(self.compound.hasher)?;
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let value = value.serialize(self.parts.hasher)?;
-        self.parts.insert(self.key, value);
+        let value = value.serialize(self.compound.hasher)?;
+        self.compound.add_unordered(self.key, value);
         Ok(())
     }
 
-    fn end(self) -> Hashed {
-        Ok(self.parts.hash)
+    fn end(self) -> HashResult {
+        Ok(self.compound.hash)
     }
 }

@@ -5,9 +5,9 @@
 //! The command may then be in the log twice, but it is applied once, and the retry gets the first
 //! reply. The sessions are part of the replicated state, and of its snapshots.
 
-mod entries;
-mod excess;
-mod pieces;
+mod apply;
+mod chunked_encoding;
+mod eviction;
 mod snapshot;
 mod table;
 #[cfg(test)]
@@ -21,20 +21,22 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_node_protocol::release::{FormatVersions, Release, TOOLKIT_VERSION_MAX};
-use raft_node_protocol::wire::{self, Encoded, Sender};
+use raft_node_protocol::wire::{self, CommandSender, Encoded};
 use raft_node_protocol::{SessionReply, StateKind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-use crate::hash::{ItemHash, Kind, hash_chunks};
-use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot, read_while_writing};
+use crate::hash::{HashItemKind, ItemHash, hash_chunks};
+use crate::{
+    AnyMachine, ApplyError, HostedMachine, StateMachine, StateSnapshot, read_while_writing,
+};
 
-pub use entries::{EntryContent, split_entry};
+pub use apply::{EntryContent, decode_entry_content};
 pub use table::SessionTable;
 
 /// The capacity of the channel of applied commands. A subscriber that falls further behind misses
 /// commands, and is notified of that.
-const CHANGES_MAX: usize = 256;
+const APPLIED_CHANNEL_CAPACITY: usize = 256;
 
 /// A state machine with sessions. It dereferences to the state machine.
 ///
@@ -48,7 +50,7 @@ pub struct Sessions<S> {
     output_hash: u64,
     /// The channel of applied commands. The first call of [`subscribe`](Self::subscribe) creates
     /// it.
-    changes: OnceLock<broadcast::Sender<AppliedCommand>>,
+    applied_sender: OnceLock<broadcast::Sender<AppliedCommand>>,
 }
 
 /// A command that the state machine has applied.
@@ -131,7 +133,7 @@ impl<S> DerefMut for Sessions<S> {
 impl Sessions<AnyMachine> {
     /// Like [`new`](Self::new), but erases the type of the state machine.
     #[must_use]
-    pub fn of_any<M: StateMachine<Output = Encoded>>(
+    pub fn with_erased_type<M: StateMachine<Output = Encoded>>(
         machine: M,
         settings: SessionSettings,
     ) -> Self {
@@ -139,7 +141,7 @@ impl Sessions<AnyMachine> {
     }
 }
 
-impl<S: Hosted<Output = Encoded>> Sessions<S> {
+impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
     /// Wraps a state machine that has applied nothing, with an empty session table.
     #[must_use]
     pub fn new(machine: S, settings: SessionSettings) -> Self {
@@ -147,15 +149,15 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
             machine: Box::new(machine),
             table: SessionTable::new(settings, Index::ZERO),
             output_hash: 0,
-            changes: OnceLock::new(),
+            applied_sender: OnceLock::new(),
         }
     }
 
     /// Subscribes to the commands that the state machine applies from now on. The channel closes
     /// with this state machine, so every subscriber notices when a snapshot replaces it.
-    pub fn follow(&self) -> broadcast::Receiver<AppliedCommand> {
-        let new = || broadcast::Sender::new(CHANGES_MAX);
-        self.changes.get_or_init(new).subscribe()
+    pub fn subscribe(&self) -> broadcast::Receiver<AppliedCommand> {
+        let new = || broadcast::Sender::new(APPLIED_CHANNEL_CAPACITY);
+        self.applied_sender.get_or_init(new).subscribe()
     }
 
     /// The last applied entry.
@@ -166,8 +168,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
     /// The cached reply to a command that was applied before, if its session still has a record of
     /// it.
-    pub fn known(&self, sender: Sender<'_>) -> Option<EntryReply> {
-        self.table.known(sender)
+    pub fn cached_reply(&self, sender: CommandSender<'_>) -> Option<EntryReply> {
+        self.table.cached_reply(sender)
     }
 
     /// How many sessions are open.
@@ -178,7 +180,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
     /// The approximate size of the replies that are cached for retries, in bytes.
     #[must_use]
-    pub fn kept_reply_bytes(&self) -> u64 {
+    pub fn cached_reply_bytes(&self) -> u64 {
         self.table.reply_bytes()
     }
 
@@ -216,11 +218,11 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// Captures the state for a backup, without the sessions. A restored cluster ends them anyway,
     /// and their replies may contain values that were deleted long ago.
     #[must_use]
-    pub fn backup(&self) -> StateSnapshot {
-        self.snapshot_with(self.table.without_sessions())
+    pub fn backup_snapshot(&self) -> StateSnapshot {
+        self.snapshot_with_table(self.table.without_sessions())
     }
 
-    fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
+    fn snapshot_with_table(&self, table: SessionTable) -> StateSnapshot {
         let machine = self.machine.snapshot();
         let verifies_itself = machine.verifies_itself;
         let at = table.applied();
@@ -244,35 +246,38 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     }
 
     /// Opens or ends a session, or replies to a request to hash the state.
-    fn manage_session(&mut self, at: Index, sender: Sender<'_>) -> SessionReply {
-        let compares = sender.numbers.session == 0 && sender.numbers.sequence > 0;
+    fn manage_session(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
+        let is_hash_request = sender.numbers.session == 0 && sender.numbers.sequence > 0;
         // The leader has authorized the user before, but the permissions may have changed since.
-        if !self.machine.admits(sender.user, compares) {
+        if !self
+            .machine
+            .allows_session_command(sender.user, is_hash_request)
+        {
             self.table.skip(at);
             return SessionReply::Expired;
         }
 
-        self.table.manage(at, sender)
+        self.table.apply_session_command(at, sender)
     }
 
     /// Applies a command to the state machine, unless its session rejects it or identifies it as a
     /// retry.
-    fn run(
+    fn apply_operation(
         &mut self,
         at: LogId,
-        sender: Sender<'_>,
+        sender: CommandSender<'_>,
         command: &Bytes,
     ) -> Result<EntryReply, ApplyError> {
-        let needed_users = self.machine.needs_users();
+        let was_auth_enabled = self.machine.is_auth_enabled();
         let reply = self.table.apply_once(at.index, sender, || {
-            let output = self.machine.apply_for(at, sender.user, command)?;
-            let own_hash = self.machine.output_hash();
-            self.output_hash = own_hash.unwrap_or_else(|| hash_chunks(output.chunks()));
+            let output = self.machine.apply_as_user(at, sender.user, command)?;
+            let machine_hash = self.machine.output_hash();
+            self.output_hash = machine_hash.unwrap_or_else(|| hash_chunks(output.chunks()));
 
-            if let Some(changes) = self.changes.get()
-                && changes.receiver_count() > 0
+            if let Some(applied_sender) = self.applied_sender.get()
+                && applied_sender.receiver_count() > 0
             {
-                let _ = changes.send(AppliedCommand {
+                let _ = applied_sender.send(AppliedCommand {
                     command: command.clone(),
                     output: output.whole(),
                 });
@@ -282,31 +287,33 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
         // If the command has enabled authentication, end the sessions without an owner. Their
         // replies would be available to the first user who names the session.
-        if !needed_users && self.machine.needs_users() {
-            self.table.end_unowned();
+        if !was_auth_enabled && self.machine.is_auth_enabled() {
+            self.table.end_unowned_sessions();
         }
         Ok(reply)
     }
 
     /// Encodes a command that the leader itself proposes, outside any session.
-    fn own_command(&self, command: &Bytes) -> Bytes {
-        wire::own_command(self.machine.version(), command)
+    fn encode_leader_command(&self, command: &Bytes) -> Bytes {
+        wire::encode_leader_command(self.machine.version(), command)
     }
 }
 
-impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
+impl<S: HostedMachine<Output = Encoded>> StateMachine for Sessions<S> {
     type Output = EntryReply;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
         self.output_hash = 0;
-        match split_entry(at, payload, self.format_versions())? {
-            EntryContent::Operation(sender, command) => self.run(at, sender, &command),
+        match decode_entry_content(at, payload, self.format_versions())? {
+            EntryContent::Operation(sender, command) => self.apply_operation(at, sender, &command),
             EntryContent::Session(sender) => {
                 Ok(EntryReply::Session(self.manage_session(at.index, sender)))
             }
             EntryContent::ToolkitVersion(version) => {
                 let version_max = self.release().toolkit_version_max;
-                let reply = self.table.raise_toolkit_version(at, version, version_max)?;
+                let reply = self
+                    .table
+                    .upgrade_toolkit_version(at, version, version_max)?;
                 self.machine
                     .set_toolkit_version(self.table.toolkit_version());
                 Ok(reply)
@@ -339,8 +346,8 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
-        let raise = self.machine.upgrade_command(version)?;
-        Some(self.own_command(&raise))
+        let upgrade = self.machine.upgrade_command(version)?;
+        Some(self.encode_leader_command(&upgrade))
     }
 
     fn defers_snapshots(&self) -> bool {
@@ -351,7 +358,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
         let commands = self.machine.tick(leading, elapsed_ms);
         commands
             .iter()
-            .map(|command| self.own_command(command))
+            .map(|command| self.encode_leader_command(command))
             .collect()
     }
 
@@ -374,7 +381,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        self.snapshot_with(self.table.clone())
+        self.snapshot_with_table(self.table.clone())
     }
 
     fn empty(&self) -> Self {
@@ -396,18 +403,18 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
         let version = self.machine.version();
         let version_max = self.machine.release().version_max;
         if version > version_max {
-            let why = format!(
+            let reason = format!(
                 "a newer release wrote it in version {version}, but this one supports up to {version_max}; start that release"
             );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         }
         Ok(())
     }
 }
 
 /// Combines the hashes of the sessions and of the state machine.
-fn whole_hash(applied: Index, sessions: u64, machine: u64) -> u64 {
-    ItemHash::new(Kind::WHOLE)
+fn combine_state_hashes(applied: Index, sessions: u64, machine: u64) -> u64 {
+    ItemHash::new(HashItemKind::WHOLE_STATE)
         .word(applied.0)
         .word(sessions)
         .word(machine)

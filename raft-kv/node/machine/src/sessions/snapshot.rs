@@ -29,13 +29,13 @@ impl SessionTable {
         toolkit_version_max: u8,
         from: &mut dyn io::Read,
     ) -> io::Result<Self> {
-        let (table, found) = Self::read_with_kind(at, toolkit_version_max, from)?;
+        let (table, stored_kind) = Self::read_with_kind(at, toolkit_version_max, from)?;
 
         // Another kind of state might decode as nonsense instead of failing.
-        if found != kind {
-            let why = format!("it contains {found}, not {kind}");
+        if stored_kind != kind {
+            let reason = format!("it contains {stored_kind}, not {kind}");
             // The kind `Unsupported` tells the caller that the file is not corrupt.
-            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         }
         Ok(table)
     }

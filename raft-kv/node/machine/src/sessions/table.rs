@@ -14,31 +14,31 @@ use bytes::Bytes;
 use raft_core::Index;
 use raft_node_protocol::access::NAME_BYTES_MAX;
 use raft_node_protocol::release::FormatVersions;
-use raft_node_protocol::wire::{DecodeError, Encoded, Numbers, Sender, packed};
+use raft_node_protocol::wire::{CommandSender, DecodeError, Encoded, SessionNumbers, packed};
 use raft_node_protocol::{SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::excess::{Usage, choose_excess};
+use super::eviction::{SessionUsage, choose_victims};
 use super::{EntryReply, SessionSettings};
-use crate::hash::{HashSum, ItemHash, Kind};
+use crate::hash::{HashItemKind, HashSum, ItemHash};
 
 /// The number of bytes at the start of a reply that the state hash includes. The values in a longer
 /// reply can be large, and are in the hash of the state machine already.
 const HASHED_REPLY_BYTES: usize = 4096;
 /// The approximate memory use of a cached reply, besides its own bytes.
-const KEPT_OVERHEAD_BYTES: u64 = 96;
+const CACHED_REPLY_OVERHEAD_BYTES: u64 = 96;
 
 /// A session's decision on whether to apply a command.
-pub(super) enum Verdict {
+pub(super) enum CommandDecision {
     /// Do not apply the command, and send this reply.
-    Known(EntryReply),
+    Reply(EntryReply),
     /// Apply the command, which its session has not seen before.
-    Fresh,
+    Apply,
 }
 
 /// The record of an applied command, with its reply for retries.
 #[derive(Clone, Serialize, Deserialize)]
-struct Kept {
+struct CachedReply {
     sequence: u64,
     /// The state machine's output. `None` if it was dropped because of a memory limit.
     reply: Option<Encoded>,
@@ -46,12 +46,14 @@ struct Kept {
     hash: u64,
 }
 
-impl Kept {
+impl CachedReply {
     fn new(session: SessionId, sequence: u64, reply: Option<Encoded>) -> Self {
-        let hash = ItemHash::new(Kind::REPLY).word(session).word(sequence);
+        let hash = ItemHash::new(HashItemKind::REPLY)
+            .word(session)
+            .word(sequence);
         let hash = match &reply {
             // Only the start is hashed, so that a large reply takes no longer than a small one.
-            Some(reply) => hash.bytes(&reply.start(HASHED_REPLY_BYTES)),
+            Some(reply) => hash.bytes(&reply.prefix(HASHED_REPLY_BYTES)),
             None => hash,
         };
         Self {
@@ -61,8 +63,8 @@ impl Kept {
         }
     }
 
-    fn bytes(&self) -> u64 {
-        KEPT_OVERHEAD_BYTES + self.reply.as_ref().map_or(0, Encoded::byte_count) as u64
+    fn memory_bytes(&self) -> u64 {
+        CACHED_REPLY_OVERHEAD_BYTES + self.reply.as_ref().map_or(0, Encoded::byte_count) as u64
     }
 
     fn reply(&self) -> EntryReply {
@@ -84,19 +86,19 @@ struct Session {
     /// The lowest and the highest sequence number that was rejected for being too far ahead.
     /// Numbers between them that were not applied before are rejected for good. Otherwise a late
     /// duplicate of a rejected command could still be applied.
-    refused: Option<(u64, u64)>,
+    rejected_range: Option<(u64, u64)>,
     /// The cached replies, in ascending order of their sequence numbers.
     #[serde(deserialize_with = "replies")]
-    replies: VecDeque<Kept>,
+    replies: VecDeque<CachedReply>,
     #[serde(skip)]
     reply_bytes: u64,
     /// The last entry at which this session's replies were dropped to free memory for other
     /// sessions.
     #[serde(skip)]
-    forgot_at: Index,
+    replies_dropped_at: Index,
 }
 
-fn replies<'a, D: Deserializer<'a>>(from: D) -> Result<VecDeque<Kept>, D::Error> {
+fn replies<'a, D: Deserializer<'a>>(from: D) -> Result<VecDeque<CachedReply>, D::Error> {
     packed::list(from).map(Vec::into)
 }
 
@@ -108,10 +110,10 @@ impl Session {
             owner: Bytes::copy_from_slice(owner),
             last_used: id,
             first_outstanding: 1,
-            refused: None,
+            rejected_range: None,
             replies: VecDeque::new(),
             reply_bytes: 0,
-            forgot_at: Index::ZERO,
+            replies_dropped_at: Index::ZERO,
         }
     }
 
@@ -121,14 +123,14 @@ impl Session {
 
     /// The bytes of replies that the session can drop without forgetting which commands were
     /// applied.
-    fn content_bytes(&self) -> u64 {
-        self.reply_bytes - self.reply_count() * KEPT_OVERHEAD_BYTES
+    fn droppable_bytes(&self) -> u64 {
+        self.reply_bytes - self.reply_count() * CACHED_REPLY_OVERHEAD_BYTES
     }
 
     /// The hash of this session without its replies.
     fn hash(&self) -> u64 {
-        let (low, high) = self.refused.unwrap_or_default();
-        let hash = ItemHash::new(Kind::SESSION)
+        let (low, high) = self.rejected_range.unwrap_or_default();
+        let hash = ItemHash::new(HashItemKind::SESSION)
             .word(self.id)
             .word(self.last_used)
             .word(self.first_outstanding)
@@ -142,115 +144,115 @@ impl Session {
 
     /// Whether a user may use the session. One without an owner is from a client without TLS, and
     /// goes to the first user who uses it.
-    fn is_for(&self, user: &[u8]) -> bool {
+    fn is_usable_by(&self, user: &[u8]) -> bool {
         self.owner.is_empty() || self.owner == user
     }
 
     /// Finds the cached reply to a command, or else the position at which to insert it.
-    fn find(&self, sequence: u64) -> Result<&Kept, usize> {
+    fn find_reply(&self, sequence: u64) -> Result<&CachedReply, usize> {
         let at = self
             .replies
-            .partition_point(|kept| kept.sequence < sequence);
+            .partition_point(|cached| cached.sequence < sequence);
         self.replies
             .get(at)
-            .filter(|kept| kept.sequence == sequence)
+            .filter(|cached| cached.sequence == sequence)
             .ok_or(at)
     }
 
     /// Decides whether the command with this sequence number is new, a retry, or too far ahead.
-    fn judge(&mut self, sequence: u64, outstanding_max: u64) -> Verdict {
-        let answered = |reply| Verdict::Known(EntryReply::Session(reply));
+    fn decide(&mut self, sequence: u64, outstanding_max: u64) -> CommandDecision {
+        let session_reply = |reply| CommandDecision::Reply(EntryReply::Session(reply));
         if sequence < self.first_outstanding {
             // The client has acknowledged the reply, so it is no longer kept.
-            return answered(SessionReply::Forgotten);
+            return session_reply(SessionReply::Forgotten);
         }
-        if let Ok(kept) = self.find(sequence) {
-            return Verdict::Known(kept.reply());
+        if let Ok(cached) = self.find_reply(sequence) {
+            return CommandDecision::Reply(cached.reply());
         }
 
-        let refused = self
-            .refused
+        let was_rejected = self
+            .rejected_range
             .is_some_and(|(low, high)| (low..=high).contains(&sequence));
-        if refused || sequence - self.first_outstanding >= outstanding_max {
+        if was_rejected || sequence - self.first_outstanding >= outstanding_max {
             // Record the number, so that a late duplicate of this command is rejected too.
-            let (low, high) = self.refused.unwrap_or((sequence, sequence));
-            self.refused = Some((low.min(sequence), high.max(sequence)));
-            return answered(SessionReply::TooManyOutstanding);
+            let (low, high) = self.rejected_range.unwrap_or((sequence, sequence));
+            self.rejected_range = Some((low.min(sequence), high.max(sequence)));
+            return session_reply(SessionReply::TooManyOutstanding);
         }
-        Verdict::Fresh
+        CommandDecision::Apply
     }
 
     /// Whether a session with these fields can exist after the last applied entry.
     fn is_valid(&self, applied: u64, settings: &SessionSettings) -> bool {
         // The snapshot may be malicious, so check the invariants that hold after every command.
-        let ascending = self
+        let is_ascending = self
             .replies
             .iter()
             .is_sorted_by(|a, b| a.sequence < b.sequence);
-        let outstanding = |kept: &Kept| {
-            let ahead = kept.sequence.checked_sub(self.first_outstanding);
+        let is_outstanding = |cached: &CachedReply| {
+            let ahead = cached.sequence.checked_sub(self.first_outstanding);
             ahead.is_some_and(|ahead| ahead < settings.outstanding_max)
         };
-        let refused = |(low, high)| low <= high && high >= self.first_outstanding;
+        let is_valid_rejected_range = |(low, high)| low <= high && high >= self.first_outstanding;
 
         (self.id..=applied).contains(&self.last_used)
             && self.owner.len() <= NAME_BYTES_MAX
             && self.first_outstanding >= 1
-            && self.refused.is_none_or(refused)
-            && ascending
-            && self.replies.iter().all(outstanding)
+            && self.rejected_range.is_none_or(is_valid_rejected_range)
+            && is_ascending
+            && self.replies.iter().all(is_outstanding)
     }
 }
 
 /// Session ids by the log index of their last command, which is unique to each session.
-type ByUse = BTreeMap<u64, SessionId>;
+type SessionsByLastUse = BTreeMap<u64, SessionId>;
 
 /// An index of the open sessions by their owner, for fair eviction.
 #[derive(Clone, Default)]
-struct Users {
+struct OwnerIndex {
     /// The sessions of each owner. Users without sessions have no entry.
-    map: BTreeMap<Bytes, ByUse>,
+    by_owner: BTreeMap<Bytes, SessionsByLastUse>,
     /// The owners by the number of their sessions.
     by_count: BTreeMap<usize, BTreeSet<Bytes>>,
 }
 
-impl Users {
+impl OwnerIndex {
     /// Adds a session to those of its owner.
     fn add(&mut self, session: &Session) {
-        let of_user = self.map.entry(session.owner.clone()).or_default();
-        of_user.insert(session.last_used, session.id);
+        let user_sessions = self.by_owner.entry(session.owner.clone()).or_default();
+        user_sessions.insert(session.last_used, session.id);
 
-        let count = of_user.len();
-        self.recount(&session.owner, count - 1, count);
+        let count = user_sessions.len();
+        self.update_session_count(&session.owner, count - 1, count);
     }
 
     /// Removes a session from those of its owner.
     fn remove(&mut self, session: &Session) {
-        let of_user = self
-            .map
+        let user_sessions = self
+            .by_owner
             .get_mut(&session.owner)
             .expect("each session is listed under its owner");
-        of_user.remove(&session.last_used);
+        user_sessions.remove(&session.last_used);
 
-        let count = of_user.len();
+        let count = user_sessions.len();
         // Remove a user without sessions, or the map would grow with every user who ever had one.
         if count == 0 {
-            self.map.remove(&session.owner);
+            self.by_owner.remove(&session.owner);
         }
-        self.recount(&session.owner, count + 1, count);
+        self.update_session_count(&session.owner, count + 1, count);
     }
 
     /// Moves an owner to its new session count in `by_count`.
-    fn recount(&mut self, owner: &Bytes, before: usize, now: usize) {
-        if let Some(owners) = self.by_count.get_mut(&before) {
+    fn update_session_count(&mut self, owner: &Bytes, old_count: usize, new_count: usize) {
+        if let Some(owners) = self.by_count.get_mut(&old_count) {
             owners.remove(owner);
             if owners.is_empty() {
-                self.by_count.remove(&before);
+                self.by_count.remove(&old_count);
             }
         }
 
-        if now > 0 {
-            let owners = self.by_count.entry(now).or_default();
+        if new_count > 0 {
+            let owners = self.by_count.entry(new_count).or_default();
             owners.insert(owner.clone());
         }
     }
@@ -263,10 +265,10 @@ pub struct SessionTable {
     pub(super) applied: Index,
     pub(super) toolkit_version: u8,
     settings: SessionSettings,
-    map: BTreeMap<SessionId, Arc<Session>>,
-    users: Users,
+    sessions: BTreeMap<SessionId, Arc<Session>>,
+    owners: OwnerIndex,
     /// The last entry at which the replies of any session were dropped to free memory.
-    forgot_at: Index,
+    replies_dropped_at: Index,
     reply_count: u64,
     reply_bytes: u64,
     /// The sum of the hashes of all sessions, without their replies.
@@ -291,9 +293,9 @@ impl SessionTable {
             applied,
             toolkit_version: FormatVersions::FIRST.toolkit,
             settings,
-            map: BTreeMap::new(),
-            users: Users::default(),
-            forgot_at: Index::ZERO,
+            sessions: BTreeMap::new(),
+            owners: OwnerIndex::default(),
+            replies_dropped_at: Index::ZERO,
             reply_count: 0,
             reply_bytes: 0,
             session_hash: HashSum::default(),
@@ -310,7 +312,7 @@ impl SessionTable {
     /// How many sessions are open.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.map.len()
+        self.sessions.len()
     }
 
     pub(super) fn reply_bytes(&self) -> u64 {
@@ -318,7 +320,7 @@ impl SessionTable {
     }
 
     pub(super) fn hash(&self) -> u64 {
-        ItemHash::new(Kind::WHOLE)
+        ItemHash::new(HashItemKind::WHOLE_STATE)
             .word(self.settings.sessions_max)
             .word(self.settings.outstanding_max)
             .word(self.settings.session_reply_bytes_max)
@@ -342,8 +344,8 @@ impl SessionTable {
         self.session_hash.add(session.hash());
         self.reply_count += session.reply_count();
         self.reply_bytes += session.reply_bytes;
-        self.users.add(&session);
-        self.map.insert(session.id, Arc::new(session));
+        self.owners.add(&session);
+        self.sessions.insert(session.id, Arc::new(session));
     }
 
     /// Decides whether to apply the command at this index. Also records the use of the session, and
@@ -351,33 +353,33 @@ impl SessionTable {
     pub(super) fn begin_command(
         &mut self,
         index: u64,
-        Sender { numbers, user }: Sender<'_>,
-    ) -> Verdict {
+        CommandSender { numbers, user }: CommandSender<'_>,
+    ) -> CommandDecision {
         let Some(session) = self
-            .map
+            .sessions
             .get_mut(&numbers.session)
-            .filter(|session| session.is_for(user))
+            .filter(|session| session.is_usable_by(user))
             .map(Arc::make_mut)
         else {
-            return Verdict::Known(EntryReply::Session(SessionReply::Expired));
+            return CommandDecision::Reply(EntryReply::Session(SessionReply::Expired));
         };
 
         // Take the session out of the table's hash, because hashed fields change below.
         self.session_hash.remove(session.hash());
         if session.owner.is_empty() && !user.is_empty() {
-            self.users.remove(session);
+            self.owners.remove(session);
             session.owner = Bytes::copy_from_slice(user);
-            self.users.add(session);
+            self.owners.add(session);
         }
 
         // The sessions are sorted by their last use, which changes now.
-        let of_user = self
-            .users
-            .map
+        let user_sessions = self
+            .owners
+            .by_owner
             .get_mut(&session.owner)
             .expect("each session is listed under its owner");
-        of_user.remove(&session.last_used);
-        of_user.insert(index, session.id);
+        user_sessions.remove(&session.last_used);
+        user_sessions.insert(index, session.id);
         session.last_used = index;
 
         // A client cannot acknowledge the command that it is sending, so its sequence number is the
@@ -385,40 +387,48 @@ impl SessionTable {
         let acknowledged = numbers.first_outstanding.min(numbers.sequence);
         if acknowledged > session.first_outstanding {
             session.first_outstanding = acknowledged;
-            while let Some(kept) = session
+            while let Some(cached) = session
                 .replies
-                .pop_front_if(|kept| kept.sequence < acknowledged)
+                .pop_front_if(|cached| cached.sequence < acknowledged)
             {
-                session.reply_bytes -= kept.bytes();
+                session.reply_bytes -= cached.memory_bytes();
                 self.reply_count -= 1;
-                self.reply_bytes -= kept.bytes();
-                self.reply_hash.remove(kept.hash);
+                self.reply_bytes -= cached.memory_bytes();
+                self.reply_hash.remove(cached.hash);
             }
             // Commands below this number are never applied again, so they need not be remembered.
-            session.refused = session.refused.filter(|&(_, high)| high >= acknowledged);
+            session.rejected_range = session
+                .rejected_range
+                .filter(|&(_, high)| high >= acknowledged);
         }
 
-        let verdict = session.judge(numbers.sequence, self.settings.outstanding_max);
+        let decision = session.decide(numbers.sequence, self.settings.outstanding_max);
         self.session_hash.add(session.hash());
-        verdict
+        decision
     }
 
     /// The cached reply to a command that was applied before, if its session still has a record of
     /// it.
-    pub(super) fn known(&self, Sender { numbers, user }: Sender<'_>) -> Option<EntryReply> {
-        let session = self.map.get(&numbers.session)?;
-        if !session.is_for(user) {
+    pub(super) fn cached_reply(
+        &self,
+        CommandSender { numbers, user }: CommandSender<'_>,
+    ) -> Option<EntryReply> {
+        let session = self.sessions.get(&numbers.session)?;
+        if !session.is_usable_by(user) {
             return None;
         }
-        session.find(numbers.sequence).ok().map(Kept::reply)
+        session
+            .find_reply(numbers.sequence)
+            .ok()
+            .map(CachedReply::reply)
     }
 
     /// Caches the reply to a newly applied command, for its retries.
-    pub(super) fn keep(&mut self, numbers: Numbers, reply: &Encoded) {
-        let Some(session) = self.map.get_mut(&numbers.session).map(Arc::make_mut) else {
+    pub(super) fn cache_reply(&mut self, numbers: SessionNumbers, reply: &Encoded) {
+        let Some(session) = self.sessions.get_mut(&numbers.session).map(Arc::make_mut) else {
             return;
         };
-        let Err(at) = session.find(numbers.sequence) else {
+        let Err(at) = session.find_reply(numbers.sequence) else {
             return;
         };
 
@@ -426,24 +436,24 @@ impl SessionTable {
             <= self.settings.session_reply_bytes_max;
         // Without the reply, a retry gets `Forgotten`.
         let reply = fits.then(|| reply.clone());
-        let kept = Kept::new(session.id, numbers.sequence, reply);
+        let cached = CachedReply::new(session.id, numbers.sequence, reply);
 
-        session.reply_bytes += kept.bytes();
+        session.reply_bytes += cached.memory_bytes();
         self.reply_count += 1;
-        self.reply_bytes += kept.bytes();
-        self.reply_hash.add(kept.hash);
-        session.replies.insert(at, kept);
+        self.reply_bytes += cached.memory_bytes();
+        self.reply_hash.add(cached.hash);
+        session.replies.insert(at, cached);
 
         let index = Index(session.last_used);
         self.limit_replies(index, numbers.session);
     }
 
     /// Closes a session, if the user may use it.
-    pub(super) fn end_for(&mut self, id: SessionId, user: &[u8]) -> SessionReply {
+    pub(super) fn end_as_user(&mut self, id: SessionId, user: &[u8]) -> SessionReply {
         if self
-            .map
+            .sessions
             .get(&id)
-            .is_some_and(|session| session.is_for(user))
+            .is_some_and(|session| session.is_usable_by(user))
         {
             self.end(id)
         } else {
@@ -452,9 +462,9 @@ impl SessionTable {
     }
 
     /// Closes the sessions without an owner.
-    pub(super) fn end_unowned(&mut self) {
+    pub(super) fn end_unowned_sessions(&mut self) {
         // Clone the ids, because `end` changes the table.
-        let unowned = self.users.map.get(&b""[..]).cloned();
+        let unowned = self.owners.by_owner.get(&b""[..]).cloned();
         for id in unowned.unwrap_or_default().into_values() {
             self.end(id);
         }
@@ -462,16 +472,16 @@ impl SessionTable {
 
     /// Closes a session, and discards its replies.
     pub(super) fn end(&mut self, id: SessionId) -> SessionReply {
-        let Some(session) = self.map.remove(&id) else {
+        let Some(session) = self.sessions.remove(&id) else {
             return SessionReply::Expired;
         };
 
-        self.users.remove(&session);
+        self.owners.remove(&session);
         self.reply_count -= session.reply_count();
         self.reply_bytes -= session.reply_bytes;
         self.session_hash.remove(session.hash());
-        for kept in &session.replies {
-            self.reply_hash.remove(kept.hash);
+        for cached in &session.replies {
+            self.reply_hash.remove(cached.hash);
         }
         SessionReply::Ended
     }
@@ -480,20 +490,20 @@ impl SessionTable {
     /// sessions, so that one user cannot evict the sessions of others. The session in use is never
     /// evicted.
     fn limit_sessions(&mut self, in_use: SessionId) {
-        while self.map.len() as u64 > self.settings.sessions_max
-            && let Some(oldest) = self.oldest_of_many(in_use)
+        while self.sessions.len() as u64 > self.settings.sessions_max
+            && let Some(oldest) = self.eviction_candidate(in_use)
         {
             self.end(oldest);
         }
     }
 
     /// Finds the least recently used session among the users with the most sessions.
-    fn oldest_of_many(&self, in_use: SessionId) -> Option<SessionId> {
-        let oldest = |owner| first_except(self.users.map.get(owner)?, in_use);
+    fn eviction_candidate(&self, in_use: SessionId) -> Option<SessionId> {
+        let oldest = |owner| least_recently_used_except(self.owners.by_owner.get(owner)?, in_use);
         // If the users with the most sessions have only the session in use, continue with the next
         // users.
-        let mut most = self.users.by_count.values().rev();
-        let found = most.find_map(|owners| owners.iter().filter_map(oldest).min());
+        let mut owners_by_count = self.owners.by_count.values().rev();
+        let found = owners_by_count.find_map(|owners| owners.iter().filter_map(oldest).min());
         found.map(|(_, id)| id)
     }
 
@@ -501,55 +511,63 @@ impl SessionTable {
     /// much memory.
     fn limit_replies(&mut self, at: Index, in_use: SessionId) {
         // Even a forgotten reply takes memory, because its command must not be applied again.
-        let count_max = self.settings.reply_bytes_max / 2 / KEPT_OVERHEAD_BYTES;
+        let count_max = self.settings.reply_bytes_max / 2 / CACHED_REPLY_OVERHEAD_BYTES;
         if self.reply_count > count_max {
-            for id in self.excess(Session::reply_count, count_max, in_use) {
+            for id in self.sessions_over_limit(Session::reply_count, count_max, in_use) {
                 self.end(id);
             }
         }
 
         if self.reply_bytes > self.settings.reply_bytes_max {
-            let overhead = self.reply_count * KEPT_OVERHEAD_BYTES;
+            let overhead = self.reply_count * CACHED_REPLY_OVERHEAD_BYTES;
             let content_max = self.settings.reply_bytes_max.saturating_sub(overhead);
-            for id in self.excess(Session::content_bytes, content_max, in_use) {
-                self.forget_replies(at, id);
+            for id in self.sessions_over_limit(Session::droppable_bytes, content_max, in_use) {
+                self.drop_replies(at, id);
             }
         }
     }
 
     /// Chooses the sessions whose `amount` must go for the rest to fit into `limit`. The session in
     /// use does not count.
-    fn excess(&self, amount: fn(&Session) -> u64, limit: u64, in_use: SessionId) -> Vec<SessionId> {
-        let others = self.map.values().filter(|session| session.id != in_use);
-        let usages = others.map(|session| Usage {
+    fn sessions_over_limit(
+        &self,
+        amount: fn(&Session) -> u64,
+        limit: u64,
+        in_use: SessionId,
+    ) -> Vec<SessionId> {
+        let others = self
+            .sessions
+            .values()
+            .filter(|session| session.id != in_use);
+        let usages = others.map(|session| SessionUsage {
             session: session.id,
             owner: &session.owner,
             last_used: session.last_used,
             amount: amount(session),
         });
-        choose_excess(usages, limit, limit / self.settings.sessions_max.max(1))
+        choose_victims(usages, limit, limit / self.settings.sessions_max.max(1))
     }
 
     /// Drops the content of a session's cached replies, and keeps only their sequence numbers.
-    fn forget_replies(&mut self, at: Index, id: SessionId) {
-        let session = Arc::make_mut(self.map.get_mut(&id).expect("the session is open"));
-        let freed = session.content_bytes();
+    fn drop_replies(&mut self, at: Index, id: SessionId) {
+        let session = Arc::make_mut(self.sessions.get_mut(&id).expect("the session is open"));
+        let freed = session.droppable_bytes();
         session.reply_bytes -= freed;
         self.reply_bytes -= freed;
 
-        for kept in &mut session.replies {
-            self.reply_hash.remove(kept.hash);
-            *kept = Kept::new(id, kept.sequence, None);
-            self.reply_hash.add(kept.hash);
+        for cached in &mut session.replies {
+            self.reply_hash.remove(cached.hash);
+            *cached = CachedReply::new(id, cached.sequence, None);
+            self.reply_hash.add(cached.hash);
         }
-        session.forgot_at = at;
-        self.forgot_at = at;
+        session.replies_dropped_at = at;
+        self.replies_dropped_at = at;
     }
 
     /// Writes the settings and all sessions. Equal tables give equal bytes.
     pub(super) fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         self.write_head(out)?;
-        self.map
+        self.sessions
             .values()
             .try_for_each(|session| write_packed(&**session, out))
     }
@@ -559,7 +577,7 @@ impl SessionTable {
         let head = (
             self.applied.0,
             self.settings,
-            self.map.len() as u64,
+            self.sessions.len() as u64,
             self.hash(),
         );
         out.write_all(&[self.toolkit_version])?;
@@ -568,29 +586,30 @@ impl SessionTable {
 
     /// Writes one session. Writes nothing if it is not open.
     pub(super) fn write_session(&self, id: SessionId, out: &mut dyn io::Write) -> io::Result<()> {
-        let session = self.map.get(&id);
+        let session = self.sessions.get(&id);
         session.map_or(Ok(()), |session| write_packed(&**session, out))
     }
 
     /// Whether this session is open.
     #[must_use]
     pub fn contains(&self, id: SessionId) -> bool {
-        self.map.contains_key(&id)
+        self.sessions.contains_key(&id)
     }
 
     /// The ids of the sessions that entries after `index` have opened or changed.
     pub(super) fn ids_changed_after(&self, index: Index) -> Vec<SessionId> {
         // Dropping replies is rare, and is the only change to a session that is not in use. It
         // needs a full scan.
-        if self.forgot_at > index {
-            let all = self.map.values();
-            let changed =
-                all.filter(|session| session.last_used > index.0 || session.forgot_at > index);
+        if self.replies_dropped_at > index {
+            let all = self.sessions.values();
+            let changed = all.filter(|session| {
+                session.last_used > index.0 || session.replies_dropped_at > index
+            });
             return changed.map(|session| session.id).collect();
         }
 
-        let of_users = self.users.map.values();
-        let used = of_users.flat_map(|of_user| of_user.range(index.0 + 1..));
+        let sessions_by_owner = self.owners.by_owner.values();
+        let used = sessions_by_owner.flat_map(|user_sessions| user_sessions.range(index.0 + 1..));
         used.map(|(_, &id)| id).collect()
     }
 
@@ -603,7 +622,7 @@ impl SessionTable {
         let mut version = 0;
         from.read_exact(std::slice::from_mut(&mut version))?;
         if version == 0 {
-            return Err(invalid("its sessions have no version".into()));
+            return Err(invalid_data("its sessions have no version".into()));
         }
         if version > toolkit_version_max {
             let newer = DecodeError::NewerToolkit {
@@ -616,30 +635,30 @@ impl SessionTable {
         let (index, settings, count, hash): (u64, SessionSettings, u64, u64) = read_packed(from)?;
         // With the sessions of another entry, commands could be applied twice or never.
         if index != applied.0 {
-            let why = format!("it is of index {index}, and was taken for {applied}");
-            return Err(invalid(why));
+            let reason = format!("it is of index {index}, and was taken for {applied}");
+            return Err(invalid_data(reason));
         }
 
         let mut table = Self::new(settings, applied).with_toolkit_version(version);
         let mut used = BTreeSet::new();
         for number in 1..=count {
             let mut session: Session = read_packed(from)?;
-            let last = table.map.last_key_value().map_or(0, |(&id, _)| id);
+            let last = table.sessions.last_key_value().map_or(0, |(&id, _)| id);
             // Sessions are found by their last use, so no two may have the same.
             if session.id <= last
                 || !used.insert(session.last_used)
                 || !session.is_valid(index, &settings)
             {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "session {number} in it contradicts itself"
                 )));
             }
 
-            session.reply_bytes = session.replies.iter().map(Kept::bytes).sum();
+            session.reply_bytes = session.replies.iter().map(CachedReply::memory_bytes).sum();
             // Recompute the hashes of the replies, which the snapshot does not contain.
-            for kept in &mut session.replies {
-                *kept = Kept::new(session.id, kept.sequence, kept.reply.take());
-                table.reply_hash.add(kept.hash);
+            for cached in &mut session.replies {
+                *cached = CachedReply::new(session.id, cached.sequence, cached.reply.take());
+                table.reply_hash.add(cached.hash);
             }
             table.insert(session);
         }
@@ -647,24 +666,27 @@ impl SessionTable {
         if table.hash() == hash {
             Ok(table)
         } else {
-            Err(invalid("its sessions do not match their hash".into()))
+            Err(invalid_data("its sessions do not match their hash".into()))
         }
     }
 }
 
 /// The least recently used session, except the one in use.
-fn first_except(by_use: &ByUse, in_use: SessionId) -> Option<(u64, SessionId)> {
+fn least_recently_used_except(
+    by_use: &SessionsByLastUse,
+    in_use: SessionId,
+) -> Option<(u64, SessionId)> {
     let mut sessions = by_use.iter().map(|(&last_used, &id)| (last_used, id));
     sessions.find(|&(_, id)| id != in_use)
 }
 
-fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid_data(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Writes a packed value, prefixed with its length.
 fn write_packed<T: Serialize>(value: &T, out: &mut dyn io::Write) -> io::Result<()> {
-    let packed = packed::pack_whole(value);
+    let packed = packed::pack_contiguous(value);
     let length = u32::try_from(packed.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&packed)
@@ -683,55 +705,56 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
     if packed.len() != length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    packed::unpack("session", &packed, packed.len()).map_err(|error| invalid(error.to_string()))
+    packed::unpack("session", &packed, packed.len())
+        .map_err(|error| invalid_data(error.to_string()))
 }
 
 #[cfg(test)]
 impl SessionTable {
     /// Asserts that the incrementally updated hashes, counters and indexes equal recomputed ones.
-    pub(super) fn check(&self) {
+    pub(super) fn assert_invariants(&self) {
         // Comparing replicas would not find a mistake in an update, because all of them make it.
         let mut hash = HashSum::default();
         let mut reply_hash = HashSum::default();
         let mut reply_bytes = 0;
-        let mut of_users = BTreeMap::<&Bytes, usize>::new();
+        let mut counts_by_owner = BTreeMap::<&Bytes, usize>::new();
 
-        for (&id, session) in &self.map {
+        for (&id, session) in &self.sessions {
             hash.add(session.hash());
-            for kept in &session.replies {
-                let again = Kept::new(id, kept.sequence, kept.reply.clone());
+            for cached in &session.replies {
+                let again = CachedReply::new(id, cached.sequence, cached.reply.clone());
                 reply_hash.add(again.hash);
             }
 
-            let bytes: u64 = session.replies.iter().map(Kept::bytes).sum();
+            let bytes: u64 = session.replies.iter().map(CachedReply::memory_bytes).sum();
             assert_eq!(session.reply_bytes, bytes);
             assert!(session.replies.len() as u64 <= self.settings.outstanding_max);
 
-            let of_user = &self.users.map[&session.owner];
-            assert_eq!(of_user.get(&session.last_used), Some(&id));
+            let user_sessions = &self.owners.by_owner[&session.owner];
+            assert_eq!(user_sessions.get(&session.last_used), Some(&id));
 
-            *of_users.entry(&session.owner).or_default() += 1;
+            *counts_by_owner.entry(&session.owner).or_default() += 1;
             reply_bytes += bytes;
         }
 
         assert_eq!(self.session_hash, hash);
         assert_eq!(self.reply_hash, reply_hash);
         assert_eq!(self.reply_bytes, reply_bytes);
-        let counts = self.map.values().map(|session| session.reply_count());
+        let counts = self.sessions.values().map(|session| session.reply_count());
         assert_eq!(self.reply_count, counts.sum::<u64>());
 
         let indexed_counts: BTreeMap<_, _> = self
-            .users
-            .map
+            .owners
+            .by_owner
             .iter()
-            .map(|(owner, of_user)| (owner, of_user.len()))
+            .map(|(owner, user_sessions)| (owner, user_sessions.len()))
             .collect();
-        assert_eq!(indexed_counts, of_users);
+        assert_eq!(indexed_counts, counts_by_owner);
 
         let mut by_count = BTreeMap::<usize, BTreeSet<Bytes>>::new();
-        for (owner, count) in of_users {
+        for (owner, count) in counts_by_owner {
             by_count.entry(count).or_default().insert(owner.clone());
         }
-        assert_eq!(self.users.by_count, by_count);
+        assert_eq!(self.owners.by_count, by_count);
     }
 }

@@ -4,12 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use raft_node_protocol::wire::Numbers;
-use raft_node_protocol::{Custom, StateKind};
+use raft_node_protocol::wire::SessionNumbers;
+use raft_node_protocol::{OpaqueCommand, StateKind};
 
 use super::*;
 
-type Command = raft_node_protocol::Command<Custom>;
+type Command = raft_node_protocol::Command<OpaqueCommand>;
 
 /// How many commands it has applied. A reply is the command after that number.
 #[derive(Clone, Debug, Default)]
@@ -53,18 +53,23 @@ impl StateMachine for Counter {
     }
 }
 
-impl Hosted for Counter {
+impl HostedMachine for Counter {
     const KIND: StateKind = StateKind::Machine;
 
-    fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
+    fn apply_as_user(
+        &mut self,
+        at: LogId,
+        _: &[u8],
+        command: &Bytes,
+    ) -> Result<Encoded, ApplyError> {
         self.apply(at, command)
     }
 
-    fn admits(&self, _: &[u8], _: bool) -> bool {
+    fn allows_session_command(&self, _: &[u8], _: bool) -> bool {
         true
     }
 
-    fn needs_users(&self) -> bool {
+    fn is_auth_enabled(&self) -> bool {
         false
     }
 }
@@ -91,12 +96,12 @@ fn command(
     bytes.into()
 }
 
-fn next(sessions: &Sessions<Counter>) -> LogId {
+fn next_log_id(sessions: &Sessions<Counter>) -> LogId {
     LogId::new(sessions.applied().0 + 1, 1)
 }
 
 fn register(sessions: &mut Sessions<Counter>, user: &'static str) -> u64 {
-    let at = next(sessions);
+    let at = next_log_id(sessions);
     let register = Command {
         principal: user.into(),
         ..Command::register_session()
@@ -111,11 +116,11 @@ fn register(sessions: &mut Sessions<Counter>, user: &'static str) -> u64 {
 }
 
 #[test]
-fn the_state_machine_learns_of_an_entry_without_a_command() {
+fn entry_without_a_command_calls_skip_on_the_state_machine() {
     let mut sessions = Sessions::new(Counter::default(), SessionSettings::default());
     register(&mut sessions, "");
 
-    let at = next(&sessions);
+    let at = next_log_id(&sessions);
     sessions.skip(at);
     assert_eq!(SKIPPED.take(), [at]);
     assert_eq!(sessions.applied(), at.index);
@@ -126,19 +131,19 @@ fn a_retry_is_applied_once_with_any_state_machine() {
     let mut sessions = Sessions::new(Counter::default(), SessionSettings::default());
     let session = register(&mut sessions, "");
     let first = command("", session, 1, 1, b"a");
-    let at = next(&sessions);
+    let at = next_log_id(&sessions);
     let reply = sessions.apply(at, &first).unwrap();
     assert_eq!(
         reply,
         EntryReply::Machine(Bytes::from_static(b"\x01\0\0\0\0\0\0\0a").into())
     );
-    let at = next(&sessions);
+    let at = next_log_id(&sessions);
     assert_eq!(sessions.apply(at, &first), Ok(reply));
     assert_eq!(sessions.0, 1);
     // A leader's own command is in no session, and has no number.
     for applied in 2..4 {
-        let at = next(&sessions);
-        let own = sessions.own_command(&Bytes::from_static(b"b"));
+        let at = next_log_id(&sessions);
+        let own = sessions.encode_leader_command(&Bytes::from_static(b"b"));
         assert!(matches!(
             sessions.apply(at, &own),
             Ok(EntryReply::Machine(_))
@@ -148,21 +153,26 @@ fn a_retry_is_applied_once_with_any_state_machine() {
 }
 
 /// Keeps a reply for a new session of a user. Returns the session.
-fn keep(table: &mut SessionTable, index: u64, user: &[u8], reply_bytes: usize) -> Numbers {
-    let numbers = Numbers {
+fn open_session_with_reply(
+    table: &mut SessionTable,
+    index: u64,
+    user: &[u8],
+    reply_bytes: usize,
+) -> SessionNumbers {
+    let numbers = SessionNumbers {
         session: table.register(index, user),
         sequence: 1,
         first_outstanding: 1,
     };
-    table.begin_command(index + 1, Sender { numbers, user });
-    table.keep(numbers, &Bytes::from(vec![0; reply_bytes]).into());
-    table.check();
+    table.begin_command(index + 1, CommandSender { numbers, user });
+    table.cache_reply(numbers, &Bytes::from(vec![0; reply_bytes]).into());
+    table.assert_invariants();
     numbers
 }
 
 /// Otherwise, a command of 30 bytes that returns a large value would cost every node much time.
 #[test]
-fn the_hash_covers_only_the_start_of_a_long_reply() {
+fn session_hash_covers_only_the_start_of_a_long_reply() {
     let hash = |length: usize, changed: usize| {
         let mut reply = vec![7; length];
         reply[changed] = 8;
@@ -174,12 +184,12 @@ fn the_hash_covers_only_the_start_of_a_long_reply() {
         let [in_parts, whole] = kept.map(|reply| {
             let mut table = SessionTable::new(SessionSettings::default(), Index::ZERO);
             let session = table.register(1, b"");
-            let numbers = Numbers {
+            let numbers = SessionNumbers {
                 session,
                 sequence: 1,
                 first_outstanding: 1,
             };
-            table.keep(numbers, &reply);
+            table.cache_reply(numbers, &reply);
             table.hash()
         });
         assert_eq!(in_parts, whole);
@@ -190,7 +200,7 @@ fn the_hash_covers_only_the_start_of_a_long_reply() {
 }
 
 #[test]
-fn a_user_with_many_sessions_ends_only_their_own() {
+fn user_with_many_sessions_does_not_evict_other_users() {
     let settings = SessionSettings {
         sessions_max: 10,
         // The fair share is 1000 bytes.
@@ -199,15 +209,15 @@ fn a_user_with_many_sessions_ends_only_their_own() {
     };
     for reply_bytes in [0, 800, 5000] {
         let mut table = SessionTable::new(settings, Index::ZERO);
-        let web = keep(&mut table, 1, b"web", 2000);
+        let web = open_session_with_reply(&mut table, 1, b"web", 2000);
         for index in 2..30 {
-            keep(&mut table, 2 * index, b"greedy", reply_bytes);
+            open_session_with_reply(&mut table, 2 * index, b"greedy", reply_bytes);
         }
         let user = b"web";
-        let sender = Sender { numbers: web, user };
-        let known = table.known(sender);
+        let sender = CommandSender { numbers: web, user };
+        let cached = table.cached_reply(sender);
         assert!(
-            matches!(known, Some(EntryReply::Machine(_))),
+            matches!(cached, Some(EntryReply::Machine(_))),
             "with {reply_bytes} bytes"
         );
         // The replies of the last session may come on top.
@@ -229,13 +239,18 @@ fn small_table() -> SessionTable {
 }
 
 /// Passes a command that acknowledges no reply. Returns whether it was applied.
-fn send(table: &mut SessionTable, session: u64, sequence: u64, reply_bytes: usize) -> bool {
-    let numbers = Numbers {
+fn apply_unacknowledged(
+    table: &mut SessionTable,
+    session: u64,
+    sequence: u64,
+    reply_bytes: usize,
+) -> bool {
+    let numbers = SessionNumbers {
         session,
         sequence,
         first_outstanding: 1,
     };
-    let sender = Sender { numbers, user: b"" };
+    let sender = CommandSender { numbers, user: b"" };
 
     let mut is_applied = false;
     let reply = table.apply_once(table.applied().next(), sender, || {
@@ -243,49 +258,55 @@ fn send(table: &mut SessionTable, session: u64, sequence: u64, reply_bytes: usiz
         Ok(vec![0; reply_bytes].into())
     });
     reply.unwrap();
-    table.check();
+    table.assert_invariants();
     is_applied
 }
 
 #[test]
 fn the_size_of_replies_never_decides_whether_a_command_is_applied() {
-    let mut terse = small_table();
-    let mut wordy = small_table();
+    let mut small_replies = small_table();
+    let mut large_replies = small_table();
 
     // Each command is repeated in the next round.
     for sequence in (1..=9).flat_map(|sequence| [sequence; 2]) {
         for session in 1..=10 {
-            let is_applied = send(&mut terse, session, sequence, 1);
-            assert_eq!(send(&mut wordy, session, sequence, 1000), is_applied);
-            assert_eq!(terse.hash_without_replies(0), wordy.hash_without_replies(0));
-            assert!(wordy.reply_bytes() <= 10_000 + sequence * 1100);
+            let is_applied = apply_unacknowledged(&mut small_replies, session, sequence, 1);
+            assert_eq!(
+                apply_unacknowledged(&mut large_replies, session, sequence, 1000),
+                is_applied
+            );
+            assert_eq!(
+                small_replies.hash_without_replies(0),
+                large_replies.hash_without_replies(0)
+            );
+            assert!(large_replies.reply_bytes() <= 10_000 + sequence * 1100);
         }
     }
     assert!(
-        terse.session_count() < 10,
+        small_replies.session_count() < 10,
         "the number of replies is limited"
     );
 }
 
 #[test]
-fn a_session_that_loses_its_replies_is_stored_again() {
+fn session_whose_replies_are_dropped_counts_as_changed() {
     let mut table = small_table();
-    let mut stored: BTreeMap<_, _> = table.changed_after(Index::ZERO).collect();
+    let mut stored: BTreeMap<_, _> = table.encode_sessions_changed_after(Index::ZERO).collect();
 
     for session in 1..=10 {
         let before = table.applied();
-        send(&mut table, session, 1, 3000);
-        stored.extend(table.changed_after(before));
+        apply_unacknowledged(&mut table, session, 1, 3000);
+        stored.extend(table.encode_sessions_changed_after(before));
     }
     assert!(table.reply_bytes() < 5 * 3000);
 
-    let mut pieces = Vec::new();
-    table.encode_head(&mut pieces);
-    pieces.extend(stored.into_values().flatten());
+    let mut chunks = Vec::new();
+    table.encode_head(&mut chunks);
+    chunks.extend(stored.into_values().flatten());
     let mut loaded =
-        SessionTable::from_pieces(table.applied(), table.toolkit_version(), &pieces).unwrap();
-    assert!(!send(&mut loaded, 1, 1, 0));
-    assert!(send(&mut loaded, 1, 2, 0));
+        SessionTable::from_chunks(table.applied(), table.toolkit_version(), &chunks).unwrap();
+    assert!(!apply_unacknowledged(&mut loaded, 1, 1, 0));
+    assert!(apply_unacknowledged(&mut loaded, 1, 2, 0));
 }
 
 proptest! {
@@ -323,16 +344,16 @@ proptest! {
                 2 => command("web", session, sequence, first, b""),
                 _ => command(user, session, sequence, first, &vec![kind; bytes]),
             };
-            let at = next(&sessions);
+            let at = next_log_id(&sessions);
             sessions.apply(at, &payload).unwrap();
-            sessions.table.check();
+            sessions.table.assert_invariants();
         }
         let mut written = Vec::new();
         sessions.snapshot().write_to(&mut written).unwrap();
         let mut restored = sessions.empty();
         let last = LogId::new(sessions.applied().0, 1);
         restored.restore(last, &mut &written[..]).unwrap();
-        restored.table.check();
+        restored.table.assert_invariants();
         prop_assert_eq!(restored.state_hash(), sessions.state_hash());
         let mut again = Vec::new();
         restored.snapshot().write_to(&mut again).unwrap();
@@ -352,12 +373,12 @@ fn the_toolkit_version_rises_only_as_far_as_the_release_supports_and_never_falls
     let mut table = SessionTable::new(SessionSettings::default(), Index::ZERO);
     let at = |index| LogId::new(index, 1);
 
-    let error = table.raise_toolkit_version(at(1), 4, 3).unwrap_err();
+    let error = table.upgrade_toolkit_version(at(1), 4, 3).unwrap_err();
     assert!(error.0.contains("toolkit version 4"), "{error}");
     assert_eq!((table.applied(), table.toolkit_version()), (Index::ZERO, 1));
 
-    table.raise_toolkit_version(at(1), 3, 3).unwrap();
-    table.raise_toolkit_version(at(2), 2, 3).unwrap();
+    table.upgrade_toolkit_version(at(1), 3, 3).unwrap();
+    table.upgrade_toolkit_version(at(2), 2, 3).unwrap();
     // A restored cluster keeps the formats of its backup.
     table.restart_at(Index(100));
     assert_eq!(table.toolkit_version(), 3);

@@ -12,31 +12,31 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
-use super::encoding::{Subject, decode, encode, skipped_bytes, verify};
-use crate::hash::{ItemHash, Kind, Shape, hash_value, part_hashes};
+use super::encoding::{ValueKind, decode, encode, skipped_field_bytes, verify_round_trip};
+use crate::hash::{HashItemKind, ItemHash, TypeShape, component_hashes, hash_value};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
-/// The last byte of an application's command, which goes to [`State::apply`].
-const COMMAND: u8 = 0;
+/// The last byte of an application's command, which goes to [`State::apply_log`].
+const TAG_COMMAND: u8 = 0;
 /// The last byte of a command that upgrades the cluster version.
-const RAISE: u8 = 1;
+const TAG_UPGRADE: u8 = 1;
 /// The first byte of the error message that replaces an output which cannot be encoded. No encoded
 /// value starts with this byte.
-const NO_OUTPUT: u8 = 0xff;
+const TAG_OUTPUT_ERROR: u8 = 0xff;
 
 /// The advice for a node whose types cannot decode the stored state or commands.
-const TYPE_CHANGED: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
-const CONVERT: &str = "To change the state on purpose, let `State::convert` of a new `VERSION` decode the complete old type";
-const KEEP_COMMANDS: &str = "A new command needs a new `VERSION`. Old commands are not converted: keep their types, and add a `serde(alias)` for each old name";
+const TYPE_CHANGED_ADVICE: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
+const CONVERT_ADVICE: &str = "To change the state on purpose, let `State::convert` of a new `VERSION` decode the complete old type";
+const KEEP_COMMANDS_ADVICE: &str = "A new command needs a new `VERSION`. Old commands are not converted: keep their types, and add a `serde(alias)` for each old name";
 
 /// The time for encoding a state above which the node logs a warning, because encoding blocks the
 /// node. The shortest election timeout is a second by default.
-const ENCODE_MAX: Duration = Duration::from_millis(250);
+const SLOW_ENCODE_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// The total input size up to which a conversion is repeated, to test that it is deterministic. A
 /// map with two keys needs many repeats to show that its order is random.
-const CONVERTED_BYTES: usize = 1 << 20;
-const REPEATS_MAX: usize = 24;
+const CONVERSION_REPEAT_BYTES: usize = 1 << 20;
+const CONVERSION_REPEATS_MAX: usize = 24;
 
 /// The adapter that runs a [`State`] as a [`StateMachine`]. `raft-kv-sim` can test it in simulated
 /// clusters.
@@ -46,12 +46,12 @@ pub struct Machine<T> {
     /// The current cluster version. It rises when all members support the next one.
     version: u16,
     /// The encoding of snapshots, which depends on the current toolkit version.
-    snapshot_subject: Subject,
+    snapshot_kind: ValueKind,
     /// The hash of the last output.
     output_hash: u64,
     hash_format: u64,
-    state_shape: Shape,
-    output_shape: Shape,
+    state_shape: TypeShape,
+    output_shape: TypeShape,
 }
 
 /// A state that an older version of the application wrote. See [`State::convert`].
@@ -69,8 +69,8 @@ pub struct StateError(String);
 
 impl StateError {
     /// Creates an error with a reason of your own, for [`State::convert`].
-    pub fn new(why: impl fmt::Display) -> Self {
-        Self(why.to_string())
+    pub fn new(reason: impl fmt::Display) -> Self {
+        Self(reason.to_string())
     }
 }
 
@@ -80,25 +80,29 @@ impl OldState<'_> {
     /// # Errors
     /// Fails if decoding as `Old` would lose or change a part of the state.
     pub fn decode<Old: Serialize + DeserializeOwned>(&self) -> Result<Old, StateError> {
-        decode(Subject::of_stored_state::<Old>(self.encoded), self.encoded)
+        decode(
+            ValueKind::of_stored_state::<Old>(self.encoded),
+            self.encoded,
+        )
     }
 
     /// Converts the state with [`State::convert`], and repeats the conversion to check that it is
     /// deterministic. Each decoded `HashMap` has another order, so this finds a conversion that
     /// keeps that order.
-    pub(super) fn convert<T: State>(&self, shape: &Shape) -> Result<T, StateError> {
+    pub(super) fn convert<T: State>(&self, shape: &TypeShape) -> Result<T, StateError> {
         let state = T::convert(self)?;
         let hash = hash_value(&state, shape);
         let is_equal = |copy: Result<T, _>| copy.is_ok_and(|copy| hash_value(&copy, shape) == hash);
 
-        let repeats = (CONVERTED_BYTES / self.encoded.len().max(1)).clamp(1, REPEATS_MAX);
+        let repeats =
+            (CONVERSION_REPEAT_BYTES / self.encoded.len().max(1)).clamp(1, CONVERSION_REPEATS_MAX);
         if (0..repeats).all(|_| is_equal(T::convert(self))) {
             return Ok(state);
         }
 
         // If even copies of one state differ, the conversion is not to blame.
-        let encoded = encode(Subject::State, &state)?;
-        if !(0..REPEATS_MAX).all(|_| is_equal(decode(Subject::State, &encoded))) {
+        let encoded = encode(ValueKind::State, &state)?;
+        if !(0..CONVERSION_REPEATS_MAX).all(|_| is_equal(decode(ValueKind::State, &encoded))) {
             return Ok(state);
         }
         Err(StateError::new(
@@ -128,7 +132,7 @@ impl<T: State> Machine<T> {
     /// # Errors
     /// Fails if the state type cannot deserialize what it serializes.
     pub fn verify(&self) -> Result<(), StateError> {
-        verify::<T>(Subject::State, &encode(Subject::State, &self.state)?)
+        verify_round_trip::<T>(ValueKind::State, &encode(ValueKind::State, &self.state)?)
     }
 
     /// Encodes a command for the log.
@@ -136,9 +140,9 @@ impl<T: State> Machine<T> {
     /// # Errors
     /// Fails if the command is nested too deeply, or would not decode to the same value.
     pub fn encode_command(command: &T::Command) -> Result<Bytes, StateError> {
-        let mut encoded = encode(Subject::Command, command)?;
-        verify::<T::Command>(Subject::Command, &encoded)?;
-        encoded.push(COMMAND);
+        let mut encoded = encode(ValueKind::Command, command)?;
+        verify_round_trip::<T::Command>(ValueKind::Command, &encoded)?;
+        encoded.push(TAG_COMMAND);
         Ok(encoded.into())
     }
 
@@ -146,14 +150,14 @@ impl<T: State> Machine<T> {
     /// version, or cannot be decoded.
     pub fn decode_command(command: &[u8]) -> Option<T::Command> {
         match command.split_last() {
-            Some((&COMMAND, command)) => decode(Subject::Command, command).ok(),
+            Some((&TAG_COMMAND, command)) => decode(ValueKind::Command, command).ok(),
             _ => None,
         }
     }
 
     /// Encodes an output, and records its hash.
     fn encode_output(&mut self, output: &T::Output) -> Vec<u8> {
-        match encode(Subject::Output, output) {
+        match encode(ValueKind::Output, output) {
             Ok(encoded) => {
                 // Hash only after encoding, which has checked that the output is not nested too
                 // deeply.
@@ -162,7 +166,7 @@ impl<T: State> Machine<T> {
             }
             // An output that cannot be encoded affects only its caller, and must not stop the
             // cluster.
-            Err(error) => [&[NO_OUTPUT], error.0.as_bytes()].concat(),
+            Err(error) => [&[TAG_OUTPUT_ERROR], error.0.as_bytes()].concat(),
         }
     }
 
@@ -172,8 +176,10 @@ impl<T: State> Machine<T> {
     /// Fails if the output has a different type, or if the node could not encode it.
     pub fn decode_output(output: &[u8]) -> Result<T::Output, StateError> {
         match output.split_first() {
-            Some((&NO_OUTPUT, why)) => Err(StateError::new(String::from_utf8_lossy(why))),
-            _ => decode(Subject::Output, output),
+            Some((&TAG_OUTPUT_ERROR, reason)) => {
+                Err(StateError::new(String::from_utf8_lossy(reason)))
+            }
+            _ => decode(ValueKind::Output, output),
         }
     }
 }
@@ -181,19 +187,19 @@ impl<T: State> Machine<T> {
 impl<T: State> Default for Machine<T> {
     fn default() -> Self {
         let state = T::default();
-        let state_shape = Shape::of::<T>();
-        let output_shape = Shape::of::<T::Output>();
+        let state_shape = TypeShape::of::<T>();
+        let output_shape = TypeShape::of::<T::Output>();
 
         // Some edits of the types need no new version, but change the hashes.
-        let format = ItemHash::new(Kind::WHOLE)
+        let format = ItemHash::new(HashItemKind::WHOLE_STATE)
             .word(T::VERSION.into())
             .word(state_shape.hash)
             .word(output_shape.hash)
-            .word(skipped_bytes(&state) as u64);
+            .word(skipped_field_bytes(&state) as u64);
         Self {
             state,
             version: 1,
-            snapshot_subject: Subject::UnmarkedState,
+            snapshot_kind: ValueKind::UntaggedState,
             output_hash: 0,
             hash_format: format.finish(),
             state_shape,
@@ -207,30 +213,34 @@ impl<T: State> StateMachine for Machine<T> {
 
     fn validate(command: &[u8]) -> Result<(), String> {
         let command = match command.split_last() {
-            Some((&COMMAND, command)) => command,
+            Some((&TAG_COMMAND, command)) => command,
             _ => return Err("this is not a command of this program".into()),
         };
 
         // Decode the command before it is proposed. In the log, a command that cannot be decoded
         // would stop every node.
-        let decoded = decode::<T::Command>(Subject::Command, command);
+        let decoded = decode::<T::Command>(ValueKind::Command, command);
         decoded.map(drop).map_err(|error| error.to_string())
     }
 
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
-        let failed = |error| ApplyError(format!("{error}; {TYPE_CHANGED}. {KEEP_COMMANDS}"));
+        let failed = |error| {
+            ApplyError(format!(
+                "{error}; {TYPE_CHANGED_ADVICE}. {KEEP_COMMANDS_ADVICE}"
+            ))
+        };
 
         self.output_hash = 0;
         match command.split_last() {
-            Some((&COMMAND, command)) => {
-                let command = decode(Subject::Command, command).map_err(failed)?;
+            Some((&TAG_COMMAND, command)) => {
+                let command = decode(ValueKind::Command, command).map_err(failed)?;
                 let output = self.state.apply(command);
                 Ok(self.encode_output(&output).into())
             }
-            Some((&RAISE, &[low, high])) => {
+            Some((&TAG_UPGRADE, &[low, high])) => {
                 let version = u16::from_le_bytes([low, high]);
                 if version > T::VERSION {
-                    return Err(ApplyError(too_new(version, T::VERSION)));
+                    return Err(ApplyError(newer_version_message(version, T::VERSION)));
                 }
                 // Two leaders may have proposed versions. The higher one counts.
                 self.version = self.version.max(version);
@@ -246,7 +256,7 @@ impl<T: State> StateMachine for Machine<T> {
 
     fn set_toolkit_version(&mut self, version: u8) {
         if version >= 2 {
-            self.snapshot_subject = Subject::State;
+            self.snapshot_kind = ValueKind::State;
         }
     }
 
@@ -256,7 +266,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn output_shape(&self) -> Vec<u64> {
-        part_hashes::<T::Output>()
+        component_hashes::<T::Output>()
     }
 
     fn version(&self) -> u16 {
@@ -265,7 +275,7 @@ impl<T: State> StateMachine for Machine<T> {
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
         let [low, high] = version.to_le_bytes();
-        (version > self.version).then(|| Bytes::copy_from_slice(&[low, high, RAISE]))
+        (version > self.version).then(|| Bytes::copy_from_slice(&[low, high, TAG_UPGRADE]))
     }
 
     fn content_hash(&self) -> Option<u64> {
@@ -286,25 +296,25 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        let begun = Instant::now();
-        let subject = self.snapshot_subject;
+        let started = Instant::now();
+        let kind = self.snapshot_kind;
         // Encode the state now, because it changes while the snapshot is written.
-        let state = encode(subject, &self.state);
-        let took = begun.elapsed();
-        if took > ENCODE_MAX {
+        let state = encode(kind, &self.state);
+        let took = started.elapsed();
+        if took > SLOW_ENCODE_THRESHOLD {
             tracing::warn!(
                 ?took,
                 "the state is too large: the node was busy while it encoded a snapshot, which can cause an election"
             );
         }
 
-        let in_force = self.version;
+        let cluster_version = self.version;
         let mut snapshot = StateSnapshot::new(move |out| {
             let state = state.map_err(io::Error::other)?;
-            out.write_all(&in_force.to_le_bytes())?;
+            out.write_all(&cluster_version.to_le_bytes())?;
             out.write_all(&T::VERSION.to_le_bytes())?;
             out.write_all(&state)?;
-            verify::<T>(subject, &state).map_err(io::Error::other)
+            verify_round_trip::<T>(kind, &state).map_err(io::Error::other)
         });
         snapshot.verifies_itself = true;
         snapshot
@@ -314,7 +324,7 @@ impl<T: State> StateMachine for Machine<T> {
         Self {
             state: T::default(),
             version: 1,
-            snapshot_subject: Subject::UnmarkedState,
+            snapshot_kind: ValueKind::UntaggedState,
             output_hash: 0,
             hash_format: self.hash_format,
             state_shape: self.state_shape.clone(),
@@ -323,7 +333,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        let in_force = read_version(from)?;
+        let cluster_version = read_version(from)?;
         let version = read_version(from)?;
         let mut encoded = Vec::new();
         from.read_to_end(&mut encoded)?;
@@ -334,23 +344,25 @@ impl<T: State> StateMachine for Machine<T> {
         };
         let state = match version.cmp(&T::VERSION) {
             Ordering::Less => old.convert(&self.state_shape).map_err(|error| {
-                format!("the state of version {version} was not converted: {error}. {CONVERT}")
+                format!(
+                    "the state of version {version} was not converted: {error}. {CONVERT_ADVICE}"
+                )
             }),
             Ordering::Equal => old
                 .decode()
-                .map_err(|error| format!("{error}; {TYPE_CHANGED}. {CONVERT}")),
-            Ordering::Greater if in_force < version => Err(format!(
+                .map_err(|error| format!("{error}; {TYPE_CHANGED_ADVICE}. {CONVERT_ADVICE}")),
+            Ordering::Greater if cluster_version < version => Err(format!(
                 "version {version} of the program has saved this state during an upgrade, and no older one can read it"
             )),
-            Ordering::Greater => Err(too_new(version, T::VERSION)),
+            Ordering::Greater => Err(newer_version_message(version, T::VERSION)),
         };
         // With the kind `Unsupported`, the node reports the state of another application, and not
         // corruption.
-        self.state = state.map_err(|why| io::Error::new(io::ErrorKind::Unsupported, why))?;
+        self.state = state.map_err(|reason| io::Error::new(io::ErrorKind::Unsupported, reason))?;
 
         // Keep the snapshot's cluster version, although the state is converted. Only a command
         // upgrades it, at the same entry on all nodes.
-        self.version = in_force;
+        self.version = cluster_version;
         Ok(())
     }
 }
@@ -361,7 +373,7 @@ fn read_version(from: &mut dyn io::Read) -> io::Result<u16> {
     Ok(u16::from_le_bytes(version))
 }
 
-fn too_new(version: u16, newest: u16) -> String {
+fn newer_version_message(version: u16, newest: u16) -> String {
     format!(
         "the cluster uses version {version} of the state, but this program supports up to {newest}; start the new program on this data directory"
     )

@@ -1,13 +1,13 @@
 //! The simple way to write a state machine: [`State`] describes it, and [`Machine`] runs it.
 
-mod deterministic;
+mod determinism_checks;
 mod encoding;
 mod machine;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use deterministic::{assert_convertible, assert_deterministic};
+pub use determinism_checks::{assert_convertible, assert_deterministic};
 pub use machine::{Machine, OldState, StateError};
 
 /// A replicated state machine whose state, commands and outputs are serde types. The guide of

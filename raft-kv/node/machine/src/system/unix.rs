@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 
 /// The name of an unnamed temporary file in error messages.
-pub(crate) const TEMPORARY_FILE: &str = "a temporary file in $TMPDIR";
+pub(crate) const TEMPORARY_FILE_LABEL: &str = "a temporary file in $TMPDIR";
 
 /// Options that create a file which only its owner can read.
 pub(crate) fn private_file() -> OpenOptions {
@@ -36,13 +36,13 @@ pub(crate) fn is_on_disk(file: &File) -> io::Result<bool> {
     Ok(kind.is_file() || kind.is_dir())
 }
 
-pub(crate) fn is_pipe(found: &Metadata) -> bool {
-    found.file_type().is_fifo()
+pub(crate) fn is_pipe(metadata: &Metadata) -> bool {
+    metadata.file_type().is_fifo()
 }
 
 /// Whether the file is a character device, such as `/dev/null` or a terminal.
-pub(crate) fn is_char_device(found: &Metadata) -> bool {
-    found.file_type().is_char_device()
+pub(crate) fn is_char_device(metadata: &Metadata) -> bool {
+    metadata.file_type().is_char_device()
 }
 
 pub(crate) fn stdin() -> io::Result<File> {
@@ -54,8 +54,9 @@ pub(crate) fn stdout() -> io::Result<File> {
 }
 
 /// Returns standard output if it refers to the file with this metadata.
-pub(crate) fn stdout_if(found: &Metadata) -> Option<File> {
+pub(crate) fn stdout_if_same_file(metadata: &Metadata) -> Option<File> {
     let stdout = stdout().ok()?;
-    let own = stdout.metadata().ok()?;
-    ((own.dev(), own.ino()) == (found.dev(), found.ino())).then_some(stdout)
+    let stdout_metadata = stdout.metadata().ok()?;
+    ((stdout_metadata.dev(), stdout_metadata.ino()) == (metadata.dev(), metadata.ino()))
+        .then_some(stdout)
 }

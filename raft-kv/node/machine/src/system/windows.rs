@@ -6,7 +6,7 @@ use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::windows::io::AsHandle;
 
-pub(crate) const TEMPORARY_FILE: &str = "a temporary file in %TMP%";
+pub(crate) const TEMPORARY_FILE_LABEL: &str = "a temporary file in %TMP%";
 
 /// Returns the default options, because a new file inherits the permissions of its directory.
 pub(crate) fn private_file() -> OpenOptions {
@@ -47,6 +47,6 @@ pub(crate) fn stdout() -> io::Result<File> {
         .map(File::from)
 }
 
-pub(crate) fn stdout_if(_: &Metadata) -> Option<File> {
+pub(crate) fn stdout_if_same_file(_: &Metadata) -> Option<File> {
     None
 }

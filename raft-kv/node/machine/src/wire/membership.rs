@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MEMBERS_MAX;
 
-const WHAT: &str = "membership";
+const ERROR_SUBJECT: &str = "membership";
 
 /// The kind of an entry with a command.
 pub const PAYLOAD_COMMAND: u8 = 0;
@@ -74,9 +74,9 @@ fn encode_membership(membership: &Membership) -> Bytes {
 }
 
 fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
-    let packed = Reader::new(WHAT, bytes)?.rest_taken();
+    let packed = Reader::new(ERROR_SUBJECT, bytes)?.take_rest();
     // A membership has six lists of at most `MEMBERS_MAX` elements each.
-    let packed: PackedMembership = unpack(WHAT, &packed, 6 * MEMBERS_MAX)?;
+    let packed: PackedMembership = unpack(ERROR_SUBJECT, &packed, 6 * MEMBERS_MAX)?;
 
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
     let member = |packed: PackedMember| {
@@ -99,13 +99,13 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
         removed: ids(packed.removed),
     });
     membership.map_err(|error| DecodeError::Malformed {
-        what: WHAT,
-        detail: describe(error),
+        what: ERROR_SUBJECT,
+        detail: describe_membership_error(error),
     })
 }
 
 /// Describes an invalid membership with a static message, which names no node.
-fn describe(error: MembershipError) -> &'static str {
+fn describe_membership_error(error: MembershipError) -> &'static str {
     match error {
         MembershipError::NoVoter => "a membership needs at least one voter",
         MembershipError::BadNode(_) => "a node id is 0 or appears twice",
@@ -128,7 +128,7 @@ pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
 /// # Errors
 /// Fails if the bytes end too early, or do not encode a valid membership.
 pub fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
-    decode_membership(reader.take_u32()?)
+    decode_membership(reader.take_length_prefixed()?)
 }
 
 /// The id of a cluster with this first membership: the first 16 bytes of the SHA-256 of a fixed

@@ -1,20 +1,22 @@
 //! The encodings of memberships, of the payloads of log entries, and of the headers of snapshots.
 //! The protocol crate states the rules for all encodings.
 
-mod fields;
+mod common_fields;
 mod membership;
-mod snapshot_heads;
+mod snapshot_headers;
 
 use std::collections::BTreeMap;
 
 use raft_core::{ClusterId, LogId, Membership, NodeId, Snapshot};
 
-pub use fields::{PackedAddresses, put_file, put_log_id, read_file, read_log_id};
+pub use common_fields::{
+    PackedAddresses, put_log_id, put_snapshot_file, read_log_id, read_snapshot_file,
+};
 pub use membership::{
     PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, cluster_id, decode_payload, encode_payload,
     put_membership, read_membership,
 };
-pub use snapshot_heads::{
+pub use snapshot_headers::{
     encode_checkpoint_head, encode_restored_state_head, encode_snapshot_head, read_head_and_ids,
     read_head_before_ids, read_restored_state_head, read_snapshot_head,
 };

@@ -18,7 +18,7 @@ proptest! {
 
 /// It is kept for long, and must not keep the frame in memory.
 #[test]
-fn a_received_membership_is_copied() {
+fn decoded_membership_does_not_share_memory_with_the_frame() {
     let member = MemberId {
         node: NodeId(1),
         incarnation: Incarnation(1),
@@ -33,22 +33,22 @@ fn a_received_membership_is_copied() {
 }
 
 #[test]
-fn an_inconsistent_membership_is_refused() {
+fn inconsistent_membership_is_rejected() {
     let member = MemberId {
         node: NodeId(1),
         incarnation: Incarnation(1),
     };
     let membership = Membership::of_voters([(member, Bytes::new())]).unwrap();
-    let (_, good) = wire::encode_payload(&Payload::Membership(membership));
-    for (at, byte, why) in [
+    let (_, valid) = wire::encode_payload(&Payload::Membership(membership));
+    for (at, byte, defect) in [
         (1, 65, "65 members"),
         (2, 2, "a voter that is no member"),
         (7, 2, "one voter more than there are"),
         (7, 0, "no voter"),
     ] {
-        let mut bad = good.to_vec();
-        bad[at] = byte;
-        assert!(wire::decode_payload(2, bad.into()).is_err(), "{why}");
+        let mut invalid = valid.to_vec();
+        invalid[at] = byte;
+        assert!(wire::decode_payload(2, invalid.into()).is_err(), "{defect}");
     }
 }
 

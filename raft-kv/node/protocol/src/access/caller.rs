@@ -11,10 +11,10 @@ use crate::wire::{DecodeError, packed};
 pub const HELLO_BYTES_MAX: usize = 256;
 
 /// The first byte of a client's hello.
-const VERSION: u8 = 1;
+const HELLO_VERSION: u8 = 1;
 /// The first byte of the hello if a node acts for a user who was authenticated only by a
 /// certificate's common name. The other fields are those of an ordinary hello.
-const BY_COMMON_NAME: u8 = 3;
+const COMMON_NAME_HELLO_VERSION: u8 = 3;
 
 /// The authenticated identity of a client connection. It does not change while the connection is
 /// open.
@@ -36,7 +36,7 @@ impl Caller {
     /// Identifies the user of a certificate, by its DNS names or else by its common name. A node
     /// removes the common name from client certificates, unless it is configured to trust that
     /// name.
-    pub fn of_certificate(certificate: &Certificate) -> Option<(&str, Self)> {
+    pub fn from_certificate(certificate: &Certificate) -> Option<(&str, Self)> {
         let by_dns_name = certificate.user();
         let user = by_dns_name.or_else(|| {
             let name = certificate.common_name()?;
@@ -80,19 +80,19 @@ impl Caller {
         // Only a node may claim authentication by common name. Forwarding passes no token on for
         // such a caller, so a client could use the claim to keep a connection after its token is
         // revoked.
-        let by_common_name = hello.first() == Some(&BY_COMMON_NAME);
+        let by_common_name = hello.first() == Some(&COMMON_NAME_HELLO_VERSION);
         if by_common_name && (!is_node || token.is_some()) {
             return None;
         }
 
-        let is_proven = match &token {
+        let is_authenticated = match &token {
             // Another user's token is rejected, even if the certificate is valid.
             Some(token) => token.user() == user,
             None => is_node || certificate.is_some_and(|certificate| certificate.is_user(&user)),
         };
-        if !is_proven {
-            let (certified, caller) = Self::of_certificate(certificate?)?;
-            return (token.is_none() && certified == user).then_some(caller);
+        if !is_authenticated {
+            let (certificate_user, caller) = Self::from_certificate(certificate?)?;
+            return (token.is_none() && certificate_user == user).then_some(caller);
         }
 
         // The caller acts as the named user, even if it has a node's certificate.
@@ -113,14 +113,14 @@ impl Caller {
 /// Encodes a client's hello: the user name and optional token that it sends in the handshake.
 #[must_use]
 pub fn encode_hello(user: &str, token: Option<&Token>) -> Bytes {
-    packed::pack_whole(&(VERSION, user, token.map(Token::secret)))
+    packed::pack_contiguous(&(HELLO_VERSION, user, token.map(Token::secret)))
 }
 
 /// Encodes the hello that a node sends on behalf of a user who was authenticated only by a common
 /// name. The member that executes the request then applies the same restrictions.
 #[must_use]
 pub fn encode_common_name_hello(user: &str) -> Bytes {
-    packed::pack_whole(&(BY_COMMON_NAME, user, None::<&str>))
+    packed::pack_contiguous(&(COMMON_NAME_HELLO_VERSION, user, None::<&str>))
 }
 
 /// Decodes a client's hello into the user name and the optional token.
@@ -138,12 +138,12 @@ pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeErro
 
     // Check the version first, because the rest of a newer hello cannot be decoded.
     match hello.first() {
-        Some(&(VERSION | BY_COMMON_NAME)) => {}
+        Some(&(HELLO_VERSION | COMMON_NAME_HELLO_VERSION)) => {}
         Some(&version) => {
             return Err(DecodeError::UnknownVersion {
                 what,
                 version,
-                newest: VERSION,
+                newest: HELLO_VERSION,
             });
         }
         None => return Err(DecodeError::Truncated { what }),
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     /// A connection whose client has a certificate for these DNS names.
-    fn certified(names: &'static [&'static str]) -> Security {
+    fn tls_with_certificate(names: &'static [&'static str]) -> Security {
         let is_for = move |name: &str| names.contains(&name);
         let owned = names.iter().map(|&name| name.to_owned());
         let certificate = Certificate::new(owned, is_for, watch::channel(0).1);
@@ -176,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_to_prove_its_user() {
+    fn client_needs_a_certificate_or_token_for_the_user_it_names() {
         let token = Token::generate("web").unwrap();
         let plain = Security::default();
         let nobody = Security {
             tls: true,
             certificate: None,
         };
-        let web = certified(&["web.user.raft-kv.internal"]);
+        let web = tls_with_certificate(&["web.user.raft-kv.internal"]);
         let named = encode_hello("web", None);
         let by_token = encode_hello("web", Some(&token));
         let identify = Caller::identify;
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(identify(&encode_hello("admin", None), &web), None);
         assert_eq!(identify(&named, &nobody), None);
         // DNS ignores case, and `Web` is another user.
-        let like_web = certified(&["Web.user.raft-kv.internal"]);
+        let like_web = tls_with_certificate(&["Web.user.raft-kv.internal"]);
         assert_eq!(identify(&encode_hello("Web", None), &like_web), None);
         assert_eq!(identify(&named, &plain), None);
         assert_eq!(identify(&by_token, &plain), None);
@@ -206,7 +206,7 @@ mod tests {
             &[],
         ] {
             assert_eq!(
-                identify(&encode_hello("admin", None), &certified(names)),
+                identify(&encode_hello("admin", None), &tls_with_certificate(names)),
                 None
             );
         }
@@ -218,7 +218,7 @@ mod tests {
         for security in [&nobody, &web] {
             assert_eq!(identify(&Bytes::new(), security), None);
         }
-        let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
+        let node = tls_with_certificate(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
         let caller = identify(&Bytes::new(), &node).unwrap();
         assert_eq!(
             (&caller.user[..], caller.principal()),
@@ -229,9 +229,9 @@ mod tests {
     }
 
     #[test]
-    fn a_common_name_proves_only_an_ordinary_user() {
+    fn common_name_authenticates_only_non_admin_users() {
         let identify = |user, names, common_name: &str| {
-            let mut security = certified(names);
+            let mut security = tls_with_certificate(names);
             security.certificate = security
                 .certificate
                 .map(|certificate| certificate.with_common_name(Some(common_name.into())));
@@ -252,19 +252,19 @@ mod tests {
         // A node passes on how the user was proven.
         let hello = encode_common_name_hello("web");
         assert_eq!(&hello[..], b"\x03\x03web\x00");
-        let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
+        let node = tls_with_certificate(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
         assert!(Caller::identify(&hello, &node).unwrap().by_common_name);
     }
 
     #[test]
-    fn a_token_cannot_pass_for_a_common_name() {
+    fn common_name_hello_with_a_token_is_rejected() {
         let token = Token::generate("web").unwrap();
         let mut hello = encode_hello("web", Some(&token)).to_vec();
-        hello[0] = BY_COMMON_NAME;
+        hello[0] = COMMON_NAME_HELLO_VERSION;
         let hello = Bytes::from(hello);
 
-        let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
-        for security in [certified(&[]), node] {
+        let node = tls_with_certificate(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
+        for security in [tls_with_certificate(&[]), node] {
             assert_eq!(Caller::identify(&hello, &security), None);
         }
     }

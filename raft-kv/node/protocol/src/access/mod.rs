@@ -43,9 +43,9 @@ pub const NAME_BYTES_MAX: usize = 63;
 /// Returns a message that explains the rules for names.
 pub fn check_name(name: &str) -> Result<(), String> {
     const SIGNS: &str = "-_.@:/+=";
-    let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
     if (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.chars().all(fits)
+        && name.chars().all(is_allowed)
         && !name.starts_with('-')
     {
         return Ok(());
@@ -58,8 +58,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
 /// Whether a user who holds `held` units of a shared resource may take more, while `free` units are
 /// left. One user gets at most half, and so cannot starve the others.
 #[must_use]
-pub fn is_fair(user: &[u8], own: usize, left: usize) -> bool {
-    !has_limited_share(user) || own < left
+pub fn is_within_fair_share(user: &[u8], held: usize, free: usize) -> bool {
+    !has_limited_share(user) || held < free
 }
 
 /// Whether a user is limited to a fair share of common resources. `admin` is not, and neither are
@@ -71,4 +71,4 @@ pub fn has_limited_share(user: &[u8]) -> bool {
 
 /// The `tracing` target of audit records. Key changes have the level DEBUG, and all other records
 /// INFO.
-pub const AUDIT: &str = "raft_kv::audit";
+pub const AUDIT_TARGET: &str = "raft_kv::audit";

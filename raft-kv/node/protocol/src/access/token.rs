@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::check_name;
 
 /// The prefix of every token, by which secret scanners recognize leaked tokens.
-const PREFIX: &str = "rkv_";
+const TOKEN_PREFIX: &str = "rkv_";
 /// The number of random letters and digits in a token, enough for 2^256 different secrets.
 const SECRET_LETTERS: usize = 43;
 const ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -33,7 +33,7 @@ impl Token {
     /// # Errors
     /// If the operating system provides no random numbers.
     pub fn generate(user: &str) -> io::Result<Self> {
-        let mut text = format!("{PREFIX}{user}_");
+        let mut text = format!("{TOKEN_PREFIX}{user}_");
         let length = text.len() + SECRET_LETTERS;
 
         while text.len() < length {
@@ -52,12 +52,12 @@ impl Token {
 
     /// Creates the token of a user from the hash of a password.
     #[must_use]
-    pub fn derived(user: &str, hash: &[u8; SECRET_LETTERS]) -> Self {
+    pub fn from_password_hash(user: &str, hash: &[u8; SECRET_LETTERS]) -> Self {
         let letter = |byte: &u8| ALPHABET.get(usize::from(*byte) % ALPHABET.len());
         let letters = hash.iter().filter_map(letter);
         let secret: String = letters.copied().map(char::from).collect();
         Self {
-            text: format!("{PREFIX}{user}_{secret}"),
+            text: format!("{TOKEN_PREFIX}{user}_{secret}"),
             user: user.to_owned(),
         }
     }
@@ -68,7 +68,7 @@ impl Token {
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         // The name may contain underscores, and the secret does not.
-        let (user, secret) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
+        let (user, secret) = text.strip_prefix(TOKEN_PREFIX)?.rsplit_once('_')?;
         let is_secret = secret.len() == SECRET_LETTERS
             && secret.bytes().all(|letter| letter.is_ascii_alphanumeric());
 
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_names_its_user_and_hides_its_secret() {
+    fn token_names_its_user_and_debug_output_hides_the_secret() {
         let token = Token::generate("my-app").unwrap();
         let text = token.secret().to_owned();
         assert!(text.starts_with("rkv_my-app_"), "{text}");

@@ -24,68 +24,69 @@ thread_local! {
 }
 
 /// Returns an empty buffer to encode into. [`finish_buffer`] recycles it.
-pub fn open() -> Vec<u8> {
+pub fn take_scratch_buffer() -> Vec<u8> {
     // The thread-local value no longer exists while a thread ends.
     SCRATCH.try_with(Cell::take).unwrap_or_default()
 }
 
 /// Converts an encoding buffer to `Bytes`. A small buffer is copied to an allocation of its exact
 /// length, and recycled.
-pub fn seal(mut open: Vec<u8>) -> Bytes {
+pub fn finish_buffer(mut buffer: Vec<u8>) -> Bytes {
     // A large buffer is not recycled, so it needs no copy.
-    if open.len() > SCRATCH_BYTES_MAX {
-        return open.into();
+    if buffer.len() > SCRATCH_BYTES_MAX {
+        return buffer.into();
     }
 
-    let sealed = Bytes::copy_from_slice(&open);
+    let exact_copy = Bytes::copy_from_slice(&buffer);
     // Recycle only a small buffer, because the thread keeps it until it ends.
-    if open.capacity() <= SCRATCH_BYTES_MAX {
-        open.clear();
-        let _ = SCRATCH.try_with(|scratch| scratch.set(open));
+    if buffer.capacity() <= SCRATCH_BYTES_MAX {
+        buffer.clear();
+        let _ = SCRATCH.try_with(|scratch| scratch.set(buffer));
     }
-    sealed
+    exact_copy
 }
 
 /// A message that is being encoded, in chunks.
 pub struct Chunks {
-    closed: Vec<Bytes>,
-    open: Vec<u8>,
+    finished: Vec<Bytes>,
+    current: Vec<u8>,
 }
 
 impl Chunks {
     /// Starts a message with these bytes.
-    pub fn begin(open: Vec<u8>) -> Self {
+    pub fn starting_with(current: Vec<u8>) -> Self {
         Self {
-            closed: Vec::new(),
-            open,
+            finished: Vec::new(),
+            current,
         }
     }
 
     /// Appends a byte string: shares it if it is long, and copies it otherwise.
-    pub fn add(&mut self, bytes: &Bytes) {
+    pub fn append_shared(&mut self, bytes: &Bytes) {
         if bytes.len() < SHARE_BYTES_MIN {
             self.extend(bytes);
         } else {
-            self.close();
-            self.closed.push(bytes.clone());
+            self.finish_chunk();
+            self.finished.push(bytes.clone());
         }
     }
 
     /// Appends a copy of bytes.
     pub fn extend(&mut self, bytes: &[u8]) {
-        self.open.extend_from_slice(bytes);
+        self.current.extend_from_slice(bytes);
     }
 
-    fn close(&mut self) {
-        if !self.open.is_empty() {
-            self.closed.push(seal(std::mem::take(&mut self.open)));
+    fn finish_chunk(&mut self) {
+        if !self.current.is_empty() {
+            self.finished
+                .push(finish_buffer(std::mem::take(&mut self.current)));
         }
     }
 
     /// Returns the chunks in order.
     pub fn finish(mut self) -> Vec<Bytes> {
-        self.close();
-        self.closed
+        self.finish_chunk();
+        self.finished
     }
 }
 
@@ -102,20 +103,24 @@ impl Reader {
     }
 
     /// Like [`new`](Self::new), for an encoding that has a version of its own.
-    pub fn with_version(what: &'static str, known: u8, bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Self::part(what, bytes);
+    pub fn with_version(
+        what: &'static str,
+        expected_version: u8,
+        bytes: Bytes,
+    ) -> Result<Self, DecodeError> {
+        let mut reader = Self::unversioned(what, bytes);
         match reader.u8()? {
-            version if version == known => Ok(reader),
+            version if version == expected_version => Ok(reader),
             version => Err(DecodeError::UnknownVersion {
                 what,
                 version,
-                newest: known,
+                newest: expected_version,
             }),
         }
     }
 
     /// Creates a reader for a part of an encoding, which has no version byte.
-    pub fn part(what: &'static str, bytes: Bytes) -> Self {
+    pub fn unversioned(what: &'static str, bytes: Bytes) -> Self {
         Self { bytes, what }
     }
 
@@ -156,7 +161,7 @@ impl Reader {
         }
     }
 
-    pub fn cluster(&mut self) -> Result<[u8; 16], DecodeError> {
+    pub fn cluster_id(&mut self) -> Result<[u8; 16], DecodeError> {
         let mut id = [0; 16];
         let what = self.what;
         self.bytes
@@ -185,13 +190,13 @@ impl Reader {
     }
 
     /// Reads a length of four bytes, then that many bytes.
-    pub fn take_u32(&mut self) -> Result<Bytes, DecodeError> {
+    pub fn take_length_prefixed(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         self.take(length)
     }
 
     /// Reads all remaining bytes.
-    pub fn rest_taken(&mut self) -> Bytes {
+    pub fn take_rest(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)
     }
 
@@ -222,8 +227,8 @@ impl Reader {
 /// An encoded value. Long byte strings in it are shared with the original value, not copied.
 #[derive(Clone, Default, Debug)]
 pub struct Encoded {
-    first: Bytes,
-    rest: Vec<Bytes>,
+    first_chunk: Bytes,
+    other_chunks: Vec<Bytes>,
 }
 
 impl Encoded {
@@ -234,20 +239,22 @@ impl Encoded {
 
     /// The chunks, in order.
     pub fn chunks(&self) -> impl Iterator<Item = &Bytes> {
-        std::iter::once(&self.first).chain(&self.rest)
+        std::iter::once(&self.first_chunk).chain(&self.other_chunks)
     }
 
     /// Returns all bytes in one buffer. They are copied if there is more than one chunk.
     #[must_use]
     pub fn whole(&self) -> Bytes {
-        self.start(usize::MAX)
+        self.prefix(usize::MAX)
     }
 
     /// Returns at most the first `bytes_max` bytes, in one buffer.
-    pub fn start(&self, bytes_max: usize) -> Bytes {
+    pub fn prefix(&self, bytes_max: usize) -> Bytes {
         // Usually the first chunk is enough, and nothing is copied.
-        if self.rest.is_empty() || self.first.len() >= bytes_max {
-            return self.first.slice(..self.first.len().min(bytes_max));
+        if self.other_chunks.is_empty() || self.first_chunk.len() >= bytes_max {
+            return self
+                .first_chunk
+                .slice(..self.first_chunk.len().min(bytes_max));
         }
 
         let mut start = Vec::with_capacity(self.byte_count().min(bytes_max));
@@ -260,9 +267,12 @@ impl Encoded {
 }
 
 impl From<Bytes> for Encoded {
-    fn from(first: Bytes) -> Self {
-        let rest = Vec::new();
-        Self { first, rest }
+    fn from(first_chunk: Bytes) -> Self {
+        let other_chunks = Vec::new();
+        Self {
+            first_chunk,
+            other_chunks,
+        }
     }
 }
 
@@ -283,8 +293,8 @@ impl From<Vec<Bytes>> for Encoded {
         match chunks.len() {
             0 => Self::default(),
             _ => Self {
-                first: chunks.remove(0),
-                rest: chunks,
+                first_chunk: chunks.remove(0),
+                other_chunks: chunks,
             },
         }
     }

@@ -8,7 +8,7 @@
 //! those that are kept for long, because each of them keeps the whole frame in memory.
 
 pub mod buffer;
-mod named;
+mod cbor;
 pub mod packed;
 pub(crate) mod protocol_2;
 mod requests;
@@ -20,10 +20,11 @@ use crate::release::RELEASE;
 pub use crate::release::ProtocolVersion;
 pub use buffer::{Chunks, Encoded, Reader};
 pub use requests::{
-    CommandHeader, Numbers, Sender, asks_for_hash, command_header, command_in, decode_command,
-    decode_request, decode_response, encode_applied, encode_command, encode_request,
-    encode_response, hash_command, is_write, operation_in, own_command, raise_toolkit_command,
-    raised_toolkit_version, split_command,
+    CommandHeader, CommandSender, SessionNumbers, command_header, command_of_request,
+    decode_command, decode_request, decode_response, decode_toolkit_upgrade, encode_command,
+    encode_leader_command, encode_output_response, encode_request, encode_response,
+    hash_state_command, is_hash_state_command, is_write, peek_operation, split_command,
+    toolkit_upgrade_command,
 };
 
 /// The format version, which is the first byte of every encoding without a version of its own.
@@ -35,7 +36,7 @@ pub const VERSION: u8 = 1;
 pub const DATA_VERSION: u8 = 2;
 
 /// The protocol versions to offer in a handshake.
-pub const PROTOCOL: Versions = Versions {
+pub const PROTOCOL_VERSIONS: Versions = Versions {
     min: ProtocolVersion::OLDEST as u16,
     max: ProtocolVersion::NEWEST as u16,
 };
@@ -64,7 +65,7 @@ pub mod kind {
 
 /// The request id of the responses that a node sends without a request. They contain the addresses
 /// of the members. Clients number their requests from 1.
-pub const NOT_ASKED: u64 = 0;
+pub const UNSOLICITED_REQUEST_ID: u64 = 0;
 
 /// The maximum total number of list elements in a response.
 pub const RESPONSE_LIST_MAX: usize = 1 << 18;
@@ -74,7 +75,7 @@ pub const RESPONSE_LIST_MAX: usize = 1 << 18;
 pub const CLIENT_FRAME_BYTES_MAX: u32 = 4 << 20;
 
 /// The maximum total number of list elements in a request.
-pub const LIST_MAX: usize = 4096;
+pub const REQUEST_LIST_MAX: usize = 4096;
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -14,14 +14,14 @@ use postcard::ser_flavors::Flavor;
 use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 
-use super::buffer::{Chunks, SHARE_BYTES_MIN, open, seal};
+use super::buffer::{Chunks, SHARE_BYTES_MIN, finish_buffer, take_scratch_buffer};
 use super::{DecodeError, Encoded};
 
 /// The maximum nesting depth of lists. Transactions have a lower limit.
-const DEPTH_MAX: usize = 16;
+const LIST_DEPTH_MAX: usize = 16;
 /// The maximum number of list elements to preallocate, because the length in a message is
 /// untrusted.
-const RESERVED_MAX: usize = 64;
+const PREALLOCATED_ELEMENTS_MAX: usize = 64;
 
 thread_local! {
     /// The message that is being decoded.
@@ -39,7 +39,8 @@ thread_local! {
 /// # Panics
 /// Never: writing to memory cannot fail, and postcard supports all of our types.
 pub fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
-    postcard::serialize_with_flavor(value, Chunks::begin(out)).expect("memory takes every message")
+    postcard::serialize_with_flavor(value, Chunks::starting_with(out))
+        .expect("memory takes every message")
 }
 
 /// Appends an encoded value to `out`, as one contiguous buffer.
@@ -55,15 +56,15 @@ pub fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
 
 /// Encodes a value. Byte strings of 1 KiB and more are shared, not copied.
 pub fn encode<T: Serialize>(value: &T) -> Encoded {
-    pack(open(), value).into()
+    pack(take_scratch_buffer(), value).into()
 }
 
 /// Encodes a value into one contiguous buffer.
 ///
 /// # Panics
 /// Never, as [`pack`].
-pub fn pack_whole<T: Serialize>(value: &T) -> Bytes {
-    seal(append(open(), value))
+pub fn pack_contiguous<T: Serialize>(value: &T) -> Bytes {
+    finish_buffer(append(take_scratch_buffer(), value))
 }
 
 /// A serde adapter for an enum with fields, to which a newer release may add variants. The enum is
@@ -99,9 +100,9 @@ pub fn unpack<T: for<'a> Deserialize<'a>>(
     body: &Bytes,
     elements_max: usize,
 ) -> Result<T, DecodeError> {
-    let unpacked = in_message(body, elements_max, || postcard::take_from_bytes(body));
+    let unpacked = with_message_context(body, elements_max, || postcard::take_from_bytes(body));
 
-    let (value, rest) = unpacked.map_err(|error| malformed(what, &error))?;
+    let (value, rest) = unpacked.map_err(|error| to_decode_error(what, &error))?;
     match rest.len() {
         0 => Ok(value),
         bytes => Err(DecodeError::Remainder { what, bytes }),
@@ -110,7 +111,11 @@ pub fn unpack<T: for<'a> Deserialize<'a>>(
 
 /// Runs a decoder of `body`, whose lists may have `elements_max` elements altogether.
 #[inline]
-pub(super) fn in_message<T>(body: &Bytes, elements_max: usize, decode: impl FnOnce() -> T) -> T {
+pub(super) fn with_message_context<T>(
+    body: &Bytes,
+    elements_max: usize,
+    decode: impl FnOnce() -> T,
+) -> T {
     // serde passes no context to the decoders of fields, so they find the message and its limits in
     // these thread-local variables.
     BODY.set(body.clone());
@@ -123,7 +128,7 @@ pub(super) fn in_message<T>(body: &Bytes, elements_max: usize, decode: impl FnOn
     decoded
 }
 
-pub(super) fn malformed(what: &'static str, error: &postcard::Error) -> DecodeError {
+pub(super) fn to_decode_error(what: &'static str, error: &postcard::Error) -> DecodeError {
     match error {
         postcard::Error::DeserializeUnexpectedEnd => DecodeError::Truncated { what },
         _ => DecodeError::Malformed {
@@ -148,7 +153,7 @@ impl Flavor for Chunks {
             && let Some(long) = BYTES_TO_SHARE.take()
             && std::ptr::eq(&*long, bytes)
         {
-            self.add(&long);
+            self.append_shared(&long);
         } else {
             self.extend(bytes);
         }
@@ -198,12 +203,12 @@ where
     if from.is_human_readable() {
         return Vec::deserialize(from);
     }
-    from.deserialize_seq(List(PhantomData))
+    from.deserialize_seq(LimitedListVisitor(PhantomData))
 }
 
-struct List<T>(PhantomData<T>);
+struct LimitedListVisitor<T>(PhantomData<T>);
 
-impl<'a, T: Deserialize<'a>> Visitor<'a> for List<T> {
+impl<'a, T: Deserialize<'a>> Visitor<'a> for LimitedListVisitor<T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -213,12 +218,13 @@ impl<'a, T: Deserialize<'a>> Visitor<'a> for List<T> {
     fn visit_seq<A: SeqAccess<'a>>(self, mut from: A) -> Result<Vec<T>, A::Error> {
         let depth = DEPTH.get() + 1;
         // Each level takes space on the stack, so deep nesting could end the process.
-        if depth > DEPTH_MAX {
+        if depth > LIST_DEPTH_MAX {
             return Err(A::Error::custom("too many lists in lists"));
         }
         DEPTH.set(depth);
 
-        let mut list = Vec::with_capacity(from.size_hint().unwrap_or(0).min(RESERVED_MAX));
+        let mut list =
+            Vec::with_capacity(from.size_hint().unwrap_or(0).min(PREALLOCATED_ELEMENTS_MAX));
         while let Some(element) = from.next_element()? {
             let left = ELEMENTS_LEFT.get().checked_sub(1);
             ELEMENTS_LEFT.set(left.ok_or_else(|| A::Error::custom("too many elements"))?);

@@ -49,7 +49,8 @@ struct StatusLayout {
     #[serde(with = "ActivityLayout")]
     activity: Activity,
     certificate_days: Option<u64>,
-    takes_plain: bool,
+    #[serde(rename = "takes_plain")]
+    accepts_plaintext: bool,
     #[serde(with = "members")]
     members: Vec<MemberStatus>,
     #[serde(deserialize_with = "crate::alarm::known_alarms")]

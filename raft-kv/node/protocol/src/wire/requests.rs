@@ -7,9 +7,10 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::buffer::{Chunks, Reader};
-use super::packed::{append, malformed, pack, unpack};
+use super::packed::{append, pack, to_decode_error, unpack};
 use super::{
-    DecodeError, Encoded, LIST_MAX, ProtocolVersion, RESPONSE_LIST_MAX, VERSION, buffer, named,
+    DecodeError, Encoded, ProtocolVersion, REQUEST_LIST_MAX, RESPONSE_LIST_MAX, VERSION, buffer,
+    cbor,
 };
 use crate::access::NAME_BYTES_MAX;
 use crate::{
@@ -24,19 +25,19 @@ const COMMAND_HEADER_BYTES: usize = 3;
 const REQUEST_HEADER_BYTES: usize = 3;
 
 /// The kind of a request with a command, and of a response with the output of one.
-const WRITE: u8 = 0;
+const KIND_WRITE: u8 = 0;
 /// The kind of a request that every node supports, and of a response that has no kind of its own.
-const OTHER: u8 = 1;
+const KIND_GENERAL: u8 = 1;
 /// The kind of a request that only the nodes of one protocol know.
-const APP: u8 = 2;
+const KIND_APP: u8 = 2;
 /// The kind of a response with a status, from protocol 3 on.
-const STATUS: u8 = 2;
+const KIND_STATUS: u8 = 2;
 /// The kind of a response with the members after an operator's request, from protocol 3 on.
-const MEMBERS: u8 = 3;
+const KIND_MEMBERS: u8 = 3;
 
-/// The content of a response of the kind [`MEMBERS`].
+/// The content of a response of the kind [`KIND_MEMBERS`].
 #[derive(Serialize, Deserialize)]
-struct Members {
+struct MembersReply {
     changed: bool,
     #[serde(deserialize_with = "super::packed::list")]
     members: Vec<MemberStatus>,
@@ -53,7 +54,7 @@ pub struct CommandHeader {
 
 /// The session id and sequence numbers that make a retry of a command safe: see [`Command`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Numbers {
+pub struct SessionNumbers {
     pub session: SessionId,
     pub sequence: u64,
     pub first_outstanding: u64,
@@ -62,14 +63,14 @@ pub struct Numbers {
 /// The sender of a command: its session numbers and its user. The user is empty for clients without
 /// TLS, and for commands that the leader itself proposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sender<'a> {
-    pub numbers: Numbers,
+pub struct CommandSender<'a> {
+    pub numbers: SessionNumbers,
     pub user: &'a [u8],
 }
 
 /// The fields of a [`Command`] before its operation: session, sequence, first outstanding,
 /// principal, and whether an operation follows.
-type Front<'a> = (u64, u64, u64, &'a [u8], bool);
+type CommandPrefix<'a> = (u64, u64, u64, &'a [u8], bool);
 
 fn pack_command<O: LogOperation>(mut out: Vec<u8>, command: &Command<O>) -> Vec<Bytes> {
     let operation = command.operation.as_ref();
@@ -77,24 +78,24 @@ fn pack_command<O: LogOperation>(mut out: Vec<u8>, command: &Command<O>) -> Vec<
     // Commands about sessions exist since version 1.
     out.put_u16_le(operation.map_or(1, O::cluster_version));
 
-    let front: Front<'_> = (
+    let prefix: CommandPrefix<'_> = (
         command.session,
         command.sequence,
         command.first_outstanding,
         &command.principal,
         operation.is_some(),
     );
-    let out = append(out, &front);
+    let out = append(out, &prefix);
     match operation {
         Some(operation) => operation.encode(out),
-        None => Chunks::begin(out).finish(),
+        None => Chunks::starting_with(out).finish(),
     }
 }
 
 /// Encodes a command as the log holds it.
 #[must_use]
 pub fn encode_command<O: LogOperation>(command: &Command<O>) -> Bytes {
-    let mut chunks = pack_command(buffer::open(), command);
+    let mut chunks = pack_command(buffer::take_scratch_buffer(), command);
     match chunks.len() {
         1 => chunks.swap_remove(0),
         _ => chunks.concat().into(),
@@ -103,14 +104,14 @@ pub fn encode_command<O: LogOperation>(command: &Command<O>) -> Bytes {
 
 /// The encoding of [`Command::hash_state`].
 #[must_use]
-pub fn hash_command() -> Bytes {
-    encode_command(&Command::<crate::Custom>::hash_state())
+pub fn hash_state_command() -> Bytes {
+    encode_command(&Command::<crate::OpaqueCommand>::hash_state())
 }
 
 /// Whether an encoded command is a [`hash_state_command`], from any user.
 #[inline]
 #[must_use]
-pub fn asks_for_hash(command: &[u8]) -> bool {
+pub fn is_hash_state_command(command: &[u8]) -> bool {
     // The header has three bytes. Only this command has the session 0 and the sequence 1.
     matches!(command, [VERSION, _, _, 0, 1, .., 0])
 }
@@ -118,14 +119,14 @@ pub fn asks_for_hash(command: &[u8]) -> bool {
 /// Encodes the command with which a leader upgrades the toolkit version. The command is only a
 /// header in the new format, so every release that lacks this version stops before applying it.
 #[must_use]
-pub fn raise_toolkit_command(version: u8) -> Bytes {
+pub fn toolkit_upgrade_command(version: u8) -> Bytes {
     Bytes::copy_from_slice(&[version, 1, 0])
 }
 
 /// Returns the new toolkit version, if `command` is a [`toolkit_upgrade_command`].
 #[inline]
 #[must_use]
-pub fn raised_toolkit_version(command: &[u8]) -> Option<u8> {
+pub fn decode_toolkit_upgrade(command: &[u8]) -> Option<u8> {
     match *command {
         [version @ 2..=u8::MAX, 1, 0] => Some(version),
         _ => None,
@@ -152,7 +153,7 @@ pub fn command_header(bytes: &[u8]) -> Result<CommandHeader, DecodeError> {
 /// Fails if the command is malformed. The limits of the operation's fields are not checked.
 pub fn decode_command<O: LogOperation>(bytes: Bytes) -> Result<Command<O>, DecodeError> {
     let version = Reader::new("command", bytes.clone())?.u16()?;
-    let (Sender { numbers, user }, operation) = split_command(&bytes)?;
+    let (CommandSender { numbers, user }, operation) = split_command(&bytes)?;
     let operation = operation.map(|operation| O::decode(version, operation));
 
     Ok(Command {
@@ -169,27 +170,27 @@ pub fn decode_command<O: LogOperation>(bytes: Bytes) -> Result<Command<O>, Decod
 ///
 /// # Errors
 /// Fails if the bytes are not a valid encoding.
-pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), DecodeError> {
+pub fn split_command(command: &Bytes) -> Result<(CommandSender<'_>, Option<Bytes>), DecodeError> {
     let what = "command";
     let packed = command
         .get(COMMAND_HEADER_BYTES..)
         .ok_or(DecodeError::Truncated { what })?;
 
     // The operation stays encoded, because only the state machine knows its format.
-    let (front, rest) =
-        postcard::take_from_bytes::<Front<'_>>(packed).map_err(|error| malformed(what, &error))?;
-    let (session, sequence, first_outstanding, user, has_operation) = front;
+    let (prefix, rest) = postcard::take_from_bytes::<CommandPrefix<'_>>(packed)
+        .map_err(|error| to_decode_error(what, &error))?;
+    let (session, sequence, first_outstanding, user, has_operation) = prefix;
     if user.len() > NAME_BYTES_MAX {
         let detail = "the name of its user is too long";
         return Err(DecodeError::Malformed { what, detail });
     }
 
-    let numbers = Numbers {
+    let numbers = SessionNumbers {
         session,
         sequence,
         first_outstanding,
     };
-    let sender = Sender { numbers, user };
+    let sender = CommandSender { numbers, user };
 
     match (has_operation, rest.len()) {
         (true, _) => Ok((sender, Some(command.slice_ref(rest)))),
@@ -199,22 +200,23 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
 }
 
 /// Finds the operation in a command without checking anything, for prefetching.
-pub fn operation_in(command: &[u8]) -> Option<&[u8]> {
+pub fn peek_operation(command: &[u8]) -> Option<&[u8]> {
     let ((.., has_operation), rest) =
-        postcard::take_from_bytes::<Front<'_>>(command.get(COMMAND_HEADER_BYTES..)?).ok()?;
+        postcard::take_from_bytes::<CommandPrefix<'_>>(command.get(COMMAND_HEADER_BYTES..)?)
+            .ok()?;
     has_operation.then_some(rest)
 }
 
 /// Encodes a command without a session, for an operation that the leader itself proposes under the
 /// current cluster version.
-pub fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
-    let front: Front<'_> = (0, 0, 0, &[], true);
-    let mut out = buffer::open();
+pub fn encode_leader_command(cluster_version: u16, operation: &Bytes) -> Bytes {
+    let prefix: CommandPrefix<'_> = (0, 0, 0, &[], true);
+    let mut out = buffer::take_scratch_buffer();
     out.put_u8(VERSION);
     out.put_u16_le(cluster_version);
-    let mut out = append(out, &front);
+    let mut out = append(out, &prefix);
     out.extend_from_slice(operation);
-    buffer::seal(out)
+    buffer::finish_buffer(out)
 }
 
 /// Encodes a request as a frame's body, in chunks: byte strings of 1 KiB and more are shared, not
@@ -225,28 +227,28 @@ pub fn encode_request<P: Protocol>(request: &Request<P>, protocol: ProtocolVersi
     let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
 
     let begin = |kind| {
-        let mut out = buffer::open();
+        let mut out = buffer::take_scratch_buffer();
         out.put_slice(&[VERSION, kind, P::ID]);
         out
     };
 
     match request {
         // Encoded as in the log, so that the leader can append these bytes unchanged.
-        Request::Write(command) => pack_command(begin(WRITE), command),
-        Request::App(request) => pack(begin(APP), request),
-        request => pack(begin(OTHER), request),
+        Request::Write(command) => pack_command(begin(KIND_WRITE), command),
+        Request::App(request) => pack(begin(KIND_APP), request),
+        request => pack(begin(KIND_GENERAL), request),
     }
 }
 
 /// Whether a request's body has a command for the log.
 pub fn is_write(body: &[u8]) -> bool {
-    matches!(body.get(1), Some(&WRITE))
+    matches!(body.get(1), Some(&KIND_WRITE))
 }
 
 /// The command in the body of a [`Request::Write`], as the client encoded it: the log holds the
 /// same bytes.
 #[must_use]
-pub fn command_in(body: &Bytes) -> Bytes {
+pub fn command_of_request(body: &Bytes) -> Bytes {
     body.slice(REQUEST_HEADER_BYTES.min(body.len())..)
 }
 
@@ -261,18 +263,20 @@ pub fn decode_request<P: Protocol>(body: Bytes) -> Result<Request<P>, DecodeErro
     let what = "request";
     let mut reader = Reader::new(what, body)?;
     let kind = reader.u8()?;
-    let is_foreign = reader.u8()? != P::ID;
-    let rest = reader.rest_taken();
+    let is_other_protocol = reader.u8()? != P::ID;
+    let rest = reader.take_rest();
 
-    let foreign = DecodeError::OtherProtocol {
-        why: P::OTHER_PROTOCOL,
+    let protocol_mismatch = DecodeError::OtherProtocol {
+        why: P::PROTOCOL_MISMATCH_MESSAGE,
     };
     match kind {
-        WRITE if is_foreign && operation_in(&rest).is_some() => Err(foreign),
-        WRITE => decode_command(rest).map(Request::Write),
-        OTHER => unpack(what, &rest, LIST_MAX),
-        APP if is_foreign => Err(foreign),
-        APP => unpack(what, &rest, LIST_MAX).map(Request::App),
+        KIND_WRITE if is_other_protocol && peek_operation(&rest).is_some() => {
+            Err(protocol_mismatch)
+        }
+        KIND_WRITE => decode_command(rest).map(Request::Write),
+        KIND_GENERAL => unpack(what, &rest, REQUEST_LIST_MAX),
+        KIND_APP if is_other_protocol => Err(protocol_mismatch),
+        KIND_APP => unpack(what, &rest, REQUEST_LIST_MAX).map(Request::App),
         kind => Err(DecodeError::UnknownKind { what, kind }),
     }
 }
@@ -285,32 +289,34 @@ pub fn encode_response<P: Protocol>(
     protocol: ProtocolVersion,
 ) -> Vec<Bytes> {
     let begin = |kind| begin_response(kind, &response.header);
-    let has_names = protocol >= ProtocolVersion::V3;
+    let uses_named_fields = protocol >= ProtocolVersion::V3;
 
     match &response.body {
-        Ok(Reply::Command(output)) => P::encode_output(begin(WRITE), output),
-        Ok(Reply::Status(status)) if has_names => named::encode(begin(STATUS), status),
-        Ok(Reply::Admin(AdminReply::Members { changed, members })) if has_names => {
-            let members = Members {
+        Ok(Reply::Command(output)) => P::encode_output(begin(KIND_WRITE), output),
+        Ok(Reply::Status(status)) if uses_named_fields => cbor::encode(begin(KIND_STATUS), status),
+        Ok(Reply::Admin(AdminReply::Members { changed, members })) if uses_named_fields => {
+            let members = MembersReply {
                 changed: *changed,
                 members: members.clone(),
             };
-            named::encode(begin(MEMBERS), &members)
+            cbor::encode(begin(KIND_MEMBERS), &members)
         }
-        body => pack(begin(OTHER), body),
+        body => pack(begin(KIND_GENERAL), body),
     }
 }
 
 /// Encodes the response to a command whose output is encoded already: the same bytes as
 /// [`encode_response`] gives, in any protocol.
-pub fn encode_applied(header: &Header, output: &Encoded) -> Vec<Bytes> {
-    let mut chunks = Chunks::begin(begin_response(WRITE, header));
-    output.chunks().for_each(|chunk| chunks.add(chunk));
+pub fn encode_output_response(header: &Header, output: &Encoded) -> Vec<Bytes> {
+    let mut chunks = Chunks::starting_with(begin_response(KIND_WRITE, header));
+    output
+        .chunks()
+        .for_each(|chunk| chunks.append_shared(chunk));
     chunks.finish()
 }
 
 fn begin_response(kind: u8, header: &Header) -> Vec<u8> {
-    let mut out = buffer::open();
+    let mut out = buffer::take_scratch_buffer();
     out.put_slice(&[VERSION, kind]);
     append(out, header)
 }
@@ -323,18 +329,18 @@ pub fn decode_response<P: Protocol>(body: Bytes) -> Result<Response<P>, DecodeEr
     let what = "response";
     let mut reader = Reader::new(what, body)?;
     let kind = reader.u8()?;
-    let mut rest = reader.rest_taken();
+    let mut rest = reader.take_rest();
 
     let (header, content) =
-        postcard::take_from_bytes(&rest).map_err(|error| malformed(what, &error))?;
+        postcard::take_from_bytes(&rest).map_err(|error| to_decode_error(what, &error))?;
     rest.advance(rest.len() - content.len());
 
     let body = match kind {
-        WRITE => Ok(Reply::Command(P::decode_output(rest)?)),
-        OTHER => unpack(what, &rest, RESPONSE_LIST_MAX)?,
-        STATUS => Ok(Reply::Status(named::decode(what, &rest)?)),
-        MEMBERS => {
-            let Members { changed, members } = named::decode(what, &rest)?;
+        KIND_WRITE => Ok(Reply::Command(P::decode_output(rest)?)),
+        KIND_GENERAL => unpack(what, &rest, RESPONSE_LIST_MAX)?,
+        KIND_STATUS => Ok(Reply::Status(cbor::decode(what, &rest)?)),
+        KIND_MEMBERS => {
+            let MembersReply { changed, members } = cbor::decode(what, &rest)?;
             Ok(Reply::Admin(AdminReply::Members { changed, members }))
         }
         kind => return Err(DecodeError::UnknownKind { what, kind }),
@@ -347,22 +353,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_for_hashes_is_recognized_without_decoding() {
-        let mut of_admin = Command::<crate::Custom>::hash_state();
+    fn hash_state_command_is_recognized_without_decoding() {
+        let mut of_admin = Command::<crate::OpaqueCommand>::hash_state();
         of_admin.principal = "admin".into();
-        assert!(asks_for_hash(&encode_command(&of_admin)));
-        assert!(asks_for_hash(&hash_command()));
+        assert!(is_hash_state_command(&encode_command(&of_admin)));
+        assert!(is_hash_state_command(&hash_state_command()));
 
-        let register = Command::<crate::Custom>::register_session();
-        assert!(!asks_for_hash(&encode_command(&register)));
-        assert!(!asks_for_hash(&own_command(1, &hash_command())));
+        let register = Command::<crate::OpaqueCommand>::register_session();
+        assert!(!is_hash_state_command(&encode_command(&register)));
+        assert!(!is_hash_state_command(&encode_leader_command(
+            1,
+            &hash_state_command()
+        )));
     }
 
     /// No node could read a snapshot that contains the session of a user with an overlong name.
     #[test]
-    fn a_name_that_is_too_long_is_malformed() {
+    fn command_with_an_overlong_user_name_is_malformed() {
         for (bytes, is_valid) in [(63, true), (64, false)] {
-            let mut register = Command::<crate::Custom>::register_session();
+            let mut register = Command::<crate::OpaqueCommand>::register_session();
             register.principal = vec![b'a'; bytes].into();
 
             assert_eq!(split_command(&encode_command(&register)).is_ok(), is_valid);

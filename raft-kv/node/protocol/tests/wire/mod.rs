@@ -1,7 +1,7 @@
 //! The encodings of this crate.
 
-mod growth;
 mod roundtrip;
 mod samples;
+mod status_compatibility;
 
 xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

@@ -25,7 +25,7 @@ proptest! {
 }
 
 #[test]
-fn a_program_can_keep_a_status_as_json() {
+fn status_round_trips_through_json() {
     let mut status = NodeStatus::default();
     status.problems = vec![ProblemKind::DiskFull.with_text("no space")];
 
@@ -41,11 +41,11 @@ fn the_header_of_a_command_can_be_read_alone() {
 }
 
 #[test]
-fn an_output_that_is_encoded_already_gives_the_same_response() {
+fn pre_encoded_output_gives_the_same_response_bytes() {
     let header = Header::default();
     for length in [0, 3, 5000] {
         let output = Bytes::from(vec![7; length]);
-        let applied = wire::encode_applied(&header, &output.clone().into());
+        let applied = wire::encode_output_response(&header, &output.clone().into());
 
         let body = Ok(Reply::<Opaque>::Command(output));
         let plain =
@@ -55,7 +55,7 @@ fn an_output_that_is_encoded_already_gives_the_same_response() {
 }
 
 #[test]
-fn the_kinds_of_a_newer_release_decode() {
+fn unknown_role_access_mode_and_problem_kind_decode_as_fallbacks() {
     let newer = [
         &[100][..],                              // a role
         &[100],                                  // an access mode
@@ -77,17 +77,17 @@ fn the_kinds_of_a_newer_release_decode() {
 }
 
 #[test]
-fn a_kind_of_file_of_a_newer_release_decodes() {
+fn file_kind_of_a_newer_release_decodes_as_unknown() {
     let decoded = wire::packed::unpack("check", &vec![100].into(), 0);
     assert_eq!(decoded, Ok(raft_node_protocol::FileKind::Unknown));
 }
 
 #[test]
-fn a_client_cannot_raise_the_toolkit_version() {
-    let raise = wire::raise_toolkit_command(2);
-    assert_eq!(*raise, [2, 1, 0]);
-    assert_eq!(wire::raised_toolkit_version(&raise), Some(2));
+fn client_cannot_upgrade_the_toolkit_version() {
+    let upgrade = wire::toolkit_upgrade_command(2);
+    assert_eq!(*upgrade, [2, 1, 0]);
+    assert_eq!(wire::decode_toolkit_upgrade(&upgrade), Some(2));
 
-    let request = [&[wire::VERSION, 0, Opaque::ID], &*raise].concat();
+    let request = [&[wire::VERSION, 0, Opaque::ID], &*upgrade].concat();
     assert!(wire::decode_request::<Opaque>(request.into()).is_err());
 }

@@ -4,22 +4,24 @@ use std::collections::VecDeque;
 
 use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, Raft, RoleName};
 
-use super::{Backend, IncomingSnapshot, NotReceived, SnapshotRequest, StateOfSnapshot};
-use crate::parts::comparison::hashes::is_hash_request;
-use crate::parts::local_node::{LocalNode, Phase, sources};
-use crate::parts::unapplied::Unapplied;
+use super::{
+    Backend, IncomingSnapshot, SnapshotReceiveError, SnapshotRequest, SnapshotStateStatus,
+};
+use crate::components::apply_queue::ApplyQueue;
+use crate::components::divergence_check::hashes::is_hash_request;
+use crate::components::local_node::{ClusterPhase, LocalNode, fetch_sources};
 use crate::{Action, Lane, Notice, WorkerJob};
 
 /// Limit on concurrent scans that hash the state, because each holds a copy of it. Further hash
 /// requests are ignored, and their senders ask again.
-const SCANS_MAX: usize = 2;
+const HASH_SCANS_MAX: usize = 2;
 
 /// The access that a [`Backend`] has to its replica: the Raft state, worker jobs and notices.
 pub struct Context<'a, B: Backend> {
     pub(crate) local: &'a mut LocalNode,
-    pub(crate) outputs: &'a mut dyn Outputs<B>,
-    pub(crate) receiving: Option<&'a IncomingSnapshot>,
-    pub(crate) unapplied: &'a Unapplied,
+    pub(crate) actions: &'a mut dyn ActionSink<B>,
+    pub(crate) incoming_snapshot: Option<&'a IncomingSnapshot>,
+    pub(crate) unapplied: &'a ApplyQueue,
 }
 
 /// Signs of a full disk, for a backend that can free space.
@@ -28,18 +30,18 @@ pub struct DiskSpace {
     /// Whether the disk currently has no space for the log.
     pub is_log_full: bool,
     /// How often writing a received snapshot has failed for lack of space since the node started.
-    pub failed_receives: u64,
+    pub failed_snapshot_receives: u64,
 }
 
 /// The replica's action queue, as a trait that hides the types of the waiters.
-pub(crate) trait Outputs<B: Backend> {
+pub(crate) trait ActionSink<B: Backend> {
     fn start_job(&mut self, job: WorkerJob<B>);
     fn notify(&mut self, notice: Notice);
 }
 
-impl<B: Backend, W, R> Outputs<B> for VecDeque<Action<B, W, R>> {
+impl<B: Backend, W, R> ActionSink<B> for VecDeque<Action<B, W, R>> {
     fn start_job(&mut self, job: WorkerJob<B>) {
-        self.push_back(Action::Work(job));
+        self.push_back(Action::RunJob(job));
     }
 
     fn notify(&mut self, notice: Notice) {
@@ -60,12 +62,12 @@ impl<B: Backend> Context<'_, B> {
 
     /// The time since the node started, in ticks.
     pub fn ticks(&self) -> u64 {
-        self.local.ticks
+        self.local.now_ticks
     }
 
     /// Converts a number of election timeouts to ticks.
-    pub fn timeouts(&self, count: u64) -> u64 {
-        self.local.timeouts(count)
+    pub fn election_timeouts_to_ticks(&self, count: u64) -> u64 {
+        self.local.timeouts_to_ticks(count)
     }
 
     /// How long a repair waits for a member, in ticks.
@@ -86,12 +88,12 @@ impl<B: Backend> Context<'_, B> {
 
     /// Whether the data directory durably records that this node belongs to the cluster.
     pub fn is_cluster_durable(&self) -> bool {
-        matches!(&self.local.phase, Phase::Formed(member) if member.durable)
+        matches!(&self.local.phase, ClusterPhase::Formed(member) if member.is_durable)
     }
 
     /// The committed entries after [`applied`](Self::applied), in order. The entries that a running
     /// [`Backend::apply`] has as arguments are excluded.
-    pub fn committed(&self) -> impl Iterator<Item = &Entries> {
+    pub fn committed_entries(&self) -> impl Iterator<Item = &Entries> {
         self.unapplied.entries()
     }
 
@@ -101,8 +103,8 @@ impl<B: Backend> Context<'_, B> {
     }
 
     /// The snapshot that the node is fetching.
-    pub fn receiving(&self) -> Option<&IncomingSnapshot> {
-        self.receiving
+    pub fn incoming_snapshot(&self) -> Option<&IncomingSnapshot> {
+        self.incoming_snapshot
     }
 
     /// Whether a snapshot is in progress: it has begun, and is neither durable nor failed.
@@ -114,7 +116,7 @@ impl<B: Backend> Context<'_, B> {
     pub fn disk_space(&self) -> DiskSpace {
         DiskSpace {
             is_log_full: self.local.is_log_full,
-            failed_receives: self.local.receives_without_space,
+            failed_snapshot_receives: self.local.snapshot_disk_full_count,
         }
     }
 
@@ -124,42 +126,50 @@ impl<B: Backend> Context<'_, B> {
     }
 
     /// The members to fetch missing data from, in order of preference.
-    pub fn sources(&self) -> Vec<MemberId> {
-        self.local.sources()
+    pub fn fetch_sources(&self) -> Vec<MemberId> {
+        self.local.fetch_sources()
     }
 
     /// Like [`fetch_sources`](Self::fetch_sources), but uses the membership in the log. Returns
     /// `None` if no leader is known.
-    pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
+    pub fn fetch_sources_if_leader_known(&self) -> Option<Vec<MemberId>> {
         let raft = self.local.raft()?;
         let leader = raft.leader()?;
-        Some(sources(self.local.me(), raft.membership(), Some(leader)))
+        Some(fetch_sources(
+            self.local.me(),
+            raft.membership(),
+            Some(leader),
+        ))
     }
 
     /// Queues a job on a worker thread, after the earlier jobs of its lane.
     pub fn start_job(&mut self, lane: Lane, job: B::Job) {
-        self.outputs.start_job(WorkerJob::Backend { lane, job });
+        self.actions.start_job(WorkerJob::Backend { lane, job });
     }
 
     /// Queues the job that writes the requested snapshot.
     pub fn write_snapshot(&mut self, request: SnapshotRequest, image: B::Image) {
-        self.outputs.start_job(WorkerJob::Take { request, image });
+        self.actions
+            .start_job(WorkerJob::TakeSnapshot { request, image });
     }
 
     /// Rejects a snapshot that refers to parts outside its file. For backends that have no such
     /// parts.
-    pub fn refuse_parts(&mut self, snapshot: &IncomingSnapshot) -> StateOfSnapshot {
-        let why = "it holds the state of another program";
+    pub fn reject_snapshot_with_parts(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+    ) -> SnapshotStateStatus {
+        let reason = "it holds the state of another program";
         self.notify(Notice::SnapshotNotStored {
             last: snapshot.file.last,
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         });
-        StateOfSnapshot::Unavailable(NotReceived::not_stored(why.to_owned(), false))
+        SnapshotStateStatus::Unavailable(SnapshotReceiveError::not_stored(reason.to_owned(), false))
     }
 
     /// Passes an event to the node loop for logging.
     pub fn notify(&mut self, notice: Notice) {
-        self.outputs.notify(notice);
+        self.actions.notify(notice);
     }
 
     /// Requests a snapshot before it is due. Call this if a snapshot would free disk space.
@@ -170,9 +180,9 @@ impl<B: Backend> Context<'_, B> {
     }
 
     /// Requests a new snapshot to replace the snapshot at `last`, which depends on a corrupt file.
-    pub fn snapshot_damaged(&mut self, last: LogId) {
+    pub fn replace_corrupt_snapshot(&mut self, last: LogId) {
         if let Some(core) = self.local.raft_mut() {
-            core.snapshot_damaged(last);
+            core.snapshot_corrupted(last);
         }
     }
 
@@ -184,23 +194,23 @@ impl<B: Backend> Context<'_, B> {
     }
 
     /// Whether a thread is hashing the whole state.
-    pub fn is_scanning(&self) -> bool {
+    pub fn is_hashing_state(&self) -> bool {
         self.local.hashes.scans_running > 0
     }
 
     /// Offers a job that hashes the whole state, after an entry that requests it. The replica
     /// decides whether the job is created. `following` are some of the entries after the request.
-    pub fn offer_scan(&mut self, following: &[Entry], job: impl FnOnce() -> B::Job) {
+    pub fn offer_hash_scan(&mut self, following: &[Entry], job: impl FnOnce() -> B::Job) {
         // Skip the scan if a newer hash request follows: a node that catches up applies many old
         // ones.
         let is_outdated = following.iter().any(is_hash_request);
         let hashes = &self.local.hashes;
-        if !is_outdated && !hashes.is_unstable && hashes.scans_running < SCANS_MAX {
-            self.start_scan(job());
+        if !is_outdated && !hashes.is_hash_unstable && hashes.scans_running < HASH_SCANS_MAX {
+            self.start_hash_scan(job());
         }
     }
 
-    pub(crate) fn start_scan(&mut self, job: B::Job) {
+    pub(crate) fn start_hash_scan(&mut self, job: B::Job) {
         self.local.hashes.begin_scan();
         self.start_job(Lane::StateRead, job);
     }

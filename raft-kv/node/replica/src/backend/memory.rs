@@ -8,16 +8,16 @@ use std::{iter, mem};
 
 use bytes::Bytes;
 use raft_core::{Entry, Index, LogId, Payload, Term};
-use raft_node_machine::hash::{Scanned, StateScan};
+use raft_node_machine::hash::{StateScan, StateScanResult};
 use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot, with_read_back};
 use raft_node_protocol::release::Release;
 
 use super::{
-    Applied, Backend, BackendReport, BackendStatus, Context, HashEvent, IncomingSnapshot, Priority,
-    SnapshotRequest, StateOfSnapshot, WithSessions,
+    Applied, Backend, BackendReport, BackendStatus, Context, DownloadPriority, HashEvent,
+    IncomingSnapshot, SessionBackend, SnapshotRequest, SnapshotStateStatus,
 };
+use crate::components::divergence_check::hashes::is_hash_request;
 use crate::fetch::Download;
-use crate::parts::comparison::hashes::is_hash_request;
 use crate::{Fatal, ObjectToRead};
 
 /// A state machine that is in memory, and writes all of its state to a snapshot.
@@ -31,7 +31,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     type Image = StateSnapshot;
     type State = M;
     type Job = StateScan<M>;
-    type JobResult = (Index, Result<Scanned, String>);
+    type JobResult = (Index, Result<StateScanResult, String>);
     type Object = Infallible;
     type FileList = ();
 
@@ -42,10 +42,10 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     fn status(&self) -> BackendStatus {
         BackendStatus {
             versions: self.machine.format_versions(),
-            is_waiting: false,
+            is_waiting_for_job: false,
             is_applying: false,
             applies_on_thread: false,
-            is_behind: false,
+            has_write_backlog: false,
             is_blocked: false,
             is_unusable: false,
             reuses_state: false,
@@ -56,8 +56,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     fn report(&self) -> BackendReport {
         BackendReport {
             problems: Vec::new(),
-            damaged_files: Vec::new(),
-            knows_its_files: true,
+            corrupt_files: Vec::new(),
+            is_file_list_complete: true,
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
@@ -81,10 +81,10 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         context: &mut Context<'_, Self>,
     ) -> Poll<Result<Applied<M::Output>, Fatal>> {
         let output = apply_entry(&mut self.machine, entry)?;
-        let applied = Applied::hashed(output, &self.machine);
+        let applied = Applied::with_hash(output, &self.machine);
 
         if is_hash_request(entry) && self.machine.state_hash().is_none() {
-            context.offer_scan(following, || StateScan::new(&self.machine, entry.id));
+            context.offer_hash_scan(following, || StateScan::new(&self.machine, entry.id));
         }
         Poll::Ready(Ok(applied))
     }
@@ -107,11 +107,11 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         &mut self,
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_, Self>,
-    ) -> StateOfSnapshot {
+    ) -> SnapshotStateStatus {
         if snapshot.parts.is_some() {
-            return context.refuse_parts(snapshot);
+            return context.reject_snapshot_with_parts(snapshot);
         }
-        StateOfSnapshot::Present
+        SnapshotStateStatus::Present
     }
 
     fn empty_state(&self) -> M {
@@ -123,17 +123,17 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         mem::replace(&mut self.machine, state)
     }
 
-    fn object(&mut self, _: &[u8]) -> Option<ObjectToRead<Infallible>> {
+    fn object_to_read(&mut self, _: &[u8]) -> Option<ObjectToRead<Infallible>> {
         Some(ObjectToRead::Unknown)
     }
 
-    fn downloads(&mut self, _: Priority) -> impl Iterator<Item = &mut Download> {
+    fn downloads(&mut self, _: DownloadPriority) -> impl Iterator<Item = &mut Download> {
         iter::empty()
     }
 
     fn file_list(&self) {}
 
-    fn on_result(
+    fn on_job_result(
         &mut self,
         (at, scanned): Self::JobResult,
         _: &mut Context<'_, Self>,
@@ -144,13 +144,13 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     fn poll(&mut self, _: &mut Context<'_, Self>) {}
 }
 
-impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
+impl SessionBackend for MemoryBackend<Sessions<AnyMachine>> {
     fn session_count(&self) -> usize {
         self.machine.session_count()
     }
 
     fn backup(&self, last: LogId) -> StateSnapshot {
-        with_read_back(self.machine.backup(), last, self.machine.empty())
+        with_read_back(self.machine.backup_snapshot(), last, self.machine.empty())
     }
 }
 

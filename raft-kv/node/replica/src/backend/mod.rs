@@ -27,7 +27,7 @@
 //! Results of its jobs may still arrive.
 
 mod context;
-mod incoming;
+mod incoming_snapshot;
 mod memory;
 
 use std::fmt::Debug;
@@ -35,16 +35,16 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use raft_core::{Entry, Index, LogId, Term};
-use raft_node_machine::hash::Scanned;
+use raft_node_machine::hash::StateScanResult;
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateMachine, StateSnapshot};
 use raft_node_protocol::Problem;
 use raft_node_protocol::release::{FormatVersions, Release};
 
 use crate::fetch::Download;
-use crate::{Fatal, FoundDamage, Garbage, Lane, ObjectToRead};
+use crate::{Corruption, Fatal, GarbagePolicy, Lane, ObjectToRead};
 pub use context::{Context, DiskSpace};
-pub use incoming::{IncomingSnapshot, NotReceived, StateOfSnapshot};
+pub use incoming_snapshot::{IncomingSnapshot, SnapshotReceiveError, SnapshotStateStatus};
 pub use memory::{MemoryBackend, apply_entry, panic_message};
 
 /// Owns the replicated state, applies entries to it, and manages its files. No method may block.
@@ -116,7 +116,7 @@ pub trait Backend: Send + Sized + 'static {
         &mut self,
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_, Self>,
-    ) -> StateOfSnapshot;
+    ) -> SnapshotStateStatus;
 
     /// Creates an empty state, into which a worker thread restores a snapshot.
     fn empty_state(&self) -> Self::State;
@@ -128,17 +128,17 @@ pub trait Backend: Send + Sized + 'static {
 
     /// Looks up the object that a fetch request names. Returns `None` if the backend cannot tell
     /// now whether it has blocks of the object.
-    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Self::Object>>;
+    fn object_to_read(&mut self, name: &[u8]) -> Option<ObjectToRead<Self::Object>>;
 
     /// The backend's downloads from other members, the most urgent first. The replica sends the
     /// requests, and adds the blocks that arrive.
-    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download>;
+    fn downloads(&mut self, priority: DownloadPriority) -> impl Iterator<Item = &mut Download>;
 
     /// The files that a scrub should find now.
     fn file_list(&self) -> Self::FileList;
 
     /// Handles the result of a worker job. Returns an event if it affects the divergence check.
-    fn on_result(
+    fn on_job_result(
         &mut self,
         result: Self::JobResult,
         context: &mut Context<'_, Self>,
@@ -150,7 +150,7 @@ pub trait Backend: Send + Sized + 'static {
 }
 
 /// A backend whose commands have sessions. A replica runs any backend, but clients need this.
-pub trait WithSessions: Backend<Output = EntryReply> {
+pub trait SessionBackend: Backend<Output = EntryReply> {
     /// The number of open client sessions.
     fn session_count(&self) -> usize;
 
@@ -171,7 +171,7 @@ pub enum Applied<O> {
 
 impl<O> Applied<O> {
     /// Adds the hash to the output that [`apply_entry`] has just returned for this state machine.
-    pub fn hashed(output: Option<O>, machine: &impl StateMachine) -> Self {
+    pub fn with_hash(output: Option<O>, machine: &impl StateMachine) -> Self {
         match output {
             Some(output) => Self::Output {
                 output,
@@ -188,7 +188,7 @@ pub enum HashEvent<J> {
     /// A worker thread has prepared a job that hashes the whole state. The replica starts the job.
     ScanPrepared(J),
     /// The scan that hashes the state at the given index has ended, with a hash or an error.
-    ScanEnded(Index, Result<Scanned, String>),
+    ScanEnded(Index, Result<StateScanResult, String>),
     /// The state was replaced, so it no longer comes from the outputs that the replica has seen.
     StateReplaced,
 }
@@ -199,7 +199,7 @@ pub struct BackendStatus {
     /// The cluster version and the toolkit version in force.
     pub versions: FormatVersions,
     /// Whether the next entry cannot be applied until a worker job ends.
-    pub is_waiting: bool,
+    pub is_waiting_for_job: bool,
     /// Whether a worker thread is applying entries. A leader accepts requests meanwhile, for the
     /// next batch.
     pub is_applying: bool,
@@ -207,7 +207,7 @@ pub struct BackendStatus {
     /// entries, because slow applying does not block the node loop.
     pub applies_on_thread: bool,
     /// Whether so much data waits to be written that a leader should accept no requests.
-    pub is_behind: bool,
+    pub has_write_backlog: bool,
     /// Whether a fault prevents applying entries. Writes are rejected meanwhile.
     pub is_blocked: bool,
     /// Whether another member would serve clients better. A leader then transfers leadership.
@@ -225,9 +225,9 @@ pub struct BackendReport {
     /// The problems that need an operator. If the backend is blocked, the first problem says why.
     pub problems: Vec<Problem>,
     /// The corrupt files that the next start would still need.
-    pub damaged_files: Vec<FoundDamage>,
+    pub corrupt_files: Vec<Corruption>,
     /// Whether [`Backend::file_list`] is complete.
-    pub knows_its_files: bool,
+    pub is_file_list_complete: bool,
     /// The worker lanes whose disk writes currently delay requests.
     pub awaited_lanes: Vec<Lane>,
     /// The index of the oldest snapshot whose obsolete files still take disk space.
@@ -246,13 +246,13 @@ pub struct SnapshotRequest {
     /// The metadata at the start of the snapshot file.
     pub head: Box<SnapshotHead>,
     /// What to do with garbage in the files of the backend.
-    pub garbage: Garbage,
+    pub garbage: GarbagePolicy,
 }
 
 /// The priority of a backend's downloads for the node's bandwidth. The replica's own downloads rank
 /// between the two levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Priority {
+pub enum DownloadPriority {
     /// For downloads that a command may be waiting for.
     High,
     Low,

@@ -13,15 +13,15 @@ use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{Index, MemberId, NodeId};
-use raft_node_protocol::wire::LIST_MAX;
+use raft_node_protocol::wire::REQUEST_LIST_MAX;
 
 use super::FetchConfig;
-use super::response::{cost, unpack};
+use super::response::{block_cost_bytes, unpack_blocks};
 use super::source::{OpenRequest, RequestedBlock, Source};
 use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
 
 /// The number of blocks in a request while their size is unknown.
-const FIRST_BATCH: usize = 64;
+const INITIAL_BLOCKS_PER_REQUEST: usize = 64;
 
 /// A fetched block of an object, with its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,25 +32,25 @@ pub struct Block {
 
 /// A download is stuck, because no responding source has an intact copy of the next block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotFound {
+pub struct BlockNotFound {
     pub block: BlockId,
     /// The sources that do not respond, and so may still have a copy of the block.
-    pub silent: Vec<NodeId>,
+    pub silent_sources: Vec<NodeId>,
 }
 
 /// A block that the download is fetching, or that the caller has not accepted yet.
 #[derive(Debug)]
 struct Slot {
     id: BlockId,
-    state: State,
+    state: SlotState,
     /// The bit set of the sources that have no intact copy of the block.
-    lacking: u64,
+    lacking_sources: u64,
 }
 
 #[derive(Debug)]
-enum State {
+enum SlotState {
     Wanted,
-    Asked,
+    Requested,
     Arrived { content: Bytes, source: u64 },
 }
 
@@ -63,23 +63,23 @@ pub struct Download {
     /// The state of the next blocks. There is at least one slot until the download is complete.
     slots: VecDeque<Slot>,
     /// The ids of the blocks that have no slot yet.
-    rest: Box<dyn Iterator<Item = BlockId> + Send + Sync>,
+    remaining_blocks: Box<dyn Iterator<Item = BlockId> + Send + Sync>,
     /// The number of blocks that the caller has accepted.
-    accepted: u64,
+    accepted_blocks: u64,
     /// The size of the arrived blocks in the slots, including the overhead for each block.
     arrived_bytes: u64,
     /// The number of blocks that probably fill a response.
-    batch: usize,
-    applied_max: Index,
+    blocks_per_request: usize,
+    source_applied_max: Index,
     /// When the requests were last checked for timeouts, in ticks.
-    now: u64,
+    now_ticks: u64,
 }
 
 impl fmt::Debug for Download {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Download")
             .field("object", &self.object)
-            .field("accepted", &self.accepted)
+            .field("accepted", &self.accepted_blocks)
             .finish_non_exhaustive()
     }
 }
@@ -95,12 +95,12 @@ impl Download {
             object,
             sources: Vec::new(),
             slots: VecDeque::new(),
-            rest: Box::new(blocks.fuse()),
-            accepted: 0,
+            remaining_blocks: Box::new(blocks.fuse()),
+            accepted_blocks: 0,
             arrived_bytes: 0,
-            batch: FIRST_BATCH,
-            applied_max: Index::ZERO,
-            now: 0,
+            blocks_per_request: INITIAL_BLOCKS_PER_REQUEST,
+            source_applied_max: Index::ZERO,
+            now_ticks: 0,
         };
 
         for &member in sources {
@@ -116,18 +116,19 @@ impl Download {
         let is_new = self.sources.iter().all(|source| source.member != member);
         if is_new && let Some(bit) = 1_u64.checked_shl(self.sources.len() as u32) {
             self.sources.push(Source::new(member, bit));
-            self.sources.sort_by_key(|source| source.timeouts);
+            self.sources
+                .sort_by_key(|source| source.consecutive_timeouts);
         }
     }
 
     /// The next blocks, up to the first one that has not arrived.
     pub fn arrived(&self) -> impl Iterator<Item = Block> {
         self.slots.iter().map_while(|slot| match &slot.state {
-            State::Arrived { content, .. } => Some(Block {
+            SlotState::Arrived { content, .. } => Some(Block {
                 id: slot.id,
                 content: content.clone(),
             }),
-            State::Wanted | State::Asked => None,
+            SlotState::Wanted | SlotState::Requested => None,
         })
     }
 
@@ -135,24 +136,24 @@ impl Download {
     /// [missing](Self::missing_block).
     pub fn accept(&mut self, count: usize) {
         for slot in self.slots.drain(..count) {
-            if let State::Arrived { content, .. } = &slot.state {
-                self.arrived_bytes -= cost(content);
+            if let SlotState::Arrived { content, .. } = &slot.state {
+                self.arrived_bytes -= block_cost_bytes(content);
             }
         }
-        self.accepted += count as u64;
+        self.accepted_blocks += count as u64;
         self.fill_slots(1);
     }
 
     /// Discards the next block because its content is wrong, and requests it from another source.
     pub fn reject(&mut self) {
         let slot = self.slots.front_mut().expect("a block is left");
-        let State::Arrived { content, source } = &slot.state else {
+        let SlotState::Arrived { content, source } = &slot.state else {
             panic!("only a block that has arrived is rejected");
         };
 
-        self.arrived_bytes -= cost(content);
-        slot.lacking |= source;
-        slot.state = State::Wanted;
+        self.arrived_bytes -= block_cost_bytes(content);
+        slot.lacking_sources |= source;
+        slot.state = SlotState::Wanted;
     }
 
     /// Whether all blocks are accepted.
@@ -164,78 +165,78 @@ impl Download {
     /// Reports the next block as missing if every source lacks it or has been silent for
     /// `timeout_ticks`. The download keeps asking the silent sources.
     #[must_use]
-    pub fn not_found(&self, timeout_ticks: u64) -> Option<NotFound> {
+    pub fn missing_block(&self, timeout_ticks: u64) -> Option<BlockNotFound> {
         let slot = self.slots.front()?;
-        if matches!(slot.state, State::Arrived { .. }) {
+        if matches!(slot.state, SlotState::Arrived { .. }) {
             return None;
         }
 
-        let mut silent = Vec::new();
+        let mut silent_sources = Vec::new();
         for source in &self.sources {
-            if slot.lacking & source.bit != 0 {
+            if slot.lacking_sources & source.source_bit != 0 {
                 continue;
             }
-            if !source.is_silent_for(timeout_ticks, self.now) {
+            if !source.is_silent_for(timeout_ticks, self.now_ticks) {
                 return None;
             }
-            silent.push(source.member.node);
+            silent_sources.push(source.member.node);
         }
 
-        Some(NotFound {
+        Some(BlockNotFound {
             block: slot.id,
-            silent,
+            silent_sources,
         })
     }
 
     /// The highest applied index of the sources that have lacked a block.
     #[must_use]
-    pub fn applied_max(&self) -> Index {
-        self.applied_max
+    pub fn source_applied_max(&self) -> Index {
+        self.source_applied_max
     }
 
     fn fill_slots(&mut self, count: usize) {
         let more = self
-            .rest
+            .remaining_blocks
             .by_ref()
             .take(count.saturating_sub(self.slots.len()));
         self.slots.extend(more.map(|id| Slot {
             id,
-            state: State::Wanted,
-            lacking: 0,
+            state: SlotState::Wanted,
+            lacking_sources: 0,
         }));
     }
 
     /// The slot of a block. None if the block is accepted already.
     fn slot(&mut self, block: RequestedBlock) -> Option<&mut Slot> {
-        let nth = block.position.checked_sub(self.accepted)?;
+        let nth = block.position.checked_sub(self.accepted_blocks)?;
         self.slots.get_mut(nth as usize)
     }
 
     /// Marks requested blocks as wanted again, unless they have arrived.
-    fn release(&mut self, blocks: &[RequestedBlock]) {
+    fn mark_wanted(&mut self, blocks: &[RequestedBlock]) {
         for &block in blocks {
             if let Some(slot) = self.slot(block)
-                && matches!(slot.state, State::Asked)
+                && matches!(slot.state, SlotState::Requested)
             {
-                slot.state = State::Wanted;
+                slot.state = SlotState::Wanted;
             }
         }
     }
 
     /// Moves a source behind all other sources with the same number of timeouts.
-    fn demote(&mut self, bit: u64) {
+    fn demote_source(&mut self, bit: u64) {
         self.sources
-            .sort_by_key(|source| (source.timeouts, source.bit == bit));
+            .sort_by_key(|source| (source.consecutive_timeouts, source.source_bit == bit));
     }
 
     pub(super) fn expire_requests(&mut self, config: &FetchConfig, now: u64) {
-        self.now = now;
+        self.now_ticks = now;
 
         while let Some((bit, blocks)) = (self.sources.iter_mut())
-            .find_map(|source| Some((source.bit, source.expire(config, now)?)))
+            .find_map(|source| Some((source.source_bit, source.expire_requests(config, now)?)))
         {
-            self.release(&blocks);
-            self.demote(bit);
+            self.mark_wanted(&blocks);
+            self.demote_source(bit);
         }
     }
 
@@ -245,7 +246,11 @@ impl Download {
     }
 
     fn is_window_full(&self, config: &FetchConfig) -> bool {
-        let awaited = self.sources.iter().flat_map(Source::awaited).count();
+        let awaited = self
+            .sources
+            .iter()
+            .flat_map(Source::awaited_requests)
+            .count();
         let waiting = self.arrived_bytes / u64::from(config.response_bytes);
         awaited + waiting as usize >= self.window(config)
     }
@@ -259,16 +264,17 @@ impl Download {
         // Request the first block even if the window is full, because the blocks in the window may
         // all be waiting for it.
         let is_full = self.is_window_full(config);
-        if is_full && !matches!(self.slots.front()?.state, State::Wanted) {
+        if is_full && !matches!(self.slots.front()?.state, SlotState::Wanted) {
             return None;
         }
         let (source, blocks) = self.choose_blocks(config)?;
-        if is_full && blocks.first().expect("no request is empty").position != self.accepted {
+        if is_full && blocks.first().expect("no request is empty").position != self.accepted_blocks
+        {
             return None;
         }
 
         for &block in &blocks {
-            self.slot(block).expect("a chosen block has a slot").state = State::Asked;
+            self.slot(block).expect("a chosen block has a slot").state = SlotState::Requested;
         }
 
         let request = FetchRequest {
@@ -281,7 +287,7 @@ impl Download {
         source.add_request(OpenRequest {
             id,
             blocks,
-            sent_at: now,
+            sent_at_ticks: now,
             is_overdue: false,
         });
         Some((source.member, request))
@@ -292,28 +298,27 @@ impl Download {
     fn choose_blocks(&mut self, config: &FetchConfig) -> Option<(usize, Vec<RequestedBlock>)> {
         // The slots grow by whole batches, so that requests do not get small.
         let window = self.window(config);
-        if self.slots.len() <= (window - 1) * self.batch || self.slots.len() == 1 {
-            self.fill_slots(window * self.batch);
+        if self.slots.len() <= (window - 1) * self.blocks_per_request || self.slots.len() == 1 {
+            self.fill_slots(window * self.blocks_per_request);
         }
 
         let source_of = |slot: &Slot| match slot.state {
-            State::Wanted => {
-                (self.sources.iter()).position(|source| slot.lacking & source.bit == 0)
-            }
-            State::Asked | State::Arrived { .. } => None,
+            SlotState::Wanted => (self.sources.iter())
+                .position(|source| slot.lacking_sources & source.source_bit == 0),
+            SlotState::Requested | SlotState::Arrived { .. } => None,
         };
         let is_free: Vec<bool> = self.sources.iter().map(Source::has_capacity).collect();
         let mut sources = self.slots.iter().filter_map(source_of);
         let source = sources.find(|&source| is_free.get(source) == Some(&true))?;
 
-        let slots = (self.accepted..).zip(&self.slots);
+        let slots = (self.accepted_blocks..).zip(&self.slots);
         let blocks = slots
             .filter(|(_, slot)| source_of(slot) == Some(source))
             .map(|(position, slot)| RequestedBlock {
                 id: slot.id,
                 position,
             });
-        Some((source, blocks.take(self.batch).collect()))
+        Some((source, blocks.take(self.blocks_per_request).collect()))
     }
 
     /// Stores the blocks of a response, if it belongs to this download. Returns the bytes that they
@@ -331,26 +336,30 @@ impl Download {
         let Some(request) = source.take_request(response.id, now) else {
             return 0;
         };
-        source.adapt_window(now - request.sent_at, config);
-        let bit = source.bit;
+        source.adapt_window(now - request.sent_at_ticks, config);
+        let bit = source.source_bit;
 
         // Treat a malformed response as if the source lacked all requested blocks.
         let ids = request.blocks.iter().map(|block| block.id);
-        let contents = unpack(&self.object, ids, &response.blocks)
+        let contents = unpack_blocks(&self.object, ids, &response.blocks)
             .unwrap_or_else(|| vec![None; request.blocks.len()]);
         let copies = contents.iter().flatten().count() as u64;
-        let bytes: u64 = contents.iter().flatten().map(|content| cost(content)).sum();
-        source.has_lacked_all = copies == 0;
+        let bytes: u64 = contents
+            .iter()
+            .flatten()
+            .map(|content| block_cost_bytes(content))
+            .sum();
+        source.was_last_response_empty = copies == 0;
 
         if request.is_overdue {
-            let repeated = source.give_up_repetitions(&request);
-            self.release(&repeated);
+            let repeated = source.abandon_retries(&request);
+            self.mark_wanted(&repeated);
         } else {
-            self.release(&request.blocks);
+            self.mark_wanted(&request.blocks);
         }
         for (block, content) in request.blocks.into_iter().zip(contents) {
             if content.is_none() {
-                self.applied_max = self.applied_max.max(Index(response.applied));
+                self.source_applied_max = self.source_applied_max.max(Index(response.applied));
             }
             self.fill_slot(block, content, bit);
         }
@@ -358,18 +367,19 @@ impl Download {
         // Requests stay a little below the size of a response, so that most are served in full.
         if let Some(batch) = (u64::from(config.response_bytes) * copies * 7 / 8).checked_div(bytes)
         {
-            self.batch = (batch as usize).clamp(1, LIST_MAX);
+            self.blocks_per_request = (batch as usize).clamp(1, REQUEST_LIST_MAX);
         }
 
-        self.sources.sort_by_key(|source| source.timeouts);
-        if copies == 0 || self.is_slow(bit) {
-            self.demote(bit);
+        self.sources
+            .sort_by_key(|source| source.consecutive_timeouts);
+        if copies == 0 || self.is_source_slow(bit) {
+            self.demote_source(bit);
         }
         bytes
     }
 
-    fn is_slow(&self, bit: u64) -> bool {
-        let source = self.sources.iter().find(|source| source.bit == bit);
+    fn is_source_slow(&self, bit: u64) -> bool {
+        let source = self.sources.iter().find(|source| source.source_bit == bit);
         source.is_some_and(|source| {
             self.sources
                 .iter()
@@ -382,13 +392,14 @@ impl Download {
 
         match content {
             // Another response was faster, or the caller has rejected this source's copy.
-            _ if matches!(slot.state, State::Arrived { .. }) || slot.lacking & source != 0 => {}
+            _ if matches!(slot.state, SlotState::Arrived { .. })
+                || slot.lacking_sources & source != 0 => {}
             Some(content) => {
-                let bytes = cost(&content);
-                slot.state = State::Arrived { content, source };
+                let bytes = block_cost_bytes(&content);
+                slot.state = SlotState::Arrived { content, source };
                 self.arrived_bytes += bytes;
             }
-            None => slot.lacking |= source,
+            None => slot.lacking_sources |= source,
         }
     }
 }

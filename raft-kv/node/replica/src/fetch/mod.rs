@@ -27,8 +27,8 @@ use raft_core::{Boot, MemberId};
 
 use super::ticks::TICK;
 use crate::wire::{FetchRequest, FetchRequestId, FetchResponse};
-pub use download::{Block, Download, NotFound};
-pub use response::pack;
+pub use download::{Block, BlockNotFound, Download};
+pub use response::pack_blocks;
 
 /// The bytes that each block counts for in addition to its content. So windows and rates also limit
 /// the memory and the work for tiny blocks.
@@ -71,10 +71,10 @@ pub struct Requester {
     config: FetchConfig,
     next_id: FetchRequestId,
     /// The time since the node started, in ticks.
-    now: u64,
+    now_ticks: u64,
     /// The bytes that the rate limit still permits. Responses that were in flight can make it
     /// negative.
-    budget: i64,
+    budget_bytes: i64,
 }
 
 impl Requester {
@@ -87,43 +87,43 @@ impl Requester {
                 boot: boot.0,
                 number: 0,
             },
-            now: 0,
-            budget: 1,
+            now_ticks: 0,
+            budget_bytes: 1,
         }
     }
 
     /// Advances the clock, and refills the budget of the rate limit.
     pub fn tick(&mut self, elapsed_ticks: u32) {
-        self.now += u64::from(elapsed_ticks);
+        self.now_ticks += u64::from(elapsed_ticks);
 
         let per_tick = i64::try_from(self.config.bytes_per_tick).unwrap_or(i64::MAX);
         let earned = per_tick.saturating_mul(elapsed_ticks.into());
         let budget_max = per_tick.saturating_mul(BURST_TICKS);
-        self.budget = self.budget.saturating_add(earned).min(budget_max);
+        self.budget_bytes = self.budget_bytes.saturating_add(earned).min(budget_max);
     }
 
     /// Whether the rate limit delays requests until a later tick.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
-        self.budget <= 0
+        self.budget_bytes <= 0
     }
 
     /// The next request for a download, with its receiver. Call it until it returns none, after
     /// each tick and after each change of the download.
     pub fn next_request(&mut self, download: &mut Download) -> Option<(MemberId, FetchRequest)> {
-        download.expire_requests(&self.config, self.now);
+        download.expire_requests(&self.config, self.now_ticks);
         if self.is_throttled() {
             return None;
         }
 
-        let request = download.next_request(self.next_id, &self.config, self.now)?;
+        let request = download.next_request(self.next_id, &self.config, self.now_ticks)?;
         self.next_id.number += 1;
         Some(request)
     }
 
     /// Passes a response to a download, which ignores responses to requests that it has not sent.
     pub fn receive(&mut self, download: &mut Download, from: MemberId, response: &FetchResponse) {
-        let bytes = download.receive(from, response, &self.config, self.now);
-        self.budget = self.budget.saturating_sub_unsigned(bytes);
+        let bytes = download.receive(from, response, &self.config, self.now_ticks);
+        self.budget_bytes = self.budget_bytes.saturating_sub_unsigned(bytes);
     }
 }

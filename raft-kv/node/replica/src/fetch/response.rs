@@ -25,13 +25,16 @@ const NO_COPY: u32 = u32::MAX;
 /// Limit on the size that a request can ask for. The last block comes on top of it.
 const REQUESTED_BYTES_MAX: u32 = 1 << 20;
 /// Limit on the size of a response after decompression.
-const BYTES_MAX: usize = 16 << 20;
+const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
 /// A response is sent compressed only if that saves more than its size divided by this number.
-const SAVING_MIN: usize = 8;
+const COMPRESSION_SAVING_DIVISOR: usize = 8;
 
 /// Reads the blocks for the response to a request. `read` appends the content of a block, and
 /// returns whether it has an intact copy.
-pub fn pack(request: &FetchRequest, mut read: impl FnMut(BlockId, &mut Vec<u8>) -> bool) -> Bytes {
+pub fn pack_blocks(
+    request: &FetchRequest,
+    mut read: impl FnMut(BlockId, &mut Vec<u8>) -> bool,
+) -> Bytes {
     let name_checksum = crc32c(&request.object);
     let bytes_max = request.bytes_max.min(REQUESTED_BYTES_MAX) as usize;
 
@@ -57,7 +60,7 @@ pub fn pack(request: &FetchRequest, mut read: impl FnMut(BlockId, &mut Vec<u8>) 
 
 /// Decodes the blocks of a response, which are a prefix of `ids`. A block with a wrong checksum
 /// counts as missing. Returns `None` if the response is malformed.
-pub(super) fn unpack(
+pub(super) fn unpack_blocks(
     object: &[u8],
     ids: impl Iterator<Item = BlockId>,
     packed: &Bytes,
@@ -89,7 +92,7 @@ pub(super) fn unpack(
 }
 
 /// The bytes that a block counts for in windows and rate limits: its content and a fixed overhead.
-pub(super) fn cost(content: &[u8]) -> u64 {
+pub(super) fn block_cost_bytes(content: &[u8]) -> u64 {
     content.len() as u64 + BLOCK_OVERHEAD_BYTES
 }
 
@@ -101,7 +104,7 @@ fn checksum(name_checksum: u32, id: BlockId, content: &[u8]) -> u32 {
 
 fn compress(mut blocks: Vec<u8>) -> Vec<u8> {
     let mut compressed = lz4_flex::block::compress(&blocks);
-    if compressed.len() < blocks.len() - blocks.len() / SAVING_MIN {
+    if compressed.len() < blocks.len() - blocks.len() / COMPRESSION_SAVING_DIVISOR {
         compressed.extend((blocks.len() as u32).to_le_bytes());
         return compressed;
     }
@@ -114,7 +117,9 @@ fn decompress(packed: &Bytes) -> Option<Bytes> {
     let (content, length) = packed.split_last_chunk()?;
     match u32::from_le_bytes(*length) as usize {
         0 => Some(packed.slice_ref(content)),
-        length @ 1..=BYTES_MAX => Some(lz4_flex::block::decompress(content, length).ok()?.into()),
+        length @ 1..=DECOMPRESSED_BYTES_MAX => {
+            Some(lz4_flex::block::decompress(content, length).ok()?.into())
+        }
         _ => None,
     }
 }

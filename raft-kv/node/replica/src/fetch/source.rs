@@ -6,15 +6,15 @@ use super::FetchConfig;
 use crate::wire::{BlockId, FetchRequestId};
 
 /// A request times out after this multiple of the source's usual response time.
-const SLOWDOWN_MAX: u64 = 4;
+const RESPONSE_TIMEOUT_FACTOR: u64 = 4;
 /// Limit on how often the timeout doubles while a source does not respond.
-const DOUBLINGS_MAX: u32 = 3;
+const TIMEOUT_DOUBLINGS_MAX: u32 = 3;
 /// A source is slow if this many responses in a row have each taken at least
 /// [`SLOW_RESPONSE_TICKS`]. With the defaults, that is less than a tenth of the permitted rate.
-const SLOW_RESPONSES: u32 = 8;
-const SLOW_TICKS: u64 = 3;
+const SLOW_RESPONSES_MIN: u32 = 8;
+const SLOW_RESPONSE_TICKS: u64 = 3;
 /// Limit on the overdue requests that are kept, so that their late responses still count.
-const OVERDUE_MAX: usize = 128;
+const OVERDUE_REQUESTS_MAX: usize = 128;
 /// A window grows up to this multiple of its first size.
 pub(super) const WINDOW_GROWTH_MAX: usize = 8;
 
@@ -24,7 +24,7 @@ pub(super) struct OpenRequest {
     pub(super) id: FetchRequestId,
     pub(super) blocks: Vec<RequestedBlock>,
     /// When the request was sent, in ticks.
-    pub(super) sent_at: u64,
+    pub(super) sent_at_ticks: u64,
     /// Whether the request has timed out, so that its blocks are requested again.
     pub(super) is_overdue: bool,
 }
@@ -41,7 +41,7 @@ pub(super) struct RequestedBlock {
 pub(super) struct Source {
     pub(super) member: MemberId,
     /// The bit that represents this source in a bit set of sources.
-    pub(super) bit: u64,
+    pub(super) source_bit: u64,
     /// The requests that have no response yet, the oldest first.
     requests: Vec<OpenRequest>,
     /// How long the source's last response took, in ticks. None before the first one.
@@ -51,45 +51,45 @@ pub(super) struct Source {
     /// How many responses the window has grown beyond its initial size.
     window_growth: usize,
     /// Whether the last response had none of the requested blocks. Then its speed means nothing.
-    pub(super) has_lacked_all: bool,
+    pub(super) was_last_response_empty: bool,
     /// The number of consecutive slow responses, up to the latest response.
     slow_responses: u32,
     /// When the source last responded, in ticks.
-    responded_at: u64,
+    responded_at_ticks: u64,
     /// How often the source has timed out since its last response.
-    pub(super) timeouts: u32,
+    pub(super) consecutive_timeouts: u32,
     /// When the wait for the overdue response began, in ticks. None unless the source has timed
     /// out.
-    silent_since: Option<u64>,
+    silent_since_ticks: Option<u64>,
 }
 
 impl Source {
-    pub(super) fn new(member: MemberId, bit: u64) -> Self {
+    pub(super) fn new(member: MemberId, source_bit: u64) -> Self {
         Self {
             member,
-            bit,
+            source_bit,
             requests: Vec::new(),
             response_ticks: None,
             round_trip_ticks: None,
             window_growth: 0,
-            has_lacked_all: false,
+            was_last_response_empty: false,
             slow_responses: 0,
-            responded_at: 0,
-            timeouts: 0,
-            silent_since: None,
+            responded_at_ticks: 0,
+            consecutive_timeouts: 0,
+            silent_since_ticks: None,
         }
     }
 
     /// The requests that are not overdue.
-    pub(super) fn awaited(&self) -> impl Iterator<Item = &OpenRequest> {
+    pub(super) fn awaited_requests(&self) -> impl Iterator<Item = &OpenRequest> {
         self.requests.iter().filter(|request| !request.is_overdue)
     }
 
     /// Whether the source may get another request. It gets only one at a time until it responds,
     /// because it may be down, or its connection may be slow.
     pub(super) fn has_capacity(&self) -> bool {
-        let responds = self.response_ticks.is_some() && self.timeouts == 0;
-        responds || self.awaited().next().is_none()
+        let responds = self.response_ticks.is_some() && self.consecutive_timeouts == 0;
+        responds || self.awaited_requests().next().is_none()
     }
 
     /// How many responses may be in flight while this source is the preferred one.
@@ -114,20 +114,21 @@ impl Source {
     /// Whether this source is slow, and `other` may be much faster.
     pub(super) fn is_slower_than(&self, other: &Self) -> bool {
         let is_faster = |ticks: u64| 2 * ticks < self.response_ticks.unwrap_or(0);
-        self.slow_responses >= SLOW_RESPONSES
-            && other.timeouts == 0
-            && !other.has_lacked_all
+        self.slow_responses >= SLOW_RESPONSES_MIN
+            && other.consecutive_timeouts == 0
+            && !other.was_last_response_empty
             && other.response_ticks.is_none_or(is_faster)
     }
 
     /// Whether the source has timed out, and has owed a response for at least `ticks`.
     pub(super) fn is_silent_for(&self, ticks: u64, now: u64) -> bool {
-        self.silent_since.is_some_and(|since| now - since >= ticks)
+        self.silent_since_ticks
+            .is_some_and(|since| now - since >= ticks)
     }
 
     pub(super) fn add_request(&mut self, request: OpenRequest) {
-        let overdue = self.requests.len() - self.awaited().count();
-        if overdue > OVERDUE_MAX {
+        let overdue = self.requests.len() - self.awaited_requests().count();
+        if overdue > OVERDUE_REQUESTS_MAX {
             self.requests.remove(0);
         }
         self.requests.push(request);
@@ -138,27 +139,27 @@ impl Source {
         let nth = self.requests.iter().position(|request| request.id == id)?;
         let request = self.requests.remove(nth);
 
-        let ticks = now - self.waits_since(&request);
+        let ticks = now - self.timeout_start_ticks(&request);
         self.response_ticks = Some(ticks);
-        self.slow_responses = if ticks >= SLOW_TICKS {
+        self.slow_responses = if ticks >= SLOW_RESPONSE_TICKS {
             self.slow_responses.saturating_add(1)
         } else {
             0
         };
-        self.responded_at = now;
-        self.timeouts = 0;
-        self.silent_since = None;
+        self.responded_at_ticks = now;
+        self.consecutive_timeouts = 0;
+        self.silent_since_ticks = None;
         Some(request)
     }
 
     /// Stops waiting for the retries of a request that now has its response, and returns their
     /// blocks. The source ignores retries that arrive while it works on the original request.
-    pub(super) fn give_up_repetitions(&mut self, answered: &OpenRequest) -> Vec<RequestedBlock> {
+    pub(super) fn abandon_retries(&mut self, completed: &OpenRequest) -> Vec<RequestedBlock> {
         let first = |request: &OpenRequest| request.blocks.first().map(|block| block.position);
 
         let mut blocks = Vec::new();
         for request in &mut self.requests {
-            if !request.is_overdue && first(request) == first(answered) {
+            if !request.is_overdue && first(request) == first(completed) {
                 request.is_overdue = true;
                 blocks.extend(&request.blocks);
             }
@@ -167,26 +168,30 @@ impl Source {
     }
 
     /// Marks all open requests as overdue if the oldest has timed out, and returns their blocks.
-    pub(super) fn expire(&mut self, config: &FetchConfig, now: u64) -> Option<Vec<RequestedBlock>> {
-        let since = self.waits_since(self.awaited().next()?);
-        let timeout = if self.timeouts == 0 {
+    pub(super) fn expire_requests(
+        &mut self,
+        config: &FetchConfig,
+        now: u64,
+    ) -> Option<Vec<RequestedBlock>> {
+        let since = self.timeout_start_ticks(self.awaited_requests().next()?);
+        let timeout = if self.consecutive_timeouts == 0 {
             // The responses of a window arrive together, and the next ones a round trip later.
             let usual = self.response_ticks.max(self.round_trip_ticks);
-            (SLOWDOWN_MAX * usual.unwrap_or(0)).max(config.timeout_ticks)
+            (RESPONSE_TIMEOUT_FACTOR * usual.unwrap_or(0)).max(config.timeout_ticks)
         } else {
             // One slow response, as after a pause of the process, must not delay every retry.
-            config.timeout_ticks << self.timeouts.min(DOUBLINGS_MAX)
+            config.timeout_ticks << self.consecutive_timeouts.min(TIMEOUT_DOUBLINGS_MAX)
         };
         if now - since < timeout {
             return None;
         }
 
-        self.timeouts += 1;
+        self.consecutive_timeouts += 1;
         self.window_growth = 0;
-        self.silent_since.get_or_insert(since);
+        self.silent_since_ticks.get_or_insert(since);
 
         let blocks = self
-            .awaited()
+            .awaited_requests()
             .flat_map(|request| &request.blocks)
             .copied()
             .collect();
@@ -198,8 +203,8 @@ impl Source {
 
     /// When the timeout of a request begins. A member responds in order, so a request first waits
     /// for the responses before it.
-    fn waits_since(&self, request: &OpenRequest) -> u64 {
-        request.sent_at.max(self.responded_at)
+    fn timeout_start_ticks(&self, request: &OpenRequest) -> u64 {
+        request.sent_at_ticks.max(self.responded_at_ticks)
     }
 }
 
@@ -209,17 +214,17 @@ mod tests {
 
     use super::*;
 
-    fn request(number: u64, sent_at: u64) -> OpenRequest {
+    fn request(number: u64, sent_at_ticks: u64) -> OpenRequest {
         OpenRequest {
             id: FetchRequestId { boot: 1, number },
             blocks: Vec::new(),
-            sent_at,
+            sent_at_ticks,
             is_overdue: false,
         }
     }
 
     #[test]
-    fn a_slow_response_does_not_delay_later_repetitions() {
+    fn one_slow_response_does_not_delay_later_retries() {
         let config = FetchConfig::new(10);
         let member = MemberId {
             node: NodeId(1),
@@ -231,13 +236,13 @@ mod tests {
 
         let mut now = 300;
         source.add_request(request(1, now));
-        now += SLOWDOWN_MAX * 300;
-        assert!(source.expire(&config, now).is_some());
+        now += RESPONSE_TIMEOUT_FACTOR * 300;
+        assert!(source.expire_requests(&config, now).is_some());
 
         for number in 2..10 {
             source.add_request(request(number, now));
-            now += config.timeout_ticks << DOUBLINGS_MAX;
-            assert!(source.expire(&config, now).is_some());
+            now += config.timeout_ticks << TIMEOUT_DOUBLINGS_MAX;
+            assert!(source.expire_requests(&config, now).is_some());
         }
     }
 }

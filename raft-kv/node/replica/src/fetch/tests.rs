@@ -6,7 +6,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{Boot, Incarnation, Index, MemberId, NodeId};
 
-use super::response::unpack;
+use super::response::unpack_blocks;
 use super::source::WINDOW_GROWTH_MAX;
 use super::*;
 use crate::wire::BlockId;
@@ -19,7 +19,7 @@ const CONFIG: FetchConfig = FetchConfig {
 };
 const TIMEOUT_TICKS: u64 = 300;
 
-fn id(major: u64) -> BlockId {
+fn block_id(major: u64) -> BlockId {
     BlockId { major, minor: 0 }
 }
 
@@ -33,9 +33,9 @@ fn member(node: usize) -> MemberId {
 /// A simulated source member, with its faults and its latency.
 #[derive(Clone, Default)]
 struct Server {
-    lacks: BTreeSet<u64>,
+    missing_blocks: BTreeSet<u64>,
     /// The blocks that the server sends with wrong content but a valid checksum.
-    falsifies: BTreeSet<u64>,
+    falsified_blocks: BTreeSet<u64>,
     is_down: bool,
     /// The time that each response takes. The server sends its responses one after another.
     response_ticks: u64,
@@ -43,7 +43,7 @@ struct Server {
     sent_blocks: usize,
 }
 
-struct World {
+struct DownloadSimulation {
     /// The content of each block.
     blocks: Vec<Bytes>,
     servers: Vec<Server>,
@@ -58,7 +58,7 @@ struct World {
     now: u64,
 }
 
-impl World {
+impl DownloadSimulation {
     fn new(sizes: impl IntoIterator<Item = usize>, servers: Vec<Server>) -> Self {
         let mut rng = Rng::with_seed(0);
         let random = |size| (0..size).map(|_| rng.u8(..)).collect();
@@ -66,7 +66,7 @@ impl World {
         let sources: Vec<MemberId> = (0..servers.len()).map(member).collect();
 
         Self {
-            download: Download::new("x".into(), (0..blocks.len() as u64).map(id), &sources),
+            download: Download::new("x".into(), (0..blocks.len() as u64).map(block_id), &sources),
             blocks,
             servers,
             requester: Requester::new(CONFIG, Boot(1)),
@@ -84,12 +84,12 @@ impl World {
             return;
         }
 
-        let blocks = pack(request, |block, out| {
+        let blocks = pack_blocks(request, |block, out| {
             out.extend(&self.blocks[block.major as usize]);
-            if server.falsifies.contains(&block.major) {
+            if server.falsified_blocks.contains(&block.major) {
                 out.push(0);
             }
-            let has_copy = !server.lacks.contains(&block.major);
+            let has_copy = !server.missing_blocks.contains(&block.major);
             server.sent_blocks += usize::from(has_copy);
             has_copy
         });
@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Advances one tick and exchanges messages, without accepting blocks.
-    fn exchange(&mut self) {
+    fn exchange_messages(&mut self) {
         self.now += 1;
         self.requester.tick(1);
 
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    fn accept_right_blocks(&mut self) {
+    fn accept_correct_blocks(&mut self) {
         let arrived: Vec<Block> = self.download.arrived().collect();
         for block in arrived {
             if block.content != self.blocks[block.id.major as usize] {
@@ -132,12 +132,12 @@ impl World {
     }
 
     /// Runs until the download is complete, or a block is not found.
-    fn run(&mut self, timeout_ticks: u64) -> Option<NotFound> {
+    fn run(&mut self, timeout_ticks: u64) -> Option<BlockNotFound> {
         while !self.download.is_complete() {
             assert!(self.now < 200_000, "the download makes no progress");
-            self.exchange();
-            self.accept_right_blocks();
-            if let Some(not_found) = self.download.not_found(timeout_ticks) {
+            self.exchange_messages();
+            self.accept_correct_blocks();
+            if let Some(not_found) = self.download.missing_block(timeout_ticks) {
                 return Some(not_found);
             }
         }
@@ -154,19 +154,19 @@ impl World {
     }
 }
 
-fn healthy(count: usize) -> Vec<Server> {
+fn healthy_servers(count: usize) -> Vec<Server> {
     vec![Server::default(); count]
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn one_intact_copy_of_each_block_is_enough_on_any_network() {
+fn download_completes_with_one_intact_copy_of_each_block_despite_network_faults() {
     for seed in xtask_testing::seeds(0..100) {
         let mut rng = Rng::with_seed(seed);
         let size = |_| [rng.usize(0..20), rng.usize(0..500), 9000][rng.usize(0..21) / 10];
         let sizes: Vec<usize> = (0..200).map(size).collect();
 
-        let mut servers = healthy(rng.usize(1..5));
+        let mut servers = healthy_servers(rng.usize(1..5));
         for block in 0..200 {
             let intact = rng.usize(..servers.len());
             for (position, server) in servers.iter_mut().enumerate() {
@@ -174,8 +174,8 @@ fn one_intact_copy_of_each_block_is_enough_on_any_network() {
                     continue;
                 }
                 match rng.u8(0..3) {
-                    0 => server.lacks.insert(block),
-                    1 => server.falsifies.insert(block),
+                    0 => server.missing_blocks.insert(block),
+                    1 => server.falsified_blocks.insert(block),
                     _ => false,
                 };
                 server.response_ticks = rng.u64(0..30);
@@ -187,7 +187,7 @@ fn one_intact_copy_of_each_block_is_enough_on_any_network() {
         };
         servers.insert(rng.usize(..=servers.len()), down);
 
-        let mut world = World::new(sizes, servers);
+        let mut world = DownloadSimulation::new(sizes, servers);
         world.fault_percent = rng.u8(0..20);
         world.rng = rng;
         assert_eq!(world.run(u64::MAX), None);
@@ -195,11 +195,11 @@ fn one_intact_copy_of_each_block_is_enough_on_any_network() {
 }
 
 #[test]
-fn later_sources_send_only_what_the_first_one_lacks() {
-    let mut servers = healthy(3);
-    servers[0].lacks = [7, 500].into();
+fn fallback_sources_send_only_blocks_that_the_preferred_source_lacks() {
+    let mut servers = healthy_servers(3);
+    servers[0].missing_blocks = [7, 500].into();
 
-    let mut world = World::new([100; 1000], servers);
+    let mut world = DownloadSimulation::new([100; 1000], servers);
     assert_eq!(world.run(TIMEOUT_TICKS), None);
     assert_eq!(world.sent_blocks(), [998, 2, 0]);
 }
@@ -207,9 +207,9 @@ fn later_sources_send_only_what_the_first_one_lacks() {
 #[test]
 fn a_source_that_is_down_costs_one_timeout() {
     let time = |is_down| {
-        let mut servers = healthy(2);
+        let mut servers = healthy_servers(2);
         servers[0].is_down = is_down;
-        let mut world = World::new([100; 1000], servers);
+        let mut world = DownloadSimulation::new([100; 1000], servers);
         assert_eq!(world.run(TIMEOUT_TICKS), None);
         world.now
     };
@@ -217,26 +217,26 @@ fn a_source_that_is_down_costs_one_timeout() {
 }
 
 #[test]
-fn a_slow_source_gives_way_to_a_faster_one() {
+fn download_switches_from_a_slow_source_to_a_faster_source() {
     for (response_ticks, busiest) in [
         ([15, 0, 0], 1),
         ([15, 15, 0], 2),
         ([4, 15, 15], 0),
         ([2, 0, 0], 0),
     ] {
-        let mut servers = healthy(3);
+        let mut servers = healthy_servers(3);
         for (server, ticks) in servers.iter_mut().zip(response_ticks) {
             server.response_ticks = ticks;
         }
 
         // A source without any block responds at once, but that must not make it count as faster.
         let empty = Server {
-            lacks: (0..1000).collect(),
+            missing_blocks: (0..1000).collect(),
             ..Server::default()
         };
         servers.insert(0, empty);
 
-        let mut world = World::new([1000; 1000], servers);
+        let mut world = DownloadSimulation::new([1000; 1000], servers);
         assert_eq!(world.run(TIMEOUT_TICKS), None);
         let sent = world.sent_blocks();
         assert!(sent[1 + busiest] > 850, "{response_ticks:?}: {sent:?}");
@@ -245,13 +245,13 @@ fn a_slow_source_gives_way_to_a_faster_one() {
 
 /// A member ignores the retries of a request that it is working on.
 #[test]
-fn a_late_response_ends_the_wait_for_its_repetitions() {
-    let mut world = World::new([3000; 10], healthy(1));
+fn late_response_cancels_the_wait_for_retries() {
+    let mut world = DownloadSimulation::new([3000; 10], healthy_servers(1));
     world.servers[0].busy_until = 2 * TIMEOUT_TICKS;
-    world.exchange();
+    world.exchange_messages();
     world.servers[0].is_down = true;
     while world.download.arrived().next().is_none() {
-        world.exchange();
+        world.exchange_messages();
         world.servers[0].is_down = world.now < 2 * TIMEOUT_TICKS - 1;
     }
 
@@ -260,30 +260,30 @@ fn a_late_response_ends_the_wait_for_its_repetitions() {
 }
 
 #[test]
-fn a_slow_connection_carries_few_blocks_twice() {
-    let mut servers = healthy(1);
+fn slow_connection_causes_few_duplicate_blocks() {
+    let mut servers = healthy_servers(1);
     servers[0].response_ticks = 10 * CONFIG.timeout_ticks;
 
-    let mut world = World::new([1000; 300], servers);
+    let mut world = DownloadSimulation::new([1000; 300], servers);
     assert_eq!(world.run(u64::MAX), None);
     assert!(world.sent_blocks()[0] < 330, "{:?}", world.sent_blocks());
 }
 
 #[test]
-fn a_block_without_a_copy_is_not_found_and_the_others_are() {
-    let mut servers = healthy(3);
-    servers[0].lacks = [5].into();
-    servers[1].lacks = [5].into();
+fn download_reports_a_missing_block_and_fetches_the_rest() {
+    let mut servers = healthy_servers(3);
+    servers[0].missing_blocks = [5].into();
+    servers[1].missing_blocks = [5].into();
     servers[2].is_down = true;
-    let mut world = World::new([100; 50], servers);
+    let mut world = DownloadSimulation::new([100; 50], servers);
 
-    let not_found = NotFound {
-        block: id(5),
-        silent: vec![NodeId(2)],
+    let not_found = BlockNotFound {
+        block: block_id(5),
+        silent_sources: vec![NodeId(2)],
     };
     assert_eq!(world.run(TIMEOUT_TICKS), Some(not_found));
     assert!(world.now >= TIMEOUT_TICKS);
-    assert_eq!(world.download.applied_max(), Index(1));
+    assert_eq!(world.download.source_applied_max(), Index(1));
 
     world.download.accept(1);
     world.accepted.push(world.blocks[5].clone());
@@ -292,9 +292,9 @@ fn a_block_without_a_copy_is_not_found_and_the_others_are() {
 
 #[test]
 fn a_silent_source_is_asked_until_it_responds() {
-    let mut servers = healthy(1);
+    let mut servers = healthy_servers(1);
     servers[0].is_down = true;
-    let mut world = World::new([100; 50], servers);
+    let mut world = DownloadSimulation::new([100; 50], servers);
     assert!(world.run(TIMEOUT_TICKS).is_some());
 
     world.servers[0].is_down = false;
@@ -304,21 +304,21 @@ fn a_silent_source_is_asked_until_it_responds() {
 /// Large blocks follow tiny ones here, so the number of blocks says nothing about their size.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn the_window_limits_the_blocks_that_wait() {
+fn window_limits_the_unaccepted_blocks() {
     for lacks_first in [false, true] {
-        let mut servers = healthy(1);
-        servers[0].lacks.extend(lacks_first.then_some(0));
+        let mut servers = healthy_servers(1);
+        servers[0].missing_blocks.extend(lacks_first.then_some(0));
         let sizes = (0..2000).map(|nth| if nth < 70 { 1 } else { 4000 });
 
-        let mut world = World::new(sizes, servers);
-        (0..1000).for_each(|_| world.exchange());
+        let mut world = DownloadSimulation::new(sizes, servers);
+        (0..1000).for_each(|_| world.exchange_messages());
         assert!(world.sent_blocks()[0] <= 70 + (WINDOW_GROWTH_MAX + 1) * CONFIG.window);
     }
 }
 
 #[test]
-fn the_rate_is_limited() {
-    let mut world = World::new([1000; 1000], healthy(1));
+fn download_obeys_the_rate_limit() {
+    let mut world = DownloadSimulation::new([1000; 1000], healthy_servers(1));
     let config = FetchConfig {
         bytes_per_tick: 2000,
         ..CONFIG
@@ -331,8 +331,8 @@ fn the_rate_is_limited() {
 
 #[test]
 fn responses_of_other_members_and_to_other_requests_are_ignored() {
-    let mut world = World::new([100], healthy(1));
-    world.exchange();
+    let mut world = DownloadSimulation::new([100], healthy_servers(1));
+    world.exchange_messages();
     let (_, from, response) = world.responses.remove(0);
 
     let wiped = MemberId {
@@ -357,17 +357,17 @@ fn response_with(content: &[u8]) -> Bytes {
     let request = FetchRequest {
         id: FetchRequestId { boot: 1, number: 1 },
         object: "x".into(),
-        blocks: (1..=3).map(id).collect(),
+        blocks: (1..=3).map(block_id).collect(),
         bytes_max: 1000,
     };
-    pack(&request, |block, out| {
+    pack_blocks(&request, |block, out| {
         out.extend(content);
         block.major != 2
     })
 }
 
 #[test]
-fn a_response_has_these_bytes() {
+fn fetch_response_matches_golden_bytes() {
     let hex: String = (response_with(b"ab")
         .iter()
         .map(|byte| format!("{byte:02x}")))
@@ -377,23 +377,26 @@ fn a_response_has_these_bytes() {
 }
 
 #[test]
-fn no_damaged_response_yields_a_wrong_block() {
+fn corrupt_response_never_yields_a_wrong_block() {
     for content in [&b"ab"[..], &[7; 300]] {
         let response = response_with(content);
         let copy = Some(Bytes::copy_from_slice(content));
         let expected = [copy.clone(), None, copy];
-        assert_eq!(unpack(b"x", (1..=3).map(id), &response).unwrap(), expected);
+        assert_eq!(
+            unpack_blocks(b"x", (1..=3).map(block_id), &response).unwrap(),
+            expected
+        );
         assert!(response.len() < 100, "the long one is compressed");
 
-        let of_other_object = unpack(b"y", (1..=3).map(id), &response);
+        let of_other_object = unpack_blocks(b"y", (1..=3).map(block_id), &response);
         assert_eq!(of_other_object, Some(vec![None; 3]));
-        let of_other_blocks = unpack(b"x", (2..=4).map(id), &response);
+        let of_other_blocks = unpack_blocks(b"x", (2..=4).map(block_id), &response);
         assert_eq!(of_other_blocks, Some(vec![None; 3]));
 
         for bit in 0..8 * response.len() {
-            let mut damaged = response.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let contents = unpack(b"x", (1..=3).map(id), &damaged.into());
+            let mut corrupt = response.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let contents = unpack_blocks(b"x", (1..=3).map(block_id), &corrupt.into());
             for (found, expected) in contents.iter().flatten().zip(&expected) {
                 assert!(found.is_none() || found == expected, "bit {bit}");
             }

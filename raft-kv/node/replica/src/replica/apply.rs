@@ -8,8 +8,8 @@ use raft_core::{Entry, FetchJob, Payload};
 use raft_node_protocol::release::FormatVersions;
 
 use super::Replica;
-use crate::parts::announcer::announce_members;
-use crate::parts::unapplied::Task;
+use crate::components::apply_queue::ApplyTask;
+use crate::components::membership_announcer::publish_committed_membership;
 use crate::{Action, Applied, Backend, DiskEvent, Exit};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
@@ -24,10 +24,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         mut fetch: impl FnMut(FetchJob) -> DiskEvent<B>,
     ) -> Result<(), Exit> {
         let mut waiting = VecDeque::new();
-        while self.comparisons.replay.delays_start() {
+        while self.divergence_check.replay.delays_start() {
             match self.next_action() {
-                Some(Action::Fetch(job)) => fetch(job).pass_to(self)?,
-                Some(Action::Fatal(why)) => return Err(why.into()),
+                Some(Action::FetchLog(job)) => fetch(job).pass_to(self)?,
+                Some(Action::Fatal(reason)) => return Err(reason.into()),
                 Some(action) => waiting.push_back(action),
                 None => {
                     // The replay has no time limit, so its clock does not advance.
@@ -48,19 +48,19 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// if it waits for the disk, or if this round has no more time. `now` is the clock of
     /// [`Replica::advance`].
     pub(super) fn apply_next(&mut self, now: &impl Fn() -> Duration) -> bool {
-        if self.local.stopped || !self.has_work_left() {
+        if self.local.is_stopped || !self.has_entries_to_apply() {
             return false;
         }
-        let Some((task, until)) = self.unapplied.next(now()) else {
+        let Some((task, until)) = self.unapplied.next_task(now()) else {
             return false;
         };
 
         match task {
-            Task::Apply(entries) => {
+            ApplyTask::Apply(entries) => {
                 let count = self.apply_entries(&entries, || now() >= until);
-                self.unapplied.put_back(entries.skip(count));
+                self.unapplied.requeue_entries(entries.skip(count));
             }
-            Task::TakeSnapshot(snapshot) => self.on_take_snapshot(snapshot),
+            ApplyTask::TakeSnapshot(snapshot) => self.on_take_snapshot(snapshot),
         }
         true
     }
@@ -81,7 +81,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 self.local.applied
             );
 
-            let (backend, mut context) = self.backend_in_context();
+            let (backend, mut context) = self.backend_with_context();
             match backend.apply(entry, rest.as_slice(), &mut context) {
                 Poll::Ready(Ok(applied)) => self.on_applied(entry, applied),
                 Poll::Ready(Err(fatal)) => {
@@ -90,7 +90,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 }
                 Poll::Pending => {
                     assert!(
-                        backend.status().is_waiting,
+                        backend.status().is_waiting_for_job,
                         "a pending entry waits for a job"
                     );
                     break;
@@ -114,24 +114,25 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.applied = at.index;
         self.local.applied_term = at.term;
         self.local.hashes.add_entry(entry, &applied, &self.backend);
-        self.comparisons
+        self.divergence_check
             .replay
             .compare(&self.local, &mut self.actions);
 
         match (&entry.payload, applied) {
             (Payload::Command(_), Applied::Output { output, .. }) => {
                 // Only the node that has proposed the command has a waiter for it.
-                if let Some(waiter) = self.writes.applied(at) {
+                if let Some(waiter) = self.writes.take_applied_waiter(at) {
                     self.actions
-                        .push_back(Action::Written { waiter, at, output });
+                        .push_back(Action::WriteApplied { waiter, at, output });
                 }
             }
             // The client tries again, and gets the output from its session.
             (Payload::Command(_), Applied::NoOutput) => {
-                self.writes.give_up(at.index, &mut self.actions);
+                self.writes
+                    .fail_committed_as_unknown(at.index, &mut self.actions);
             }
             (Payload::Membership(membership), Applied::NoOutput) => {
-                announce_members(at.index, membership, &mut self.actions);
+                publish_committed_membership(at.index, membership, &mut self.actions);
             }
             (Payload::Noop, Applied::NoOutput) => {}
             (_, Applied::Output { .. }) => panic!("entry {at} has an output, but no command"),
@@ -142,16 +143,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     fn report_applied(&mut self, versions_before: FormatVersions) {
         let versions = self.format_versions();
         self.upgrade
-            .note_version(versions_before, versions, &mut self.actions);
+            .on_entries_applied(versions_before, versions, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;
-        let answer = self.local.core_mut().applied(applied);
-        answer.expect("the core has handed out the applied entries");
+        let result = self.local.core_mut().applied(applied);
+        result.expect("the core has handed out the applied entries");
 
         if versions.cluster > versions_before.cluster {
-            self.upgrade.on_version_raised(&mut self.local);
-            self.compact_old_version();
+            self.upgrade.on_cluster_version_upgraded(&mut self.local);
+            self.compact_after_upgrade();
         }
     }
 }

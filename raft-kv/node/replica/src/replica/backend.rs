@@ -7,7 +7,7 @@ use super::Replica;
 use crate::{Backend, Context, Defragmentation, HashEvent};
 
 /// The interval between checks for files to remove or replace, in ticks.
-const TIDY_TICKS: u64 = 10;
+const FILE_MAINTENANCE_TICKS: u64 = 10;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The backend, which has applied all entries up to
@@ -24,7 +24,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// The cluster version in force, which determines the format of commands.
     #[must_use]
-    pub fn version(&self) -> u16 {
+    pub fn cluster_version(&self) -> u16 {
         self.format_versions().cluster
     }
 
@@ -49,46 +49,47 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// The backend, with the context for its methods.
-    pub(super) fn backend_in_context(&mut self) -> (&mut B, Context<'_, B>) {
+    pub(super) fn backend_with_context(&mut self) -> (&mut B, Context<'_, B>) {
         let context = Context {
             local: &mut self.local,
-            outputs: &mut self.actions,
-            receiving: self.receiver.receiving(),
+            actions: &mut self.actions,
+            incoming_snapshot: self.snapshot_receiver.receiving(),
             unapplied: &self.unapplied,
         };
         (&mut self.backend, context)
     }
 
     pub(super) fn on_backend_result(&mut self, result: B::JobResult) {
-        let (backend, mut context) = self.backend_in_context();
-        match backend.on_result(result, &mut context) {
-            Some(HashEvent::ScanPrepared(job)) => context.start_scan(job),
+        let (backend, mut context) = self.backend_with_context();
+        match backend.on_job_result(result, &mut context) {
+            Some(HashEvent::ScanPrepared(job)) => context.start_hash_scan(job),
             Some(HashEvent::ScanEnded(at, scanned)) => self.local.hashes.end_scan(at, scanned),
-            Some(HashEvent::StateReplaced) => self.local.hashes.restart(self.local.applied),
+            Some(HashEvent::StateReplaced) => self.local.hashes.begin_run(self.local.applied),
             None => {}
         }
         self.local.hashes.copied_at = self.backend.status().copied_at;
     }
 
     /// Advances a defragmentation, and the replacement of corrupt log segments.
-    pub(super) fn tidy_files(&mut self) {
-        if self.local.ticks < self.tidy_at || self.local.stopped {
+    pub(super) fn maintain_files(&mut self) {
+        if self.local.now_ticks < self.next_file_maintenance_ticks || self.local.is_stopped {
             return;
         }
-        self.tidy_at = self.local.ticks + TIDY_TICKS;
+        self.next_file_maintenance_ticks = self.local.now_ticks + FILE_MAINTENANCE_TICKS;
 
         let has_freed_space = |at| {
             let garbage_since = self.backend.report().garbage_since;
             garbage_since.is_none_or(|since| since > at)
         };
         self.defragmentation.poll(has_freed_space, &mut self.local);
-        self.damage.poll_retirement(&self.local, &mut self.actions);
+        self.corruption
+            .retry_segment_retirement(&self.local, &mut self.actions);
     }
 
     /// Lets the backend start its jobs.
     pub(super) fn poll_backend(&mut self) {
-        if !self.local.stopped && self.local.raft().is_some() {
-            let (backend, mut context) = self.backend_in_context();
+        if !self.local.is_stopped && self.local.raft().is_some() {
+            let (backend, mut context) = self.backend_with_context();
             backend.poll(&mut context);
 
             let status = self.backend.status();

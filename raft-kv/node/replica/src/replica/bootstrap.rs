@@ -11,11 +11,11 @@ use raft_node_protocol::{Problem, ProblemKind};
 
 use super::Replica;
 use crate::bootstrap::{BootstrapError, BootstrapMessage, Formed, Hello, Verdict};
-use crate::parts::Outbox;
-use crate::parts::announcer::{announce_to, answer_outdated};
-use crate::parts::local_node::{Member, Phase};
-use crate::parts::wiped::wiped_member;
-use crate::{Backend, Fatal, Garbage, PeerMessage};
+use crate::components::Outbox;
+use crate::components::local_node::{ClusterPhase, MemberState};
+use crate::components::membership_announcer::{announce_to, respond_to_outdated_announcement};
+use crate::components::wiped_members::wiped_member;
+use crate::{Backend, Fatal, GarbagePolicy, PeerMessage};
 
 /// The minimum time to wait for members to reconnect. They redial after at most five heartbeats, or
 /// after this time if that is longer.
@@ -24,17 +24,19 @@ const REDIAL_TICKS_MIN: u32 = 30;
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles a bootstrap message. `from` is the sender according to the connection's handshake.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
-        if self.local.stopped {
+        if self.local.is_stopped {
             return;
         }
 
         match (&mut self.local.phase, message) {
-            (Phase::Forming(bootstrap), BootstrapMessage::Hello(hello)) if hello.from == from => {
+            (ClusterPhase::Bootstrapping(bootstrap), BootstrapMessage::Hello(hello))
+                if hello.from == from =>
+            {
                 bootstrap.on_hello(hello);
             }
-            (Phase::Forming(bootstrap), BootstrapMessage::Formed(formed)) => {
+            (ClusterPhase::Bootstrapping(bootstrap), BootstrapMessage::Formed(formed)) => {
                 let readmits = self.local.config.readmit_after_ticks.is_some();
-                let verdict = match bootstrap.on_formed(&formed) {
+                let verdict = match bootstrap.on_existing_cluster(&formed) {
                     Err(BootstrapError::OtherIncarnation { .. }) if readmits => Ok(Verdict::Join),
                     verdict => verdict,
                 };
@@ -49,18 +51,20 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                             // The restored state was meant for another cluster.
                             self.replace_state(self.backend.empty_state());
                             self.local.applied = Index::ZERO;
-                            self.local.hashes.restart(Index::ZERO);
+                            self.local.hashes.begin_run(Index::ZERO);
                         }
-                        self.local.phase = Phase::Joining;
+                        self.local.phase = ClusterPhase::Joining;
                         self.on_membership_announced(from, &formed);
                     }
                     Err(error) => self.fail(Fatal::CannotBootstrap(error)),
                 }
             }
-            (Phase::Joining | Phase::Formed(_), BootstrapMessage::Formed(formed)) => {
+            (ClusterPhase::Joining | ClusterPhase::Formed(_), BootstrapMessage::Formed(formed)) => {
                 self.on_membership_announced(from, &formed);
             }
-            (Phase::Formed(_), BootstrapMessage::Hello(hello)) => self.answer_hello(from, &hello),
+            (ClusterPhase::Formed(_), BootstrapMessage::Hello(hello)) => {
+                self.respond_to_hello(from, &hello);
+            }
             // The sender is not the node that it names, or this node cannot respond yet.
             _ => {}
         }
@@ -69,28 +73,29 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles a membership announcement: a joining node learns its cluster, and a member learns
     /// addresses.
     fn on_membership_announced(&mut self, from: MemberId, formed: &Formed) {
-        if !self.listens_to(from.node) {
+        if !self.accepts_messages_from(from.node) {
             return;
         }
-        answer_outdated(from, formed, &self.local, &mut self.actions);
+        respond_to_outdated_announcement(from, formed, &self.local, &mut self.actions);
 
         let MemberId { node, incarnation } = self.local.me();
-        let known = formed.current.member(node);
+        let listed = formed.current_membership.member(node);
         // The membership may have an earlier incarnation of this node, which had another disk.
-        let is_meant = known.is_some_and(|member| member.incarnation == incarnation);
-        if !is_meant || cluster_id(&formed.initial_membership) != formed.cluster {
+        let is_for_this_incarnation =
+            listed.is_some_and(|member| member.incarnation == incarnation);
+        if !is_for_this_incarnation || cluster_id(&formed.initial_membership) != formed.cluster {
             return;
         }
 
         // A node that waits to be added learns its cluster id from the announcement.
-        if matches!(self.local.phase, Phase::Joining) {
+        if matches!(self.local.phase, ClusterPhase::Joining) {
             self.local.identity.cluster = formed.cluster;
             match Raft::join(self.local.config.core.clone(), self.local.identity) {
                 Ok(core) => {
-                    self.local.phase = Phase::Formed(Box::new(Member {
+                    self.local.phase = ClusterPhase::Formed(Box::new(MemberState {
                         core,
                         initial_membership: Some(formed.initial_membership.clone()),
-                        durable: false,
+                        is_durable: false,
                     }));
                 }
                 Err(error) => return self.fail(Fatal::Bootstrap(error)),
@@ -100,16 +105,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // A node that has a cluster never changes to another one.
         if self.local.identity.cluster == formed.cluster {
             self.addresses
-                .learn(from, formed, &self.local, &mut self.actions);
+                .learn_from_announcement(from, formed, &self.local, &mut self.actions);
         }
     }
 
     /// Delays the bootstrap until members of an existing cluster have had time to connect. Call
     /// this at the start if other machines may have such members.
-    pub fn hold_bootstrap(&mut self) {
-        let redial = 5 * self.local.config.core.heartbeat_ticks;
-        if let Phase::Forming(bootstrap) = &mut self.local.phase {
-            bootstrap.hold(redial.max(REDIAL_TICKS_MIN));
+    pub fn delay_bootstrap(&mut self) {
+        let redial_ticks = 5 * self.local.config.core.heartbeat_ticks;
+        if let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase {
+            bootstrap.delay_start(redial_ticks.max(REDIAL_TICKS_MIN));
         }
     }
 
@@ -117,14 +122,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// connection, because it belongs to a cluster without this node.
     pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
-        if matches!(&self.local.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none())
+        if matches!(&self.local.phase, ClusterPhase::Bootstrapping(bootstrap) if bootstrap.restored().is_none())
         {
-            self.local.phase = Phase::Joining;
+            self.local.phase = ClusterPhase::Joining;
         }
     }
 
     /// The status message of a node that waits to be added to a cluster.
-    pub(super) fn how_to_be_added(&self) -> Problem {
+    pub(super) fn joining_status(&self) -> Problem {
         let me = self.local.me().node;
         // Only a node that has given up a bootstrap knows addresses.
         match self.addresses.peers().get(&me) {
@@ -143,21 +148,21 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Delays the bootstrap if a node connects that is not an initial member. That node belongs to
     /// another cluster, and soon reports whether this node is a member there.
     pub(super) fn on_node_connected(&mut self, from: MemberId) {
-        let soon = 3 * self.local.config.core.election_timeout_ticks;
-        if let Phase::Forming(bootstrap) = &mut self.local.phase
+        let delay_ticks = 3 * self.local.config.core.election_timeout_ticks;
+        if let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase
             && !bootstrap.initial_members().contains_key(&from.node)
         {
-            bootstrap.hold(soon);
+            bootstrap.delay_start(delay_ticks);
         }
     }
 
     /// Tells a node that tries to bootstrap that the cluster already exists.
-    fn answer_hello(&mut self, from: MemberId, hello: &Hello) {
-        let Phase::Formed(member) = &self.local.phase else {
+    fn respond_to_hello(&mut self, from: MemberId, hello: &Hello) {
+        let ClusterPhase::Formed(member) = &self.local.phase else {
             panic!("only a member responds to a hello");
         };
         // After a power loss, this node might not belong to the cluster any more.
-        if hello.from != from || !member.durable {
+        if hello.from != from || !member.is_durable {
             return;
         }
 
@@ -168,7 +173,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             &self.local,
             &mut self.actions,
         );
-        self.wiped.check(from, &self.local, &mut self.actions);
+        self.wiped
+            .report_if_wiped(from, &self.local, &mut self.actions);
     }
 
     /// Handles a connection to a node that belongs to no cluster. If that node is a wiped member,
@@ -178,7 +184,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// left, there is no leader or candidate that would tell it.
     pub fn on_node_without_cluster(&mut self, node: MemberId, boot: Boot, release: Release) {
         // A wiped standby is added again only if it supports the versions in force.
-        self.hear_release(node, boot, release);
+        self.record_peer_release(node, boot, release);
 
         if wiped_member(node, &self.local).is_some()
             && let Some(status) = self.local.status()
@@ -190,15 +196,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 &mut self.actions,
             );
             // Report each new data directory only once, also if the node connects again.
-            if !self.wiped.knows(node) {
-                self.wiped.check(node, &self.local, &mut self.actions);
+            if !self.wiped.is_recorded(node) {
+                self.wiped
+                    .report_if_wiped(node, &self.local, &mut self.actions);
             }
         }
     }
 
     /// Sends this node's hello when it is due, and starts the cluster once all nodes agree.
     pub(super) fn continue_bootstrap(&mut self) {
-        let Phase::Forming(bootstrap) = &mut self.local.phase else {
+        let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase else {
             panic!("the bootstrap is in progress");
         };
 
@@ -223,7 +230,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Starts the cluster with its first membership. The core sends nothing before that is durable.
     fn bootstrap(&mut self, initial_membership: Membership) {
-        let Phase::Forming(bootstrap) = &self.local.phase else {
+        let ClusterPhase::Bootstrapping(bootstrap) = &self.local.phase else {
             panic!("a node starts at most one cluster");
         };
         let restored = bootstrap.restored();
@@ -248,10 +255,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 // The first election should come soon, but after the others have started their
                 // cores.
                 core.leader_presumed_dead(self.local.config.core.heartbeat_ticks);
-                self.local.phase = Phase::Formed(Box::new(Member {
+                self.local.phase = ClusterPhase::Formed(Box::new(MemberState {
                     core,
                     initial_membership: Some(initial_membership),
-                    durable: false,
+                    is_durable: false,
                 }));
                 self.addresses.refresh(&self.local, &mut self.actions);
             }
@@ -274,19 +281,19 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
 
         // The core starts only when this snapshot is durable, because its log continues from it.
-        self.local.phase = Phase::Restoring(Box::new(head.clone()));
-        self.take_snapshot(head, Garbage::Limit);
+        self.local.phase = ClusterPhase::RestoringBackup(Box::new(head.clone()));
+        self.take_snapshot(head, GarbagePolicy::RemoveSome);
     }
 
     /// Whether the next durable snapshot is the first one of a restored cluster.
     pub(super) fn is_restoring(&self) -> bool {
-        matches!(self.local.phase, Phase::Restoring(_))
+        matches!(self.local.phase, ClusterPhase::RestoringBackup(_))
     }
 
     /// Starts the core once the first snapshot of a restored cluster is durable. Stops the node if
     /// the snapshot could not be written.
     pub(super) fn on_restored_state_written(&mut self, last: LogId, written: bool) {
-        let Phase::Restoring(head) = &self.local.phase else {
+        let ClusterPhase::RestoringBackup(head) = &self.local.phase else {
             panic!("the node is writing a restored state");
         };
 
@@ -311,7 +318,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The first membership of the cluster, once this node knows it.
     #[must_use]
     pub fn initial_membership(&self) -> Option<&Membership> {
-        let Phase::Formed(member) = &self.local.phase else {
+        let ClusterPhase::Formed(member) = &self.local.phase else {
             return None;
         };
         member.initial_membership.as_ref()
@@ -321,7 +328,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// cluster.
     #[must_use]
     pub fn backup_head(&self) -> Option<SnapshotHead> {
-        let Phase::Formed(member) = &self.local.phase else {
+        let ClusterPhase::Formed(member) = &self.local.phase else {
             return None;
         };
         Some(SnapshotHead {

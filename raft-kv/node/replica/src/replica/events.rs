@@ -14,7 +14,7 @@ use raft_node_protocol::release::Release;
 
 use super::Replica;
 use crate::bootstrap::{BootstrapMessage, NodeAddresses};
-use crate::parts::{Outbox, strangers};
+use crate::components::{Outbox, peer_filter};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
 use crate::{Backend, Exit, Fatal, Notice, convert};
 
@@ -58,21 +58,21 @@ pub enum DiskEvent<B: Backend> {
     /// write and its sync.
     Durable {
         job: JobId,
-        took: std::time::Duration,
+        duration: std::time::Duration,
     },
     /// Whether the disk has no space for new entries.
     Full(bool),
     /// An operation on the log has failed with this error.
-    Failed(String),
+    LogFailed(String),
     /// A thread has ended with a panic.
     Panicked(String),
     /// A scrub has found a corrupt file.
-    Damage(FoundDamage),
+    Corruption(Corruption),
     /// The entry at `index`, which a fetch needs, is corrupt.
-    DamagedEntry {
+    CorruptEntry {
         id: FetchId,
         index: Index,
-        found: FoundDamage,
+        corruption: Corruption,
     },
     /// The result of [`Action::RetireSegments`](crate::Action::RetireSegments): the last entry in
     /// the old segments.
@@ -80,7 +80,7 @@ pub enum DiskEvent<B: Backend> {
     /// The data directory was deleted or replaced.
     DirectoryLost(PathBuf),
     /// The entries that were read for a follower, or to be applied.
-    Fetched {
+    EntriesFetched {
         id: FetchId,
         entries: Vec<Entry>,
     },
@@ -89,21 +89,21 @@ pub enum DiskEvent<B: Backend> {
 
 /// A corrupt file that a running node has found.
 #[derive(Clone, Debug)]
-pub struct FoundDamage {
+pub struct Corruption {
     /// The kind of the file.
     pub kind: FileKind,
     /// The name of the file in the data directory.
     pub name: String,
     /// The path and a description of the corruption, for the operator.
-    pub what: String,
+    pub description: String,
     /// How a running replica repairs the file. None if the backend repairs the file, or if the file
     /// is only read at a start.
-    pub remedy: Option<Remedy>,
+    pub repair: Option<RepairAction>,
 }
 
 /// How a replica replaces a corrupt file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remedy {
+pub enum RepairAction {
     /// Stop using the log segment with this number, and all earlier segments.
     RetireSegment(u64),
     RewriteSuperblock,
@@ -111,63 +111,65 @@ pub enum Remedy {
     RewriteMembers,
 }
 
-impl FoundDamage {
+impl Corruption {
     /// Describes a corrupt file that the replica does not repair itself.
-    pub fn new(kind: FileKind, file: &Path, what: String) -> Self {
+    pub fn new(kind: FileKind, file: &Path, description: String) -> Self {
         let name = file.file_name().unwrap_or_default();
         Self {
             kind,
             name: name.to_string_lossy().into_owned(),
-            what,
-            remedy: None,
+            description,
+            repair: None,
         }
     }
 
     /// Describes corruption that the log has reported. The path determines the file kind and the
     /// repair.
-    pub fn in_log(path: &Path, what: String) -> Self {
-        let (kind, remedy) = match LogFile::at(path) {
+    pub fn in_log(path: &Path, description: String) -> Self {
+        let (kind, repair) = match LogFile::at(path) {
             Some(LogFile::Segment(number)) => {
-                (FileKind::Segment, Some(Remedy::RetireSegment(number)))
+                (FileKind::Segment, Some(RepairAction::RetireSegment(number)))
             }
-            Some(LogFile::Superblock) => (FileKind::Superblock, Some(Remedy::RewriteSuperblock)),
+            Some(LogFile::Superblock) => {
+                (FileKind::Superblock, Some(RepairAction::RewriteSuperblock))
+            }
             // The log names a snapshot or its directory only while it is being opened.
             Some(LogFile::Snapshot) => (FileKind::Snapshot, None),
             None => (FileKind::Segment, None),
         };
         Self {
-            remedy,
-            ..Self::new(kind, path, what)
+            repair,
+            ..Self::new(kind, path, description)
         }
     }
 
     /// Describes corruption in the file `members`.
-    pub fn in_members(path: &Path, what: String) -> Self {
+    pub fn in_members(path: &Path, description: String) -> Self {
         Self {
-            remedy: Some(Remedy::RewriteMembers),
-            ..Self::new(FileKind::Members, path, what)
+            repair: Some(RepairAction::RewriteMembers),
+            ..Self::new(FileKind::Members, path, description)
         }
     }
 
     /// Describes corruption in the snapshot of a running node.
-    pub fn in_snapshot(file: SnapshotFile, what: String) -> Self {
+    pub fn in_snapshot(file: SnapshotFile, description: String) -> Self {
         Self {
             kind: FileKind::Snapshot,
             name: convert::snapshot_id(file).file_name(),
-            what,
-            remedy: Some(Remedy::ReplaceSnapshot(file)),
+            description,
+            repair: Some(RepairAction::ReplaceSnapshot(file)),
         }
     }
 }
 
 /// The result of a [`WorkerJob`](crate::WorkerJob).
 pub enum WorkerResult<B: Backend> {
-    Taken {
+    SnapshotTaken {
         last: LogId,
         finished: Result<FinishedSnapshot, String>,
     },
     /// The blocks for the response to a request.
-    Read {
+    BlocksRead {
         to: MemberId,
         id: FetchRequestId,
         blocks: Bytes,
@@ -176,31 +178,31 @@ pub enum WorkerResult<B: Backend> {
     },
     /// The node received a newer snapshot while it was taking the snapshot at `last`. This is not a
     /// failure.
-    Superseded {
+    SnapshotSuperseded {
         last: LogId,
     },
     /// The snapshot was not taken, because of a problem that the backend can fix.
-    NotTaken {
+    SnapshotNotTaken {
         last: LogId,
         cause: B::JobResult,
     },
     /// The files of the backend lack parts that this node needs. The next start repairs that.
     PartsLost(String),
-    Verified {
+    SnapshotVerified {
         file: SnapshotFile,
-        sound: Result<(), String>,
+        result: Result<(), String>,
     },
-    Written {
+    BlockWriteResult {
         file: SnapshotFile,
-        transfer: u64,
-        written: Written,
+        transfer_id: u64,
+        written: BlockWriteResult,
     },
-    Restored {
+    SnapshotRestored {
         last: LogId,
         state: B::State,
     },
     /// The snapshot that the log refers to cannot be restored.
-    NotRestored(String),
+    SnapshotNotRestored(String),
     Backend(B::JobResult),
     /// A job of the backend has failed, and the node cannot go on.
     Fatal(Fatal),
@@ -208,13 +210,13 @@ pub enum WorkerResult<B: Backend> {
     MembersNotRecorded {
         at: Index,
         membership: Membership,
-        why: String,
+        reason: String,
     },
 }
 
 /// The result of writing received blocks.
 #[derive(Clone, Debug)]
-pub enum Written {
+pub enum BlockWriteResult {
     /// This number of blocks was written. If the job had more blocks, the next one is corrupt.
     Blocks(usize),
     /// All blocks are written, but the file is not durable under its final name yet.
@@ -225,7 +227,7 @@ pub enum Written {
     /// The snapshot file is durable under its final name.
     Durable(Box<SnapshotHead>, FinishedSnapshot),
     /// The blocks could not be written, or the file is not the announced one. The file was removed.
-    Failed { why: String, is_full: bool },
+    Failed { reason: String, is_full: bool },
 }
 
 impl<B: Backend> DiskEvent<B> {
@@ -235,32 +237,40 @@ impl<B: Backend> DiskEvent<B> {
     /// Why the node must stop.
     pub fn pass_to<W, R>(self, replica: &mut Replica<B, W, R>) -> Result<(), Exit> {
         match self {
-            Self::Durable { job, took } => {
-                replica.delays.note_sync(took, &replica.local);
+            Self::Durable { job, duration } => {
+                replica.delays.record_sync(duration, &replica.local);
                 replica.persisted(job);
             }
-            Self::Full(full) => replica.storage_full(full),
-            Self::Failed(why) => return Err(Exit::Log(why)),
-            Self::Panicked(why) => return Err(Exit::Panicked(why)),
-            Self::Damage(found) => {
-                replica
-                    .damage
-                    .on_damage(found, &mut replica.local, &mut replica.actions);
+            Self::Full(full) => replica.set_storage_full(full),
+            Self::LogFailed(reason) => return Err(Exit::Log(reason)),
+            Self::Panicked(reason) => return Err(Exit::Panicked(reason)),
+            Self::Corruption(corruption) => {
+                replica.corruption.on_corruption(
+                    corruption,
+                    &mut replica.local,
+                    &mut replica.actions,
+                );
             }
-            Self::DamagedEntry { id, index, found } => {
-                replica.damage.on_damaged_entry(
+            Self::CorruptEntry {
+                id,
+                index,
+                corruption,
+            } => {
+                replica.corruption.on_corrupt_entry(
                     id,
                     index,
-                    found,
+                    corruption,
                     &mut replica.local,
                     &mut replica.actions,
                 )?;
             }
             Self::SegmentsRetired(last) => {
-                replica.damage.on_segments_retired(last, &mut replica.local);
+                replica
+                    .corruption
+                    .on_segments_retired(last, &mut replica.local);
             }
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
-            Self::Fetched { id, entries } => replica.fetched(id, entries),
+            Self::EntriesFetched { id, entries } => replica.fetched(id, entries),
             Self::Worker(result) => return result.pass_to(replica),
         }
         Ok(())
@@ -270,7 +280,7 @@ impl<B: Backend> DiskEvent<B> {
 impl<B: Backend> WorkerResult<B> {
     fn pass_to<W, R>(self, replica: &mut Replica<B, W, R>) -> Result<(), Exit> {
         match self {
-            Self::Taken { last, finished } => {
+            Self::SnapshotTaken { last, finished } => {
                 let finished = finished.ok();
                 let file = finished
                     .as_ref()
@@ -283,30 +293,35 @@ impl<B: Backend> WorkerResult<B> {
                     } else {
                         SnapshotMark::Taken(finished)
                     };
-                    replica.snapshots.add_mark(last, mark);
+                    replica.snapshots.add_unrecorded_mark(last, mark);
                 }
                 replica.snapshot_taken(last, file);
             }
-            Self::Read { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
-            Self::Superseded { last } => replica.snapshot_taken(last, None),
-            Self::NotTaken { last, cause } => {
+            Self::BlocksRead { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
+            Self::SnapshotSuperseded { last } => replica.snapshot_taken(last, None),
+            Self::SnapshotNotTaken { last, cause } => {
                 replica.snapshot_taken(last, None);
                 replica.on_backend_result(cause);
             }
-            Self::PartsLost(why) => return Err(Exit::PartsLost(why)),
-            Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
-            Self::Written {
-                transfer, written, ..
-            } => replica.snapshot_written(transfer, written),
-            Self::Restored { last, state } => replica.snapshot_restored(last, state),
+            Self::PartsLost(reason) => return Err(Exit::PartsLost(reason)),
+            Self::SnapshotVerified {
+                file,
+                result: sound,
+            } => replica.snapshot_verified(file, sound.is_ok()),
+            Self::BlockWriteResult {
+                transfer_id,
+                written,
+                ..
+            } => replica.on_blocks_written(transfer_id, written),
+            Self::SnapshotRestored { last, state } => replica.snapshot_restored(last, state),
             Self::Backend(result) => replica.on_backend_result(result),
-            Self::Fatal(why) => return Err(Exit::Fatal(why)),
+            Self::Fatal(reason) => return Err(Exit::Fatal(reason)),
             Self::MembersNotRecorded { at, membership, .. } => {
                 replica
-                    .damage
-                    .on_members_not_recorded(at, membership, &replica.local);
+                    .corruption
+                    .on_members_file_write_failed(at, membership, &replica.local);
             }
-            Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
+            Self::SnapshotNotRestored(reason) => return Err(Exit::Snapshot(reason)),
         }
         Ok(())
     }
@@ -318,7 +333,7 @@ impl PeerEvent {
         match self {
             Self::Connected { from, address: _ } => {
                 replica.on_node_connected(from);
-                replica.addresses.connect_for_a_while(
+                replica.addresses.reconnect_former_member(
                     from.node,
                     &replica.local,
                     &mut replica.actions,
@@ -331,10 +346,10 @@ impl PeerEvent {
                 release,
             } => {
                 replica.upgrade.on_connected(from, boot);
-                replica.hear_release(from, boot, release);
+                replica.record_peer_release(from, boot, release);
             }
             Self::Message { from, message } => replica.receive_message(from, message),
-            Self::Disconnected { from } => replica.peer_left(from),
+            Self::Disconnected { from } => replica.on_peer_disconnected(from),
             Self::Unreachable { peer } => replica.peer_unreachable(peer),
             Self::BulkConnectionLost { peer } => replica.bulk_connection_lost(peer),
         }
@@ -344,7 +359,7 @@ impl PeerEvent {
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Sets whether the disk is too full for commands. Then a leader rejects writes, and transfers
     /// leadership if another voter has space. A follower rejects the entries.
-    pub fn storage_full(&mut self, full: bool) {
+    pub fn set_storage_full(&mut self, full: bool) {
         self.local.is_log_full = full;
         if let Some(core) = self.local.raft_mut() {
             core.storage_full(full);
@@ -354,7 +369,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Sets whether clients cannot connect to this node. Then a leader transfers leadership to a
     /// voter that they can use.
     pub fn set_unusable(&mut self, unusable: bool) {
-        self.local.is_port_unusable = unusable;
+        self.local.is_client_port_unusable = unusable;
         self.local.report_unusable();
     }
 
@@ -367,31 +382,32 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Sets the configured addresses that replace those in the membership. Clients are sent there.
-    pub fn set_moved(&mut self, moved: NodeAddresses) {
-        self.addresses.set_moved(moved);
+    pub fn set_address_overrides(&mut self, overrides: NodeAddresses) {
+        self.addresses.set_overrides(overrides);
     }
 
     /// Sets the nodes that this node is connected to. A leader that readmits members needs this at
     /// least once a second.
-    pub fn set_connected(&mut self, connected: Vec<MemberId>) {
+    pub fn set_connected_peers(&mut self, connected: Vec<MemberId>) {
         self.wiped.set_connected(connected);
     }
 
     /// Records that this node was removed from the cluster, now or before its start. Its log may
     /// never contain the removal.
-    pub fn note_removal(&mut self) {
-        self.progress.note_removal();
+    pub fn record_own_removal(&mut self) {
+        self.catch_up.record_removal();
     }
 
     /// Records the release of another node. Call it before passing any other message of that node's
     /// current boot.
-    pub fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release) {
+    pub fn record_peer_release(&mut self, from: MemberId, boot: Boot, release: Release) {
         let has_differed = self.upgrade.runs_other_release(from);
-        self.upgrade.hear_release(from, boot, release, &self.local);
+        self.upgrade
+            .record_peer_release(from, boot, release, &self.local);
 
         // Different releases may have computed different states.
         if has_differed && !self.upgrade.runs_other_release(from) {
-            self.comparisons.scan_soon();
+            self.divergence_check.request_scan();
         }
     }
 
@@ -413,7 +429,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             PeerMessage::Snapshot(message) => self.receive_snapshot_message(from, message),
             PeerMessage::Ping(message) => self.receive_ping(from, message),
             PeerMessage::Hashes(report) => {
-                self.comparisons
+                self.divergence_check
                     .receive(from, &report, &self.backend, &mut self.local);
             }
         }
@@ -425,7 +441,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     fn receive_unverified(&mut self, from: MemberId, message: PeerMessage) {
         match message {
             PeerMessage::Bootstrap(BootstrapMessage::Formed(formed))
-                if strangers::accepts_unverified_announcement(from, &formed, &self.local) =>
+                if peer_filter::accepts_unverified_announcement(from, &formed, &self.local) =>
             {
                 self.receive_bootstrap(from, BootstrapMessage::Formed(formed));
             }
@@ -434,7 +450,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 if let Some(core) = self.local.raft_mut()
                     && core.membership().member(from.node).is_none()
                 {
-                    core.overhear(&envelope);
+                    core.check_for_fork(&envelope);
                 }
             }
             _ => {}
@@ -443,7 +459,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Handles a ping or its response.
     pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
-        let is_answer = matches!(message, PingMessage::Pong { .. });
+        let is_response = matches!(message, PingMessage::Pong { .. });
         self.pings.receive(
             from,
             message,
@@ -452,26 +468,28 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             &mut self.actions,
         );
 
-        if is_answer {
+        if is_response {
             self.pings.report_silences(from, &mut self.local);
         }
     }
 
     /// Handles a Raft message from another node. It is ignored until the cluster is formed.
     pub fn receive(&mut self, mut envelope: Envelope) {
-        if !strangers::screen(&mut envelope, &self.addresses, &self.local) {
+        if !peer_filter::filter_raft_message(&mut envelope, &self.addresses, &self.local) {
             if let Some(core) = self.local.raft_mut() {
-                core.overhear(&envelope);
+                core.check_for_fork(&envelope);
             }
             return;
         }
         // Drop a snapshot request until its file has arrived. The leader then repeats the request.
-        if let Message::SnapshotRequest { snapshot, .. } = &envelope.message
-            && !self.snapshots.accepts(snapshot, &mut self.local)
+        if let Message::InstallSnapshot { snapshot, .. } = &envelope.message
+            && !self
+                .snapshots
+                .accepts_install_snapshot(snapshot, &mut self.local)
         {
             return;
         }
-        if matches!(envelope.message, Message::AppendRequest { .. })
+        if matches!(envelope.message, Message::AppendEntries { .. })
             && self
                 .apply_lag
                 .is_too_large(self.backend.status(), &self.local)
@@ -481,22 +499,23 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         let from = envelope.from.member;
         let leaders_commit = match envelope.message {
-            Message::AppendRequest { commit, .. } | Message::HeartbeatRequest { commit, .. } => {
+            Message::AppendEntries { commit, .. } | Message::Heartbeat { commit, .. } => {
                 Some(commit)
             }
             _ => None,
         };
 
-        self.wiped.on_heard(from, &self.local);
+        self.wiped.on_message_from(from, &self.local);
         let Some(core) = self.local.raft_mut() else {
             return;
         };
-        if let Err(why) = core.receive(envelope) {
-            self.actions.notify(Notice::Rejected { from, why });
+        if let Err(reason) = core.receive(envelope) {
+            self.actions
+                .notify(Notice::MessageRejected { from, reason });
         }
         if let Some(commit) = leaders_commit {
-            self.progress
-                .note_leaders_commit(from.node, commit, &self.local);
+            self.catch_up
+                .record_leader_commit(from.node, commit, &self.local);
         }
     }
 
@@ -516,16 +535,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Handles the end of a peer's connection, which usually means that its process has ended. If
     /// the peer is the leader, the election timeout is shortened.
-    pub fn peer_left(&mut self, from: MemberId) {
+    pub fn on_peer_disconnected(&mut self, from: MemberId) {
         // A live leader needs a few round trips to connect again, and then sends its next
         // heartbeat. If its process has ended, `peer_unreachable` cuts this wait short.
         let config = &self.local.config.core;
-        let soon = config.election_timeout_ticks / 2 + config.heartbeat_ticks;
+        let election_delay_ticks = config.election_timeout_ticks / 2 + config.heartbeat_ticks;
         if let Some(core) = self.local.raft_mut()
             && core.leader() == Some(from.node)
             && core.membership().contains(from)
         {
-            core.leader_presumed_dead(soon);
+            core.leader_presumed_dead(election_delay_ticks);
         }
     }
 }

@@ -5,16 +5,16 @@ use bytes::Bytes;
 use raft_core::MemberId;
 
 use super::Replica;
+use crate::components::Outbox;
 use crate::fetch::{Download, Requester};
-use crate::parts::Outbox;
 use crate::wire::{FetchMessage, FetchRequest, FetchRequestId, FetchResponse};
-use crate::{Backend, PeerMessage, Priority};
+use crate::{Backend, DownloadPriority, PeerMessage};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles a fetch request or response. `from` is the sender according to the connection's
     /// handshake.
     pub(super) fn receive_fetch(&mut self, from: MemberId, message: FetchMessage) {
-        if self.local.stopped {
+        if self.local.is_stopped {
             return;
         }
 
@@ -22,18 +22,18 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             FetchMessage::Request(request)
                 if self.local.other_members().any(|member| member == from) =>
             {
-                self.respond(from, request);
+                self.serve_fetch_request(from, request);
             }
             // A download ignores the members that it has not asked. A member that it has asked may
             // have been removed since.
-            FetchMessage::Response(response) if self.listens_to(from.node) => {
-                self.on_response(from, &response);
+            FetchMessage::Response(response) if self.accepts_messages_from(from.node) => {
+                self.on_fetch_response(from, &response);
             }
             FetchMessage::Request(_) | FetchMessage::Response(_) => {}
         }
     }
 
-    fn respond(&mut self, to: MemberId, request: FetchRequest) {
+    fn serve_fetch_request(&mut self, to: MemberId, request: FetchRequest) {
         self.fetch_server.respond(
             to,
             request,
@@ -53,7 +53,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
 
         if to == self.local.me() {
-            self.on_response(to, &response);
+            self.on_fetch_response(to, &response);
         } else {
             let message = FetchMessage::Response(response);
             self.actions.send(to.node, PeerMessage::Fetch(message));
@@ -62,14 +62,21 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Visits all downloads of this node, the most urgent first.
     fn for_each_download(&mut self, mut visit: impl FnMut(&mut Requester, &mut Download)) {
-        let mut visit = |download: &mut Download| visit(&mut self.requester, download);
-        self.backend.downloads(Priority::High).for_each(&mut visit);
+        let mut visit = |download: &mut Download| visit(&mut self.fetch_requester, download);
+        self.backend
+            .downloads(DownloadPriority::High)
+            .for_each(&mut visit);
         self.log_repair.downloads().for_each(&mut visit);
-        self.receiver.download().into_iter().for_each(&mut visit);
-        self.backend.downloads(Priority::Low).for_each(&mut visit);
+        self.snapshot_receiver
+            .download()
+            .into_iter()
+            .for_each(&mut visit);
+        self.backend
+            .downloads(DownloadPriority::Low)
+            .for_each(&mut visit);
     }
 
-    fn on_response(&mut self, from: MemberId, response: &FetchResponse) {
+    fn on_fetch_response(&mut self, from: MemberId, response: &FetchResponse) {
         self.for_each_download(|requester, download| requester.receive(download, from, response));
     }
 
@@ -78,7 +85,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // Fast path: usually there are no downloads.
         let mut has_downloads = false;
         self.for_each_download(|_, _| has_downloads = true);
-        if self.local.stopped || !has_downloads {
+        if self.local.is_stopped || !has_downloads {
             return false;
         }
 
@@ -92,7 +99,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.log_repair.poll(
             is_log_busy,
             &mut self.local,
-            &mut self.receiver,
+            &mut self.snapshot_receiver,
             &mut self.actions,
         );
 
@@ -107,7 +114,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         for (to, request) in requests {
             if to == self.local.me() {
-                self.respond(to, request);
+                self.serve_fetch_request(to, request);
             } else {
                 let message = FetchMessage::Request(request);
                 self.actions.send(to.node, PeerMessage::Fetch(message));

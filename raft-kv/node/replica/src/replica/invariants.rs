@@ -15,7 +15,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             None => self.check_without_cluster(),
         }
         assert!(
-            !self.receiver.is_receiving_for_repair() || self.log_repair.waits_for_snapshot(),
+            !self.snapshot_receiver.is_receiving_for_repair()
+                || self.log_repair.waits_for_snapshot(),
             "a leader or a repair waits for each snapshot that is fetched"
         );
 
@@ -28,11 +29,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     fn check_without_cluster(&self) {
         assert!(
-            self.open_requests() == 0 && self.changes.is_empty(),
+            self.open_requests() == 0 && self.pending_membership_changes.is_empty(),
             "a node without a cluster rejects all requests"
         );
         assert!(
-            self.unapplied.is_empty() && self.receiver.receiving().is_none(),
+            self.unapplied.is_empty() && self.snapshot_receiver.receiving().is_none(),
             "a node without a cluster gets neither entries nor snapshots"
         );
     }

@@ -7,9 +7,11 @@ use raft_core::{
 use raft_node_protocol::Problem;
 
 use super::Replica;
-use crate::parts::Outbox;
-use crate::parts::standby::{Change, Situation, is_paused, to_ping};
-use crate::unstarted::binding;
+use crate::components::Outbox;
+use crate::components::standby::{
+    Change, ReplacementContext, are_replacements_paused, members_to_ping,
+};
+use crate::unstarted_members::change_to_bind;
 use crate::{Action, Backend, NotApplied, Notice};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
@@ -24,23 +26,23 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         expect: LogId,
     ) -> Result<ProposalId, NotApplied> {
         // Build this error first, because the core is mutably borrowed where it is needed.
-        let not_leader = self.not_leader();
+        let not_leader = self.not_leader_error();
 
-        if let Some(why) = self.refusal() {
-            return Err(why);
+        if let Some(reason) = self.request_rejection() {
+            return Err(reason);
         }
-        if let Some(why) =
+        if let Some(reason) =
             self.upgrade
-                .reason_not_to_add(&change, self.format_versions(), &self.local)
+                .rejection_of_new_members(&change, self.format_versions(), &self.local)
         {
-            return Err(why);
+            return Err(reason);
         }
 
         match self.local.core_mut().change_membership(change, expect) {
             Ok(id) => {
                 // Commands and membership changes share the proposal ids, so remember this id as a
                 // change.
-                self.changes.insert(id);
+                self.pending_membership_changes.insert(id);
                 Ok(id)
             }
             Err(ChangeError::NotLeader { .. }) => Err(not_leader),
@@ -51,7 +53,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 | ChangeError::UnderWay { .. }
                 | ChangeError::Stale { .. }),
             ) => Err(NotApplied::NotNow(error.to_string().into())),
-            Err(error) => Err(NotApplied::Refused(error.to_string())),
+            Err(error) => Err(NotApplied::Rejected(error.to_string())),
         }
     }
 
@@ -60,16 +62,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// # Errors
     /// The errors of [`change_membership`](Self::change_membership).
-    pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotApplied> {
+    pub fn bind_member(&mut self, started: MemberId) -> Result<(), NotApplied> {
         let Some(status) = self.local.status() else {
             return Ok(());
         };
-        let Some(change) = binding(&status.membership, found) else {
+        let Some(change) = change_to_bind(&status.membership, started) else {
             return Ok(());
         };
 
         self.change_membership(change, status.membership_at)?;
-        let notice = Notice::MemberStarted { member: found };
+        let notice = Notice::MemberStarted { member: started };
         self.actions.notify(notice);
         Ok(())
     }
@@ -80,7 +82,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// # Errors
     /// Why the transfer did not begin.
     pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, NotApplied> {
-        let not_leader = self.not_leader();
+        let not_leader = self.not_leader_error();
         let Some(core) = self.local.raft_mut() else {
             return Err(not_leader);
         };
@@ -89,7 +91,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             TransferError::NoTarget
             | TransferError::LacksQuorum(_)
             | TransferError::UnderWay { .. } => NotApplied::NotNow(error.to_string().into()),
-            error => NotApplied::Refused(error.to_string()),
+            error => NotApplied::Rejected(error.to_string()),
         })
     }
 
@@ -101,28 +103,30 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let Some(status) = self.status() else { return };
 
         // Followers run this too, so that a new leader does not count the time before its election.
-        let is_paused = is_paused(&status.membership);
-        if let Some(to) = self.preferred_leader.due_transfer(is_paused, &self.local)
+        let is_paused = are_replacements_paused(&status.membership);
+        if let Some(to) = self
+            .preferred_leader
+            .due_transfer_target(is_paused, &self.local)
             && self.transfer_leadership(Some(to)).is_ok()
         {
             self.actions.notify(Notice::ReturningLeadership { to });
         }
 
-        let pinged = to_ping(&self.local, &status);
+        let pinged = members_to_ping(&self.local, &status);
         self.pings
             .send(&pinged, status.last.index, &self.local, &mut self.actions);
         if status.role != RoleName::Leader {
             return;
         }
 
-        let situation = Situation {
+        let situation = ReplacementContext {
             local: &self.local,
             status: &status,
             pings: &self.pings,
             upgrade: &self.upgrade,
-            is_raising: self.is_raising(),
+            is_upgrade_pending: self.is_version_upgrade_pending(),
         };
-        let wiped = self.wiped.candidates(&self.local);
+        let wiped = self.wiped.readmission_candidates(&self.local);
         let due = self
             .standbys
             .due_changes(&pinged, &wiped, &situation, &mut self.actions);
@@ -138,27 +142,28 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    fn situation<'a>(&'a self, status: &'a Status) -> Situation<'a> {
-        Situation {
+    fn standby_situation<'a>(&'a self, status: &'a Status) -> ReplacementContext<'a> {
+        ReplacementContext {
             local: &self.local,
             status,
             pings: &self.pings,
             upgrade: &self.upgrade,
-            is_raising: self.is_raising(),
+            is_upgrade_pending: self.is_version_upgrade_pending(),
         }
     }
 
     /// Status messages about voter replacement, on the leader: one for a pause, and one for each
     /// silent member that affects replacements.
     #[must_use]
-    pub fn replacement_notes(&self, status: &Status) -> Vec<Problem> {
-        self.standbys.replacement_notes(&self.situation(status))
+    pub fn replacement_problems(&self, status: &Status) -> Vec<Problem> {
+        self.standbys
+            .replacement_problems(&self.standby_situation(status))
     }
 
     /// On the leader: the number of standbys that could replace a voter now.
     #[must_use]
     pub fn ready_standbys(&self) -> Option<usize> {
         self.standbys
-            .ready_standbys(&self.situation(&self.status()?))
+            .ready_standby_count(&self.standby_situation(&self.status()?))
     }
 }

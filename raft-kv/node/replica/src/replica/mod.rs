@@ -15,16 +15,16 @@
 mod apply;
 mod backend;
 mod bootstrap;
+mod client_requests;
 pub(crate) mod events;
 mod fetch;
 mod invariants;
 mod membership;
 pub(crate) mod persist;
-mod requests;
 mod snapshots;
 pub(crate) mod start;
 mod status;
-mod time;
+mod ticks_and_shutdown;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -32,32 +32,32 @@ use std::time::Duration;
 
 use raft_core::{Effect, Event, Index, Outcome, ProposalId};
 
+use crate::components::apply_lag::ApplyLag;
+use crate::components::apply_queue::{ApplyQueue, ApplyTask};
+use crate::components::backpressure::LogBacklog;
+use crate::components::commit_broadcast::CommitBroadcast;
+use crate::components::corruption::CorruptionRepair;
+use crate::components::disk_and_cpu_delays::LocalDelays;
+use crate::components::divergence_check::DivergenceCheck;
+use crate::components::fetch_server::FetchServer;
+use crate::components::local_node::ClusterPhase;
+use crate::components::log_repair::LogRepair;
+use crate::components::membership_announcer::MembershipAnnouncer;
+use crate::components::peer_addresses::PeerAddresses;
+use crate::components::pings::Pings;
+use crate::components::preferred_leader::PreferredLeader;
+use crate::components::reads::PendingReads;
+use crate::components::shutdown::Shutdown;
+use crate::components::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
+use crate::components::snapshots::Snapshots;
+use crate::components::stale_reads::CatchUpState;
+use crate::components::standby::VoterReplacer;
+use crate::components::state_machine_clock::StateMachineClock;
+use crate::components::version_upgrade::VersionUpgrade;
+use crate::components::wiped_members::WipedMembers;
+use crate::components::writes::PendingWrites;
+use crate::components::{LocalNode, Outbox};
 use crate::fetch::Requester;
-use crate::parts::addresses::Addresses;
-use crate::parts::announcer::Announcer;
-use crate::parts::apply_lag::ApplyLag;
-use crate::parts::backlog::Backlog;
-use crate::parts::commit_broadcast::CommitBroadcast;
-use crate::parts::comparison::Comparisons;
-use crate::parts::damage::Damage;
-use crate::parts::delays::OwnDelays;
-use crate::parts::fetch_server::FetchServer;
-use crate::parts::local_node::Phase;
-use crate::parts::log_repair::LogRepair;
-use crate::parts::machine_clock::MachineClock;
-use crate::parts::pings::Pings;
-use crate::parts::preferred_leader::PreferredLeader;
-use crate::parts::readability::Progress;
-use crate::parts::reads::Reads;
-use crate::parts::shutdown::Shutdown;
-use crate::parts::snapshot_transfer::{Announcements, Receiver};
-use crate::parts::snapshots::Snapshots;
-use crate::parts::standby::Standbys;
-use crate::parts::unapplied::{Task, Unapplied};
-use crate::parts::upgrade::Upgrade;
-use crate::parts::wiped::WipedMembers;
-use crate::parts::writes::Writes;
-use crate::parts::{LocalNode, Outbox};
 use crate::{Action, Backend, Defragmentation, Fatal, Notice};
 
 /// The logic of one node, without I/O. `W` and `R` are the waiters of writes and reads.
@@ -67,45 +67,45 @@ pub struct Replica<B: Backend, W, R> {
     actions: VecDeque<Action<B, W, R>>,
 
     // Requests.
-    writes: Writes<W>,
-    reads: Reads<R>,
+    writes: PendingWrites<W>,
+    reads: PendingReads<R>,
     /// Membership changes that are not decided yet.
-    changes: BTreeSet<ProposalId>,
-    progress: Progress,
+    pending_membership_changes: BTreeSet<ProposalId>,
+    catch_up: CatchUpState,
     /// The graceful shutdown in progress. None until the node is told to stop.
     shutdown: Option<Shutdown>,
 
     // The log and the state machine.
-    backlog: Backlog,
+    backlog: LogBacklog,
     apply_lag: ApplyLag,
     /// Whether a hard state was passed to the log since the start, and the newest one has no claim.
-    has_stored_no_claim: bool,
-    delays: OwnDelays,
+    is_hard_state_without_claim: bool,
+    delays: LocalDelays,
     commit_broadcast: CommitBroadcast,
-    unapplied: Unapplied,
-    machine_clock: MachineClock,
+    unapplied: ApplyQueue,
+    machine_clock: StateMachineClock,
 
     // The other members.
-    addresses: Addresses,
-    announcer: Announcer,
+    addresses: PeerAddresses,
+    membership_announcer: MembershipAnnouncer,
     wiped: WipedMembers,
-    upgrade: Upgrade,
+    upgrade: VersionUpgrade,
     pings: Pings,
-    standbys: Standbys,
+    standbys: VoterReplacer,
     preferred_leader: PreferredLeader,
-    comparisons: Comparisons,
+    divergence_check: DivergenceCheck,
 
     // Snapshots, transfers and repairs.
     snapshots: Snapshots,
-    announcements: Announcements,
-    receiver: Receiver,
-    requester: Requester,
+    snapshot_announcements: SnapshotSender,
+    snapshot_receiver: SnapshotReceiver,
+    fetch_requester: Requester,
     fetch_server: FetchServer,
     log_repair: LogRepair,
-    damage: Damage,
+    corruption: CorruptionRepair,
     defragmentation: Defragmentation,
     /// When to look for files to remove or replace, in ticks since the start.
-    tidy_at: u64,
+    next_file_maintenance_ticks: u64,
 }
 
 impl<B: Backend, W, R> fmt::Debug for Replica<B, W, R> {
@@ -119,12 +119,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Fails all open requests, and ignores all events from now on. Actions that were returned
     /// before stay valid.
     pub fn stop(&mut self) {
-        if !self.local.stopped {
+        if !self.local.is_stopped {
             self.fail_requests();
-            self.comparisons
+            self.divergence_check
                 .replay
-                .record(&self.local, &mut self.actions);
-            self.local.stopped = true;
+                .record_outputs(&self.local, &mut self.actions);
+            self.local.is_stopped = true;
         }
     }
 
@@ -135,29 +135,35 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             if let Some(action) = self.actions.pop_front() {
                 return Some(action);
             }
-            if self.local.stopped {
+            if self.local.is_stopped {
                 return None;
             }
 
-            self.announcer
-                .announce_membership(&self.addresses, &self.local, &mut self.actions);
-            self.upgrade.raise_version(&self.backend, &mut self.local);
+            self.membership_announcer.announce_membership(
+                &self.addresses,
+                &self.local,
+                &mut self.actions,
+            );
+            self.upgrade
+                .propose_upgrade_if_ready(&self.backend, &mut self.local);
             // Return the actions of the announcement or the upgrade first.
             if !self.actions.is_empty() {
                 continue;
             }
 
             let effect = match &mut self.local.phase {
-                Phase::Forming(_) => {
+                ClusterPhase::Bootstrapping(_) => {
                     self.continue_bootstrap();
-                    if self.actions.is_empty() && matches!(self.local.phase, Phase::Forming(_)) {
+                    if self.actions.is_empty()
+                        && matches!(self.local.phase, ClusterPhase::Bootstrapping(_))
+                    {
                         // There is nothing to send, and the nodes do not agree yet.
                         return None;
                     }
                     continue;
                 }
-                Phase::Restoring(_) | Phase::Joining => return None,
-                Phase::Formed(member) => member.core.next_effect()?,
+                ClusterPhase::RestoringBackup(_) | ClusterPhase::Joining => return None,
+                ClusterPhase::Formed(member) => member.core.next_effect()?,
             };
             self.on_effect(effect);
         }
@@ -168,11 +174,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         match effect {
             Effect::Send(envelope) => self.actions.send_envelope(envelope),
             Effect::Persist(job) => self.on_persist(job),
-            Effect::Apply(job) => self.unapplied.push(Task::Apply(job.entries)),
-            Effect::FetchLog(job) => self.actions.push_back(Action::Fetch(job)),
-            Effect::TakeSnapshot(snapshot) => self.unapplied.push(Task::TakeSnapshot(snapshot)),
+            Effect::Apply(job) => self.unapplied.push(ApplyTask::Apply(job.entries)),
+            Effect::FetchLog(job) => self.actions.push_back(Action::FetchLog(job)),
+            Effect::TakeSnapshot(snapshot) => {
+                self.unapplied.push(ApplyTask::TakeSnapshot(snapshot));
+            }
             Effect::SendSnapshot(envelope) => {
-                self.announcements.on_send_snapshot(
+                self.snapshot_announcements.on_send_snapshot(
                     envelope,
                     &self.snapshots,
                     &mut self.local,
@@ -187,13 +195,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
             // Membership changes, upgrades and writes share the proposal ids. The guards tell them
             // apart.
-            Effect::Outcome(id, outcome) if self.changes.remove(&id) => {
-                self.actions.push_back(Action::Changed { id, outcome });
+            Effect::Outcome(id, outcome) if self.pending_membership_changes.remove(&id) => {
+                self.actions
+                    .push_back(Action::MembershipChangeEnded { id, outcome });
             }
-            Effect::Outcome(id, outcome) if self.upgrade.is_raise(id) => {
-                self.upgrade.decided(outcome);
+            Effect::Outcome(id, outcome) if self.upgrade.is_upgrade_proposal(id) => {
+                self.upgrade.on_outcome(outcome);
             }
-            Effect::Outcome(id, outcome) => self.writes.decide(id, outcome, &mut self.actions),
+            Effect::Outcome(id, outcome) => self.writes.on_outcome(id, outcome, &mut self.actions),
             Effect::Forked(fork) => self.fail(Fatal::Forked(fork)),
             Effect::Event(event) => self.on_core_event(event),
         }
@@ -209,8 +218,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             // retry with the next leader.
             Event::DiskStalled {
                 stepped_down: true, ..
-            } => self.writes.give_up(Index(u64::MAX), &mut self.actions),
-            Event::Removed { .. } => self.progress.note_removal(),
+            } => self
+                .writes
+                .fail_committed_as_unknown(Index(u64::MAX), &mut self.actions),
+            Event::Removed { .. } => self.catch_up.record_removal(),
             // From now on, only the membership says where the other nodes are.
             Event::ClaimEnded { .. } => self.addresses.refresh(&self.local, &mut self.actions),
             _ => {}
@@ -233,8 +244,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             }
         }
 
-        self.progress.update(&self.local);
-        self.tidy_files();
+        self.catch_up.update(&self.local);
+        self.maintain_files();
         self.poll_backend();
         if (self.poll_downloads() || !self.actions.is_empty())
             && let Some(action) = self.next_action()
@@ -243,11 +254,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
 
         self.unapplied.end_round();
-        self.backlog.note_stall(self.has_backlog(), &self.local);
+        self.backlog.update_stalled(self.has_backlog(), &self.local);
         // A blocked or stalled leader rejects writes, so its clients cannot renew their leases.
-        let refuses_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
+        let rejects_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
-            .note_round(self.takes_requests() && !refuses_writes);
+            .record_round(self.accepts_requests() && !rejects_writes);
 
         self.check_invariants();
         None
@@ -256,25 +267,26 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether the last round ran out of time to apply entries. Then the next round should follow
     /// at once.
     #[must_use]
-    pub fn has_work_left(&self) -> bool {
-        !self.unapplied.is_empty() && !self.backend.status().is_waiting
+    pub fn has_entries_to_apply(&self) -> bool {
+        !self.unapplied.is_empty() && !self.backend.status().is_waiting_for_job
     }
 
     /// Fails all open writes, membership changes and reads.
     fn fail_requests(&mut self) {
-        self.writes.stop(&mut self.actions);
-        for id in std::mem::take(&mut self.changes) {
+        self.writes.fail_all(&mut self.actions);
+        for id in std::mem::take(&mut self.pending_membership_changes) {
             let outcome = Outcome::Unknown;
-            self.actions.push_back(Action::Changed { id, outcome });
+            self.actions
+                .push_back(Action::MembershipChangeEnded { id, outcome });
         }
-        self.reads.stop(&mut self.actions);
+        self.reads.fail_all(&mut self.actions);
     }
 
     /// Stops the node because of an error. The last action reports it.
-    fn fail(&mut self, why: Fatal) {
-        if !self.local.stopped {
+    fn fail(&mut self, reason: Fatal) {
+        if !self.local.is_stopped {
             self.stop();
-            self.actions.push_back(Action::Fatal(why));
+            self.actions.push_back(Action::Fatal(reason));
         }
     }
 }

@@ -4,10 +4,10 @@ use raft_core::{ClusterId, HardState, Identity, Index, JobId, Membership, Payloa
 use raft_log::writer::OwnedBatch;
 
 use super::Replica;
-use crate::parts::Outbox;
-use crate::parts::announcer::announce_members;
-use crate::parts::local_node::Phase;
-use crate::wire::{self, Fallback, Metadata};
+use crate::components::Outbox;
+use crate::components::local_node::ClusterPhase;
+use crate::components::membership_announcer::publish_committed_membership;
+use crate::wire::{self, FallbackMetadata, Metadata};
 use crate::{Action, Backend, Notice, convert};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
@@ -21,7 +21,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 .any(|entry| matches!(entry.payload, Payload::Membership(_)));
 
         // A node that was added receives the first membership with the log.
-        if let Phase::Formed(member) = &mut self.local.phase
+        if let ClusterPhase::Formed(member) = &mut self.local.phase
             && member.initial_membership.is_none()
         {
             member.initial_membership = initial_membership(&job);
@@ -41,7 +41,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Encodes a persist job of the core as a batch for the log.
     pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
         let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
-        let mark = last.and_then(|last| self.snapshots.take_mark(last));
+        let mark = last.and_then(|last| self.snapshots.take_unrecorded_mark(last));
 
         let Identity {
             cluster, member, ..
@@ -54,22 +54,22 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // Corrupt files may have the only copy of an entry, even after the claim has ended with
         // another branch. Only a leader is certain to have all committed entries.
         if let Some(state) = state {
-            self.has_stored_no_claim = state.claim.is_none();
+            self.is_hard_state_without_claim = state.claim.is_none();
         }
         let has_leader = self
             .local
             .raft()
             .is_some_and(|raft| raft.leader().is_some());
 
-        let mut batch = convert::batch(cluster, job, mark);
+        let mut batch = convert::log_batch(cluster, job, mark);
         batch.fallback = state.map(|state| encode_fallback(cluster, state, is_only_voter));
-        batch.remove_damaged_files = self.has_stored_no_claim && has_leader;
+        batch.remove_corrupt_files = self.is_hard_state_without_claim && has_leader;
         batch
     }
 
     /// Tells the core that all persist jobs up to `job` are durable.
     pub fn persisted(&mut self, job: JobId) {
-        self.backlog.durable(job);
+        self.backlog.on_durable(job);
         let Some(core) = self.local.raft_mut() else {
             return;
         };
@@ -77,17 +77,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .expect("the log completes the jobs of the core in order, and each once");
 
         // The first job records that the node belongs to the cluster.
-        if let Phase::Formed(member) = &mut self.local.phase
-            && !member.durable
+        if let ClusterPhase::Formed(member) = &mut self.local.phase
+            && !member.is_durable
         {
-            member.durable = true;
+            member.is_durable = true;
             let cluster = self.local.identity.cluster;
-            self.actions.notify(Notice::Formed { cluster });
+            self.actions.notify(Notice::ClusterFormed { cluster });
 
             // A restored cluster has no entry for its first membership, so it applies none.
             if let Some(first) = member.core.snapshot_at(self.local.applied) {
                 let at = first.membership_at.index;
-                announce_members(at, &first.membership, &mut self.actions);
+                publish_committed_membership(at, &first.membership, &mut self.actions);
             }
         }
     }
@@ -109,7 +109,7 @@ pub fn encode_fallback(
     is_only_voter: bool,
 ) -> Box<[u8]> {
     let hard_state = hard_state.fallback();
-    let bytes = wire::encode_fallback(&Fallback {
+    let bytes = wire::encode_fallback(&FallbackMetadata {
         metadata: Metadata {
             cluster,
             hard_state,

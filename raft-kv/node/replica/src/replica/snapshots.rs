@@ -4,14 +4,17 @@ use raft_core::{LogId, MemberId, Snapshot};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
 use super::Replica;
-use crate::parts::Outbox;
-use crate::parts::announcer::announce_members;
-use crate::parts::damage::replace_snapshot;
-use crate::parts::local_node::Phase;
-use crate::parts::snapshot_transfer::Leader;
-use crate::parts::snapshots::set_interval_factor;
+use crate::components::Outbox;
+use crate::components::corruption::replace_corrupt_snapshot;
+use crate::components::local_node::ClusterPhase;
+use crate::components::membership_announcer::publish_committed_membership;
+use crate::components::snapshot_transfer::AnnouncingLeader;
+use crate::components::snapshots::scale_snapshot_interval;
 use crate::wire::SnapshotMessage;
-use crate::{Backend, Fatal, Garbage, NotReceived, SnapshotRequest, WorkerJob, Written};
+use crate::{
+    Backend, BlockWriteResult, Fatal, GarbagePolicy, SnapshotReceiveError, SnapshotRequest,
+    WorkerJob,
+};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles the core's request for a snapshot of the current state.
@@ -23,13 +26,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             self.local.applied
         );
 
-        let Phase::Formed(member) = &mut self.local.phase else {
+        let ClusterPhase::Formed(member) = &mut self.local.phase else {
             panic!("only the core asks for a snapshot");
         };
         // The head of a snapshot contains the first membership.
         let Some(initial_membership) = member.initial_membership.clone() else {
-            let answer = member.core.snapshot_failed(snapshot.last);
-            return answer.expect("the core has asked for this snapshot");
+            let result = member.core.snapshot_failed(snapshot.last);
+            return result.expect("the core has asked for this snapshot");
         };
 
         let head = SnapshotHead {
@@ -52,16 +55,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Requests compaction of the entries from before a version upgrade, if that is due.
-    pub(super) fn compact_old_version(&mut self) {
+    pub(super) fn compact_after_upgrade(&mut self) {
         let is_stopping = self.is_shutting_down();
-        if let Some(up_to) = self.upgrade.take_compaction(is_stopping, &self.local)
+        if let Some(up_to) = self.upgrade.take_due_compaction(is_stopping, &self.local)
             && let Some(core) = self.local.raft_mut()
         {
             core.request_compaction(up_to);
         }
     }
 
-    pub(super) fn take_snapshot(&mut self, head: SnapshotHead, garbage: Garbage) {
+    pub(super) fn take_snapshot(&mut self, head: SnapshotHead, garbage: GarbagePolicy) {
         assert!(
             !self.local.is_taking_snapshot,
             "only one snapshot is taken at a time"
@@ -73,7 +76,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             garbage,
         };
 
-        let (backend, mut context) = self.backend_in_context();
+        let (backend, mut context) = self.backend_with_context();
         backend.take_snapshot(request, &mut context);
     }
 
@@ -92,9 +95,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     fn end_snapshot(&mut self, last: LogId, file: Option<SnapshotFile>) {
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
-            self.announcements
+            self.snapshot_announcements
                 .on_snapshot_taken(file, &self.snapshots, &mut self.actions);
-            self.snapshots.remember(file);
+            self.snapshots.remember_file(file);
         } else {
             self.defragmentation.on_snapshot_failed(last.index);
         }
@@ -103,11 +106,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return self.on_restored_state_written(last, file.is_some());
         }
         if let Some(core) = self.local.raft_mut() {
-            let answer = match file {
+            let result = match file {
                 Some(_) => core.snapshot_taken(last),
                 None => core.snapshot_failed(last),
             };
-            answer.expect("the core has asked for this snapshot");
+            result.expect("the core has asked for this snapshot");
         }
     }
 
@@ -119,16 +122,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             self.end_snapshot(last, None);
         }
 
-        match self.snapshots.file(snapshot.last) {
+        match self.snapshots.file_at(snapshot.last) {
             Some(file) => {
                 let state = self.backend.empty_state();
-                self.actions.start_job(WorkerJob::Restore { file, state });
+                self.actions
+                    .start_job(WorkerJob::RestoreSnapshot { file, state });
             }
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
 
         // The snapshot may cover the entry of the membership, which is then never applied here.
-        announce_members(
+        publish_committed_membership(
             snapshot.membership_at.index,
             &snapshot.membership,
             &mut self.actions,
@@ -137,7 +141,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Installs the state that a worker thread has restored from the snapshot at `last`.
     pub fn snapshot_restored(&mut self, last: LogId, state: B::State) {
-        if self.local.stopped {
+        if self.local.is_stopped {
             return;
         }
 
@@ -147,44 +151,45 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
 
         self.replace_state(state);
-        if let Some(file) = self.snapshots.file(last) {
+        if let Some(file) = self.snapshots.file_at(last) {
             self.set_snapshot_interval_factor(file);
         }
         self.local.applied = last.index;
         self.local.applied_term = last.term;
-        self.local.hashes.restart(last.index);
+        self.local.hashes.begin_run(last.index);
 
         // This node never applies the commands that the snapshot covers, so their outcome is
         // unknown.
-        self.writes.give_up(last.index, &mut self.actions);
+        self.writes
+            .fail_committed_as_unknown(last.index, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
-        let answer = self.local.core_mut().snapshot_installed(last);
-        answer.expect("the core has asked to install this snapshot");
+        let result = self.local.core_mut().snapshot_installed(last);
+        result.expect("the core has asked to install this snapshot");
     }
 
     pub(super) fn replace_state(&mut self, state: B::State) {
         let replaced = self.backend.install(state);
-        self.actions.start_job(WorkerJob::Forget(replaced));
+        self.actions.start_job(WorkerJob::DropState(replaced));
     }
 
     pub(super) fn set_snapshot_interval_factor(&mut self, file: SnapshotFile) {
         let factor_min = self.backend.report().snapshot_interval_factor;
-        set_interval_factor(file, factor_min, &mut self.local);
+        scale_snapshot_interval(file, factor_min, &mut self.local);
     }
 
     /// Handles the result of verifying a snapshot file. If it is corrupt, the core requests a new
     /// one.
-    pub fn snapshot_verified(&mut self, file: SnapshotFile, sound: bool) {
-        if !sound {
-            replace_snapshot(file, &mut self.local);
+    pub fn snapshot_verified(&mut self, file: SnapshotFile, is_intact: bool) {
+        if !is_intact {
+            replace_corrupt_snapshot(file, &mut self.local);
         }
     }
 
     /// Handles a snapshot announcement or progress report. `from` is the sender according to the
     /// connection's handshake.
     pub fn receive_snapshot_message(&mut self, from: MemberId, message: SnapshotMessage) {
-        if self.local.stopped || !self.listens_to(from.node) {
+        if self.local.is_stopped || !self.accepts_messages_from(from.node) {
             return;
         }
 
@@ -195,12 +200,18 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 term,
                 sources,
             } => {
-                let leader = Leader { member: from, term };
-                self.receiver
-                    .on_announced(leader, file, sources, &self.snapshots, local, actions);
+                let leader = AnnouncingLeader { member: from, term };
+                self.snapshot_receiver.on_announced(
+                    leader,
+                    file,
+                    sources,
+                    &self.snapshots,
+                    local,
+                    actions,
+                );
             }
             SnapshotMessage::Progress { file, progress } => {
-                self.announcements
+                self.snapshot_announcements
                     .on_progress(from.node, file, progress, local, actions);
             }
         }
@@ -208,57 +219,59 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Advances the transfer of an incoming snapshot: first its file, and then the backend's state.
     pub(super) fn poll_incoming_snapshot(&mut self) {
-        if let Some(ended) = self.receiver.poll(&self.local, &mut self.actions) {
-            self.on_repair_snapshot(ended);
+        if let Some(ended) = self.snapshot_receiver.poll(&self.local, &mut self.actions) {
+            self.on_repair_snapshot_ended(ended);
         }
-        if self.receiver.waits_for_replay() && !self.backend.status().reuses_state {
-            self.receiver.skip_replay();
+        if self.snapshot_receiver.waits_for_replay() && !self.backend.status().reuses_state {
+            self.snapshot_receiver.skip_replay();
         }
-        if !self.receiver.waits_for_state() {
+        if !self.snapshot_receiver.waits_for_state() {
             return;
         }
 
-        let (backend, mut context) = self.backend_in_context();
-        let snapshot = context.receiving.expect("a snapshot waits for its state");
+        let (backend, mut context) = self.backend_with_context();
+        let snapshot = context
+            .incoming_snapshot
+            .expect("a snapshot waits for its state");
         let state = backend.fetch_state(snapshot, &mut context);
 
-        if self.receiver.is_progress(&state) {
-            self.pings.note_progress();
+        if self.snapshot_receiver.is_backend_progress(&state) {
+            self.pings.record_repair_progress();
         }
-        if let Some(ended) = self
-            .receiver
-            .on_state(state, &self.local, &mut self.actions)
+        if let Some(ended) =
+            self.snapshot_receiver
+                .on_backend_state(state, &self.local, &mut self.actions)
         {
-            self.on_repair_snapshot(ended);
+            self.on_repair_snapshot_ended(ended);
         }
     }
 
     /// Handles the result of a [`WorkerJob::WriteBlocks`] or a [`WorkerJob::FinishSnapshot`].
-    pub(super) fn snapshot_written(&mut self, transfer: u64, written: Written) {
-        if let Written::Failed { is_full: true, .. } = written {
-            self.local.receives_without_space += 1;
+    pub(super) fn on_blocks_written(&mut self, transfer_id: u64, written: BlockWriteResult) {
+        if let BlockWriteResult::Failed { is_full: true, .. } = written {
+            self.local.snapshot_disk_full_count += 1;
         }
-        if self.local.stopped || !self.receiver.is_current(transfer) {
+        if self.local.is_stopped || !self.snapshot_receiver.is_current_transfer(transfer_id) {
             return;
         }
 
-        self.pings.note_progress();
+        self.pings.record_repair_progress();
         let Self { local, actions, .. } = self;
-        if let Some(ended) = self
-            .receiver
-            .on_written(written, &mut self.snapshots, local, actions)
+        if let Some(ended) =
+            self.snapshot_receiver
+                .on_written(written, &mut self.snapshots, local, actions)
         {
-            self.on_repair_snapshot(ended);
+            self.on_repair_snapshot_ended(ended);
         }
     }
 
     /// Tells the log repair that its snapshot has arrived, or that the transfer was aborted.
-    pub(super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
-        self.log_repair.on_snapshot(
+    pub(super) fn on_repair_snapshot_ended(&mut self, received: Result<(), SnapshotReceiveError>) {
+        self.log_repair.on_snapshot_transfer_ended(
             received,
             &mut self.snapshots,
             &mut self.local,
-            &mut self.receiver,
+            &mut self.snapshot_receiver,
             &mut self.actions,
         );
     }

@@ -7,21 +7,22 @@ use raft_core::{
     Boot, ClusterId, Config, ConfigError, DiskSummary, HardState, Identity, Index, LogId, MemberId,
     Membership, Raft, RecoverError, Snapshot, StateMachineKind, Term,
 };
-use raft_node_machine::hash::Build;
+use raft_node_machine::hash::BuildInfo;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
-    Addresses, Announcements, Announcer, ApplyLag, Backlog, CommitBroadcast, Comparisons, Damage,
-    FetchServer, LogRepair, MachineClock, OwnDelays, Pings, PreferredLeader, Progress, Reads,
-    Receiver, Replica, Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
+    ApplyLag, ApplyQueue, CatchUpState, CommitBroadcast, CorruptionRepair, DivergenceCheck,
+    FetchServer, LocalDelays, LogBacklog, LogRepair, MembershipAnnouncer, PeerAddresses,
+    PendingReads, PendingWrites, Pings, PreferredLeader, Replica, SnapshotReceiver, SnapshotSender,
+    Snapshots, StateMachineClock, VersionUpgrade, VoterReplacer, WipedMembers,
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
+use crate::components::divergence_check::replay::ReplayCheck;
+use crate::components::local_node::{ClusterPhase, LocalNode, MemberState};
+use crate::components::membership_announcer::publish_committed_membership;
 use crate::fetch::{FetchConfig, Requester};
-use crate::parts::announcer::announce_members;
-use crate::parts::comparison::replay::ReplayCheck;
-use crate::parts::local_node::{LocalNode, Member, Phase};
 use crate::ticks::ticks_in;
-use crate::wire::RecordedOutputs;
+use crate::wire::RecordedOutputHashes;
 use crate::{Backend, Defragmentation};
 
 /// How long a voter has to be silent by default, before a standby replaces it.
@@ -53,10 +54,10 @@ pub struct ReplicaConfig {
     /// The minimum interval between divergence checks, in ticks. For each check, the leader appends
     /// an entry that makes all members hash their states. None for a backend without sessions,
     /// which could not apply such entries.
-    pub compare_ticks: Option<u64>,
+    pub divergence_check_ticks: Option<u64>,
     /// Identifies the build of the application. If set, the node compares the outputs of a log
     /// replay with the outputs that it recorded earlier.
-    pub build: Option<Build>,
+    pub build: Option<BuildInfo>,
     /// The limits of fetching data from other members.
     pub fetch: FetchConfig,
 }
@@ -79,7 +80,7 @@ impl ReplicaConfig {
             read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
             readmit_after_ticks: None,
-            compare_ticks: None,
+            divergence_check_ticks: None,
             build: None,
             fetch: FetchConfig::new(heartbeat_ticks),
         }
@@ -88,20 +89,20 @@ impl ReplicaConfig {
 
 /// The node to start, and the state to start from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct StartParams {
     /// The node, with the incarnation of its data directory.
     pub member: MemberId,
     /// The boot number, which rises with each start on the same data directory.
     pub boot: Boot,
     /// How the node gets into a cluster. Used only while its data directory belongs to none.
-    pub origin: Origin,
+    pub origin: ClusterOrigin,
     /// The content of the data directory. None if the node has not joined a cluster yet.
-    pub disk: Option<FormedDisk>,
+    pub disk: Option<RecoveredDisk>,
 }
 
 /// How a node with a new data directory gets into a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum ClusterOrigin {
     /// Bootstrap a new cluster with these initial members.
     Bootstrap(NodeAddresses),
     /// Bootstrap a new cluster from a backup. The state machine must hold the backup's state.
@@ -117,7 +118,7 @@ pub enum Origin {
 
 /// The content of the data directory of a node that belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormedDisk {
+pub struct RecoveredDisk {
     /// The id of the cluster that the data directory belongs to.
     pub cluster: ClusterId,
     /// The first membership of the cluster. None on a node that was added and has not received it
@@ -139,10 +140,10 @@ pub struct FormedDisk {
     /// log may lack it.
     pub recorded_members: Option<(Index, Membership)>,
     /// The hashes of the outputs before this start.
-    pub recorded_outputs: Option<RecordedOutputs>,
+    pub recorded_outputs: Option<RecordedOutputHashes>,
 }
 
-impl FormedDisk {
+impl RecoveredDisk {
     /// Whether the log contains an entry with this index and term.
     pub(crate) fn has_entry(&self, id: LogId) -> bool {
         let start = self
@@ -162,7 +163,7 @@ impl FormedDisk {
     /// The membership in force, with its entry: the newest one, committed or not.
     pub fn newest_membership(&self) -> Option<(LogId, Membership)> {
         let snapshot = self.snapshot.as_ref().map(|(_, snapshot)| snapshot);
-        let covered = snapshot.map(|known| (known.membership_at, known.membership.clone()));
+        let covered = snapshot.map(|stored| (stored.membership_at, stored.membership.clone()));
         self.memberships.last().cloned().or(covered)
     }
 }
@@ -209,9 +210,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// # Errors
     /// If the settings are invalid, or the data directory is inconsistent.
-    pub fn start(config: ReplicaConfig, start: Start, backend: B) -> Result<Self, ReplicaError> {
+    pub fn start(
+        config: ReplicaConfig,
+        start: StartParams,
+        backend: B,
+    ) -> Result<Self, ReplicaError> {
         config.core.validate()?;
-        let Start {
+        let StartParams {
             member,
             boot,
             origin,
@@ -229,8 +234,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
         let mut addresses = BTreeMap::new();
         let mut restored_up_to = Index::ZERO;
-        let found = disk.as_ref().and_then(|disk| disk.snapshot.clone());
-        let every = config.core.heartbeat_ticks;
+        let disk_snapshot = disk.as_ref().and_then(|disk| disk.snapshot.clone());
+        let hello_interval_ticks = config.core.heartbeat_ticks;
         let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
 
         let phase = match (disk, origin) {
@@ -239,15 +244,20 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 identity.cluster = disk.cluster;
                 addresses = known_addresses(&disk);
                 let member = recover(config.core.clone(), identity, disk)?;
-                Phase::Formed(Box::new(member))
+                ClusterPhase::Formed(Box::new(member))
             }
-            (None, Origin::Bootstrap(initial_members)) => {
+            (None, ClusterOrigin::Bootstrap(initial_members)) => {
                 addresses = initial_members.clone();
-                Phase::Forming(Bootstrap::new(member, initial_members, None, every)?)
+                ClusterPhase::Bootstrapping(Bootstrap::new(
+                    member,
+                    initial_members,
+                    None,
+                    hello_interval_ticks,
+                )?)
             }
             (
                 None,
-                Origin::Restore {
+                ClusterOrigin::Restore {
                     initial_members,
                     restored,
                 },
@@ -255,30 +265,35 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 addresses = initial_members.clone();
                 restored_up_to = restored.file.last.index;
                 let restored = Some(restored);
-                Phase::Forming(Bootstrap::new(member, initial_members, restored, every)?)
+                ClusterPhase::Bootstrapping(Bootstrap::new(
+                    member,
+                    initial_members,
+                    restored,
+                    hello_interval_ticks,
+                )?)
             }
-            (None, Origin::Join) => Phase::Joining,
+            (None, ClusterOrigin::Join) => ClusterPhase::Joining,
         };
 
-        let file = found.as_ref().map(|(file, _)| *file);
+        let file = disk_snapshot.as_ref().map(|(file, _)| *file);
         let last = file.map_or(LogId::ZERO, |file| file.last);
         let mut local = LocalNode::new(config, identity, phase, last);
-        local.recorded_members = recorded;
+        local.recorded_membership = recorded;
         // The state machine already holds the restored state.
         local.applied = local.applied.max(restored_up_to);
-        local.hashes.restart(local.applied);
+        local.hashes.begin_run(local.applied);
 
         let mut replica = Self::new(local, backend, file);
-        replica.comparisons.replay = replay;
+        replica.divergence_check.replay = replay;
         replica
-            .comparisons
+            .divergence_check
             .replay
             .compare(&replica.local, &mut replica.actions);
         replica
             .addresses
             .start(addresses, &replica.local, &mut replica.actions);
 
-        if let Some((file, snapshot)) = found {
+        if let Some((file, snapshot)) = disk_snapshot {
             replica.start_from_snapshot(file, &snapshot);
         }
         Ok(replica)
@@ -289,43 +304,43 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // The log no longer has the entry of this membership, so applying it will not announce the
         // members.
         let at = snapshot.membership_at.index;
-        announce_members(at, &snapshot.membership, &mut self.actions);
+        publish_committed_membership(at, &snapshot.membership, &mut self.actions);
     }
 
     /// Creates the replica and its components. `backend` must hold the state of `snapshot`.
     fn new(local: LocalNode, backend: B, snapshot: Option<SnapshotFile>) -> Self {
-        let was_damaged = local.raft().and_then(Raft::claim).is_some();
+        let was_corrupt = local.raft().and_then(Raft::claim).is_some();
         Self {
             actions: VecDeque::new(),
-            writes: Writes::new(),
-            reads: Reads::new(),
-            changes: BTreeSet::new(),
-            progress: Progress::after_start(was_damaged),
+            writes: PendingWrites::new(),
+            reads: PendingReads::new(),
+            pending_membership_changes: BTreeSet::new(),
+            catch_up: CatchUpState::after_start(was_corrupt),
             shutdown: None,
-            backlog: Backlog::default(),
+            backlog: LogBacklog::default(),
             apply_lag: ApplyLag::default(),
-            has_stored_no_claim: false,
-            delays: OwnDelays::default(),
+            is_hard_state_without_claim: false,
+            delays: LocalDelays::default(),
             commit_broadcast: CommitBroadcast::default(),
-            unapplied: Unapplied::default(),
-            machine_clock: MachineClock::default(),
-            addresses: Addresses::default(),
-            announcer: Announcer::default(),
+            unapplied: ApplyQueue::default(),
+            machine_clock: StateMachineClock::default(),
+            addresses: PeerAddresses::default(),
+            membership_announcer: MembershipAnnouncer::default(),
             wiped: WipedMembers::default(),
-            upgrade: Upgrade::new(backend.release()),
+            upgrade: VersionUpgrade::new(backend.release()),
             pings: Pings::default(),
-            standbys: Standbys::default(),
+            standbys: VoterReplacer::default(),
             preferred_leader: PreferredLeader::default(),
-            comparisons: Comparisons::default(),
+            divergence_check: DivergenceCheck::default(),
             snapshots: Snapshots::new(snapshot),
-            announcements: Announcements::default(),
-            receiver: Receiver::default(),
-            requester: Requester::new(local.config.fetch, local.identity.boot),
+            snapshot_announcements: SnapshotSender::default(),
+            snapshot_receiver: SnapshotReceiver::default(),
+            fetch_requester: Requester::new(local.config.fetch, local.identity.boot),
             fetch_server: FetchServer::default(),
             log_repair: LogRepair::default(),
-            damage: Damage::default(),
+            corruption: CorruptionRepair::default(),
             defragmentation: Defragmentation::default(),
-            tidy_at: 0,
+            next_file_maintenance_ticks: 0,
             local,
             backend,
         }
@@ -333,13 +348,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 }
 
 /// The addresses of all members that the disk names. Some were removed, and may not know it yet.
-fn known_addresses(disk: &FormedDisk) -> NodeAddresses {
-    let snapshot = disk.snapshot.iter().map(|(_, known)| &known.membership);
+fn known_addresses(disk: &RecoveredDisk) -> NodeAddresses {
+    let snapshot = disk.snapshot.iter().map(|(_, stored)| &stored.membership);
     let in_log = disk.memberships.iter().map(|(_, membership)| membership);
     snapshot.chain(in_log).flat_map(crate::addresses).collect()
 }
 
-fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Member, ReplicaError> {
+fn recover(
+    config: Config,
+    identity: Identity,
+    disk: RecoveredDisk,
+) -> Result<MemberState, ReplicaError> {
     let found = disk.initial_membership.as_ref().map(cluster_id);
     // The cluster id is a hash of the first membership, so both must match.
     if let Some(found) = found
@@ -352,7 +371,7 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
     }
 
     // Start an election early: a live leader would connect within two heartbeats.
-    let soon = 2 * config.heartbeat_ticks;
+    let election_delay_ticks = 2 * config.heartbeat_ticks;
     let mut core = Raft::recover_from_summary(
         config,
         DiskSummary {
@@ -370,10 +389,10 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
         },
     )?;
 
-    core.leader_presumed_dead(soon);
-    Ok(Member {
+    core.leader_presumed_dead(election_delay_ticks);
+    Ok(MemberState {
         core,
         initial_membership: disk.initial_membership,
-        durable: true,
+        is_durable: true,
     })
 }

@@ -2,14 +2,14 @@
 
 use raft_core::{Identity, Index, MemberId, NodeId, Raft, Status};
 use raft_node_protocol::release::Release;
-use raft_node_protocol::{Problem, Readability};
+use raft_node_protocol::{Problem, ReadAvailability};
 
 use super::Replica;
 use crate::bootstrap::NodeAddresses;
-use crate::parts::local_node::Phase;
-use crate::parts::log_repair::NotFound;
-use crate::parts::strangers;
-use crate::{Backend, Divergence, NotApplied, View};
+use crate::components::local_node::ClusterPhase;
+use crate::components::log_repair::MissingLogData;
+use crate::components::peer_filter;
+use crate::{Backend, Divergence, NodeView, NotApplied};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
@@ -20,14 +20,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// A summary of the node's Raft state, for the header of every response.
     #[must_use]
-    pub fn view(&self) -> View {
-        View {
+    pub fn view(&self) -> NodeView {
+        NodeView {
             cluster: self.local.identity.cluster,
             node: self.local.me().node,
             term: self.local.term(),
             role: self.local.role(),
             applied: self.local.applied,
-            hears_leader: self
+            has_live_leader: self
                 .local
                 .raft()
                 .is_some_and(|raft| raft.leader().is_some()),
@@ -36,19 +36,19 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Why the node has not joined a cluster yet. None once the cluster is formed.
     #[must_use]
-    pub fn waits_for(&self) -> Option<Problem> {
+    pub fn cluster_wait_reason(&self) -> Option<Problem> {
         match &self.local.phase {
-            Phase::Forming(bootstrap) => Some(bootstrap.waits_for()),
-            Phase::Restoring(_) => Some(Problem::other("writing the restored state")),
-            Phase::Joining => Some(self.how_to_be_added()),
-            Phase::Formed(_) => None,
+            ClusterPhase::Bootstrapping(bootstrap) => Some(bootstrap.wait_reason()),
+            ClusterPhase::RestoringBackup(_) => Some(Problem::other("writing the restored state")),
+            ClusterPhase::Joining => Some(self.joining_status()),
+            ClusterPhase::Formed(_) => None,
         }
     }
 
     /// Whether the node waits for others to bootstrap a cluster with it.
     #[must_use]
-    pub fn is_forming(&self) -> bool {
-        matches!(self.local.phase, Phase::Forming(_))
+    pub fn is_bootstrapping(&self) -> bool {
+        matches!(self.local.phase, ClusterPhase::Bootstrapping(_))
     }
 
     /// The number of writes and reads that have not completed yet.
@@ -78,8 +78,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The error that redirects a client to the leader, for a request that only the leader can
     /// serve.
     #[must_use]
-    pub fn not_leader(&self) -> NotApplied {
-        self.addresses.not_leader(&self.local)
+    pub fn not_leader_error(&self) -> NotApplied {
+        self.addresses.not_leader_error(&self.local)
     }
 
     /// The addresses of the other nodes, without those that were removed.
@@ -96,55 +96,55 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Whether this node processes the messages of `node`, instead of ignoring them.
     #[must_use]
-    pub fn listens_to(&self, node: NodeId) -> bool {
-        strangers::listens_to(node, &self.addresses, &self.local)
+    pub fn accepts_messages_from(&self, node: NodeId) -> bool {
+        peer_filter::listens_to(node, &self.addresses, &self.local)
     }
 
     /// The members that came back with a new data directory, with their new incarnations.
-    pub fn wiped(&self) -> impl Iterator<Item = MemberId> {
+    pub fn wiped_members(&self) -> impl Iterator<Item = MemberId> {
         self.wiped.list(&self.local)
     }
 
     /// Whether the node may serve reads from its local state.
     #[must_use]
-    pub fn readability(&self) -> Readability {
-        self.progress.readability(&self.local)
+    pub fn readability(&self) -> ReadAvailability {
+        self.catch_up.readability(&self.local)
     }
 
     /// Whether the node has applied all that was committed when it first heard a leader.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
-        self.progress.has_caught_up()
+        self.catch_up.has_caught_up()
     }
 
     /// The data that the last attempt at a log repair could not find. None while there is a leader.
     #[must_use]
-    pub fn not_found(&self) -> Option<&NotFound> {
-        self.log_repair.not_found()
+    pub fn missing_repair_data(&self) -> Option<&MissingLogData> {
+        self.log_repair.missing_data()
     }
 
     /// The divergence between this node and other members, if one was detected.
     #[must_use]
     pub fn divergence(&self) -> Option<&Divergence> {
-        self.comparisons.divergence()
+        self.divergence_check.divergence()
     }
 
     /// Hashes of the state after some recent entries, with their indexes, ascending.
     #[must_use]
     pub fn state_hashes(&self) -> Vec<(u64, u64)> {
-        self.local.hashes.states(self.backend.state_hash())
+        self.local.hashes.state_hashes(self.backend.state_hash())
     }
 
     /// The newest entry after which the whole state was compared with that of another member.
     #[must_use]
-    pub fn states_compared(&self) -> Index {
-        self.comparisons.states_compared()
+    pub fn last_compared_index(&self) -> Index {
+        self.divergence_check.last_compared_index()
     }
 
     /// Whether the state can be compared with those of all members, as far as this node knows.
     #[must_use]
     pub fn is_comparable(&self) -> bool {
-        self.comparisons.is_comparable(&self.local)
+        self.divergence_check.is_comparable(&self.local)
     }
 
     /// The problems of the replicated state: faults of the backend, deferred snapshots and
@@ -152,8 +152,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn state_problems(&self) -> Vec<Problem> {
         let mut problems = self.backend.report().problems;
-        problems.extend(self.upgrade.problem(self.version()));
-        problems.extend(self.comparisons.problems(&self.local));
+        problems.extend(
+            self.upgrade
+                .deferred_snapshot_problem(self.cluster_version()),
+        );
+        problems.extend(self.divergence_check.problems(&self.local));
         problems
     }
 
@@ -166,22 +169,22 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether the log may contain an entry that upgrades the version and is not applied yet. Only
     /// for a leader.
     #[must_use]
-    pub fn is_raising(&self) -> bool {
-        self.upgrade.is_raising(&self.local)
+    pub fn is_version_upgrade_pending(&self) -> bool {
+        self.upgrade.is_upgrade_pending(&self.local)
     }
 
     /// Explains why a version in force is lower than this node supports. None if both are up to
     /// date, or if this node is not the leader.
     #[must_use]
-    pub fn holds_version_back(&self) -> Option<String> {
+    pub fn upgrade_blocker(&self) -> Option<String> {
         self.upgrade
-            .holds_version_back(self.format_versions(), &self.local)
+            .describe_upgrade_blockers(self.format_versions(), &self.local)
     }
 
     /// The time of the last [`Replica::advance`], in ticks.
     #[must_use]
     pub fn ticks(&self) -> u64 {
-        self.local.ticks
+        self.local.now_ticks
     }
 
     /// The shortest time that this node waits for a leader before it starts an election, in ticks.

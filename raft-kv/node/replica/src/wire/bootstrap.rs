@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Incarnation, MemberId, NodeId};
 use raft_node_machine::wire::{
-    MEMBERS_MAX, PackedAddresses, RestoredState, put_file, put_log_id, put_membership, read_file,
-    read_log_id, read_membership,
+    MEMBERS_MAX, PackedAddresses, RestoredState, put_log_id, put_membership, put_snapshot_file,
+    read_log_id, read_membership, read_snapshot_file,
 };
 use raft_node_protocol::wire::packed::{self, append, unpack};
 use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BootstrapMessage, Formed, Hello};
 
-const WHAT: &str = "bootstrap message";
+const FORMAT_NAME: &str = "bootstrap message";
 
 const HELLO: u8 = 1;
 const FORMED: u8 = 2;
@@ -39,8 +39,8 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
             let kind = hello.restored.map_or(HELLO, |_| RESTORED_HELLO);
             out.put_slice(&[kind, 0, 0]);
             if let Some(restored) = &hello.restored {
-                put_file(&mut out, &restored.source);
-                put_file(&mut out, &restored.file);
+                put_snapshot_file(&mut out, &restored.source);
+                put_snapshot_file(&mut out, &restored.file);
             }
 
             let hello = PackedHello {
@@ -48,7 +48,7 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
                 incarnation: hello.from.incarnation.0,
                 initial_members: PackedAddresses::new(&hello.initial_members),
                 known: hello
-                    .known
+                    .known_incarnations
                     .iter()
                     .map(|(node, incarnation)| (node.0, incarnation.0))
                     .collect(),
@@ -59,9 +59,9 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
         BootstrapMessage::Formed(formed) => {
             out.put_slice(&[FORMED, 0, 0]);
             out.put_slice(&formed.cluster.0);
-            put_log_id(&mut out, formed.current_at);
+            put_log_id(&mut out, formed.current_membership_at);
             put_membership(&mut out, &formed.initial_membership);
-            put_membership(&mut out, &formed.current);
+            put_membership(&mut out, &formed.current_membership);
         }
     }
     out.into()
@@ -72,40 +72,45 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
 /// # Errors
 /// If the bytes are not a valid bootstrap message.
 pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
-    let mut reader = Reader::new(WHAT, body)?;
+    let mut reader = Reader::new(FORMAT_NAME, body)?;
     let kind = reader.u8()?;
     reader.reserved(2)?;
 
     let restored = match kind {
         HELLO => None,
         RESTORED_HELLO => Some(RestoredState {
-            source: read_file(&mut reader)?,
-            file: read_file(&mut reader)?,
+            source: read_snapshot_file(&mut reader)?,
+            file: read_snapshot_file(&mut reader)?,
         }),
         FORMED => {
             let formed = Formed {
-                cluster: ClusterId(reader.cluster()?),
-                current_at: read_log_id(&mut reader)?,
+                cluster: ClusterId(reader.cluster_id()?),
+                current_membership_at: read_log_id(&mut reader)?,
                 initial_membership: read_membership(&mut reader)?,
-                current: read_membership(&mut reader)?,
+                current_membership: read_membership(&mut reader)?,
             };
             reader.finish()?;
             return Ok(BootstrapMessage::Formed(formed));
         }
-        kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
+        kind => {
+            return Err(DecodeError::UnknownKind {
+                what: FORMAT_NAME,
+                kind,
+            });
+        }
     };
 
     // The limit is doubled, because a hello has two lists of members.
-    let hello: PackedHello = unpack(WHAT, &reader.rest_taken(), 2 * MEMBERS_MAX)?;
+    let hello: PackedHello = unpack(FORMAT_NAME, &reader.take_rest(), 2 * MEMBERS_MAX)?;
     let known = hello.known.into_iter();
     Ok(BootstrapMessage::Hello(Hello {
         from: MemberId {
             node: NodeId(hello.node),
             incarnation: Incarnation(hello.incarnation),
         },
-        initial_members: hello.initial_members.check()?,
+        initial_members: hello.initial_members.into_validated()?,
         restored,
-        known: known
+        known_incarnations: known
             .map(|(node, incarnation)| (NodeId(node), Incarnation(incarnation)))
             .collect(),
     }))

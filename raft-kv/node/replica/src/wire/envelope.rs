@@ -7,9 +7,8 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogReport,
-    MemberId, Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot,
-    Stalls, Term,
+    AppendResult, Boot, ClusterId, CpuWait, Delays, Entry, Envelope, Incarnation, Index, LogReport,
+    MemberId, Message, NodeId, Payload, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
 };
 use raft_node_machine::wire::{
     PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload, put_log_id,
@@ -20,10 +19,10 @@ use raft_node_protocol::wire::{Chunks, DecodeError, Reader, VERSION};
 
 use super::ENTRIES_MAX;
 
-const WHAT: &str = "envelope";
+const FORMAT_NAME: &str = "envelope";
 const HEADER_BYTES: usize = 84;
-const APPEND_BYTES: usize = 28;
-const ROW_BYTES: usize = 21;
+const APPEND_FIELDS_BYTES: usize = 28;
+const ENTRY_ROW_BYTES: usize = 21;
 
 const PRE_VOTE_REQUEST: u8 = 1;
 const PRE_VOTE_RESPONSE: u8 = 2;
@@ -41,10 +40,10 @@ const NOT_A_MEMBER: u8 = 13;
 const SURVEY_REQUEST: u8 = 14;
 const SURVEY_RESPONSE: u8 = 15;
 
-const MATCHED: u8 = 0;
-const CONFLICT: u8 = 1;
-const FULL: u8 = 2;
-const CONFLICT_WITH_CLAIM: u8 = 3;
+const APPEND_MATCHED: u8 = 0;
+const APPEND_CONFLICT: u8 = 1;
+const APPEND_DISK_FULL: u8 = 2;
+const APPEND_CONFLICT_WITH_CLAIM: u8 = 3;
 
 /// Encodes a message between members as the body of a frame, in chunks. Long payloads (from 1 KiB)
 /// are shared, not copied.
@@ -69,17 +68,17 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
     out.put_u64_le(id.number);
 
     match &envelope.message {
-        Message::PreVoteRequest { last, .. } => put_log_id(&mut out, *last),
+        Message::PreVote { last, .. } => put_log_id(&mut out, *last),
         Message::NotAMember { at, .. } => put_log_id(&mut out, *at),
-        Message::VoteRequest { last, transfer, .. } => {
+        Message::RequestVote { last, transfer, .. } => {
             put_log_id(&mut out, *last);
             out.put_u8(u8::from(*transfer));
         }
         Message::TimeoutNow { slow, .. } => put_slow_leader(&mut out, *slow),
-        Message::PreVoteResponse { granted, .. } | Message::VoteResponse { granted, .. } => {
+        Message::PreVoteResponse { granted, .. } | Message::RequestVoteResponse { granted, .. } => {
             out.put_u8(u8::from(*granted));
         }
-        Message::AppendRequest {
+        Message::AppendEntries {
             prev,
             entries,
             commit,
@@ -90,16 +89,18 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             // Only entries can be large, so only they may need further chunks.
             return put_entries(out, entries);
         }
-        Message::AppendResponse { result, .. } => put_append_result(&mut out, result),
-        Message::ReadRequest { .. } | Message::SurveyRequest { .. } => {}
+        Message::AppendEntriesResponse { result, .. } => put_append_result(&mut out, result),
+        Message::ReadIndex { .. } | Message::SurveyRequest { .. } => {}
         Message::SurveyResponse { report, .. } => put_log_report(&mut out, report),
-        Message::ReadResponse { index, .. } => put_optional(&mut out, index.map(|index| index.0)),
-        Message::SnapshotRequest { snapshot, .. } => {
+        Message::ReadIndexResponse { index, .. } => {
+            put_optional(&mut out, index.map(|index| index.0));
+        }
+        Message::InstallSnapshot { snapshot, .. } => {
             put_log_id(&mut out, snapshot.last);
             put_log_id(&mut out, snapshot.membership_at);
             put_membership(&mut out, &snapshot.membership);
         }
-        Message::HeartbeatRequest { commit, .. } => out.put_u64_le(commit.0),
+        Message::Heartbeat { commit, .. } => out.put_u64_le(commit.0),
         Message::HeartbeatResponse {
             match_index,
             full,
@@ -122,11 +123,11 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
 fn put_append_result(out: &mut Vec<u8>, result: &AppendResult) {
     match result {
         AppendResult::Matched(index) => {
-            out.put_u8(MATCHED);
+            out.put_u8(APPEND_MATCHED);
             out.put_u64_le(index.0);
         }
         AppendResult::Full(index) => {
-            out.put_u8(FULL);
+            out.put_u8(APPEND_DISK_FULL);
             out.put_u64_le(index.0);
         }
         AppendResult::Conflict {
@@ -135,9 +136,9 @@ fn put_append_result(out: &mut Vec<u8>, result: &AppendResult) {
             has_claim,
         } => {
             out.put_u8(if *has_claim {
-                CONFLICT_WITH_CLAIM
+                APPEND_CONFLICT_WITH_CLAIM
             } else {
-                CONFLICT
+                APPEND_CONFLICT
             });
             out.put_u64_le(prev.0);
             put_log_id(out, *hint);
@@ -147,16 +148,16 @@ fn put_append_result(out: &mut Vec<u8>, result: &AppendResult) {
 
 fn kind_and_id(message: &Message) -> (u8, RequestId) {
     match message {
-        Message::PreVoteRequest { id, .. } => (PRE_VOTE_REQUEST, *id),
+        Message::PreVote { id, .. } => (PRE_VOTE_REQUEST, *id),
         Message::PreVoteResponse { id, .. } => (PRE_VOTE_RESPONSE, *id),
-        Message::VoteRequest { id, .. } => (VOTE_REQUEST, *id),
-        Message::VoteResponse { id, .. } => (VOTE_RESPONSE, *id),
-        Message::AppendRequest { id, .. } => (APPEND_REQUEST, *id),
-        Message::AppendResponse { id, .. } => (APPEND_RESPONSE, *id),
-        Message::ReadRequest { id } => (READ_REQUEST, *id),
-        Message::ReadResponse { id, .. } => (READ_RESPONSE, *id),
-        Message::SnapshotRequest { id, .. } => (SNAPSHOT_REQUEST, *id),
-        Message::HeartbeatRequest { id, .. } => (HEARTBEAT_REQUEST, *id),
+        Message::RequestVote { id, .. } => (VOTE_REQUEST, *id),
+        Message::RequestVoteResponse { id, .. } => (VOTE_RESPONSE, *id),
+        Message::AppendEntries { id, .. } => (APPEND_REQUEST, *id),
+        Message::AppendEntriesResponse { id, .. } => (APPEND_RESPONSE, *id),
+        Message::ReadIndex { id } => (READ_REQUEST, *id),
+        Message::ReadIndexResponse { id, .. } => (READ_RESPONSE, *id),
+        Message::InstallSnapshot { id, .. } => (SNAPSHOT_REQUEST, *id),
+        Message::Heartbeat { id, .. } => (HEARTBEAT_REQUEST, *id),
         Message::HeartbeatResponse { id, .. } => (HEARTBEAT_RESPONSE, *id),
         Message::TimeoutNow { id, .. } => (TIMEOUT_NOW, *id),
         Message::NotAMember { id, .. } => (NOT_A_MEMBER, *id),
@@ -167,18 +168,18 @@ fn kind_and_id(message: &Message) -> (u8, RequestId) {
 
 /// The approximate size of the first chunk after the header, so that it is allocated once.
 fn body_bytes(message: &Message) -> usize {
-    let Message::AppendRequest { entries, .. } = message else {
-        return APPEND_BYTES;
+    let Message::AppendEntries { entries, .. } = message else {
+        return APPEND_FIELDS_BYTES;
     };
     let row = |entry: &Entry| {
         let payload_bytes = entry.payload.len_bytes();
         if payload_bytes < SHARE_BYTES_MIN {
-            ROW_BYTES + payload_bytes
+            ENTRY_ROW_BYTES + payload_bytes
         } else {
-            ROW_BYTES
+            ENTRY_ROW_BYTES
         }
     };
-    APPEND_BYTES + entries.iter().map(row).sum::<usize>()
+    APPEND_FIELDS_BYTES + entries.iter().map(row).sum::<usize>()
 }
 
 fn put_member(out: &mut Vec<u8>, member: MemberId) {
@@ -193,7 +194,7 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
         entries.len()
     );
 
-    out.put_u32_le(length(entries.len()));
+    out.put_u32_le(length_as_u32(entries.len()));
     for entry in entries {
         put_log_id(&mut out, entry.id);
         let (kind, bytes) = match &entry.payload {
@@ -203,22 +204,22 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
             Payload::Membership(_) => (PAYLOAD_MEMBERSHIP, encode_payload(&entry.payload).1.len()),
         };
         out.put_u8(kind);
-        out.put_u32_le(length(bytes));
+        out.put_u32_le(length_as_u32(bytes));
     }
 
     // The payloads follow the table, because large payloads become chunks of their own.
-    let mut chunks = Chunks::begin(out);
+    let mut chunks = Chunks::starting_with(out);
     for entry in entries {
         match &entry.payload {
-            Payload::Command(bytes) => chunks.add(bytes),
+            Payload::Command(bytes) => chunks.append_shared(bytes),
             Payload::Noop => {}
-            Payload::Membership(_) => chunks.add(&encode_payload(&entry.payload).1),
+            Payload::Membership(_) => chunks.append_shared(&encode_payload(&entry.payload).1),
         }
     }
     chunks.finish()
 }
 
-fn length(length: usize) -> u32 {
+fn length_as_u32(length: usize) -> u32 {
     u32::try_from(length).expect("a payload of 4 GiB is rejected long before it is replicated")
 }
 
@@ -227,11 +228,11 @@ fn length(length: usize) -> u32 {
 /// # Errors
 /// If the bytes are not a valid envelope. The core checks whether the fields are consistent.
 pub fn decode_envelope(body: Bytes) -> Result<Envelope, DecodeError> {
-    let mut reader = Reader::new(WHAT, body)?;
+    let mut reader = Reader::new(FORMAT_NAME, body)?;
     let kind = reader.u8()?;
     reader.reserved(2)?;
 
-    let cluster = ClusterId(reader.cluster()?);
+    let cluster = ClusterId(reader.cluster_id()?);
     let member = read_member(&mut reader)?;
     let boot = Boot(reader.u64()?);
     let to = read_member(&mut reader)?;
@@ -256,7 +257,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
     // The fields are read in the order in which they are written here, so their order is part of
     // the format, in all decoders.
     Ok(match kind {
-        PRE_VOTE_REQUEST => Message::PreVoteRequest {
+        PRE_VOTE_REQUEST => Message::PreVote {
             id,
             last: read_log_id(reader)?,
         },
@@ -264,7 +265,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             id,
             granted: reader.bool()?,
         },
-        VOTE_REQUEST => Message::VoteRequest {
+        VOTE_REQUEST => Message::RequestVote {
             id,
             last: read_log_id(reader)?,
             transfer: reader.bool()?,
@@ -277,26 +278,26 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             id,
             at: read_log_id(reader)?,
         },
-        VOTE_RESPONSE => Message::VoteResponse {
+        VOTE_RESPONSE => Message::RequestVoteResponse {
             id,
             granted: reader.bool()?,
         },
-        APPEND_REQUEST => Message::AppendRequest {
+        APPEND_REQUEST => Message::AppendEntries {
             id,
             prev: read_log_id(reader)?,
             commit: Index(reader.u64()?),
             entries: read_entries(reader)?.into(),
         },
-        APPEND_RESPONSE => Message::AppendResponse {
+        APPEND_RESPONSE => Message::AppendEntriesResponse {
             id,
             result: read_append_result(reader)?,
         },
-        READ_REQUEST => Message::ReadRequest { id },
-        READ_RESPONSE => Message::ReadResponse {
+        READ_REQUEST => Message::ReadIndex { id },
+        READ_RESPONSE => Message::ReadIndexResponse {
             id,
             index: read_optional(reader)?.map(Index),
         },
-        SNAPSHOT_REQUEST => Message::SnapshotRequest {
+        SNAPSHOT_REQUEST => Message::InstallSnapshot {
             id,
             snapshot: Snapshot {
                 last: read_log_id(reader)?,
@@ -304,7 +305,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
                 membership: read_membership(reader)?,
             },
         },
-        HEARTBEAT_REQUEST => Message::HeartbeatRequest {
+        HEARTBEAT_REQUEST => Message::Heartbeat {
             id,
             commit: Index(reader.u64()?),
         },
@@ -325,18 +326,23 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             report: Box::new(read_log_report(reader)?),
         },
         // A newer release sends new messages only to nodes that know them.
-        kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
+        kind => {
+            return Err(DecodeError::UnknownKind {
+                what: FORMAT_NAME,
+                kind,
+            });
+        }
     })
 }
 
 fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> {
     Ok(match reader.u8()? {
-        MATCHED => AppendResult::Matched(Index(reader.u64()?)),
-        FULL => AppendResult::Full(Index(reader.u64()?)),
-        kind @ (CONFLICT | CONFLICT_WITH_CLAIM) => AppendResult::Conflict {
+        APPEND_MATCHED => AppendResult::Matched(Index(reader.u64()?)),
+        APPEND_DISK_FULL => AppendResult::Full(Index(reader.u64()?)),
+        kind @ (APPEND_CONFLICT | APPEND_CONFLICT_WITH_CLAIM) => AppendResult::Conflict {
             prev: Index(reader.u64()?),
             hint: read_log_id(reader)?,
-            has_claim: kind == CONFLICT_WITH_CLAIM,
+            has_claim: kind == APPEND_CONFLICT_WITH_CLAIM,
         },
         kind => {
             let what = "result of an append";
@@ -379,8 +385,8 @@ fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
 fn put_delays(out: &mut Vec<u8>, delays: Delays) {
     out.put_u8(u8::from(delays.sync_micros.is_some()));
     out.put_u32_le(delays.sync_micros.unwrap_or(0));
-    out.put_u8(delays.processor.time_percent);
-    out.put_u16_le(delays.processor.slowdown_percent);
+    out.put_u8(delays.cpu.time_percent);
+    out.put_u16_le(delays.cpu.slowdown_percent);
 }
 
 fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
@@ -393,7 +399,7 @@ fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
 
     Ok(Delays {
         sync_micros: is_measured.then_some(sync_micros),
-        processor: ProcessorWait {
+        cpu: CpuWait {
             time_percent: reader.u8()?,
             slowdown_percent: reader.u16()?,
         },
@@ -435,7 +441,7 @@ fn read_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
         });
     }
 
-    let mut rows = Reader::part(WHAT, reader.take(count * ROW_BYTES)?);
+    let mut rows = Reader::unversioned(FORMAT_NAME, reader.take(count * ENTRY_ROW_BYTES)?);
     // The whole table has arrived, so a forged count cannot cause a large allocation.
     let mut entries = Vec::with_capacity(count);
     while rows.remaining() > 0 {

@@ -1,7 +1,7 @@
 //! The messages with which a member fetches blocks of an object from another member.
 
 use bytes::{BufMut, Bytes};
-use raft_node_protocol::wire::{DecodeError, LIST_MAX, Reader, VERSION, buffer, packed};
+use raft_node_protocol::wire::{DecodeError, REQUEST_LIST_MAX, Reader, VERSION, buffer, packed};
 use serde::{Deserialize, Serialize};
 
 /// Names a block within its object. The kind of the object says what the numbers mean.
@@ -30,7 +30,7 @@ pub struct FetchRequest {
     /// The name of the object.
     #[serde(with = "packed::shared")]
     pub object: Bytes,
-    /// At most [`LIST_MAX`] blocks, in the order in which the sender needs them.
+    /// At most [`REQUEST_LIST_MAX`] blocks, in the order in which the sender needs them.
     #[serde(deserialize_with = "packed::list")]
     pub blocks: Vec<BlockId>,
     /// The size limit of the response, which ends with the block that reaches this size.
@@ -62,7 +62,7 @@ pub enum FetchMessage {
 /// Encodes a fetch message as the body of a frame, in chunks. The blocks are shared, not copied.
 #[must_use]
 pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {
-    let mut out = buffer::open();
+    let mut out = buffer::take_scratch_buffer();
     out.put_u8(VERSION);
     packed::pack(out, message)
 }
@@ -73,5 +73,9 @@ pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {
 /// If the bytes are not a valid fetch message.
 pub fn decode_fetch(body: Bytes) -> Result<FetchMessage, DecodeError> {
     let what = "fetch message";
-    packed::unpack(what, &Reader::new(what, body)?.rest_taken(), LIST_MAX)
+    packed::unpack(
+        what,
+        &Reader::new(what, body)?.take_rest(),
+        REQUEST_LIST_MAX,
+    )
 }

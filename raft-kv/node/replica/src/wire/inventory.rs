@@ -6,7 +6,7 @@ use raft_node_protocol::wire::{DecodeError, packed};
 use serde::{Deserialize, Serialize};
 
 /// Limit on the total number of runs and snapshots in an inventory. Half as many fit into a frame.
-pub const INVENTORY_MAX: usize = 1 << 18;
+pub const INVENTORY_ITEMS_MAX: usize = 1 << 18;
 
 /// The entries and snapshots in a node's files, including the corrupt files.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct EntryRun {
 /// Encodes an inventory.
 #[must_use]
 pub fn encode_inventory(inventory: &Inventory) -> Bytes {
-    packed::pack_whole(inventory)
+    packed::pack_contiguous(inventory)
 }
 
 /// Decodes an inventory.
@@ -57,7 +57,7 @@ pub fn encode_inventory(inventory: &Inventory) -> Bytes {
 /// If the bytes are not a valid inventory.
 pub fn decode_inventory(bytes: &Bytes) -> Result<Inventory, DecodeError> {
     let what = "inventory";
-    let inventory: Inventory = packed::unpack(what, bytes, INVENTORY_MAX)?;
+    let inventory: Inventory = packed::unpack(what, bytes, INVENTORY_ITEMS_MAX)?;
 
     let is_possible = |run: &EntryRun| (1..=run.last).contains(&run.first) && run.last < 1 << 62;
     if !inventory.runs.iter().all(is_possible) {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inventory_has_these_bytes() {
+    fn inventory_matches_golden_bytes() {
         let bytes = Bytes::from_static(&[1, 2, 5, 9, 1, 1, 1, 4, 1, 100, 7]);
         assert_eq!(encode_inventory(&inventory(5)), bytes);
         assert_eq!(decode_inventory(&bytes), Ok(inventory(5)));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_must_have_entries() {
+    fn decoder_rejects_a_run_with_impossible_indexes() {
         for first in [0, 10] {
             assert!(decode_inventory(&encode_inventory(&inventory(first))).is_err());
         }

@@ -6,7 +6,7 @@ use raft_core::{ClusterId, HardState, Incarnation, Index, LogId, MemberId, NodeI
 use raft_node_machine::wire::ADDRESS_BYTES_MAX;
 use raft_node_protocol::wire::{DATA_VERSION, DecodeError, Reader, VERSION};
 
-use super::{DirectoryIdentity, Fallback, Metadata};
+use super::{DirectoryIdentity, FallbackMetadata, Metadata};
 use raft_node_protocol::release::{self, FormatVersions, Release};
 
 /// Encodes the metadata of a log, as 52 bytes, or 68 with a claim.
@@ -47,7 +47,7 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     let has_claim = reader.bool()?;
     reader.reserved(1)?;
 
-    let cluster = ClusterId(reader.cluster()?);
+    let cluster = ClusterId(reader.cluster_id()?);
     let term = Term(reader.u64()?);
     let commit = Index(reader.u64()?);
     let vote = MemberId {
@@ -82,7 +82,7 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
 
 /// Encodes the fallback of a log.
 #[must_use]
-pub fn encode_fallback(fallback: &Fallback) -> Bytes {
+pub fn encode_fallback(fallback: &FallbackMetadata) -> Bytes {
     let head = [VERSION, u8::from(fallback.is_only_voter)];
     [&head, &*encode_metadata(&fallback.metadata)]
         .concat()
@@ -93,9 +93,9 @@ pub fn encode_fallback(fallback: &Fallback) -> Bytes {
 ///
 /// # Errors
 /// If the bytes are truncated or malformed.
-pub fn decode_fallback(bytes: Bytes) -> Result<Fallback, DecodeError> {
+pub fn decode_fallback(bytes: Bytes) -> Result<FallbackMetadata, DecodeError> {
     let is_only_voter = Reader::new("fallback", bytes.clone())?.bool()?;
-    Ok(Fallback {
+    Ok(FallbackMetadata {
         metadata: decode_metadata(bytes.slice(2..))?,
         is_only_voter,
     })
@@ -106,7 +106,7 @@ pub fn decode_fallback(bytes: Bytes) -> Result<Fallback, DecodeError> {
 pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
     let mut out = Vec::with_capacity(20);
     out.put_u8(DATA_VERSION);
-    out.put_u8(u8::from(identity.restored));
+    out.put_u8(u8::from(identity.is_restored));
     out.put_u8(identity.kind.into());
     out.put_u8(0);
     out.put_u64_le(identity.node.0);
@@ -120,14 +120,14 @@ pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
 /// If the bytes are truncated or malformed.
 pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     let mut reader = Reader::with_version("directory identity", DATA_VERSION, bytes)?;
-    let restored = reader.bool()?;
+    let is_restored = reader.bool()?;
     let kind = reader.u8()?.into();
     reader.reserved(1)?;
 
     let identity = DirectoryIdentity {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
-        restored,
+        is_restored,
         kind,
     };
     reader.finish()?;
@@ -150,7 +150,7 @@ pub struct NodeInfo {
 pub fn encode_node_info(info: &NodeInfo) -> Bytes {
     let release = &info.release;
     let address = info.address.as_str();
-    let name = release::clip(&release.name);
+    let name = release::truncate_release_name(&release.name);
 
     let mut out = Vec::with_capacity(15 + name.len() + address.len());
     out.put_u8(VERSION);
@@ -181,7 +181,7 @@ pub fn encode_node_info(info: &NodeInfo) -> Bytes {
 /// # Errors
 /// If the bytes are truncated or malformed.
 pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
-    let mut reader = Reader::part("node information", bytes);
+    let mut reader = Reader::unversioned("node information", bytes);
     reader.u8()?;
 
     let version_max = reader.u16()?;
@@ -200,7 +200,7 @@ pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
         _ => String::new(),
     };
 
-    let mut release = Release::new(release::clip(&name), version_max);
+    let mut release = Release::new(release::truncate_release_name(&name), version_max);
     // Release 0.1.0 sends nothing after the address.
     release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
     Ok(NodeInfo {

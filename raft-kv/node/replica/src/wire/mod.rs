@@ -5,14 +5,14 @@
 //! input, or ignores bytes at the end. Decoded byte strings share the memory of the message. Copy
 //! those that are kept for long, because each of them keeps the whole frame in memory.
 
-mod announcement;
 mod bootstrap;
 mod envelope;
 mod fetch;
-mod hashes;
+mod hash_report;
 mod inventory;
 mod metadata;
 mod peer_message;
+mod snapshot_announcement;
 mod standby;
 
 use std::collections::BTreeMap;
@@ -21,27 +21,27 @@ use raft_core::{ClusterId, HardState, Incarnation, LogId, MemberId, Membership, 
 use raft_node_machine::wire::RestoredState;
 use raft_node_protocol::StateKind;
 
-pub use announcement::{
-    SnapshotMessage, SnapshotProgress, decode_snapshot_message, encode_snapshot_message,
-};
 pub use bootstrap::{decode_bootstrap, encode_bootstrap};
 pub use envelope::{decode_envelope, encode_envelope};
 pub use fetch::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, decode_fetch, encode_fetch,
 };
-pub use hashes::{
-    Difference, HashReport, RecordedOutputs, decode_hash_report, decode_recorded_outputs,
+pub use hash_report::{
+    Difference, HashReport, RecordedOutputHashes, decode_hash_report, decode_recorded_outputs,
     encode_hash_report, encode_recorded_outputs,
 };
 pub use inventory::{
-    EntryRun, INVENTORY_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
+    EntryRun, INVENTORY_ITEMS_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
 };
 pub use metadata::{
     NodeInfo, decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
 };
 pub use peer_message::PeerMessage;
-pub use standby::{Countdown, MemberContext, PingMessage, decode_ping, encode_ping};
+pub use snapshot_announcement::{
+    SnapshotMessage, SnapshotProgress, decode_snapshot_message, encode_snapshot_message,
+};
+pub use standby::{MemberContext, PingMessage, ReplacementCountdown, decode_ping, encode_ping};
 
 /// Limit on the entries in one `AppendEntries`. The core's `batch_bytes_max` counts at least 32
 /// bytes for each entry, so with up to 4 MiB it never exceeds this.
@@ -60,7 +60,7 @@ pub struct Metadata {
 /// The metadata with which a node starts if the end of its log is corrupt. The log stores it
 /// separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Fallback {
+pub struct FallbackMetadata {
     /// The metadata, with [`HardState::fallback`].
     pub metadata: Metadata,
     /// Whether this node is the only voter, so that no other leader could resend its lost entries.
@@ -76,7 +76,7 @@ pub struct DirectoryIdentity {
     pub incarnation: Incarnation,
     /// Whether the directory was created from a backup. Then the cluster must start with the state
     /// of that backup.
-    pub restored: bool,
+    pub is_restored: bool,
     /// The kind of state in the directory.
     pub kind: StateKind,
 }
@@ -101,7 +101,7 @@ pub struct Hello {
     pub restored: Option<RestoredState>,
     /// The initial members that have sent a hello to the sender, and the sender itself, with their
     /// incarnations. If it contains all of them, it is the sender's promise.
-    pub known: BTreeMap<NodeId, Incarnation>,
+    pub known_incarnations: BTreeMap<NodeId, Incarnation>,
 }
 
 /// Describes an existing cluster. A member sends it in response to a hello, or to announce the
@@ -113,8 +113,8 @@ pub struct Formed {
     /// The first membership of the cluster.
     pub initial_membership: Membership,
     /// The sender's current membership.
-    pub current: Membership,
+    pub current_membership: Membership,
     /// The log entry of the current membership. Of two memberships, the later one has the newer
     /// addresses.
-    pub current_at: LogId,
+    pub current_membership_at: LogId,
 }

@@ -89,7 +89,7 @@ fn encode_envelope_for(envelope: &Envelope, protocol: ProtocolVersion) -> Vec<By
         (ProtocolVersion::V2, &Message::SurveyRequest { id }) => {
             let last = LogId::ZERO;
             encode_envelope(&Envelope {
-                message: Message::PreVoteRequest { id, last },
+                message: Message::PreVote { id, last },
                 ..*envelope
             })
         }
@@ -122,7 +122,7 @@ mod tests {
 
         let id = RequestId { boot, number: 7 };
         let survey = wrap(Message::SurveyRequest { id });
-        let pre_vote = wrap(Message::PreVoteRequest {
+        let pre_vote = wrap(Message::PreVote {
             id,
             last: LogId::ZERO,
         });

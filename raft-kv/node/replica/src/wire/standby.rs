@@ -15,22 +15,22 @@ pub struct MemberContext {
     /// The address at which the other nodes reach the member.
     pub address: String,
     /// Whether the member may replace a dead voter. Ignored unless the member is a learner.
-    pub standby: bool,
+    pub is_standby: bool,
     /// The remaining delays before the leader may replace a voter. All members have the same value,
     /// except that a new member has none.
-    pub countdown: Countdown,
+    pub countdown: ReplacementCountdown,
 }
 
 /// The remaining delays before the leader may replace a voter by a standby.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Countdown {
+pub struct ReplacementCountdown {
     /// The log index of the membership before the one that set these times. So a pause that is set
     /// again differs from the earlier one, and begins again.
-    pub set_after: u64,
+    pub set_after_index: u64,
     /// The remaining time of an operator's pause of replacements.
     pub pause_ms: u64,
     /// The remaining cooldown after a replacement.
-    pub wait_ms: u64,
+    pub cooldown_ms: u64,
 }
 
 impl MemberContext {
@@ -38,9 +38,9 @@ impl MemberContext {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = self.address.clone().into_bytes();
-        if self.standby || self.countdown != Countdown::default() {
+        if self.is_standby || self.countdown != ReplacementCountdown::default() {
             out.extend([END_OF_ADDRESS, VERSION]);
-            out = append(out, &(self.standby, self.countdown));
+            out = append(out, &(self.is_standby, self.countdown));
         }
         out.into()
     }
@@ -52,9 +52,9 @@ impl MemberContext {
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let what = "context of a member";
         let end = bytes.iter().position(|byte| *byte == END_OF_ADDRESS);
-        let (standby, countdown) = match end {
+        let (is_standby, countdown) = match end {
             Some(end) => {
-                let rest = Reader::new(what, bytes.slice(end + 1..))?.rest_taken();
+                let rest = Reader::new(what, bytes.slice(end + 1..))?.take_rest();
                 unpack(what, &rest, 0)?
             }
             // `encode` writes only the address if the other fields have their defaults.
@@ -66,7 +66,7 @@ impl MemberContext {
         let address = String::from_utf8(address.into());
         Ok(Self {
             address: address.map_err(|_| DecodeError::Malformed { what, detail })?,
-            standby,
+            is_standby,
             countdown,
         })
     }
@@ -107,5 +107,5 @@ pub fn encode_ping(message: &PingMessage) -> Bytes {
 /// If the bytes are truncated or malformed.
 pub fn decode_ping(body: Bytes) -> Result<PingMessage, DecodeError> {
     let what = "ping message";
-    unpack(what, &Reader::new(what, body)?.rest_taken(), MEMBERS_MAX)
+    unpack(what, &Reader::new(what, body)?.take_rest(), MEMBERS_MAX)
 }

@@ -2,6 +2,6 @@
 
 mod roundtrip;
 mod samples;
-mod transfers;
+mod transfer_roundtrip;
 
 xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

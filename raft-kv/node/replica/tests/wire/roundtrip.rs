@@ -28,7 +28,7 @@ fn log_id() -> impl Strategy<Value = LogId> {
 fn delays(random: u64) -> raft_core::Delays {
     raft_core::Delays {
         sync_micros: (random % 3 == 1).then_some(random as u32),
-        processor: raft_core::ProcessorWait {
+        cpu: raft_core::CpuWait {
             time_percent: (random >> 32) as u8,
             slowdown_percent: (random >> 40) as u16,
         },
@@ -60,9 +60,9 @@ fn message() -> impl Strategy<Value = Message> {
                 has_claim: granted,
             };
             prop_oneof![
-                Just(Message::PreVoteRequest { id, last }),
+                Just(Message::PreVote { id, last }),
                 Just(Message::PreVoteResponse { id, granted }),
-                Just(Message::VoteRequest {
+                Just(Message::RequestVote {
                     id,
                     last,
                     transfer: granted
@@ -76,28 +76,28 @@ fn message() -> impl Strategy<Value = Message> {
                 }),
                 Just(Message::NotAMember { id, at: last }),
                 Just(Message::SurveyRequest { id }),
-                Just(Message::VoteResponse { id, granted }),
-                Just(Message::AppendRequest {
+                Just(Message::RequestVoteResponse { id, granted }),
+                Just(Message::AppendEntries {
                     id,
                     prev,
                     entries: entries.into(),
                     commit: Index(commit)
                 }),
-                Just(Message::AppendResponse {
+                Just(Message::AppendEntriesResponse {
                     id,
                     result: AppendResult::Matched(index)
                 }),
-                Just(Message::AppendResponse {
+                Just(Message::AppendEntriesResponse {
                     id,
                     result: conflict
                 }),
-                Just(Message::SnapshotRequest { id, snapshot }),
-                Just(Message::ReadRequest { id }),
-                Just(Message::ReadResponse {
+                Just(Message::InstallSnapshot { id, snapshot }),
+                Just(Message::ReadIndex { id }),
+                Just(Message::ReadIndexResponse {
                     id,
                     index: granted.then_some(index)
                 }),
-                Just(Message::HeartbeatRequest { id, commit: index }),
+                Just(Message::Heartbeat { id, commit: index }),
                 Just(Message::HeartbeatResponse {
                     id,
                     match_index: index,
@@ -109,7 +109,7 @@ fn message() -> impl Strategy<Value = Message> {
                     },
                     delays: delays(number)
                 }),
-                Just(Message::AppendResponse {
+                Just(Message::AppendEntriesResponse {
                     id,
                     result: AppendResult::Full(index)
                 }),
@@ -140,16 +140,16 @@ proptest! {
     fn bootstrap_messages_round_trip(
         from in member(),
         initial_members in btree_map(any::<u64>().prop_map(NodeId), ".{0,20}", 0..8),
-        known in btree_map(any::<u64>().prop_map(NodeId), any::<u64>().prop_map(Incarnation), 0..8),
+        known_incarnations in btree_map(any::<u64>().prop_map(NodeId), any::<u64>().prop_map(Incarnation), 0..8),
         membership in membership(),
-        current in membership(),
+        current_membership in membership(),
     ) {
         let node = from.node.0;
         let incarnation = from.incarnation.0;
         let hello = BootstrapMessage::Hello(Hello {
             from,
             initial_members,
-            known,
+            known_incarnations,
             restored: (node % 2 == 0).then(|| RestoredState {
                 source: SnapshotFile {
                     last: LogId::new(node, incarnation),
@@ -168,8 +168,8 @@ proptest! {
         let formed = BootstrapMessage::Formed(Formed {
             cluster,
             initial_membership: membership,
-            current,
-            current_at: LogId::new(node, incarnation),
+            current_membership,
+            current_membership_at: LogId::new(node, incarnation),
         });
         prop_assert_eq!(wire::decode_bootstrap(wire::encode_bootstrap(&formed)), Ok(formed));
     }
@@ -186,13 +186,13 @@ proptest! {
         let hard_state = HardState { term: Term(term), voted_for, commit: Index(commit), claim };
         let metadata = Metadata { cluster: ClusterId(cluster), hard_state };
         prop_assert_eq!(wire::decode_metadata(wire::encode_metadata(&metadata)), Ok(metadata));
-        let fallback = wire::Fallback { metadata, is_only_voter };
+        let fallback = wire::FallbackMetadata { metadata, is_only_voter };
         prop_assert_eq!(wire::decode_fallback(wire::encode_fallback(&fallback)), Ok(fallback));
     }
 }
 
 /// Whether the inner bytes are a part of the outer ones in memory.
-fn shares(inner: &Bytes, outer: &Bytes) -> bool {
+fn shares_memory(inner: &Bytes, outer: &Bytes) -> bool {
     outer.as_ptr_range().contains(&inner.as_ptr())
 }
 
@@ -216,7 +216,7 @@ fn large_payloads_are_shared_and_small_ones_copied() {
         },
         to: member,
         term: Term(1),
-        message: Message::AppendRequest {
+        message: Message::AppendEntries {
             id: RequestId {
                 boot: Boot(1),
                 number: 1,
@@ -231,24 +231,28 @@ fn large_payloads_are_shared_and_small_ones_copied() {
         3,
         "header with two small ones, the large one, the last small one"
     );
-    assert!(shares(&chunks[1], &large));
+    assert!(shares_memory(&chunks[1], &large));
 }
 
 #[test]
 fn the_context_of_a_member_begins_with_its_address() {
-    let countdown = wire::Countdown {
-        set_after: 9,
+    let countdown = wire::ReplacementCountdown {
+        set_after_index: 9,
         pause_ms: 300,
-        wait_ms: 4,
+        cooldown_ms: 4,
     };
-    for (standby, countdown, golden) in [
-        (false, wire::Countdown::default(), "623a32"),
-        (true, wire::Countdown::default(), "623a32000101000000"),
+    for (is_standby, countdown, golden) in [
+        (false, wire::ReplacementCountdown::default(), "623a32"),
+        (
+            true,
+            wire::ReplacementCountdown::default(),
+            "623a32000101000000",
+        ),
         (false, countdown, "623a3200010009ac0204"),
     ] {
         let context = wire::MemberContext {
             address: "b:2".into(),
-            standby,
+            is_standby,
             countdown,
         };
         let bytes = context.encode();
@@ -262,7 +266,7 @@ fn the_context_of_a_member_begins_with_its_address() {
 
 /// An older release must understand the handshake of a newer one.
 #[test]
-fn the_release_of_a_newer_node_can_be_read() {
+fn node_info_of_older_and_newer_releases_decodes() {
     let mut release = Release::new("1.2.0", 513);
     release.toolkit_version_max = 9;
     let info = wire::NodeInfo {
@@ -317,7 +321,7 @@ fn the_release_of_a_newer_node_can_be_read() {
 }
 
 #[test]
-fn an_address_that_no_node_would_send_counts_as_none() {
+fn invalid_address_in_node_info_decodes_as_empty() {
     let too_long = vec![b'a'; ADDRESS_BYTES_MAX + 1];
     let not_utf8 = b"\xff:1".to_vec();
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_core::{ClusterId, Index, NodeId};
 use raft_net_tcp::{CloseReason, ConnectError, Refusal, Role};
-use raft_node_protocol::access::{AUDIT, Caller};
+use raft_node_protocol::access::{AUDIT_TARGET, Caller};
 use raft_node_protocol::{Admin, AdminReply, Command, ProblemKind, Protocol, RequestError, wire};
 use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
@@ -18,26 +18,26 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::Clients;
+use super::loop_requests::{ChangeOutcome, LoopRequest, ReadWaiter, RequestQueue, WriteWaiter};
 use super::membership_change::{MemberCommand, NewRole};
-use super::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest, RequestQueue};
-use super::response::not_applied;
+use super::response::not_applied_error;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
-use crate::peers::FoundNode;
-use crate::service::{BackendOf, ErrorOf, ProtocolOf, Right, Service};
+use crate::peers::ContactedNode;
+use crate::service::{BackendOf, ErrorOf, NodePermission, ProtocolOf, Service};
 
 /// How long a membership change waits for an earlier change to finish. Then the client must retry.
-const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
+const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The timeout for connecting to a node that is being added. `etcdctl` waits 5 s for the whole
 /// command.
-const NEW_NODE_MAX: Duration = Duration::from_secs(2);
+const NEW_NODE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of probing an address for a running node.
-enum Search {
-    Found(FoundNode),
+enum ProbeResult {
+    Found(ContactedNode),
     /// No node responds at the address. Contains the connection error.
-    Silent(String),
+    Unreachable(String),
 }
 
 /// Authorizes and executes an admin command, and writes its audit record.
@@ -48,32 +48,32 @@ pub(super) async fn run<S: Service>(
     admin: Admin,
 ) -> Result<AdminReply, ErrorOf<S>> {
     // Each node scrubs its own files, so this node need not be the leader.
-    if matches!(admin, Admin::CheckFiles { .. }) {
-        return carry_out(clients, inbox, caller, admin).await;
+    if matches!(admin, Admin::Scrub { .. }) {
+        return execute(clients, inbox, caller, admin).await;
     }
 
     // Check the permissions again: the command has waited for the admin lock, and a new leader may
     // have admitted it with outdated permissions.
     let user = caller.clone();
-    read(inbox, Freshness::Linearizable, move |backend| {
-        S::authorize(backend, &user, Right::Admin)
+    read_state(inbox, Freshness::Linearizable, move |backend| {
+        S::authorize(backend, &user, NodePermission::Admin)
     })
     .await??;
 
     // The read has shown that this node leads, so there is nothing to transfer.
-    let me = clients.observed().header.node;
-    if admin == (Admin::TransferLeadership { to: me }) {
-        return Ok(AdminReply::Transferring { to: me });
+    let own_id = clients.observed().header.node;
+    if admin == (Admin::TransferLeadership { to: own_id }) {
+        return Ok(AdminReply::Transferring { to: own_id });
     }
 
     let command = admin.clone();
-    let reply = carry_out(clients, inbox, caller, admin).await?;
-    audit(caller, &command, &reply);
+    let reply = execute(clients, inbox, caller, admin).await?;
+    write_audit_record(caller, &command, &reply);
     Ok(reply)
 }
 
 /// Writes the audit record for a membership change or a leadership transfer.
-fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
+fn write_audit_record(caller: &Caller, command: &Admin, reply: &AdminReply) {
     let (action, node, address) = match (command, reply) {
         // There was nothing to change.
         (_, AdminReply::Members { changed: false, .. }) => return,
@@ -95,11 +95,11 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
     };
 
     let user = String::from_utf8_lossy(&caller.user);
-    info!(target: AUDIT, %user, action, node, address);
+    info!(target: AUDIT_TARGET, %user, action, node, address);
 }
 
 /// Executes an admin command that the caller is authorized to send.
-async fn carry_out<S: Service>(
+async fn execute<S: Service>(
     clients: &Clients<S>,
     inbox: &RequestQueue<S>,
     caller: &Caller,
@@ -121,9 +121,9 @@ async fn carry_out<S: Service>(
                     return Err(RequestError::Invalid("a standby cannot be a voter".into()));
                 }
             };
-            addition(clients, id, address, role, force)
+            build_add_command(clients, id, address, role, force)
                 .await
-                .map_err(not_applied)?
+                .map_err(not_applied_error)?
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
         Admin::UpdateMember { id, address, force } => {
@@ -131,7 +131,7 @@ async fn carry_out<S: Service>(
             let node = if force {
                 None
             } else {
-                Some(find_moved_node(clients, id, &address).await)
+                Some(probe_moved_node(clients, id, &address).await)
             };
             check_address(&address, clients.uses_tcp)
                 .map_err(|error| RequestError::Invalid(error.to_string()))?;
@@ -140,10 +140,10 @@ async fn carry_out<S: Service>(
         Admin::RemoveMember { id, force } => MemberCommand::Remove { id, force },
         Admin::SetStandby { id, standby } => MemberCommand::SetStandby { id, standby },
         Admin::SetPriority { id, priority } => MemberCommand::SetPriority { id, priority },
-        Admin::PauseReplacements { pause_ms } => MemberCommand::Pause { pause_ms },
+        Admin::PauseReplacements { pause_ms } => MemberCommand::PauseReplacements { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
         Admin::HashState => return hash_state(inbox, caller).await,
-        Admin::CheckFiles { start } => return check_files(clients, inbox, caller, start).await,
+        Admin::Scrub { start } => return scrub(clients, inbox, caller, start).await,
     };
 
     change_members(inbox, change).await
@@ -151,17 +151,17 @@ async fn carry_out<S: Service>(
 
 /// Waits until this node has applied everything that was acknowledged before the call (thesis
 /// §6.4), and reads the state. `freshness` says whether the node must be the leader.
-pub(super) async fn read<S: Service, T: Send + 'static>(
+pub(super) async fn read_state<S: Service, T: Send + 'static>(
     inbox: &RequestQueue<S>,
     freshness: Freshness,
     inspect: impl FnOnce(&BackendOf<S>) -> T + Send + 'static,
 ) -> Result<T, ErrorOf<S>> {
-    let (answer, result) = oneshot::channel();
+    let (reply, result) = oneshot::channel();
     let read = ReadRequest {
         freshness,
         min_applied: Index::ZERO,
-        waiter: ClientRead::Process(Box::new(move |state| {
-            let _ = answer.send(state.map(inspect));
+        waiter: ReadWaiter::Internal(Box::new(move |state| {
+            let _ = reply.send(state.map(inspect));
         })),
     };
     let batch = LoopRequest::Batch {
@@ -169,11 +169,13 @@ pub(super) async fn read<S: Service, T: Send + 'static>(
         reads: vec![read],
     };
 
-    ask(inbox, batch, result).await?.map_err(not_applied)
+    call_node_loop(inbox, batch, result)
+        .await?
+        .map_err(not_applied_error)
 }
 
 /// Builds the command that adds the node at `address`, whether that node is running or not.
-async fn addition<S: Service>(
+async fn build_add_command<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: String,
@@ -181,35 +183,35 @@ async fn addition<S: Service>(
     force: bool,
 ) -> Result<MemberCommand, NotApplied> {
     // Only the node itself knows the incarnation of its data directory.
-    Ok(match find_node(clients, id, &address).await? {
-        Search::Found(node) => MemberCommand::Add {
+    Ok(match probe_node(clients, id, &address).await? {
+        ProbeResult::Found(node) => MemberCommand::Add {
             node,
-            is_named: id != 0,
+            has_explicit_id: id != 0,
             address,
             role,
             force,
         },
-        Search::Silent(why_silent) => MemberCommand::AddUnstarted {
+        ProbeResult::Unreachable(unreachable_reason) => MemberCommand::AddUnstarted {
             id: (id != 0).then_some(NodeId(id)),
             address,
             role,
-            why_silent,
+            unreachable_reason,
         },
     })
 }
 
 /// Connects to a member at its new address, to learn its identity.
-async fn find_moved_node<S: Service>(
+async fn probe_moved_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: &str,
-) -> Result<FoundNode, NotApplied> {
-    match find_node(clients, id, address).await? {
-        Search::Found(node) => Ok(node),
+) -> Result<ContactedNode, NotApplied> {
+    match probe_node(clients, id, address).await? {
+        ProbeResult::Found(node) => Ok(node),
         // The node may have just been started, so the client should try again.
-        Search::Silent(why) => Err(NotApplied::NotNow(Box::new(
+        ProbeResult::Unreachable(reason) => Err(NotApplied::NotNow(Box::new(
             ProblemKind::NeedsForce.with_text(format!(
-                "node {id} cannot be reached: {why}; start it there first"
+                "node {id} cannot be reached: {reason}; start it there first"
             )),
         ))),
     }
@@ -217,20 +219,20 @@ async fn find_moved_node<S: Service>(
 
 /// Connects to the node at `address` to learn its identity. The node must have this `id`, unless
 /// `id` is 0.
-async fn find_node<S: Service>(
+async fn probe_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: &str,
-) -> Result<Search, NotApplied> {
+) -> Result<ProbeResult, NotApplied> {
     check_address(address, clients.uses_tcp)
-        .map_err(|error| NotApplied::Refused(error.to_string()))?;
+        .map_err(|error| NotApplied::Rejected(error.to_string()))?;
     let cluster = ClusterId(clients.observed().header.cluster);
 
     let node = match id {
         0 => "the node".to_owned(),
         id => format!("node {id}"),
     };
-    let foreign = |theirs: [u8; 16]| {
+    let wrong_cluster_error = |theirs: [u8; 16]| {
         let theirs = ClusterId(theirs);
         NotApplied::Conflict(Box::new(ProblemKind::MustJoin.with_text(format!(
             "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, let it join with a new data directory"
@@ -239,7 +241,7 @@ async fn find_node<S: Service>(
 
     let mut dialer = clients.dialer.get().ok_or(NotApplied::Stopping)?.clone();
     // There is only one attempt, and the node may be far away.
-    dialer.config.connect_timeout = NEW_NODE_MAX;
+    dialer.config.connect_timeout = NEW_NODE_CONNECT_TIMEOUT;
     // Connect as a client, because nodes refuse peers with their own id, and a leader may have to
     // connect to itself.
     let dial = match id {
@@ -249,26 +251,28 @@ async fn find_node<S: Service>(
 
     let error = match dial.connect(address).await {
         Ok(link) if link.hello.identity.may_belong_to(cluster.0) => {
-            return Ok(Search::Found(FoundNode::of(&link.hello)));
+            return Ok(ProbeResult::Found(ContactedNode::from_hello(&link.hello)));
         }
-        Ok(link) => return Err(foreign(link.hello.identity.cluster)),
+        Ok(link) => return Err(wrong_cluster_error(link.hello.identity.cluster)),
         Err(error) => error,
     };
     let ConnectError::Handshake { reason, .. } = &error else {
-        return Ok(Search::Silent(error.to_string()));
+        return Ok(ProbeResult::Unreachable(error.to_string()));
     };
 
     match reason {
-        CloseReason::Remote(Refusal::WrongCluster { ours: theirs }) => Err(foreign(*theirs)),
+        CloseReason::Remote(Refusal::WrongCluster { ours: theirs }) => {
+            Err(wrong_cluster_error(*theirs))
+        }
         // These errors are permanent. For example, the certificate is for another node.
         CloseReason::Tls(_)
         | CloseReason::Remote(Refusal::WrongNode { .. } | Refusal::Version { .. }) => {
-            Err(NotApplied::Refused(error.to_string()))
+            Err(NotApplied::Rejected(error.to_string()))
         }
         // A node runs at the address, but may be overloaded at the moment.
         CloseReason::Remote(_) => Err(NotApplied::NotNow(error.to_string().into())),
         // A proxy accepts connections even if nothing runs behind it.
-        _ => Ok(Search::Silent(error.to_string())),
+        _ => Ok(ProbeResult::Unreachable(error.to_string())),
     }
 }
 
@@ -277,12 +281,18 @@ async fn change_members<S: Service>(
     inbox: &RequestQueue<S>,
     change: MemberCommand,
 ) -> Result<AdminReply, ErrorOf<S>> {
-    let until = Instant::now() + EARLIER_CHANGE_MAX;
+    let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT;
     loop {
-        let (answer, changed) = oneshot::channel();
+        let (reply, changed) = oneshot::channel();
         // Each attempt is planned again, on the membership that is in force then.
         let change = change.clone();
-        match ask(inbox, LoopRequest::Change { change, answer }, changed).await? {
+        match call_node_loop(
+            inbox,
+            LoopRequest::ChangeMembership { change, reply },
+            changed,
+        )
+        .await?
+        {
             ChangeOutcome::Done { changed, status } => {
                 return Ok(AdminReply::Members {
                     changed,
@@ -290,7 +300,7 @@ async fn change_members<S: Service>(
                 });
             }
             // Most changes end within moments, so wait for them here.
-            ChangeOutcome::InProgress if Instant::now() < until => {
+            ChangeOutcome::InProgress if Instant::now() < deadline => {
                 sleep(Duration::from_millis(20)).await;
             }
             ChangeOutcome::InProgress => {
@@ -300,7 +310,7 @@ async fn change_members<S: Service>(
                 );
                 return Err(RequestError::NotNow(problem.into()));
             }
-            ChangeOutcome::NotMade(why) => return Err(not_applied(why)),
+            ChangeOutcome::Rejected(reason) => return Err(not_applied_error(reason)),
             ChangeOutcome::Unknown => return Err(RequestError::Unknown),
         }
     }
@@ -310,11 +320,17 @@ async fn transfer_leadership<S: Service>(
     inbox: &RequestQueue<S>,
     to: u64,
 ) -> Result<AdminReply, ErrorOf<S>> {
-    let (answer, begun) = oneshot::channel();
+    let (reply, started) = oneshot::channel();
     let to = (to != 0).then_some(NodeId(to));
-    match ask(inbox, LoopRequest::Transfer { to, answer }, begun).await? {
+    match call_node_loop(
+        inbox,
+        LoopRequest::TransferLeadership { to, reply },
+        started,
+    )
+    .await?
+    {
         Ok(NodeId(to)) => Ok(AdminReply::Transferring { to }),
-        Err(why) => Err(not_applied(why)),
+        Err(reason) => Err(not_applied_error(reason)),
     }
 }
 
@@ -323,54 +339,54 @@ async fn hash_state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: &Caller,
 ) -> Result<AdminReply, ErrorOf<S>> {
-    let (answer, applied) = oneshot::channel();
+    let (reply, applied) = oneshot::channel();
     let command = wire::encode_command::<<ProtocolOf<S> as Protocol>::Operation>(&Command {
         principal: caller.user.clone(),
         ..Command::hash_state()
     });
     let batch = LoopRequest::Batch {
-        writes: vec![(command, ClientWrite::Process(answer))],
+        writes: vec![(command, WriteWaiter::Internal(reply))],
         reads: Vec::new(),
     };
 
-    match ask(inbox, batch, applied).await? {
+    match call_node_loop(inbox, batch, applied).await? {
         Ok((at, _)) => Ok(AdminReply::Hashing { at: at.index.0 }),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
-        Err(WriteFailure::NotApplied(why)) => Err(not_applied(why)),
+        Err(WriteFailure::NotApplied(reason)) => Err(not_applied_error(reason)),
     }
 }
 
 /// Returns this node's scrub report. Starts a scrub first if `start` is set.
-async fn check_files<S: Service>(
+async fn scrub<S: Service>(
     clients: &Clients<S>,
     inbox: &RequestQueue<S>,
     caller: &Caller,
     start: bool,
 ) -> Result<AdminReply, ErrorOf<S>> {
-    let (answer, report) = oneshot::channel();
-    let request = LoopRequest::CheckFiles {
+    let (reply, report) = oneshot::channel();
+    let request = LoopRequest::Scrub {
         caller: caller.clone(),
         start,
-        answer,
+        reply,
     };
-    let check = ask(inbox, request, report).await??;
+    let scrub_report = call_node_loop(inbox, request, report).await??;
 
     if start {
         let user = String::from_utf8_lossy(&caller.user);
         let node = clients.observed().header.node;
-        info!(target: AUDIT, %user, action = "check files", node);
+        info!(target: AUDIT_TARGET, %user, action = "check files", node);
     }
-    Ok(AdminReply::FileCheck(check))
+    Ok(AdminReply::Scrub(scrub_report))
 }
 
 /// Sends a request to the node loop, and waits for its reply.
-pub(super) async fn ask<S: Service, T>(
+pub(super) async fn call_node_loop<S: Service, T>(
     inbox: &RequestQueue<S>,
     request: LoopRequest<S>,
-    answer: oneshot::Receiver<T>,
+    reply: oneshot::Receiver<T>,
 ) -> Result<T, ErrorOf<S>> {
-    let stopping = || not_applied(NotApplied::Stopping);
+    let stopping = || not_applied_error(NotApplied::Stopping);
     inbox.send(request).await.map_err(|_| stopping())?;
     // If the node loop ends without a reply, it may still have executed the request.
-    answer.await.map_err(|_| RequestError::Unknown)
+    reply.await.map_err(|_| RequestError::Unknown)
 }

@@ -6,7 +6,8 @@ use raft_core::Index;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::release::{FormatVersions, VersionGap};
 use raft_node_protocol::{
-    Admin, Header, ProblemKind, Protocol, Request, RequestError, at_most, unreadable_request, wire,
+    Admin, Header, ProblemKind, Protocol, Request, RequestError, check_size_limit,
+    undecodable_request_error, wire,
 };
 use raft_node_replica::Freshness;
 
@@ -63,8 +64,8 @@ impl<A: Admit> Admitted<A> {
         match self {
             Self::Read {
                 bytes, min_applied, ..
-            } => waiting_bytes(*min_applied).max(*bytes),
-            Self::Confirm { min_applied, .. } => waiting_bytes(*min_applied),
+            } => waiting_read_bytes(*min_applied).max(*bytes),
+            Self::Confirm { min_applied, .. } => waiting_read_bytes(*min_applied),
             Self::Status => STATUS_BYTES,
             Self::Write(_)
             | Self::OpenStream(_)
@@ -83,7 +84,7 @@ fn freshness(stale: bool) -> Freshness {
     }
 }
 
-fn waiting_bytes(min_applied: Index) -> usize {
+fn waiting_read_bytes(min_applied: Index) -> usize {
     if min_applied > Index::ZERO {
         WAITING_READ_BYTES
     } else {
@@ -92,8 +93,10 @@ fn waiting_bytes(min_applied: Index) -> usize {
 }
 
 /// Decodes a request.
-pub fn decode<P: Protocol>(body: &Bytes) -> Result<Request<P>, RequestError<P::Error>> {
-    wire::decode_request(body.clone()).map_err(unreadable_request)
+pub fn decode_client_request<P: Protocol>(
+    body: &Bytes,
+) -> Result<Request<P>, RequestError<P::Error>> {
+    wire::decode_request(body.clone()).map_err(undecodable_request_error)
 }
 
 /// The context in which a request is authorized and validated.
@@ -103,18 +106,18 @@ pub struct Admission<'a, A: Admit> {
     /// The newest access rules that this node has applied.
     pub rules: &'a A,
     /// The node's state as of the last round of the node loop.
-    pub observed: Observed,
+    pub observed: ObservedState,
 }
 
 /// A copy of the node's state for admission checks and response headers. The node loop updates it
 /// after each round, so that connections need not ask the loop.
 #[derive(Clone, Copy, Debug)]
-pub struct Observed {
+pub struct ObservedState {
     pub header: Header,
     pub versions: FormatVersions,
     /// Whether the node is the leader and has applied an entry of its term. If so, it knows all
     /// permissions in force.
-    pub leads: bool,
+    pub is_established_leader: bool,
     /// Whether the node is in contact with a leader. If not, it may have missed the revocation of
     /// permissions.
     pub hears_leader: bool,
@@ -137,7 +140,7 @@ impl<A: Admit> Admission<'_, A> {
 
         match request {
             Request::Write(command) => {
-                self.check_encoded(&encoded)?;
+                self.check_version_and_size(&encoded)?;
                 self.rules.validate(&command)?;
                 Ok(Admitted::Write(encoded))
             }
@@ -148,9 +151,15 @@ impl<A: Admit> Admission<'_, A> {
             }),
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
-            Request::Backup { id, offset, here } => {
-                Ok(Admitted::Backup(BackupRequest { id, offset, here }))
-            }
+            Request::Backup {
+                id,
+                offset,
+                on_this_node,
+            } => Ok(Admitted::Backup(BackupRequest {
+                id,
+                offset,
+                allow_local: on_this_node,
+            })),
         }
     }
 
@@ -169,8 +178,8 @@ impl<A: Admit> Admission<'_, A> {
     }
 
     /// Checks the version and the size of a command.
-    fn check_encoded(&self, command: &Bytes) -> Result<(), AdmitError<A>> {
-        let header = wire::command_header(command).map_err(unreadable_request)?;
+    fn check_version_and_size(&self, command: &Bytes) -> Result<(), AdmitError<A>> {
+        let header = wire::command_header(command).map_err(undecodable_request_error)?;
         let needed = FormatVersions {
             cluster: header.cluster_version,
             toolkit: header.format,
@@ -180,17 +189,17 @@ impl<A: Admit> Admission<'_, A> {
         // the log.
         if let Some(VersionGap {
             name,
-            present,
-            wanted,
+            actual,
+            required,
         }) = self.observed.versions.gap_to(needed)
         {
             // A new leader may still have to apply the upgrade, so the client tries again.
             let problem = ProblemKind::NeedsUpgrade.with_text(format!(
-                "the command needs {name} {wanted}, but version {present} is in force; upgrade every node first"
+                "the command needs {name} {required}, but version {actual} is in force; upgrade every node first"
             ));
             return Err(RequestError::NotNow(problem.into()));
         }
 
-        at_most("the request", command.len(), COMMAND_BYTES_MAX)
+        check_size_limit("the request", command.len(), COMMAND_BYTES_MAX)
     }
 }

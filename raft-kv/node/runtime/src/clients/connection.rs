@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_budget::STRANGERS;
+use raft_node_budget::UNAUTHENTICATED_USER;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
@@ -19,17 +19,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted};
-use super::announcements::Subscription;
 use super::backup::BackupRequest;
+use super::loop_requests::{
+    LoopRequest, PendingRead, ReadWaiter, RequestQueue, StatusRequest, StreamRequest, Write,
+    WriteWaiter,
+};
+use super::member_announcements::Subscription;
 use super::metrics::RequestStart;
 use super::quota::ConnectionQuota;
-use super::requests::{
-    ClientRead, ClientWrite, LoopRequest, PendingRead, RequestQueue, StatusRequest, StreamRequest,
-    Write,
-};
-use super::responder::{Outlet, Responder};
+use super::responder::{Responder, ResponseSender};
 use super::{Clients, admin};
-use crate::port::handshake::MAY_LACK_USERS;
+use crate::port::handshake::NOT_CAUGHT_UP_MESSAGE;
 use crate::service::{Admit, Authentication, ErrorOf, ProtocolOf, Service};
 
 /// How often a connection checks whether its token has expired, even if the client is idle.
@@ -37,27 +37,27 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long the connection of an unauthenticated client stays open, so that the client can send a
 /// request and learn why it is rejected.
-const REASON_MAX: Duration = Duration::from_secs(2);
+const LOCKOUT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The requests of one batch of frames that go to the node loop.
-struct Batch<S: Service> {
+struct RequestBatch<S: Service> {
     writes: Vec<Write<ProtocolOf<S>>>,
-    reads: Vec<ReadRequest<ClientRead<S>>>,
-    statuses: Vec<Responder<ProtocolOf<S>>>,
+    reads: Vec<ReadRequest<ReadWaiter<S>>>,
+    status_responders: Vec<Responder<ProtocolOf<S>>>,
 }
 
-impl<S: Service> Default for Batch<S> {
+impl<S: Service> Default for RequestBatch<S> {
     fn default() -> Self {
         Self {
             writes: Vec::new(),
             reads: Vec::new(),
-            statuses: Vec::new(),
+            status_responders: Vec::new(),
         }
     }
 }
 
 /// A request as it was received from a client, before admission.
-pub(super) struct Arrived<P: Protocol> {
+pub(super) struct IncomingRequest<P: Protocol> {
     pub(super) request_id: u64,
     pub(super) request: Result<Request<P>, RequestError<P::Error>>,
     /// The command as the log will hold it, if the request has one.
@@ -67,17 +67,17 @@ pub(super) struct Arrived<P: Protocol> {
 }
 
 /// A stream of incoming requests: a socket, or a channel within this process.
-pub(super) trait Source<P: Protocol> {
+pub(super) trait RequestSource<P: Protocol> {
     /// Waits for the next requests. Returns `None` if there will be no more. The iterator decodes
     /// lazily, so that nothing is decoded for a rejected client.
     fn next(
         &mut self,
-    ) -> impl Future<Output = Option<impl Iterator<Item = Arrived<P>> + Send>> + Send;
+    ) -> impl Future<Output = Option<impl Iterator<Item = IncomingRequest<P>> + Send>> + Send;
 }
 
 /// Why a connection ends.
 #[derive(PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ConnectionEnd {
     /// The node or the client has stopped. Requests in progress still get their responses.
     Stopped,
     /// The client is not authenticated, or no longer: its user or its token is invalid.
@@ -86,14 +86,14 @@ pub(super) enum End {
 
 /// Waits until a client is locked out: its user was removed or is unknown, or its token was revoked
 /// or has expired.
-async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver<Option<A>>) {
+async fn wait_for_lockout<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver<Option<A>>) {
     let Some(caller) = caller else {
         // Give the client time to send one request. The response explains the rejection.
-        return sleep(REASON_MAX).await;
+        return sleep(LOCKOUT_GRACE_PERIOD).await;
     };
 
     // Whether this node had time to learn of the user.
-    let mut had_time = false;
+    let mut is_grace_period_over = false;
     loop {
         let is_known = {
             let rules = rules.borrow_and_update();
@@ -109,15 +109,15 @@ async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver
             (true, Some(_)) => {
                 let _ = timeout(TOKEN_CHECK_INTERVAL, rules.changed()).await;
             }
-            (false, _) if had_time => return,
+            (false, _) if is_grace_period_over => return,
             (false, _) => {
                 // A follower may not know a new user yet.
-                had_time = true;
-                sleep(REASON_MAX).await;
+                is_grace_period_over = true;
+                sleep(LOCKOUT_GRACE_PERIOD).await;
                 continue;
             }
         }
-        had_time = true;
+        is_grace_period_over = true;
     }
 }
 
@@ -131,11 +131,11 @@ pub(super) struct Connection<S: Service> {
     inbox: RequestQueue<S>,
     streams: Arc<S::Streams>,
     _announcements: Subscription<S>,
-    outgoing: Outlet<ProtocolOf<S>>,
+    outgoing: ResponseSender<ProtocolOf<S>>,
 }
 
 /// The node has stopped, or no more responses can be sent.
-struct Closed;
+struct ConnectionClosed;
 
 impl<S: Service> Connection<S> {
     /// Opens a connection that sends its responses to `outgoing`, and allows `requests_max`
@@ -146,7 +146,7 @@ impl<S: Service> Connection<S> {
         inbox: RequestQueue<S>,
         caller: Option<Caller>,
         protocol: ProtocolVersion,
-        outgoing: Outlet<ProtocolOf<S>>,
+        outgoing: ResponseSender<ProtocolOf<S>>,
         requests_max: usize,
     ) -> Option<Self> {
         let mut closing = clients.closing.clone();
@@ -160,7 +160,7 @@ impl<S: Service> Connection<S> {
 
         let user = caller
             .as_ref()
-            .map_or(STRANGERS, |caller| caller.user.clone());
+            .map_or(UNAUTHENTICATED_USER, |caller| caller.user.clone());
         let quota = ConnectionQuota::open(clients.quota.clone(), user, requests_max)?;
 
         Some(Self {
@@ -176,49 +176,52 @@ impl<S: Service> Connection<S> {
     }
 
     /// Processes requests until the connection ends.
-    pub(super) async fn run(&self, source: &mut impl Source<ProtocolOf<S>>) -> End {
+    pub(super) async fn run(
+        &self,
+        source: &mut impl RequestSource<ProtocolOf<S>>,
+    ) -> ConnectionEnd {
         let mut closing = self.clients.closing.clone();
         let rules = self.clients.rules.subscribe();
-        let locked_out = locked_out(self.caller.clone(), rules);
+        let locked_out = wait_for_lockout(self.caller.clone(), rules);
         let mut locked_out = pin!(locked_out);
 
         loop {
             let requests = tokio::select! {
                 requests = source.next() => requests,
-                _ = closing.wait_for(|closing| *closing) => return End::Stopped,
+                _ = closing.wait_for(|closing| *closing) => return ConnectionEnd::Stopped,
                 // A lockout also ends the connection's streams.
-                () = &mut locked_out => return End::LockedOut,
+                () = &mut locked_out => return ConnectionEnd::LockedOut,
             };
             let Some(requests) = requests else {
-                return End::Stopped;
+                return ConnectionEnd::Stopped;
             };
 
             let processed = tokio::select! {
-                processed = self.process(requests) => processed,
+                processed = self.process_requests(requests) => processed,
                 // A lockout drops the requests that still wait for a permit.
-                () = &mut locked_out => return End::LockedOut,
+                () = &mut locked_out => return ConnectionEnd::LockedOut,
             };
             // The node has stopped, or the client no longer reads responses.
             if processed.is_err() {
-                return End::Stopped;
+                return ConnectionEnd::Stopped;
             }
         }
     }
 
     /// Admits requests and passes them to the node loop. A rejected request gets its error at once.
-    async fn process(
+    async fn process_requests(
         &self,
-        requests: impl Iterator<Item = Arrived<ProtocolOf<S>>>,
-    ) -> Result<(), Closed> {
-        let mut batch = Batch {
+        requests: impl Iterator<Item = IncomingRequest<ProtocolOf<S>>>,
+    ) -> Result<(), ConnectionClosed> {
+        let mut batch = RequestBatch {
             writes: Vec::with_capacity(requests.size_hint().0),
-            ..Batch::default()
+            ..RequestBatch::default()
         };
         let now = Instant::now();
         // Without a caller, a denial does not depend on the rules.
         let may_lack_user = self.caller.is_some() && self.clients.may_lack_users();
 
-        for Arrived {
+        for IncomingRequest {
             request_id,
             request,
             command,
@@ -226,7 +229,7 @@ impl<S: Service> Connection<S> {
         } in requests
         {
             let rules = self.rules();
-            let kind = request.as_ref().ok().map(Protocol::kind);
+            let kind = request.as_ref().ok().map(Protocol::request_kind);
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_bytes);
@@ -236,48 +239,52 @@ impl<S: Service> Connection<S> {
                 None => {
                     // The connection has reached its limit. Submit the batch first, because only
                     // responses to earlier requests free capacity.
-                    self.forward(std::mem::take(&mut batch)).await?;
+                    self.submit_batch(std::mem::take(&mut batch)).await?;
                     let permit = self.quota.take(bytes).await;
                     if rules != self.rules() {
-                        let why = "permissions have changed in the meantime";
-                        admitted = Err(RequestError::NotNow(why.into()));
+                        let reason = "permissions have changed in the meantime";
+                        admitted = Err(RequestError::NotNow(reason.into()));
                     }
                     permit
                 }
             };
 
-            let start = kind.map(|kind| RequestStart { kind, at: now });
+            let start = kind.map(|kind| RequestStart {
+                kind,
+                received_at: now,
+            });
             let responder = Responder::new(request_id, self.outgoing.clone(), permit, start);
 
-            let is_stranger = matches!(&admitted, Err(error) if error.is_about_stranger());
+            let is_unauthenticated =
+                matches!(&admitted, Err(error) if error.is_authentication_failure());
             if may_lack_user && admitted.as_ref().is_err_and(RequestError::is_denial) {
-                admitted = Err(RequestError::NotNow(MAY_LACK_USERS.into()));
+                admitted = Err(RequestError::NotNow(NOT_CAUGHT_UP_MESSAGE.into()));
             }
 
             match admitted {
                 // Respond once, then close: an unauthenticated client must not keep the node busy.
-                Err(error) if is_stranger => {
+                Err(error) if is_unauthenticated => {
                     responder.send(self.clients.observed().header, Err(error));
-                    self.forward(batch).await?;
-                    return Err(Closed);
+                    self.submit_batch(batch).await?;
+                    return Err(ConnectionClosed);
                 }
-                admitted => self.pass_on(admitted, responder, &mut batch).await?,
+                admitted => self.dispatch(admitted, responder, &mut batch).await?,
             }
         }
 
-        self.forward(batch).await
+        self.submit_batch(batch).await
     }
 
     /// Adds a request to the batch for the node loop, or starts to serve it separately.
-    async fn pass_on(
+    async fn dispatch(
         &self,
         admitted: Result<Admitted<S::Rules>, ErrorOf<S>>,
         mut responder: Responder<ProtocolOf<S>>,
-        batch: &mut Batch<S>,
-    ) -> Result<(), Closed> {
+        batch: &mut RequestBatch<S>,
+    ) -> Result<(), ConnectionClosed> {
         match admitted {
             Ok(Admitted::Write(payload)) => {
-                batch.writes.push((payload, ClientWrite::Client(responder)));
+                batch.writes.push((payload, WriteWaiter::Client(responder)));
             }
             Ok(Admitted::Read {
                 request,
@@ -287,7 +294,7 @@ impl<S: Service> Connection<S> {
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: self.reader(request, responder),
+                waiter: self.read_waiter(request, responder),
             }),
             Ok(Admitted::Confirm {
                 freshness,
@@ -295,23 +302,23 @@ impl<S: Service> Connection<S> {
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: ClientRead::Confirm {
+                waiter: ReadWaiter::Confirm {
                     caller: self.caller(),
                     responder,
                 },
             }),
-            Ok(Admitted::Status) => batch.statuses.push(responder),
+            Ok(Admitted::Status) => batch.status_responders.push(responder),
             // Admin commands and backups may take long. They run in their own tasks, so that the
             // connection keeps serving requests.
-            Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
-            Ok(Admitted::Backup(request)) => self.back_up(request, responder),
+            Ok(Admitted::Admin(admin)) => self.spawn_admin_command(admin, responder),
+            Ok(Admitted::Backup(request)) => self.spawn_backup_request(request, responder),
             Ok(Admitted::OpenStream(request)) => {
                 if let Some(start) = responder.start.take() {
-                    self.clients.traffic.opened_stream(start.kind);
+                    self.clients.traffic.record_stream_opened(start.kind);
                 }
-                self.pass_stream(request, responder).await?;
+                self.submit_stream_request(request, responder).await?;
             }
-            Ok(Admitted::Stream(request)) => self.pass_stream(request, responder).await?,
+            Ok(Admitted::Stream(request)) => self.submit_stream_request(request, responder).await?,
             Err(error) => {
                 let header = self.clients.observed().header;
                 responder.send(header, Err(error));
@@ -335,12 +342,12 @@ impl<S: Service> Connection<S> {
         })
     }
 
-    fn reader(
+    fn read_waiter(
         &self,
         request: <S::Rules as Admit>::Read,
         responder: Responder<ProtocolOf<S>>,
-    ) -> ClientRead<S> {
-        ClientRead::Client(PendingRead {
+    ) -> ReadWaiter<S> {
+        ReadWaiter::Client(PendingRead {
             request,
             caller: self.caller(),
             responder,
@@ -360,11 +367,11 @@ impl<S: Service> Connection<S> {
     }
 
     /// Passes a stream request to the node loop, which owns the state.
-    async fn pass_stream(
+    async fn submit_stream_request(
         &self,
         request: <S::Rules as Admit>::Stream,
         responder: Responder<ProtocolOf<S>>,
-    ) -> Result<(), Closed> {
+    ) -> Result<(), ConnectionClosed> {
         let request = LoopRequest::Stream(StreamRequest {
             request,
             caller: self.caller(),
@@ -372,38 +379,38 @@ impl<S: Service> Connection<S> {
             responder,
             streams: Arc::downgrade(&self.streams),
         });
-        self.inbox.send(request).await.map_err(|_| Closed)
+        self.inbox.send(request).await.map_err(|_| ConnectionClosed)
     }
 
     /// Runs an admin command in a separate task, because it may take long.
-    fn administer(&self, admin: Admin, responder: Responder<ProtocolOf<S>>) {
+    fn spawn_admin_command(&self, admin: Admin, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
 
         tokio::spawn(async move {
             // Admin commands run one at a time, because each builds on the previous membership.
-            let turn = clients.operator.lock().await;
-            let done = admin::run(&clients, &inbox, &caller, admin).await;
-            drop(turn);
+            let admin_guard = clients.admin_lock.lock().await;
+            let result = admin::run(&clients, &inbox, &caller, admin).await;
+            drop(admin_guard);
 
             let header = clients.observed().header;
-            responder.send(header, done.map(Reply::Admin));
+            responder.send(header, result.map(Reply::Admin));
         });
     }
 
     /// Responds with a backup chunk from a separate task, because the chunk may not be encoded yet.
-    fn back_up(&self, request: BackupRequest, responder: Responder<ProtocolOf<S>>) {
+    fn spawn_backup_request(&self, request: BackupRequest, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
 
         tokio::spawn(async move {
-            let is_closed = clients.is_closed.load(Ordering::Relaxed);
+            let is_auth_enabled = clients.is_auth_enabled.load(Ordering::Relaxed);
             let traffic = clients.traffic.clone();
             let chunk = clients
                 .backups
-                .chunk(&inbox, caller, request, is_closed, traffic)
+                .chunk(&inbox, caller, request, is_auth_enabled, traffic)
                 .await;
 
             let header = clients.observed().header;
@@ -412,31 +419,37 @@ impl<S: Service> Connection<S> {
     }
 
     /// Passes a batch to the node loop. Waits while the loop's queue is full.
-    async fn forward(&self, batch: Batch<S>) -> Result<(), Closed> {
-        let Batch {
+    async fn submit_batch(&self, batch: RequestBatch<S>) -> Result<(), ConnectionClosed> {
+        let RequestBatch {
             writes,
             reads,
-            statuses,
+            status_responders,
         } = batch;
 
         if !writes.is_empty() || !reads.is_empty() {
             let request = LoopRequest::Batch { writes, reads };
-            self.inbox.send(request).await.map_err(|_| Closed)?;
+            self.inbox
+                .send(request)
+                .await
+                .map_err(|_| ConnectionClosed)?;
         }
 
-        if !statuses.is_empty() {
+        if !status_responders.is_empty() {
             // Measure the disk usage here, because the node loop must not wait for the disk.
             let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
-                disk_bytes: self.clients.disk_use.bytes().await,
-                responders: statuses,
+                disk_bytes: self.clients.disk_use.used_bytes().await,
+                responders: status_responders,
             });
-            self.inbox.send(request).await.map_err(|_| Closed)?;
+            self.inbox
+                .send(request)
+                .await
+                .map_err(|_| ConnectionClosed)?;
         }
 
         // Stop if responses can no longer be delivered.
         if self.outgoing.is_closed() {
-            return Err(Closed);
+            return Err(ConnectionClosed);
         }
         Ok(())
     }

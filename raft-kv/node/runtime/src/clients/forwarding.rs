@@ -15,24 +15,24 @@ use raft_net_tcp::{
 use raft_node_protocol::access::encode_common_name_hello;
 use raft_node_protocol::forwarding::{ForwardRequest, encode_confirmation};
 use raft_node_protocol::release::ProtocolVersion;
-use raft_node_protocol::wire::{self, NOT_ASKED};
+use raft_node_protocol::wire::{self, UNSOLICITED_REQUEST_ID};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tracing::debug;
 
 use super::Clients;
 use super::quota::ConnectionQuota;
-use super::socket::{hold_until_sent, identify};
+use super::socket::{hold_until_sent, identify_caller};
 use crate::peers::Dialer;
-use crate::peers::routes::Route;
+use crate::peers::forwarding_routes::Route;
 use crate::service::Service;
 
 /// The outcome of a client's request to forward its connection.
-pub(super) enum Forwarding {
+pub(super) enum ForwardingOutcome {
     /// The request was rejected, or the connection was forwarded until it ended.
     Ended,
     /// This node is the requested member, so it serves the connection itself.
-    ServeHere,
+    ServeLocally,
 }
 
 /// Forwards a connection until either side ends it.
@@ -40,18 +40,18 @@ pub(super) async fn serve<S: Service>(
     clients: &Clients<S>,
     client: &mut Link,
     request: ForwardRequest,
-) -> Forwarding {
+) -> ForwardingOutcome {
     client.hello.application = request.hello;
     let mut closing = clients.closing.clone();
     let remote = client.remote;
 
     let forwarded = tokio::select! {
         forwarded = forward(clients, client, &request.address) => forwarded,
-        _ = closing.wait_for(|closing| *closing) => Ok(Forwarding::Ended),
+        _ = closing.wait_for(|closing| *closing) => Ok(ForwardingOutcome::Ended),
     };
     forwarded.unwrap_or_else(|why| {
         debug!(%remote, to = ?request.address, "cannot forward a connection: {why}");
-        Forwarding::Ended
+        ForwardingOutcome::Ended
     })
 }
 
@@ -59,23 +59,25 @@ async fn forward<S: Service>(
     clients: &Clients<S>,
     client: &mut Link,
     address: &str,
-) -> Result<Forwarding, String> {
+) -> Result<ForwardingOutcome, String> {
     // The member trusts the certificate of this node, so this node must check who the client is.
-    let caller = identify(client)
-        .filter(|caller| clients.admits(caller))
+    let caller = identify_caller(client)
+        .filter(|caller| clients.is_authenticated(caller))
         .ok_or("the client is not authenticated")?;
 
     let dialer = clients.dialer.get().ok_or("this node is starting")?;
     let route = dialer.routes.find(address);
     let Route::Peer { node, address } = route.ok_or("no member is connected at this address")?
     else {
-        confirm(client, client.version)?;
-        return Ok(Forwarding::ServeHere);
+        send_confirmation(client, client.version)?;
+        return Ok(ForwardingOutcome::ServeLocally);
     };
 
     // A forwarded connection takes two sockets, so it counts as two connections of its user.
-    let open = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
-    let (quota, _second) = open().zip(open()).ok_or("too many connections")?;
+    let open_quota = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
+    let (quota, _second_quota) = open_quota()
+        .zip(open_quota())
+        .ok_or("too many connections")?;
     let _slot = clients.quota.try_take_socket().ok_or("too many sockets")?;
 
     let hello = if caller.by_common_name {
@@ -83,44 +85,45 @@ async fn forward<S: Service>(
     } else {
         client.hello.application.clone()
     };
-    let dial = dial(dialer, node, hello, client.version).transport(same_security(dialer, client));
+    let dial = dial_as_client(dialer, node, hello, client.version)
+        .transport(transport_matching_client(dialer, client));
     let mut member = dial
         .connect(&address)
         .await
         .map_err(|error| error.to_string())?;
-    confirm(client, member.version)?;
+    send_confirmation(client, member.version)?;
 
     tokio::select! {
-        () = pass_requests(&mut client.receiver, &member.sender) => {}
-        () = pass_responses(&mut member.receiver, &client.sender, &quota) => {}
+        () = relay_requests(&mut client.receiver, &member.sender) => {}
+        () = relay_responses(&mut member.receiver, &client.sender, &quota) => {}
         // Stop when the member connection is outdated. `port` watches the client's connection.
         () = dialer.transport.outdated(&member.security) => {}
     }
-    Ok(Forwarding::Ended)
+    Ok(ForwardingOutcome::Ended)
 }
 
 /// Tells the client that its connection has reached the member, and with which protocol version.
-fn confirm(client: &Link, version: u16) -> Result<(), String> {
+fn send_confirmation(client: &Link, version: u16) -> Result<(), String> {
     let body = encode_confirmation(ProtocolVersion::negotiated(version));
     client
         .sender
-        .try_send(wire::kind::FORWARDED, NOT_ASKED, body)
+        .try_send(wire::kind::FORWARDED, UNSOLICITED_REQUEST_ID, body)
         .map_err(|error| error.to_string())
 }
 
 /// Prepares a client connection to a member, with a protocol version of at most `version_max`.
-fn dial(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
+fn dial_as_client(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
     let identity = ProcessIdentity {
-        cluster: dialer.handshake.local().identity.cluster,
+        cluster: dialer.handshake.local_hello().identity.cluster,
         ..ProcessIdentity::default()
     };
     let versions = Versions {
         max: version_max,
-        ..wire::PROTOCOL
+        ..wire::PROTOCOL_VERSIONS
     };
 
     let mut config = dialer.config.clone();
-    raft_node_client::detect_silence(&mut config);
+    raft_node_client::set_silence_timeouts(&mut config);
     let local = move || Local {
         application: hello.clone(),
         ..Local::new(versions, identity)
@@ -134,10 +137,10 @@ fn dial(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
 /// Returns a transport that uses TLS exactly if the client's connection does. During a migration to
 /// TLS, a token must not be sent in the clear, and an anonymous client must not get this node's
 /// identity.
-fn same_security(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
+fn transport_matching_client(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
     if client.security.tls {
-        let always = watch::channel(true).1;
-        Arc::new(OnlyTls::new(dialer.transport.clone(), always))
+        let always_required = watch::channel(true).1;
+        Arc::new(OnlyTls::new(dialer.transport.clone(), always_required))
     } else {
         Arc::new(Plain)
     }
@@ -145,7 +148,7 @@ fn same_security(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
 
 /// Relays the client's requests to the member. Waits while the member does not read, so that the
 /// member's backpressure reaches the client.
-async fn pass_requests(client: &mut Receiver, member: &Sender) {
+async fn relay_requests(client: &mut Receiver, member: &Sender) {
     while let Ok(frames) = client.recv_many().await {
         for frame in frames {
             let sent = member.send(frame.kind, frame.request_id, frame.body).await;
@@ -160,7 +163,7 @@ async fn pass_requests(client: &mut Receiver, member: &Sender) {
 
 /// Relays the member's responses to the client. Stops if a user who does not read its responses has
 /// used up its share of the memory.
-async fn pass_responses(member: &mut Receiver, client: &Sender, quota: &ConnectionQuota) {
+async fn relay_responses(member: &mut Receiver, client: &Sender, quota: &ConnectionQuota) {
     while let Ok(frames) = member.recv_many().await {
         let bytes = frames.iter().map(|frame| frame.body.len()).sum();
         let Some(memory) = quota.try_take_forwarded(bytes).map(Arc::new) else {
@@ -197,12 +200,12 @@ impl ForwardingCheck {
     ///
     /// # Errors
     /// Returns the connection error if the leader cannot be reached.
-    pub async fn reach(&self, leader: &str) -> Result<(), ConnectError> {
+    pub async fn probe_leader(&self, leader: &str) -> Result<(), ConnectError> {
         let Some(Route::Peer { node, address }) = self.0.routes.find(leader) else {
             return Ok(());
         };
 
-        let dial = dial(&self.0, node, Bytes::new(), wire::PROTOCOL.max);
+        let dial = dial_as_client(&self.0, node, Bytes::new(), wire::PROTOCOL_VERSIONS.max);
         match dial.connect(&address).await {
             Err(error) if !is_overload(&error) => Err(error),
             _ => Ok(()),

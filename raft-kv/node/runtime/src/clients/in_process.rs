@@ -9,29 +9,29 @@ use bytes::Bytes;
 use raft_core::NodeId;
 use raft_net_tcp::Transport;
 use raft_node_budget::Budgets;
-use raft_node_client::{Client, ConnectError, LocalNode, Options, Respond};
+use raft_node_client::{Client, ConnectError, LocalNode, Options, ResponseCallback};
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::wire::ProtocolVersion;
-use raft_node_protocol::{Protocol, Readability, Request, wire};
+use raft_node_protocol::{Protocol, ReadAvailability, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::Clients;
-use super::connection::{Arrived, Connection, Source};
-use super::metrics::Traffic;
+use super::connection::{Connection, IncomingRequest, RequestSource};
+use super::loop_requests::RequestQueue;
+use super::metrics::ClientTraffic;
 use super::quota::USER_REQUESTS_MAX;
-use super::requests::RequestQueue;
-use super::responder::{Held, Outgoing};
-use crate::config::{NodeConfig, reachable};
+use super::responder::{HeldResources, OutgoingResponse};
+use crate::config::{NodeConfig, dialable_address};
 use crate::monitoring::status::ClusterView;
 use crate::port::security::NodeSecurity;
 use crate::service::{ProtocolOf, Service};
 
 /// The maximum number of requests that are processed as one batch.
-const REQUESTS_MAX: usize = 256;
+const REQUEST_BATCH_MAX: usize = 256;
 /// The maximum number of responses that are delivered as one batch. Their receivers can then send
 /// the next requests before the remaining responses are delivered.
-const RESPONSES_MAX: usize = 32;
+const RESPONSE_BATCH_MAX: usize = 32;
 
 /// A factory for clients that run in the node's process.
 pub struct LocalClients<S: Service> {
@@ -48,7 +48,7 @@ pub struct LocalClients<S: Service> {
     pub budgets: Arc<Budgets>,
     /// The newest view of the cluster.
     pub view: watch::Receiver<ClusterView>,
-    pub readability: watch::Receiver<Readability>,
+    pub readability: watch::Receiver<ReadAvailability>,
 }
 
 impl<S: Service> Clone for LocalClients<S> {
@@ -81,7 +81,7 @@ impl<S: Service> LocalClients<S> {
             node: config.id,
             address: match config.transport {
                 Some(_) => config.listen.clone(),
-                None => reachable(local_addr).to_string(),
+                None => dialable_address(local_addr).to_string(),
             },
             clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
@@ -118,7 +118,7 @@ impl<S: Service> LocalClients<S> {
     /// Returns an in-process endpoint of this node, which serves the user in `options`.
     pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<ProtocolOf<S>>> {
         let user = options.machine.user.clone();
-        let caller = match (user.is_empty(), self.security.authenticates()) {
+        let caller = match (user.is_empty(), self.security.can_authenticate()) {
             (false, _) => Caller {
                 user,
                 token: options.token.as_ref().map(Token::hash),
@@ -133,30 +133,30 @@ impl<S: Service> LocalClients<S> {
             (true, false) => Caller::default(),
         };
 
-        Arc::new(ForCaller {
+        Arc::new(LocalEndpoint {
             local: self.clone(),
             caller,
         })
     }
 
     /// Whether `address` is known to be this node's own address.
-    fn is_here(&self, address: &str) -> bool {
+    fn is_own_address(&self, address: &str) -> bool {
         let view = self.view.borrow();
-        let leads = view.leader == Some(NodeId(self.node));
-        self.address == address || (leads && view.leader_address.as_deref() == Some(address))
+        let is_leader = view.leader == Some(NodeId(self.node));
+        self.address == address || (is_leader && view.leader_address.as_deref() == Some(address))
     }
 }
 
 /// An in-process endpoint of the node, which serves all requests as one caller.
-struct ForCaller<S: Service> {
+struct LocalEndpoint<S: Service> {
     local: LocalClients<S>,
     caller: Caller,
 }
 
 #[async_trait]
-impl<S: Service> LocalNode<ProtocolOf<S>> for ForCaller<S> {
-    fn cluster_at(&self, address: &str) -> Option<[u8; 16]> {
-        if !self.local.is_here(address) {
+impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
+    fn cluster_id_at(&self, address: &str) -> Option<[u8; 16]> {
+        if !self.local.is_own_address(address) {
             return None;
         }
         let clients = self.local.clients.upgrade()?;
@@ -166,7 +166,7 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for ForCaller<S> {
     async fn serve(
         &self,
         mut requests: mpsc::UnboundedReceiver<(u64, Request<ProtocolOf<S>>)>,
-        respond: Box<Respond<ProtocolOf<S>>>,
+        respond: Box<ResponseCallback<ProtocolOf<S>>>,
     ) {
         // The node has stopped. Its own clients must not keep it alive, so they hold it weakly.
         let Some(clients) = self.local.clients.upgrade() else {
@@ -192,49 +192,49 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for ForCaller<S> {
                 connection.run(&mut requests).await;
             }
         };
-        tokio::join!(served, pass_on(responses, &traffic, &respond));
+        tokio::join!(served, deliver_responses(responses, &traffic, &respond));
     }
 }
 
-impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived<P>>> {
+impl<P: Protocol> RequestSource<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
+    async fn next(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
         let mut received = Vec::new();
-        if self.recv_many(&mut received, REQUESTS_MAX).await == 0 {
+        if self.recv_many(&mut received, REQUEST_BATCH_MAX).await == 0 {
             return None;
         }
 
-        let arrived = |(request_id, request)| {
+        let to_incoming = |(request_id, request)| {
             let command = match &request {
                 // Encode the command even without a socket, because the log needs the bytes.
                 Request::Write(command) => wire::encode_command(command),
                 _ => Bytes::new(),
             };
-            Arrived {
+            IncomingRequest {
                 request_id,
                 bytes: command.len(),
                 request: Ok(request),
                 command,
             }
         };
-        Some(received.into_iter().map(arrived))
+        Some(received.into_iter().map(to_incoming))
     }
 }
 
 /// Delivers responses to the in-process client until their channel closes.
-async fn pass_on<P: Protocol>(
-    mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
-    traffic: &Traffic,
-    respond: &Respond<P>,
+async fn deliver_responses<P: Protocol>(
+    mut responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
+    traffic: &ClientTraffic,
+    respond: &ResponseCallback<P>,
 ) {
     let mut batch = Vec::new();
-    while responses.recv_many(&mut batch, RESPONSES_MAX).await > 0 {
+    while responses.recv_many(&mut batch, RESPONSE_BATCH_MAX).await > 0 {
         let now = Instant::now();
-        let ready = |outgoing: Outgoing<P>| {
-            if let Held::Request(_, Some(start)) = &outgoing.held {
-                traffic.answered(*start, &outgoing.response, now);
+        let count_and_decode = |outgoing: OutgoingResponse<P>| {
+            if let HeldResources::Request(_, Some(start)) = &outgoing.held {
+                traffic.record_response(*start, &outgoing.response, now);
             }
-            (outgoing.request_id, outgoing.response.decoded())
+            (outgoing.request_id, outgoing.response.into_decoded())
         };
-        respond(batch.drain(..).map(ready).collect());
+        respond(batch.drain(..).map(count_and_decode).collect());
     }
 }

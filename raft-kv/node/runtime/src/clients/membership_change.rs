@@ -4,21 +4,21 @@ use raft_core::{
     ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
 use raft_node_protocol::{PAUSE_MS_MAX, ProblemKind};
-use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
+use raft_node_replica::unstarted_members::{UNSTARTED, is_unstarted};
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{NotApplied, convert, pause_replacements};
 
-use crate::peers::FoundNode;
-use crate::peers::verification::Process;
+use crate::peers::ContactedNode;
+use crate::peers::process_verification::NodeProcess;
 
 /// A membership change as an operator requests it.
 #[derive(Clone, Debug)]
 pub(crate) enum MemberCommand {
     Add {
         /// The node that responded at `address`.
-        node: FoundNode,
+        node: ContactedNode,
         /// Whether the operator has given the id of the node. Some clients give only an address.
-        is_named: bool,
+        has_explicit_id: bool,
         address: String,
         role: NewRole,
         /// Whether to replace a member even if it is still reachable.
@@ -31,7 +31,7 @@ pub(crate) enum MemberCommand {
         address: String,
         role: NewRole,
         /// Why no node was found at `address`.
-        why_silent: String,
+        unreachable_reason: String,
     },
     Promote {
         id: u64,
@@ -40,7 +40,7 @@ pub(crate) enum MemberCommand {
         id: u64,
         address: String,
         /// The result of probing the new address. `None` if the update is forced.
-        node: Option<Result<FoundNode, NotApplied>>,
+        node: Option<Result<ContactedNode, NotApplied>>,
     },
     Remove {
         id: u64,
@@ -55,7 +55,7 @@ pub(crate) enum MemberCommand {
         id: u64,
         priority: u8,
     },
-    Pause {
+    PauseReplacements {
         pause_ms: u64,
     },
 }
@@ -70,7 +70,7 @@ pub(crate) enum NewRole {
 }
 
 /// The membership change to propose, or `None` if the membership is already as requested.
-type Planned = Result<Option<MembershipChange>, NotApplied>;
+type PlannedChange = Result<Option<MembershipChange>, NotApplied>;
 
 impl MemberCommand {
     /// Computes the membership change from the leader's status. A member that has been silent for
@@ -80,67 +80,73 @@ impl MemberCommand {
         &self,
         status: &Status,
         unreachable_after_ticks: u64,
-        process_of: impl Fn(NodeId) -> Option<Process>,
-    ) -> Planned {
-        let now = &status.membership;
-        let answers = |node| answers(status, node, unreachable_after_ticks);
+        process_of: impl Fn(NodeId) -> Option<NodeProcess>,
+    ) -> PlannedChange {
+        let current = &status.membership;
+        let is_reachable = |node| is_recently_active(status, node, unreachable_after_ticks);
 
         // A member that has just stopped was heard a moment ago, but is no longer connected.
-        let runs = |node| answers(node) && process_of(node).is_some();
+        let is_running = |node| is_reachable(node) && process_of(node).is_some();
 
         match self {
             Self::Add {
                 node,
-                is_named,
+                has_explicit_id,
                 address,
                 role,
                 force,
             } => {
                 // A removed member of etcd exits. So scripts add its address again, and only then
                 // delete its data. The old node must not become a voter in between.
-                let was_removed = node.has_cluster && now.removed().contains(&node.member.node);
-                if was_removed && !is_named {
-                    let why = "a removed node still runs there";
-                    return add_unstarted(now, id_for(now, address)?, address, *role, why);
+                let was_removed = node.has_cluster && current.removed().contains(&node.member.node);
+                if was_removed && !has_explicit_id {
+                    let reason = "a removed node still runs there";
+                    return plan_add_unstarted(
+                        current,
+                        choose_node_id(current, address)?,
+                        address,
+                        *role,
+                        reason,
+                    );
                 }
 
-                let keeps = |node| !force && answers(node);
-                add(now, node.member, address, *role, keeps)
+                let is_protected = |node| !force && is_reachable(node);
+                plan_add(current, node.member, address, *role, is_protected)
             }
             Self::AddUnstarted {
                 id,
                 address,
                 role,
-                why_silent,
+                unreachable_reason,
             } => {
-                let node = id.map_or_else(|| id_for(now, address), Ok)?;
-                if runs(node) {
-                    check_same_address(now, node, address)?;
+                let node = id.map_or_else(|| choose_node_id(current, address), Ok)?;
+                if is_running(node) {
+                    check_same_address(current, node, address)?;
                 }
-                add_unstarted(now, node, address, *role, why_silent)
+                plan_add_unstarted(current, node, address, *role, unreachable_reason)
             }
-            Self::Promote { id } => promote(now, *id),
+            Self::Promote { id } => plan_promote(current, *id),
             Self::Update { id, address, node } => {
-                let change = update(now, *id, address)?;
+                let change = plan_address_update(current, *id, address)?;
                 // A member that already has this address need not be reachable there.
                 if let (Some(_), Some(node)) = (&change, node) {
                     let found = node.clone()?;
-                    check_found(now, found.member, address)?;
+                    check_same_incarnation(current, found.member, address)?;
                     check_not_copy(&found, process_of(found.member.node), address)?;
                 }
                 Ok(change)
             }
-            Self::Remove { id, force } => remove(now, *id, *force, runs),
-            Self::SetStandby { id, standby } => set_standby(now, *id, *standby),
+            Self::Remove { id, force } => plan_remove(current, *id, *force, is_running),
+            Self::SetStandby { id, standby } => plan_set_standby(current, *id, *standby),
             Self::SetPriority { id, priority } => {
-                let (member, there) = find_member(now, *id)?;
+                let (member, existing) = find_member(current, *id)?;
                 let step = ChangeStep::Priority(member, *priority);
-                Ok((there.priority != *priority).then(|| MembershipChange::of(step)))
+                Ok((existing.priority != *priority).then(|| MembershipChange::of(step)))
             }
-            Self::Pause { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
-                refuse("a pause lasts at most 24h; pause again before it ends".into())
+            Self::PauseReplacements { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
+                reject("a pause lasts at most 24h; pause again before it ends".into())
             }
-            Self::Pause { pause_ms } => {
+            Self::PauseReplacements { pause_ms } => {
                 let steps = pause_replacements(status, *pause_ms);
                 Ok((!steps.is_empty()).then_some(MembershipChange { steps }))
             }
@@ -149,18 +155,22 @@ impl MemberCommand {
 }
 
 /// Whether `member` is the leader itself, or has recently sent a message to the leader.
-fn answers(status: &Status, member: NodeId, unreachable_after_ticks: u64) -> bool {
+fn is_recently_active(status: &Status, member: NodeId, unreachable_after_ticks: u64) -> bool {
     member == status.identity.member.node
         || status.peers.iter().any(|peer| {
-            let lately = |ticks| ticks <= unreachable_after_ticks;
-            peer.member.node == member && peer.silent_ticks.is_some_and(lately)
+            let is_recent = |ticks| ticks <= unreachable_after_ticks;
+            peer.member.node == member && peer.silent_ticks.is_some_and(is_recent)
         })
 }
 
 /// Checks that the node at the new address of a member is that member, and not one with another
 /// data directory.
-fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), NotApplied> {
-    let is_member = now.contains(found) || is_unstarted(now, found.node);
+fn check_same_incarnation(
+    current: &Membership,
+    found: MemberId,
+    address: &str,
+) -> Result<(), NotApplied> {
+    let is_member = current.contains(found) || is_unstarted(current, found.node);
     match (is_member, found.node) {
         (true, _) => Ok(()),
         (false, id) => conflict(
@@ -178,8 +188,8 @@ fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), N
 
 /// Rejects moving a member to a process with a copy of its data directory while `original` runs.
 fn check_not_copy(
-    found: &FoundNode,
-    original: Option<Process>,
+    found: &ContactedNode,
+    original: Option<NodeProcess>,
     address: &str,
 ) -> Result<(), NotApplied> {
     if original.is_none_or(|original| original == found.process) {
@@ -188,7 +198,7 @@ fn check_not_copy(
 
     // The error is retryable, because the original process may have just been stopped.
     let node = found.member.node;
-    not_now(
+    retry_later(
         ProblemKind::NeedsForce,
         &format!(
             "node {node} still runs at its old address, so the process at {address} is a copy; stop one of them"
@@ -198,31 +208,31 @@ fn check_not_copy(
 
 /// Plans the addition of a node, which replaces a member with the same id and another incarnation.
 /// `is_protected` tells whether a member must not be replaced, because it is still reachable.
-fn add(
-    now: &Membership,
+fn plan_add(
+    current: &Membership,
     member: MemberId,
     address: &str,
     new_role: NewRole,
-    keeps: impl Fn(NodeId) -> bool,
-) -> Planned {
-    check_address_unused(now, member.node, address)?;
+    is_protected: impl Fn(NodeId) -> bool,
+) -> PlannedChange {
+    check_address_unused(current, member.node, address)?;
 
-    let role = |votes| {
-        if votes {
+    let role = |should_vote| {
+        if should_vote {
             MemberRole::Promotable
         } else {
             MemberRole::Learner
         }
     };
     let voter = new_role == NewRole::Voter;
-    let standby = new_role == NewRole::Standby;
+    let is_standby = new_role == NewRole::Standby;
     let mut context = MemberContext {
         address: address.to_owned(),
-        standby,
+        is_standby,
         ..MemberContext::default()
     };
 
-    let Some(there) = now.member(member.node) else {
+    let Some(existing) = current.member(member.node) else {
         return Ok(Some(MembershipChange::of(ChangeStep::add(
             member,
             context.encode(),
@@ -230,64 +240,66 @@ fn add(
         ))));
     };
 
-    let there_id = member_id(member.node, there);
+    let existing_id = member_id(member.node, existing);
     // The node has the member's data directory, so only its role may change.
-    if there_id == member {
-        let at = address_of(there);
-        if at != address {
+    if existing_id == member {
+        let current_address = address_of(existing);
+        if current_address != address {
             let node = member.node.0;
-            let why = format!("node {node} is already a member, at {at}; change its address");
+            let reason = format!(
+                "node {node} is already a member, at {current_address}; change its address"
+            );
             let address = address.to_owned();
-            return conflict(ProblemKind::MemberMoved { node, address }, &why);
+            return conflict(ProblemKind::MemberMoved { node, address }, &reason);
         }
-        return if standby {
-            set_standby(now, member.node.0, true)
+        return if is_standby {
+            plan_set_standby(current, member.node.0, true)
         } else if voter {
-            Ok(promotion(now, member, there))
+            Ok(promotion_change(current, member, existing))
         } else {
             Ok(None)
         };
     }
 
-    if standby {
-        check_not_voter(now, there_id)?;
+    if is_standby {
+        check_not_voter(current, existing_id)?;
     }
-    if keeps(member.node) {
+    if is_protected(member.node) {
         // The error is retryable, because a member that has just stopped still seems reachable.
-        return not_now(
+        return retry_later(
             ProblemKind::NeedsForce,
             &format!(
                 "member {} still answers at {}, and this is another node, which would replace it; give the new node another id",
                 member.node,
-                address_of(there)
+                address_of(existing)
             ),
         );
     }
 
     // The node lost its data directory, so it is a new member. It gets the same role as before, or
     // the one that it was waiting for.
-    let votes = voter || (there.promote && !standby) || now.is_voter(there_id);
-    context.standby |= convert::context(&there.context).standby;
-    let again = ChangeStep::Add {
+    let should_vote = voter || (existing.promote && !is_standby) || current.is_voter(existing_id);
+    context.is_standby |= convert::member_context(&existing.context).is_standby;
+    let add_again = ChangeStep::Add {
         member,
         context: context.encode(),
-        role: role(votes),
-        priority: there.priority,
+        role: role(should_vote),
+        priority: existing.priority,
     };
     Ok(Some(MembershipChange {
-        steps: vec![ChangeStep::Remove(there_id), again],
+        steps: vec![ChangeStep::Remove(existing_id), add_again],
     }))
 }
 
 /// Chooses the id for an unstarted node: the id of the member at `address`, or else one more than
 /// the highest id that the cluster remembers.
-fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
-    if let Some(node) = node_at(now, address) {
+fn choose_node_id(current: &Membership, address: &str) -> Result<NodeId, NotApplied> {
+    if let Some(node) = node_at(current, address) {
         return Ok(node);
     }
 
-    let members = now.members().map(|(member, _)| member.node);
-    let highest = members.chain(now.removed().iter().copied()).max();
+    let members = current.members().map(|(member, _)| member.node);
+    let highest = members.chain(current.removed().iter().copied()).max();
     match highest.unwrap_or_default().0.checked_add(1) {
         Some(id) => Ok(NodeId(id)),
         None => conflict(
@@ -298,12 +310,12 @@ fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
 }
 
 /// Rejects adding a running member again at another address, where no node responds.
-fn check_same_address(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
-    match now.member(node).map(address_of) {
-        Some(at) if at != address => conflict(
+fn check_same_address(current: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
+    match current.member(node).map(address_of) {
+        Some(current_address) if current_address != address => conflict(
             ProblemKind::Other,
             &format!(
-                "node {node} is a member already, and runs at {at}; no node answers at {address}; give a new node another id"
+                "node {node} is a member already, and runs at {current_address}; no node answers at {address}; give a new node another id"
             ),
         ),
         _ => Ok(()),
@@ -311,19 +323,19 @@ fn check_same_address(now: &Membership, node: NodeId, address: &str) -> Result<(
 }
 
 /// Plans the addition of an unstarted member. It never replaces a member that has a data directory.
-fn add_unstarted(
-    now: &Membership,
+fn plan_add_unstarted(
+    current: &Membership,
     node: NodeId,
     address: &str,
     role: NewRole,
-    why_silent: &str,
-) -> Planned {
-    if now.member(node).is_some() && !is_unstarted(now, node) {
+    unreachable_reason: &str,
+) -> PlannedChange {
+    if current.member(node).is_some() && !is_unstarted(current, node) {
         // The error is retryable, because the node may have just been started.
-        return not_now(
+        return retry_later(
             ProblemKind::MustJoin,
             &format!(
-                "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, first start the new node, or remove the member"
+                "node {node} is a member already, and cannot be reached: {unreachable_reason}; to replace the member, first start the new node, or remove the member"
             ),
         );
     }
@@ -332,41 +344,45 @@ fn add_unstarted(
         node,
         incarnation: UNSTARTED,
     };
-    add(now, member, address, role, |_| false)
+    plan_add(current, member, address, role, |_| false)
 }
 
-fn promote(now: &Membership, id: u64) -> Planned {
-    let (member, there) = find_member(now, id)?;
-    Ok(promotion(now, member, there))
+fn plan_promote(current: &Membership, id: u64) -> PlannedChange {
+    let (member, existing) = find_member(current, id)?;
+    Ok(promotion_change(current, member, existing))
 }
 
 /// Returns the change that promotes a learner as soon as it has caught up. `None` if the member is
 /// already a voter, or already waits for its promotion.
-fn promotion(now: &Membership, member: MemberId, there: &Member) -> Option<MembershipChange> {
-    let learns = !now.is_voter(member) && !there.promote;
-    learns.then(|| MembershipChange::of(ChangeStep::Role(member, MemberRole::Promotable)))
+fn promotion_change(
+    current: &Membership,
+    member: MemberId,
+    existing: &Member,
+) -> Option<MembershipChange> {
+    let is_plain_learner = !current.is_voter(member) && !existing.promote;
+    is_plain_learner.then(|| MembershipChange::of(ChangeStep::Role(member, MemberRole::Promotable)))
 }
 
-fn update(now: &Membership, id: u64, address: &str) -> Planned {
-    let (member, there) = find_member(now, id)?;
-    check_address_unused(now, member.node, address)?;
-    let moves = address_of(there) != address;
-    let mut context = convert::context(&there.context);
+fn plan_address_update(current: &Membership, id: u64, address: &str) -> PlannedChange {
+    let (member, existing) = find_member(current, id)?;
+    check_address_unused(current, member.node, address)?;
+    let is_new_address = address_of(existing) != address;
+    let mut context = convert::member_context(&existing.context);
     address.clone_into(&mut context.address);
-    Ok(moves.then(|| MembershipChange::of(ChangeStep::Context(member, context.encode()))))
+    Ok(is_new_address.then(|| MembershipChange::of(ChangeStep::Context(member, context.encode()))))
 }
 
 /// Makes a learner a standby, which cancels its promotion, or an ordinary learner again.
-fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
-    let (member, there) = find_member(now, id)?;
-    check_not_voter(now, member)?;
+fn plan_set_standby(current: &Membership, id: u64, standby: bool) -> PlannedChange {
+    let (member, existing) = find_member(current, id)?;
+    check_not_voter(current, member)?;
 
-    let mut context = convert::context(&there.context);
+    let mut context = convert::member_context(&existing.context);
     let mut steps = Vec::new();
-    if std::mem::replace(&mut context.standby, standby) != standby {
+    if std::mem::replace(&mut context.is_standby, standby) != standby {
         steps.push(ChangeStep::Context(member, context.encode()));
     }
-    if standby && there.promote {
+    if standby && existing.promote {
         steps.push(ChangeStep::Role(member, MemberRole::Learner));
     }
 
@@ -374,9 +390,9 @@ fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
 }
 
 /// Rejects making a voter a standby, because the cluster would have fewer voters.
-fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotApplied> {
-    match (now.is_voter(member), member.node) {
-        (true, id) => refuse(format!(
+fn check_not_voter(current: &Membership, member: MemberId) -> Result<(), NotApplied> {
+    match (current.is_voter(member), member.node) {
+        (true, id) => reject(format!(
             "node {id} is a voter; only a learner can be a standby"
         )),
         (false, _) => Ok(()),
@@ -385,13 +401,18 @@ fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotApplied>
 
 /// Plans the removal of a member. Unless `force` is set, a quorum of the remaining voters must be
 /// reachable.
-fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bool) -> Planned {
-    if now.removed().contains(&NodeId(id)) {
+fn plan_remove(
+    current: &Membership,
+    id: u64,
+    force: bool,
+    is_reachable: impl Fn(NodeId) -> bool,
+) -> PlannedChange {
+    if current.removed().contains(&NodeId(id)) {
         return Ok(None);
     }
 
-    let (member, _) = find_member(now, id)?;
-    let left: Vec<NodeId> = now
+    let (member, _) = find_member(current, id)?;
+    let remaining_voters: Vec<NodeId> = current
         .voters()
         .iter()
         .copied()
@@ -399,21 +420,24 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
         .collect();
 
     // A cluster without voters could never commit anything, not even with --force.
-    if left.is_empty() {
-        return refuse(format!(
+    if remaining_voters.is_empty() {
+        return reject(format!(
             "node {id} is the only voter; a cluster needs at least one"
         ));
     }
 
-    let answering = left.iter().filter(|voter| answers(**voter)).count();
-    if now.is_voter(member) && answering * 2 <= left.len() && !force {
+    let reachable_count = remaining_voters
+        .iter()
+        .filter(|voter| is_reachable(**voter))
+        .count();
+    if current.is_voter(member) && reachable_count * 2 <= remaining_voters.len() && !force {
         // The error is retryable, because a new leader has not heard from any member yet.
-        return not_now(
+        return retry_later(
             ProblemKind::NeedsForce,
             &format!(
-                "only {answering} of the {} remaining voters can be reached, which is not a quorum, so the cluster would be unavailable; \
+                "only {reachable_count} of the {} remaining voters can be reached, which is not a quorum, so the cluster would be unavailable; \
              start the others first",
-                left.len()
+                remaining_voters.len()
             ),
         );
     }
@@ -421,16 +445,16 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
 }
 
-fn conflict<T>(kind: ProblemKind, why: &str) -> Result<T, NotApplied> {
-    Err(NotApplied::Conflict(kind.with_text(why).into()))
+fn conflict<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
+    Err(NotApplied::Conflict(kind.with_text(reason).into()))
 }
 
-fn not_now<T>(kind: ProblemKind, why: &str) -> Result<T, NotApplied> {
-    Err(NotApplied::NotNow(kind.with_text(why).into()))
+fn retry_later<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
+    Err(NotApplied::NotNow(kind.with_text(reason).into()))
 }
 
-fn refuse<T>(why: String) -> Result<T, NotApplied> {
-    Err(NotApplied::Refused(why))
+fn reject<T>(reason: String) -> Result<T, NotApplied> {
+    Err(NotApplied::Rejected(reason))
 }
 
 fn member_id(node: NodeId, member: &Member) -> MemberId {
@@ -438,11 +462,14 @@ fn member_id(node: NodeId, member: &Member) -> MemberId {
     MemberId { node, incarnation }
 }
 
-fn find_member(now: &Membership, id: u64) -> Result<(MemberId, &Member), NotApplied> {
+fn find_member(current: &Membership, id: u64) -> Result<(MemberId, &Member), NotApplied> {
     let node = NodeId(id);
-    let member = now.member(node).ok_or_else(|| {
-        let members: Vec<String> = now.members().map(|(id, _)| id.node.to_string()).collect();
-        NotApplied::Refused(format!(
+    let member = current.member(node).ok_or_else(|| {
+        let members: Vec<String> = current
+            .members()
+            .map(|(id, _)| id.node.to_string())
+            .collect();
+        NotApplied::Rejected(format!(
             "node {id} is not a member; the members are {}",
             members.join(", ")
         ))
@@ -451,19 +478,25 @@ fn find_member(now: &Membership, id: u64) -> Result<(MemberId, &Member), NotAppl
 }
 
 fn address_of(member: &Member) -> String {
-    convert::address(&member.context).unwrap_or_default()
+    convert::member_address(&member.context).unwrap_or_default()
 }
 
-fn node_at(now: &Membership, address: &str) -> Option<NodeId> {
-    let is_there = |context| convert::address(context).as_deref() == Some(address);
-    let (member, _) = now.members().find(|(_, context)| is_there(context))?;
+fn node_at(current: &Membership, address: &str) -> Option<NodeId> {
+    let has_address = |context| convert::member_address(context).as_deref() == Some(address);
+    let (member, _) = current
+        .members()
+        .find(|(_, context)| has_address(context))?;
     Some(member.node)
 }
 
 /// Rejects an address that belongs to another member.
-fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
-    match node_at(now, address) {
-        Some(other) if other != node => refuse(format!("{address} is the address of node {other}")),
+fn check_address_unused(
+    current: &Membership,
+    node: NodeId,
+    address: &str,
+) -> Result<(), NotApplied> {
+    match node_at(current, address) {
+        Some(other) if other != node => reject(format!("{address} is the address of node {other}")),
         _ => Ok(()),
     }
 }
@@ -475,7 +508,7 @@ mod tests {
     use super::NewRole::{Learner, Standby, Voter};
     use super::*;
 
-    const HERE: &str = "127.0.0.1:7103";
+    const NODE_3_ADDRESS: &str = "127.0.0.1:7103";
 
     fn id(node: u64, incarnation: u64) -> MemberId {
         MemberId {
@@ -486,15 +519,15 @@ mod tests {
 
     /// Nodes 1 and 2 are voters, and node 3 has the given role. The incarnation of each is its id,
     /// and the ports are 7101 to 7103.
-    fn membership(third: MemberRole, priority: u8) -> Membership {
+    fn membership(third_role: MemberRole, priority: u8) -> Membership {
         let member = |node: u64| {
             let context = format!("127.0.0.1:{}", 7100 + node).into();
             (NodeId(node), Member::new(Incarnation(node), context))
         };
         let mut members: Vec<(NodeId, Member)> = (1..=3).map(member).collect();
-        members[2].1.promote = third == MemberRole::Promotable;
+        members[2].1.promote = third_role == MemberRole::Promotable;
         members[2].1.priority = priority;
-        let votes = |node: &NodeId| node.0 < 3 || third == MemberRole::Voter;
+        let votes = |node: &NodeId| node.0 < 3 || third_role == MemberRole::Voter;
         Membership::from_parts(MembershipParts {
             voters: (1..=3).map(NodeId).filter(votes).collect(),
             members,
@@ -505,161 +538,207 @@ mod tests {
 
     #[test]
     fn a_wiped_member_gets_its_former_role_back() {
-        for (was, role, becomes) in [
+        for (old_role, role, expected_role) in [
             (MemberRole::Voter, Learner, MemberRole::Promotable),
             (MemberRole::Promotable, Learner, MemberRole::Promotable),
             (MemberRole::Learner, Learner, MemberRole::Learner),
             (MemberRole::Learner, Voter, MemberRole::Promotable),
         ] {
-            let planned = add(&membership(was, 7), id(3, 0x3e3), HERE, role, |_| false);
-            let again = ChangeStep::Add {
+            let planned = plan_add(
+                &membership(old_role, 7),
+                id(3, 0x3e3),
+                NODE_3_ADDRESS,
+                role,
+                |_| false,
+            );
+            let add_again = ChangeStep::Add {
                 member: id(3, 0x3e3),
-                context: HERE.into(),
-                role: becomes,
+                context: NODE_3_ADDRESS.into(),
+                role: expected_role,
                 priority: 7,
             };
-            let steps = vec![ChangeStep::Remove(id(3, 3)), again];
+            let steps = vec![ChangeStep::Remove(id(3, 3)), add_again];
             assert_eq!(
                 planned,
                 Ok(Some(MembershipChange { steps })),
-                "{was:?}, {role:?}"
+                "{old_role:?}, {role:?}"
             );
         }
     }
 
     #[test]
-    fn a_change_without_effect_is_not_proposed() {
-        let now = membership(MemberRole::Voter, 0);
-        assert_eq!(add(&now, id(3, 3), HERE, Voter, |_| false), Ok(None));
-        assert_eq!(promote(&now, 3), Ok(None));
-        assert_eq!(update(&now, 3, HERE), Ok(None));
-        let waiting = membership(MemberRole::Promotable, 0);
-        assert_eq!(add(&waiting, id(3, 3), HERE, Voter, |_| false), Ok(None));
-        assert_eq!(promote(&waiting, 3), Ok(None));
-        let learner = membership(MemberRole::Learner, 0);
-        assert_eq!(add(&learner, id(3, 3), HERE, Learner, |_| false), Ok(None));
-        let rises = MembershipChange::of(ChangeStep::Role(id(3, 3), MemberRole::Promotable));
+    fn membership_change_without_effect_is_not_proposed() {
+        let current = membership(MemberRole::Voter, 0);
         assert_eq!(
-            add(&learner, id(3, 3), HERE, Voter, |_| false),
-            Ok(Some(rises))
+            plan_add(&current, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
+            Ok(None)
+        );
+        assert_eq!(plan_promote(&current, 3), Ok(None));
+        assert_eq!(plan_address_update(&current, 3, NODE_3_ADDRESS), Ok(None));
+        let waiting = membership(MemberRole::Promotable, 0);
+        assert_eq!(
+            plan_add(&waiting, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
+            Ok(None)
+        );
+        assert_eq!(plan_promote(&waiting, 3), Ok(None));
+        let learner = membership(MemberRole::Learner, 0);
+        assert_eq!(
+            plan_add(&learner, id(3, 3), NODE_3_ADDRESS, Learner, |_| false),
+            Ok(None)
+        );
+        let promote_change =
+            MembershipChange::of(ChangeStep::Role(id(3, 3), MemberRole::Promotable));
+        assert_eq!(
+            plan_add(&learner, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
+            Ok(Some(promote_change))
         );
     }
 
     #[test]
-    fn a_standby_stays_one_at_a_new_address_and_with_a_new_disk() {
+    fn standby_flag_survives_address_change_and_disk_replacement() {
         let context = |address: &str| {
             let address = address.to_owned();
-            let standby = true;
+            let is_standby = true;
             let context = MemberContext {
                 address,
-                standby,
+                is_standby,
                 ..MemberContext::default()
             };
             context.encode()
         };
-        let steps = |planned: Planned| planned.unwrap().unwrap().steps;
+        let steps = |planned: PlannedChange| planned.unwrap().unwrap().steps;
         let learner = membership(MemberRole::Learner, 0);
-        let marked = [ChangeStep::Context(id(3, 3), context(HERE))];
-        assert_eq!(steps(set_standby(&learner, 3, true)), marked);
+        let marked = [ChangeStep::Context(id(3, 3), context(NODE_3_ADDRESS))];
+        assert_eq!(steps(plan_set_standby(&learner, 3, true)), marked);
         assert_eq!(
-            steps(add(&learner, id(3, 3), HERE, Standby, |_| false)),
+            steps(plan_add(
+                &learner,
+                id(3, 3),
+                NODE_3_ADDRESS,
+                Standby,
+                |_| false
+            )),
             marked
         );
-        assert_eq!(set_standby(&learner, 3, false), Ok(None));
+        assert_eq!(plan_set_standby(&learner, 3, false), Ok(None));
 
-        let now = Membership::from_parts(MembershipParts {
+        let current = Membership::from_parts(MembershipParts {
             members: vec![
                 (NodeId(1), Member::new(Incarnation(1), "h:1".into())),
-                (NodeId(3), Member::new(Incarnation(3), context(HERE))),
+                (
+                    NodeId(3),
+                    Member::new(Incarnation(3), context(NODE_3_ADDRESS)),
+                ),
             ],
             voters: vec![NodeId(1)],
             ..MembershipParts::default()
         })
         .unwrap();
         let moved = [ChangeStep::Context(id(3, 3), context("h:3"))];
-        assert_eq!(steps(update(&now, 3, "h:3")), moved);
-        let again = ChangeStep::add(id(3, 9), context(HERE), MemberRole::Learner);
+        assert_eq!(steps(plan_address_update(&current, 3, "h:3")), moved);
+        let add_again = ChangeStep::add(id(3, 9), context(NODE_3_ADDRESS), MemberRole::Learner);
         assert_eq!(
-            steps(add(&now, id(3, 9), HERE, Learner, |_| false))[1],
-            again
+            steps(plan_add(
+                &current,
+                id(3, 9),
+                NODE_3_ADDRESS,
+                Learner,
+                |_| false
+            ))[1],
+            add_again
         );
-        let plain = [ChangeStep::Context(id(3, 3), HERE.into())];
-        assert_eq!(steps(set_standby(&now, 3, false)), plain);
+        let plain = [ChangeStep::Context(id(3, 3), NODE_3_ADDRESS.into())];
+        assert_eq!(steps(plan_set_standby(&current, 3, false)), plain);
     }
 
     #[test]
-    fn invalid_changes_are_refused() {
-        let now = membership(MemberRole::Voter, 0);
-        let refused = |planned: Planned, why: &str| {
-            let said = match planned {
-                Err(NotApplied::Refused(said)) => said,
+    fn invalid_membership_changes_are_rejected() {
+        let current = membership(MemberRole::Voter, 0);
+        let rejected = |planned: PlannedChange, reason: &str| {
+            let message = match planned {
+                Err(NotApplied::Rejected(message)) => message,
                 Err(NotApplied::Conflict(problem)) => problem.text,
                 other => panic!("{other:?}"),
             };
-            assert!(said.contains(why), "{said}");
+            assert!(message.contains(reason), "{message}");
         };
-        refused(
-            add(&now, id(4, 4), HERE, Voter, |_| false),
+        rejected(
+            plan_add(&current, id(4, 4), NODE_3_ADDRESS, Voter, |_| false),
             "is the address of node 3",
         );
-        refused(update(&now, 1, HERE), "is the address of node 3");
-        refused(
-            add(&now, id(3, 3), "h:1", Voter, |_| false),
+        rejected(
+            plan_address_update(&current, 1, NODE_3_ADDRESS),
+            "is the address of node 3",
+        );
+        rejected(
+            plan_add(&current, id(3, 3), "h:1", Voter, |_| false),
             "is already a member",
         );
-        refused(set_standby(&now, 3, true), "is a voter");
-        refused(add(&now, id(3, 9), HERE, Standby, |_| false), "is a voter");
-        refused(promote(&now, 4), "the members are 1, 2, 3");
+        rejected(plan_set_standby(&current, 3, true), "is a voter");
+        rejected(
+            plan_add(&current, id(3, 9), NODE_3_ADDRESS, Standby, |_| false),
+            "is a voter",
+        );
+        rejected(plan_promote(&current, 4), "the members are 1, 2, 3");
     }
 
     #[test]
-    fn a_node_that_does_not_run_gets_a_new_id_and_replaces_nobody() {
-        let now = Membership::from_parts(MembershipParts {
-            members: vec![(NodeId(1), Member::new(Incarnation(1), HERE.into()))],
+    fn unstarted_node_gets_a_new_id_and_cannot_replace_a_member() {
+        let current = Membership::from_parts(MembershipParts {
+            members: vec![(
+                NodeId(1),
+                Member::new(Incarnation(1), NODE_3_ADDRESS.into()),
+            )],
             voters: vec![NodeId(1)],
             removed: vec![NodeId(5), NodeId(2)],
             ..MembershipParts::default()
         })
         .unwrap();
-        assert_eq!(id_for(&now, "h:1"), Ok(NodeId(6)));
+        assert_eq!(choose_node_id(&current, "h:1"), Ok(NodeId(6)));
 
-        for address in [HERE, "h:1"] {
-            let refused = add_unstarted(&now, NodeId(1), address, Voter, "no answer");
-            assert!(matches!(refused, Err(NotApplied::NotNow(_))), "{refused:?}");
+        for address in [NODE_3_ADDRESS, "h:1"] {
+            let rejected = plan_add_unstarted(&current, NodeId(1), address, Voter, "no answer");
+            assert!(
+                matches!(rejected, Err(NotApplied::NotNow(_))),
+                "{rejected:?}"
+            );
         }
     }
 
     #[test]
-    fn a_member_that_answers_is_not_replaced() {
-        let now = membership(MemberRole::Voter, 0);
-        let answers = |node: NodeId| node.0 == 3;
-        let refused = add(&now, id(3, 9), "h:1", Voter, answers);
+    fn reachable_member_is_not_replaced() {
+        let current = membership(MemberRole::Voter, 0);
+        let is_reachable = |node: NodeId| node.0 == 3;
+        let rejected = plan_add(&current, id(3, 9), "h:1", Voter, is_reachable);
         assert!(
-            matches!(refused, Err(NotApplied::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+            matches!(rejected, Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce)
         );
         // The reachable member's role may still change, and other nodes can be added.
-        assert_eq!(add(&now, id(3, 3), HERE, Voter, answers), Ok(None));
+        assert_eq!(
+            plan_add(&current, id(3, 3), NODE_3_ADDRESS, Voter, is_reachable),
+            Ok(None)
+        );
         assert!(matches!(
-            add(&now, id(4, 4), "h:1", Voter, answers),
+            plan_add(&current, id(4, 4), "h:1", Voter, is_reachable),
             Ok(Some(_))
         ));
     }
 
     #[test]
     fn a_removal_that_leaves_no_reachable_majority_needs_force() {
-        let now = membership(MemberRole::Voter, 0);
-        let gone = Ok(Some(MembershipChange::of(ChangeStep::Remove(id(3, 3)))));
-        assert_eq!(remove(&now, 3, false, |_| true), gone);
-        let one = |voter: NodeId| voter.0 == 1;
-        let refused = remove(&now, 3, false, one);
+        let current = membership(MemberRole::Voter, 0);
+        let removal = Ok(Some(MembershipChange::of(ChangeStep::Remove(id(3, 3)))));
+        assert_eq!(plan_remove(&current, 3, false, |_| true), removal);
+        let only_node_1 = |voter: NodeId| voter.0 == 1;
+        let rejected = plan_remove(&current, 3, false, only_node_1);
         assert!(
-            matches!(refused, Err(NotApplied::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+            matches!(rejected, Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce)
         );
-        assert_eq!(remove(&now, 3, true, one), gone);
+        assert_eq!(plan_remove(&current, 3, true, only_node_1), removal);
         // The removal of a learner leaves all voters.
         let learner = membership(MemberRole::Learner, 0);
-        assert_eq!(remove(&learner, 3, false, one), gone);
+        assert_eq!(plan_remove(&learner, 3, false, only_node_1), removal);
         let alone = Membership::of_voters([(id(1, 1), "h:1".into())]).unwrap();
-        assert!(remove(&alone, 1, true, |_| true).is_err());
+        assert!(plan_remove(&alone, 1, true, |_| true).is_err());
     }
 }

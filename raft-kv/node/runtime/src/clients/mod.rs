@@ -10,15 +10,15 @@
 
 mod admin;
 pub(crate) mod admission;
-mod announcements;
 pub(crate) mod backup;
 mod connection;
 pub(crate) mod forwarding;
 pub(crate) mod in_process;
+pub(crate) mod loop_requests;
+mod member_announcements;
 pub(crate) mod membership_change;
 pub(crate) mod metrics;
 pub(crate) mod quota;
-pub(crate) mod requests;
 pub(crate) mod responder;
 pub(crate) mod response;
 pub(crate) mod socket;
@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use raft_node_budget::Budgets;
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{Header, Protocol, Readability};
+use raft_node_protocol::{Header, Protocol, ReadAvailability};
 use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
@@ -41,38 +41,39 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::NodeConfig;
 use crate::peers::Dialer;
-use crate::port::security::was_closed;
+use crate::port::security::was_auth_enabled_at_stop;
 use crate::scheduler::Scheduler;
 use crate::service::{
-    Access, Admit, Authentication, BackendOf, Polled, ProtocolOf, ReplicaOf, Service,
+    AccessControlState, Admit, Authentication, BackendOf, PollOutcome, ProtocolOf, ReplicaOf,
+    Service,
 };
 use crate::threads::disk_use::DiskUse;
-use admission::Observed;
-use announcements::Announcements;
+use admission::ObservedState;
 use backup::Backups;
-use metrics::Traffic;
-use quota::Quota;
-use requests::{LoopRequest, RequestQueue};
-use response::header;
+use loop_requests::{LoopRequest, RequestQueue};
+use member_announcements::Announcements;
+use metrics::ClientTraffic;
+use quota::NodeQuota;
+use response::response_header;
 
 /// The delay between a node's attempts to catch up with the leader after its start.
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a stopping node waits for its connections to send their last responses.
-const LAST_RESPONSES_MAX: Duration = Duration::from_millis(300);
+const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Closes all client connections, either explicitly or when it is dropped.
-pub(crate) struct Closer {
+pub(crate) struct ConnectionCloser {
     close: watch::Sender<bool>,
-    connections: mpsc::Receiver<Infallible>,
+    connections_ended: mpsc::Receiver<Infallible>,
 }
 
-impl Closer {
+impl ConnectionCloser {
     /// Ends the connections, and waits until they have sent their last responses.
     pub(crate) async fn close(mut self) {
         let _ = self.close.send(true);
         // Nothing is ever sent on this channel. It closes when the last connection has ended.
-        let _ = timeout(LAST_RESPONSES_MAX, self.connections.recv()).await;
+        let _ = timeout(LAST_RESPONSES_TIMEOUT, self.connections_ended.recv()).await;
     }
 }
 
@@ -81,7 +82,7 @@ impl Closer {
 pub(crate) struct Clients<S: Service> {
     pub(crate) scheduler: Scheduler,
     pub(crate) budgets: Arc<Budgets>,
-    quota: Arc<Quota>,
+    quota: Arc<NodeQuota>,
     disk_use: DiskUse,
     /// The number of ticks without a message after which a member counts as unreachable.
     pub(crate) unreachable_after_ticks: u64,
@@ -91,25 +92,25 @@ pub(crate) struct Clients<S: Service> {
     uses_tcp: bool,
     backups: Arc<Backups>,
     /// Serializes admin commands: each command holds this lock while it runs.
-    operator: tokio::sync::Mutex<()>,
-    observed: Mutex<Observed>,
+    admin_lock: tokio::sync::Mutex<()>,
+    observed: Mutex<ObservedState>,
     /// Whether the node has caught up since its start. See [`ObservedState::has_caught_up`].
     has_caught_up: AtomicBool,
     /// Whether the access rules may still be incomplete. See [`Self::may_lack_users`].
     may_lack_users: AtomicBool,
     /// Whether authentication was enabled when the node last stopped.
-    was_closed: bool,
+    was_auth_enabled: bool,
     /// Whether authentication is enabled in the newest access rules.
-    is_closed: AtomicBool,
+    is_auth_enabled: AtomicBool,
     /// Whether the node can serve stale reads, as of the last round of the node loop.
-    readability: watch::Sender<Readability>,
+    readability: watch::Sender<ReadAvailability>,
     /// The access rules as of the last round of the node loop. `None` before the first round.
     rules: watch::Sender<Option<S::Rules>>,
     announcements: Mutex<Announcements<S>>,
-    pub(crate) traffic: Arc<Traffic>,
+    pub(crate) traffic: Arc<ClientTraffic>,
     closing: watch::Receiver<bool>,
     /// Keeps the channel of [`ConnectionCloser`] open while any connection holds this shared state.
-    _alive: mpsc::Sender<Infallible>,
+    _shutdown_guard: mpsc::Sender<Infallible>,
 }
 
 impl<S: Service> Clients<S> {
@@ -119,58 +120,64 @@ impl<S: Service> Clients<S> {
         config: &NodeConfig,
         backend: &BackendOf<S>,
         connections_max: usize,
-    ) -> (Self, Closer) {
+    ) -> (Self, ConnectionCloser) {
         // Without TLS, and with authentication disabled at the last stop, no permissions apply.
-        let was_closed = was_closed(&config.data_dir);
-        let has_caught_up = !config.authenticates() && !was_closed;
+        let was_auth_enabled = was_auth_enabled_at_stop(&config.data_dir);
+        let has_caught_up = !config.has_authenticated_connections() && !was_auth_enabled;
 
         let (close, closing) = watch::channel(false);
-        let (alive, connections) = mpsc::channel(1);
+        let (shutdown_guard, connections_ended) = mpsc::channel(1);
         let budgets = Arc::new(Budgets::default());
         let clients = Self {
             scheduler: Scheduler::default(),
-            quota: Arc::new(Quota::new(&budgets, connections_max)),
+            quota: Arc::new(NodeQuota::new(&budgets, connections_max)),
             budgets,
             disk_use: DiskUse::new(config.data_dir.clone()),
             unreachable_after_ticks: ticks_in(config.election_timeout * 2),
             dialer: OnceLock::new(),
             uses_tcp: config.transport.is_none(),
             backups: Arc::default(),
-            operator: tokio::sync::Mutex::new(()),
-            observed: Mutex::new(Observed {
+            admin_lock: tokio::sync::Mutex::new(()),
+            observed: Mutex::new(ObservedState {
                 header: Header::default(),
                 versions: backend.status().versions,
-                leads: false,
+                is_established_leader: false,
                 hears_leader: false,
                 has_caught_up,
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
             may_lack_users: AtomicBool::new(!has_caught_up && S::Rules::HAS_USERS),
-            was_closed,
-            is_closed: AtomicBool::new(false),
-            readability: watch::Sender::new(Readability::CatchingUp),
+            was_auth_enabled,
+            is_auth_enabled: AtomicBool::new(false),
+            readability: watch::Sender::new(ReadAvailability::CatchingUp),
             rules: watch::Sender::new(None),
             announcements: Mutex::default(),
-            traffic: Arc::new(Traffic::new(ProtocolOf::<S>::KINDS)),
+            traffic: Arc::new(ClientTraffic::new(ProtocolOf::<S>::SERVICE_REQUEST_KINDS)),
             closing,
-            _alive: alive,
+            _shutdown_guard: shutdown_guard,
         };
-        (clients, Closer { close, connections })
+        (
+            clients,
+            ConnectionCloser {
+                close,
+                connections_ended,
+            },
+        )
     }
 
     /// Retries a linearizable read until this node has applied every committed entry.
     async fn catch_up(&self, inbox: &RequestQueue<S>) {
         while !self.has_caught_up.load(Ordering::Relaxed) {
-            match admin::read(inbox, Freshness::LinearizableHere, |_| ()).await {
+            match admin::read_state(inbox, Freshness::LinearizableHere, |_| ()).await {
                 Ok(()) => self.has_caught_up.store(true, Ordering::Relaxed),
-                Err(_) => sleep(CATCH_UP_PAUSE).await,
+                Err(_) => sleep(CATCH_UP_RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Wakes the node loop when the service can continue its work. Without this, the work would
     /// wait for the next tick.
-    async fn wake_loop(&self, inbox: &RequestQueue<S>) {
+    async fn wake_node_loop(&self, inbox: &RequestQueue<S>) {
         loop {
             self.scheduler.woken().await;
             // An empty request starts a round.
@@ -181,7 +188,7 @@ impl<S: Service> Clients<S> {
     }
 
     /// Locks the observed state. The lock is never poisoned, because no holder panics.
-    pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
+    pub(crate) fn observed(&self) -> MutexGuard<'_, ObservedState> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -192,18 +199,33 @@ impl<S: Service> Clients<S> {
 
     /// Publishes the access rules to the connections, and logs when authentication is enabled or
     /// disabled.
-    fn observe_rules(&self, rules: S::Rules, Access { version, is_closed }: Access) {
-        self.rules.send_if_modified(|known| {
-            if known.as_ref() == Some(&rules) {
+    fn publish_rules(
+        &self,
+        rules: S::Rules,
+        AccessControlState {
+            version,
+            is_auth_enabled,
+        }: AccessControlState,
+    ) {
+        self.rules.send_if_modified(|current| {
+            if current.as_ref() == Some(&rules) {
                 return false;
             }
 
-            if self.is_closed.swap(is_closed, Ordering::Relaxed) != is_closed {
-                let state = if is_closed { "enabled" } else { "disabled" };
+            if self
+                .is_auth_enabled
+                .swap(is_auth_enabled, Ordering::Relaxed)
+                != is_auth_enabled
+            {
+                let state = if is_auth_enabled {
+                    "enabled"
+                } else {
+                    "disabled"
+                };
                 tracing::info!(version, "authentication is now {state}");
             }
 
-            *known = Some(rules);
+            *current = Some(rules);
             true
         });
     }
@@ -212,30 +234,31 @@ impl<S: Service> Clients<S> {
 /// Methods for the node loop and the port.
 impl<S: Service> Clients<S> {
     /// Publishes the node's state to the connections. The node loop calls this after each round.
-    pub(crate) fn observe(
+    pub(crate) fn publish_state(
         &self,
         replica: &ReplicaOf<S>,
-        polled: Polled<S::Rules>,
-        readability: Readability,
+        polled: PollOutcome<S::Rules>,
+        readability: ReadAvailability,
     ) {
         self.readability
-            .send_if_modified(|known| std::mem::replace(known, readability) != readability);
+            .send_if_modified(|current| std::mem::replace(current, readability) != readability);
 
         // If no user was ever defined, a replay of the log cannot miss any permissions.
-        let has_no_users = S::Rules::HAS_USERS && !self.was_closed && polled.access.version == 0;
-        let needs_no_leader = has_no_users && readability == Readability::Readable;
+        let has_no_users =
+            S::Rules::HAS_USERS && !self.was_auth_enabled && polled.access.version == 0;
+        let needs_no_leader = has_no_users && readability == ReadAvailability::Readable;
         let view = replica.view();
-        let observed = Observed {
-            header: header::<S>(&view, replica.backend()),
+        let observed = ObservedState {
+            header: response_header::<S>(&view, replica.backend()),
             versions: replica.format_versions(),
-            leads: polled.leads,
-            hears_leader: view.hears_leader,
+            is_established_leader: polled.is_established_leader,
+            hears_leader: view.has_live_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
-        let before = std::mem::replace(&mut *self.observed(), observed);
-        self.observe_rules(polled.rules, polled.access);
+        let previous = std::mem::replace(&mut *self.observed(), observed);
+        self.publish_rules(polled.rules, polled.access);
 
-        let knew_leader = before.hears_leader && before.header.term == observed.header.term;
+        let knew_leader = previous.hears_leader && previous.header.term == observed.header.term;
         if observed.hears_leader && !knew_leader {
             self.announce_leader();
         }
@@ -243,20 +266,20 @@ impl<S: Service> Clients<S> {
 
     /// Whether authentication is enabled, in which case connections need TLS. `None` if the node
     /// does not know yet.
-    pub(crate) fn is_closed(&self) -> Option<bool> {
+    pub(crate) fn is_auth_enabled(&self) -> Option<bool> {
         if !S::Rules::HAS_USERS {
             return Some(false);
         }
 
-        let is_closed = self.is_closed.load(Ordering::Relaxed);
+        let is_auth_enabled = self.is_auth_enabled.load(Ordering::Relaxed);
         // The node's snapshot may be older than the entry that enabled authentication.
-        let knows = is_closed || self.has_caught_up.load(Ordering::Relaxed);
-        knows.then_some(is_closed)
+        let is_known = is_auth_enabled || self.has_caught_up.load(Ordering::Relaxed);
+        is_known.then_some(is_auth_enabled)
     }
 
     /// Records that the access rules are complete. The node loop calls this after
     /// [`publish_state`](Self::publish_state), once the replica has caught up.
-    pub(crate) fn note_caught_up(&self) {
+    pub(crate) fn mark_caught_up(&self) {
         self.may_lack_users.store(false, Ordering::Release);
     }
 
@@ -267,7 +290,7 @@ impl<S: Service> Clients<S> {
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
-    pub(crate) fn admits(&self, caller: &Caller) -> bool {
+    pub(crate) fn is_authenticated(&self, caller: &Caller) -> bool {
         match self.rules().map(|rules| rules.authenticate(caller)) {
             Some(Authentication::Known) => true,
             // This node may not know a new user yet.
@@ -280,7 +303,7 @@ impl<S: Service> Clients<S> {
     /// starts to accept connections.
     pub(crate) async fn run(self: Arc<Self>, inbox: RequestQueue<S>) {
         let mut closing = self.closing.clone();
-        let tasks = async { tokio::join!(self.catch_up(&inbox), self.wake_loop(&inbox)) };
+        let tasks = async { tokio::join!(self.catch_up(&inbox), self.wake_node_loop(&inbox)) };
         tokio::select! {
             _ = tasks => {}
             _ = closing.wait_for(|closing| *closing) => {}

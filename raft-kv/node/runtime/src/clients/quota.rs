@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use raft_node_budget::{self as budget, Account, Budget, Budgets};
-use raft_node_protocol::access::{has_limited_share, is_fair};
+use raft_node_protocol::access::{has_limited_share, is_within_fair_share};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The size of the memory budget `requests`, which covers all requests in progress.
-const REQUESTS_BYTES: usize = 128 << 20;
+const REQUEST_BUDGET_BYTES: usize = 128 << 20;
 /// The size of the memory budget `replies`, which covers the large replies that are not sent yet.
-const REPLIES_BYTES: usize = 256 << 20;
+const REPLY_BUDGET_BYTES: usize = 256 << 20;
 /// The maximum number of requests in progress for one user. A single in-process connection may use
 /// all of them, because it serves many clients.
 pub(super) const USER_REQUESTS_MAX: usize = 4096;
@@ -27,13 +27,13 @@ pub(super) const USER_REQUESTS_MAX: usize = 4096;
 /// limit, so that a stalled client does not block the user's other connections.
 pub(super) const SOCKET_REQUESTS_MAX: usize = USER_REQUESTS_MAX / 4;
 /// About how much memory a request takes in addition to its content, with a small reply.
-const OVERHEAD_BYTES: usize = 1024;
+const REQUEST_OVERHEAD_BYTES: usize = 1024;
 /// The size up to which a reply takes no memory from the budget `replies`.
-const SMALL_REPLY_BYTES: usize = OVERHEAD_BYTES / 2;
+const SMALL_REPLY_BYTES: usize = REQUEST_OVERHEAD_BYTES / 2;
 
 /// The limits that all connections share.
 #[derive(Debug)]
-pub(super) struct Quota {
+pub(super) struct NodeQuota {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
     connections_max: usize,
@@ -46,22 +46,22 @@ pub(super) struct Quota {
 #[derive(Debug, Default)]
 struct Users {
     connections: usize,
-    map: BTreeMap<Bytes, OfUser>,
+    by_name: BTreeMap<Bytes, UserQuota>,
 }
 
 #[derive(Debug)]
-struct OfUser {
+struct UserQuota {
     connections: usize,
     /// The user's free slots for requests in progress. `None` if the user has no limit.
     slots: Option<Arc<Semaphore>>,
 }
 
-impl Quota {
+impl NodeQuota {
     /// `connections_max` is the limit on the connections of all clients.
     pub(super) fn new(budgets: &Budgets, connections_max: usize) -> Self {
         Self {
-            requests: budgets.add("requests", REQUESTS_BYTES),
-            replies: budgets.add("replies", REPLIES_BYTES),
+            requests: budgets.add("requests", REQUEST_BUDGET_BYTES),
+            replies: budgets.add("replies", REPLY_BUDGET_BYTES),
             connections_max,
             sockets: Arc::new(Semaphore::new(connections_max)),
             users: Mutex::default(),
@@ -83,7 +83,7 @@ impl Quota {
 /// The limits of one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionQuota {
-    common: Arc<Quota>,
+    node_quota: Arc<NodeQuota>,
     user: Bytes,
     requests: Account,
     replies: Account,
@@ -95,29 +95,37 @@ pub(super) struct ConnectionQuota {
 impl ConnectionQuota {
     /// Creates the limits of a new connection, which may have `requests_max` requests in progress.
     /// None if its user has too many connections.
-    pub(super) fn open(common: Arc<Quota>, user: Bytes, requests_max: usize) -> Option<Self> {
-        let mut users = common.users();
-        let left = common.connections_max.saturating_sub(users.connections);
-        let own = users.map.get(&user).map_or(0, |own| own.connections);
-        if !is_fair(&user, own, left) {
+    pub(super) fn open(
+        node_quota: Arc<NodeQuota>,
+        user: Bytes,
+        requests_max: usize,
+    ) -> Option<Self> {
+        let mut users = node_quota.users();
+        let free_connections = node_quota.connections_max.saturating_sub(users.connections);
+        let own = users.by_name.get(&user).map_or(0, |own| own.connections);
+        if !is_within_fair_share(&user, own, free_connections) {
             return None;
         }
 
         users.connections += 1;
-        let of_user = users.map.entry(user.clone()).or_insert_with(|| OfUser {
-            connections: 0,
-            slots: has_limited_share(&user).then(|| Arc::new(Semaphore::new(USER_REQUESTS_MAX))),
-        });
-        of_user.connections += 1;
-        let user_slots = of_user.slots.clone();
+        let user_quota = users
+            .by_name
+            .entry(user.clone())
+            .or_insert_with(|| UserQuota {
+                connections: 0,
+                slots: has_limited_share(&user)
+                    .then(|| Arc::new(Semaphore::new(USER_REQUESTS_MAX))),
+            });
+        user_quota.connections += 1;
+        let user_slots = user_quota.slots.clone();
         drop(users);
 
         Some(Self {
-            requests: Account::new(&common.requests).of_user(user.clone()),
-            replies: Account::new(&common.replies).of_user(user.clone()),
+            requests: Account::new(&node_quota.requests).for_user(user.clone()),
+            replies: Account::new(&node_quota.replies).for_user(user.clone()),
             slots: Arc::new(Semaphore::new(requests_max)),
             user_slots,
-            common,
+            node_quota,
             user,
         })
     }
@@ -130,7 +138,9 @@ impl ConnectionQuota {
             Some(slots) => Some(slots.clone().try_acquire_owned().ok()?),
             None => None,
         };
-        let memory = self.requests.try_take(request_bytes + OVERHEAD_BYTES)?;
+        let memory = self
+            .requests
+            .try_take(request_bytes + REQUEST_OVERHEAD_BYTES)?;
         Some(self.permit(slot, user_slot, memory))
     }
 
@@ -146,7 +156,10 @@ impl ConnectionQuota {
         };
 
         let slot = acquire(self.slots.clone()).await;
-        let memory = self.requests.take(request_bytes + OVERHEAD_BYTES).await;
+        let memory = self
+            .requests
+            .take(request_bytes + REQUEST_OVERHEAD_BYTES)
+            .await;
         // Take the user's slot last, because the user's other connections need these slots too.
         let user_slot = match &self.user_slots {
             Some(slots) => Some(acquire(slots.clone()).await),
@@ -164,7 +177,7 @@ impl ConnectionQuota {
         Permit {
             _slots: (slot, user_slot),
             _request: request,
-            reply: Reply::Small(self.replies.clone()),
+            reply: ReplyMemory::Small(self.replies.clone()),
         }
     }
 
@@ -183,13 +196,13 @@ impl ConnectionQuota {
 
 impl Drop for ConnectionQuota {
     fn drop(&mut self) {
-        let mut users = self.common.users();
+        let mut users = self.node_quota.users();
         users.connections -= 1;
-        if let Some(of_user) = users.map.get_mut(&self.user) {
-            of_user.connections -= 1;
+        if let Some(user_quota) = users.by_name.get_mut(&self.user) {
+            user_quota.connections -= 1;
             // Remove the entry, or the map would grow with every user that ever connected.
-            if of_user.connections == 0 {
-                users.map.remove(&self.user);
+            if user_quota.connections == 0 {
+                users.by_name.remove(&self.user);
             }
         }
     }
@@ -200,12 +213,12 @@ impl Drop for ConnectionQuota {
 pub struct Permit {
     _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     _request: budget::Permit,
-    reply: Reply,
+    reply: ReplyMemory,
 }
 
 /// The memory that is reserved for a reply.
 #[derive(Debug)]
-enum Reply {
+enum ReplyMemory {
     /// No memory is reserved yet. A large reply would take it from this account.
     Small(Account),
     Large(budget::Permit),
@@ -213,16 +226,16 @@ enum Reply {
 
 impl Permit {
     /// Reserves memory for a reply of `reply_bytes`. Returns false if the budget is exhausted.
-    pub(super) fn grow_to(&mut self, reply_bytes: usize) -> bool {
+    pub(super) fn try_reserve_reply(&mut self, reply_bytes: usize) -> bool {
         let larger = match &self.reply {
-            Reply::Small(_) if reply_bytes <= SMALL_REPLY_BYTES => return true,
-            Reply::Large(held) if held.covers(reply_bytes) => return true,
-            Reply::Small(account) => account.try_take(reply_bytes),
-            Reply::Large(held) => held.account().try_take(reply_bytes),
+            ReplyMemory::Small(_) if reply_bytes <= SMALL_REPLY_BYTES => return true,
+            ReplyMemory::Large(held) if held.covers(reply_bytes) => return true,
+            ReplyMemory::Small(account) => account.try_take(reply_bytes),
+            ReplyMemory::Large(held) => held.account().try_take(reply_bytes),
         };
 
         let Some(larger) = larger else { return false };
-        self.reply = Reply::Large(larger);
+        self.reply = ReplyMemory::Large(larger);
         true
     }
 }
@@ -231,50 +244,50 @@ impl Permit {
 mod tests {
     use super::*;
 
-    fn quota(connections_max: usize) -> Arc<Quota> {
-        Arc::new(Quota::new(&Budgets::default(), connections_max))
+    fn quota(connections_max: usize) -> Arc<NodeQuota> {
+        Arc::new(NodeQuota::new(&Budgets::default(), connections_max))
     }
 
-    fn try_connect(common: &Arc<Quota>, user: &'static str) -> Option<ConnectionQuota> {
-        ConnectionQuota::open(common.clone(), user.into(), SOCKET_REQUESTS_MAX)
+    fn try_connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> Option<ConnectionQuota> {
+        ConnectionQuota::open(node_quota.clone(), user.into(), SOCKET_REQUESTS_MAX)
     }
 
-    fn connect(common: &Arc<Quota>, user: &'static str) -> ConnectionQuota {
-        try_connect(common, user).unwrap()
+    fn connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> ConnectionQuota {
+        try_connect(node_quota, user).unwrap()
     }
 
-    fn take_all(of: &ConnectionQuota, bytes: usize) -> Vec<Permit> {
-        std::iter::from_fn(|| of.try_take(bytes)).collect()
+    fn take_all(connection: &ConnectionQuota, bytes: usize) -> Vec<Permit> {
+        std::iter::from_fn(|| connection.try_take(bytes)).collect()
     }
 
     #[test]
-    fn a_user_leaves_connections_for_others() {
-        let common = quota(10);
+    fn one_user_cannot_take_all_connections() {
+        let node_quota = quota(10);
 
-        let eve: Vec<_> = std::iter::from_fn(|| try_connect(&common, "eve")).collect();
+        let eve: Vec<_> = std::iter::from_fn(|| try_connect(&node_quota, "eve")).collect();
 
         assert_eq!(eve.len(), 5);
-        assert!(try_connect(&common, "web").is_some());
+        assert!(try_connect(&node_quota, "web").is_some());
         drop(eve);
-        assert!(common.users().map.is_empty());
+        assert!(node_quota.users().by_name.is_empty());
     }
 
     /// Without this limit, one user could keep the thread of all connections busy for seconds.
     #[test]
     fn a_user_has_a_limited_number_of_requests_in_progress() {
-        let common = quota(100);
-        let eve: Vec<_> = (0..5).map(|_| connect(&common, "eve")).collect();
+        let node_quota = quota(100);
+        let eve: Vec<_> = (0..5).map(|_| connect(&node_quota, "eve")).collect();
 
         let mut permits: Vec<_> = eve.iter().map(|eve| take_all(eve, 0)).collect();
 
         let counts: Vec<usize> = permits.iter().map(Vec::len).collect();
         assert_eq!(counts, [1024, 1024, 1024, 1024, 0]);
-        assert!(connect(&common, "web").try_take(0).is_some());
+        assert!(connect(&node_quota, "web").try_take(0).is_some());
         permits[0].pop();
         assert!(eve[4].try_take(0).is_some());
 
         // Clients without TLS have no user, so the limit per user does not apply.
-        let clients: Vec<_> = (0..5).map(|_| connect(&common, "")).collect();
+        let clients: Vec<_> = (0..5).map(|_| connect(&node_quota, "")).collect();
         let permits: Vec<_> = clients.iter().map(|client| take_all(client, 0)).collect();
         assert!(permits.iter().all(|permits| permits.len() == 1024));
     }
@@ -282,26 +295,29 @@ mod tests {
     /// Clients that do not read large replies must neither exhaust the memory nor block other
     /// users.
     #[test]
-    fn unread_replies_stop_only_further_large_replies_of_their_user() {
-        let common = quota(10);
-        let (eve, web) = (connect(&common, "eve"), connect(&common, "web"));
+    fn unread_replies_block_only_large_replies_of_the_same_user() {
+        let node_quota = quota(10);
+        let (eve, web) = (connect(&node_quota, "eve"), connect(&node_quota, "web"));
         let mut unread = take_all(&eve, 0);
 
-        unread.retain_mut(|permit| permit.grow_to(1 << 20));
+        unread.retain_mut(|permit| permit.try_reserve_reply(1 << 20));
 
         assert_eq!(unread.len(), 127);
-        assert!(unread[0].grow_to(1 << 20), "it has this memory already");
-        assert!(eve.try_take(1 << 20).unwrap().grow_to(100));
-        assert!(web.try_take(1 << 20).unwrap().grow_to(1 << 20));
+        assert!(
+            unread[0].try_reserve_reply(1 << 20),
+            "it has this memory already"
+        );
+        assert!(eve.try_take(1 << 20).unwrap().try_reserve_reply(100));
+        assert!(web.try_take(1 << 20).unwrap().try_reserve_reply(1 << 20));
     }
 
     #[tokio::test]
-    async fn a_connection_at_its_share_waits_for_its_responses() {
-        let common = quota(10);
-        let quota = Arc::new(connect(&common, ""));
+    async fn connection_at_memory_limit_waits_until_a_permit_is_released() {
+        let node_quota = quota(10);
+        let quota = Arc::new(connect(&node_quota, ""));
         let mut in_progress = take_all(&quota, 2 << 20);
         assert_eq!(in_progress.len(), 31);
-        assert!(connect(&common, "").try_take(2 << 20).is_some());
+        assert!(connect(&node_quota, "").try_take(2 << 20).is_some());
 
         let waiting = tokio::spawn(async move { quota.take(2 << 20).await });
         tokio::task::yield_now().await;

@@ -11,19 +11,19 @@ use super::quota::Permit;
 use super::response::PreparedResponse;
 
 /// The sending end of a connection's response queue.
-pub type Outlet<P> = mpsc::UnboundedSender<Outgoing<P>>;
+pub type ResponseSender<P> = mpsc::UnboundedSender<OutgoingResponse<P>>;
 
 /// A queued response, which the connection's sending task will encode and send.
 #[derive(Debug)]
-pub struct Outgoing<P: Protocol> {
+pub struct OutgoingResponse<P: Protocol> {
     pub request_id: u64,
     pub response: PreparedResponse<P>,
-    pub held: Held,
+    pub held: HeldResources,
 }
 
 /// The resources that a response holds until it is sent.
 #[derive(Debug)]
-pub enum Held {
+pub enum HeldResources {
     /// The request's share of the quotas, and its data for the metrics.
     Request(Permit, Option<RequestStart>),
     /// The size of a stream message, which the service counts for flow control.
@@ -66,7 +66,7 @@ impl fmt::Debug for InFlight {
 #[derive(Debug)]
 pub struct Responder<P: Protocol> {
     pub request_id: u64,
-    outgoing: Outlet<P>,
+    outgoing: ResponseSender<P>,
     permit: Permit,
     /// The request's kind and arrival time, for the metrics. `None` if the request could not be
     /// decoded, or was already counted.
@@ -76,7 +76,7 @@ pub struct Responder<P: Protocol> {
 impl<P: Protocol> Responder<P> {
     pub(super) fn new(
         request_id: u64,
-        outgoing: Outlet<P>,
+        outgoing: ResponseSender<P>,
         permit: Permit,
         start: Option<RequestStart>,
     ) -> Self {
@@ -90,7 +90,7 @@ impl<P: Protocol> Responder<P> {
 
     /// Leaves the request out of the metrics.
     #[must_use]
-    pub fn uncounted(self) -> Self {
+    pub fn without_metrics(self) -> Self {
         Self {
             start: None,
             ..self
@@ -98,7 +98,7 @@ impl<P: Protocol> Responder<P> {
     }
 
     /// Returns the connection's response queue, for the messages of a stream.
-    pub fn outlet(&self) -> Outlet<P> {
+    pub fn response_sender(&self) -> ResponseSender<P> {
         self.outgoing.clone()
     }
 
@@ -111,7 +111,7 @@ impl<P: Protocol> Responder<P> {
     /// budget is exhausted.
     #[must_use]
     pub fn reserve(&mut self, content_bytes: usize) -> bool {
-        self.permit.grow_to(content_bytes)
+        self.permit.try_reserve_reply(content_bytes)
     }
 
     /// Sends a reply or an error to the client.
@@ -129,16 +129,16 @@ impl<P: Protocol> Responder<P> {
             start,
         } = self;
 
-        let response = if permit.grow_to(content_bytes(&response)) {
+        let response = if permit.try_reserve_reply(content_bytes(&response)) {
             response
         } else {
-            without_capacity(response)
+            over_budget_error(response)
         };
 
-        let _ = outgoing.send(Outgoing {
+        let _ = outgoing.send(OutgoingResponse {
             request_id,
             response,
-            held: Held::Request(permit, start),
+            held: HeldResources::Request(permit, start),
         });
     }
 }
@@ -161,7 +161,7 @@ fn content_bytes<P: Protocol>(response: &PreparedResponse<P>) -> usize {
 
 /// Replaces a response by an error, for a client that has too many unread replies. A command was
 /// already applied, so the client has to retry it with the same sequence number.
-fn without_capacity<P: Protocol>(response: PreparedResponse<P>) -> PreparedResponse<P> {
+fn over_budget_error<P: Protocol>(response: PreparedResponse<P>) -> PreparedResponse<P> {
     let (header, error) = match response {
         PreparedResponse::Applied(header, _) => (header, RequestError::Unknown),
         PreparedResponse::Response(Response { header, body }) => match body {

@@ -7,7 +7,7 @@ use raft_node_protocol::wire::{Encoded, ProtocolVersion};
 use raft_node_protocol::{
     Header, LeaderHint, Protocol, Reply, RequestError, Response, SessionReply, wire,
 };
-use raft_node_replica::{NotApplied, View, WriteFailure};
+use raft_node_replica::{NodeView, NotApplied, WriteFailure};
 
 use crate::service::{BackendOf, Service};
 
@@ -30,7 +30,7 @@ impl<P: Protocol> PreparedResponse<P> {
     }
 
     /// Returns the decoded response, for a client in this process.
-    pub fn decoded(self) -> Response<P> {
+    pub fn into_decoded(self) -> Response<P> {
         match self {
             Self::Applied(header, output) => {
                 // Decoding cannot fail, because this node has encoded the output.
@@ -47,19 +47,19 @@ impl<P: Protocol> PreparedResponse<P> {
     /// Encodes the response as the body of a frame.
     pub fn encode(&self, protocol: ProtocolVersion) -> Vec<Bytes> {
         match self {
-            Self::Applied(header, reply) => wire::encode_applied(header, reply),
+            Self::Applied(header, reply) => wire::encode_output_response(header, reply),
             Self::Response(response) => wire::encode_response(response, protocol),
         }
     }
 }
 
 /// Builds a response header from the node's current state.
-pub fn header<S: Service>(view: &View, backend: &BackendOf<S>) -> Header {
-    header_at(view, S::revision(backend))
+pub fn response_header<S: Service>(view: &NodeView, backend: &BackendOf<S>) -> Header {
+    response_header_at(view, S::revision(backend))
 }
 
 /// Builds the header of a response that was read from the state at `revision`.
-pub fn header_at(view: &View, revision: u64) -> Header {
+pub fn response_header_at(view: &NodeView, revision: u64) -> Header {
     Header {
         cluster: view.cluster.0,
         node: view.node.0,
@@ -70,20 +70,20 @@ pub fn header_at(view: &View, revision: u64) -> Header {
 }
 
 /// Builds the response to a command from its outcome.
-pub fn for_command<P: Protocol>(
+pub fn command_response<P: Protocol>(
     header: Header,
     result: Result<(LogId, EntryReply), WriteFailure>,
 ) -> PreparedResponse<P> {
     let body = match result {
-        Ok((_, outcome)) => return for_applied(header, outcome),
+        Ok((_, outcome)) => return applied_response(header, outcome),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
-        Err(WriteFailure::NotApplied(why)) => Err(not_applied(why)),
+        Err(WriteFailure::NotApplied(reason)) => Err(not_applied_error(reason)),
     };
     PreparedResponse::Response(Response { header, body })
 }
 
 /// Builds the response to a command that was applied.
-pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> PreparedResponse<P> {
+pub fn applied_response<P: Protocol>(header: Header, outcome: EntryReply) -> PreparedResponse<P> {
     let reply = match outcome {
         // An oversized output fits into no frame, and no retry would change that.
         EntryReply::Machine(output)
@@ -100,9 +100,9 @@ pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> Prepared
 }
 
 /// Converts the reason why the replica did not execute a request into the client's error.
-pub fn not_applied<E>(why: NotApplied) -> RequestError<E> {
-    match why {
-        NotApplied::NotFormed(why) => RequestError::NotFormed(why),
+pub fn not_applied_error<E>(reason: NotApplied) -> RequestError<E> {
+    match reason {
+        NotApplied::NotFormed(reason) => RequestError::NotFormed(reason),
         NotApplied::NotLeader { leader } => RequestError::NotLeader {
             leader: leader.map(|(node, address)| LeaderHint {
                 node: node.0,
@@ -110,14 +110,14 @@ pub fn not_applied<E>(why: NotApplied) -> RequestError<E> {
             }),
         },
         NotApplied::Busy => RequestError::Busy,
-        NotApplied::Full => RequestError::DiskFull,
+        NotApplied::DiskFull => RequestError::DiskFull,
         NotApplied::TooLarge => {
             RequestError::Invalid("the command is too large for the log".into())
         }
-        NotApplied::Refused(why) => RequestError::Invalid(why),
-        NotApplied::Conflict(why) => RequestError::Conflict(why),
-        NotApplied::NotNow(why) => RequestError::NotNow(why),
-        NotApplied::Failed => RequestError::ReadFailed,
+        NotApplied::Rejected(reason) => RequestError::Invalid(reason),
+        NotApplied::Conflict(reason) => RequestError::Conflict(reason),
+        NotApplied::NotNow(reason) => RequestError::NotNow(reason),
+        NotApplied::Unconfirmed => RequestError::ReadFailed,
         // The request was not processed, and the node will be gone soon. Without a hint, the client
         // tries another node.
         NotApplied::Stopping => RequestError::NotLeader { leader: None },

@@ -13,25 +13,25 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::connection::{Arrived, Connection, End, Source};
-use super::forwarding::{self, Forwarding};
-use super::metrics::Traffic;
+use super::connection::{Connection, ConnectionEnd, IncomingRequest, RequestSource};
+use super::forwarding::{self, ForwardingOutcome};
+use super::loop_requests::RequestQueue;
+use super::metrics::ClientTraffic;
 use super::quota::SOCKET_REQUESTS_MAX;
-use super::requests::RequestQueue;
-use super::responder::{Held, Outgoing};
+use super::responder::{HeldResources, OutgoingResponse};
 use super::{Clients, admission};
 use crate::service::Service;
 
 /// How many responses are encoded before the task yields to other tasks.
-const RESPONSES_MAX: usize = 256;
+const RESPONSE_BATCH_MAX: usize = 256;
 
 /// The chunk size from which a response holds its quota until it is sent. A smaller response
 /// releases its quota on entering the connection's send queue, which holds 1 MiB.
-const HOLD_FROM_BYTES: usize = 4 << 10;
+const LARGE_CHUNK_BYTES: usize = 4 << 10;
 
 /// The size below which a command is copied out of the receive buffer. The log keeps commands for a
 /// long time, and would otherwise keep the whole buffer in memory.
-const COPY_BELOW_BYTES: usize = 1024;
+const SMALL_COMMAND_BYTES: usize = 1024;
 
 /// Serves a connection until either side ends it.
 pub(crate) async fn serve<S: Service>(
@@ -45,8 +45,8 @@ pub(crate) async fn serve<S: Service>(
 
     if let Some(request) = ForwardRequest::decode(&link.hello.application) {
         match forwarding::serve(&clients, &mut link, request).await {
-            Forwarding::Ended => return,
-            Forwarding::ServeHere => {}
+            ForwardingOutcome::Ended => return,
+            ForwardingOutcome::ServeLocally => {}
         }
     }
 
@@ -59,7 +59,7 @@ pub(crate) async fn serve<S: Service>(
     let sending = send_responses(responses, link.sender.clone(), protocol, traffic.clone());
     tokio::spawn(sending);
 
-    let caller = identify(&link);
+    let caller = identify_caller(&link);
     let opened = Connection::open(
         clients,
         inbox,
@@ -72,11 +72,11 @@ pub(crate) async fn serve<S: Service>(
         return link.sender.close();
     };
 
-    let mut frames = Frames {
+    let mut frames = FrameSource {
         link: &mut link,
         traffic: &traffic,
     };
-    if connection.run(&mut frames).await == End::LockedOut {
+    if connection.run(&mut frames).await == ConnectionEnd::LockedOut {
         link.sender.close();
     }
 
@@ -87,13 +87,13 @@ pub(crate) async fn serve<S: Service>(
 }
 
 /// Reads a connection's requests from the frames of its socket.
-struct Frames<'a> {
+struct FrameSource<'a> {
     link: &'a mut Link,
-    traffic: &'a Traffic,
+    traffic: &'a ClientTraffic,
 }
 
-impl<P: Protocol> Source<P> for Frames<'_> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived<P>>> {
+impl<P: Protocol> RequestSource<P> for FrameSource<'_> {
+    async fn next(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
         let frames = self.link.receiver.recv_many().await.ok()?;
         if let Some(frame) = frames
             .iter()
@@ -106,18 +106,18 @@ impl<P: Protocol> Source<P> for Frames<'_> {
         }
 
         let bodies = frames.iter().map(|frame| frame.body.len());
-        self.traffic.received(bodies);
-        Some(decode(frames))
+        self.traffic.record_received(bodies);
+        Some(decode_frames(frames))
     }
 }
 
 /// Decodes frames into requests, lazily.
-fn decode<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = Arrived<P>> {
-    let mut buffer = CommandBuffer::for_all(frames.iter().map(|frame| &frame.body));
-    frames.into_iter().map(move |frame| Arrived {
+fn decode_frames<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = IncomingRequest<P>> {
+    let mut buffer = CommandBuffer::for_batch(frames.iter().map(|frame| &frame.body));
+    frames.into_iter().map(move |frame| IncomingRequest {
         request_id: frame.request_id,
-        request: admission::decode(&frame.body),
-        command: buffer.command_in(&frame.body),
+        request: admission::decode_client_request(&frame.body),
+        command: buffer.extract_command(&frame.body),
         bytes: frame.body.len(),
     })
 }
@@ -127,7 +127,7 @@ fn decode<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = Arrived<P>> {
 struct CommandBuffer {
     memory: BytesMut,
     /// An upper bound on the bytes of this batch that are still to be copied.
-    left: usize,
+    remaining_bytes: usize,
 }
 
 impl CommandBuffer {
@@ -136,40 +136,43 @@ impl CommandBuffer {
 
     /// Creates the buffer for the requests with these bodies. Only writes get space, because a log
     /// entry would keep the unused space allocated.
-    fn for_all<'a>(bodies: impl Iterator<Item = &'a Bytes>) -> Self {
-        let copied = bodies.filter(|body| body.len() < COPY_BELOW_BYTES && wire::is_write(body));
+    fn for_batch<'a>(bodies: impl Iterator<Item = &'a Bytes>) -> Self {
+        let copied = bodies.filter(|body| body.len() < SMALL_COMMAND_BYTES && wire::is_write(body));
         Self {
             memory: BytesMut::new(),
-            left: copied.map(Bytes::len).sum(),
+            remaining_bytes: copied.map(Bytes::len).sum(),
         }
     }
 
     /// Extracts the encoded command from a request body, for the log. Empty if the request is no
     /// write.
-    fn command_in(&mut self, body: &Bytes) -> Bytes {
+    fn extract_command(&mut self, body: &Bytes) -> Bytes {
         if !wire::is_write(body) {
             return Bytes::new();
         }
 
-        let command = wire::command_in(body);
-        if body.len() >= COPY_BELOW_BYTES {
+        let command = wire::command_of_request(body);
+        if body.len() >= SMALL_COMMAND_BYTES {
             return command;
         }
 
         if self.memory.capacity() < command.len() {
             // One allocation for all small commands of the batch.
-            let bytes = self.left.min(Self::CHUNK_BYTES).max(command.len());
+            let bytes = self
+                .remaining_bytes
+                .min(Self::CHUNK_BYTES)
+                .max(command.len());
             self.memory = BytesMut::with_capacity(bytes);
         }
 
-        self.left = self.left.saturating_sub(command.len());
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(command.len());
         self.memory.extend_from_slice(&command);
         self.memory.split().freeze()
     }
 }
 
 /// Identifies the client by its certificate or token. `None` if the client is unauthenticated.
-pub(super) fn identify(link: &Link) -> Option<Caller> {
+pub(super) fn identify_caller(link: &Link) -> Option<Caller> {
     let caller = Caller::identify(&link.hello.application, &link.security);
     match &caller {
         // Without TLS, there are no users to log.
@@ -192,10 +195,10 @@ pub(super) fn identify(link: &Link) -> Option<Caller> {
 /// Sends responses until the connection ends, their channel closes, or sending fails. Then closes
 /// the connection, which must not stay open without responding to requests.
 async fn send_responses<P: Protocol>(
-    responses: mpsc::UnboundedReceiver<Outgoing<P>>,
+    responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
     sender: Sender,
     protocol: ProtocolVersion,
-    traffic: Arc<Traffic>,
+    traffic: Arc<ClientTraffic>,
 ) {
     if let Err(error) = try_send_responses(responses, &sender, protocol, &traffic).await {
         debug!(%error, "closing a client's connection: cannot send a response");
@@ -219,7 +222,7 @@ impl<H> AsRef<[u8]> for HeldChunk<H> {
 /// sent. Returns `held` if the response is small.
 pub(super) fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> {
     let longest = body.iter_mut().max_by_key(|chunk| chunk.len());
-    let Some(chunk) = longest.filter(|chunk| chunk.len() >= HOLD_FROM_BYTES) else {
+    let Some(chunk) = longest.filter(|chunk| chunk.len() >= LARGE_CHUNK_BYTES) else {
         return Some(held);
     };
     let bytes = std::mem::take(chunk);
@@ -229,28 +232,28 @@ pub(super) fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) ->
 
 /// Encodes responses and queues them for sending. Waits while the connection's queue is full.
 async fn try_send_responses<P: Protocol>(
-    mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
+    mut responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
     sender: &Sender,
     protocol: ProtocolVersion,
-    traffic: &Traffic,
+    traffic: &ClientTraffic,
 ) -> Result<(), SendError> {
     let mut batch = Vec::new();
     loop {
-        let count = responses.recv_many(&mut batch, RESPONSES_MAX).await;
+        let count = responses.recv_many(&mut batch, RESPONSE_BATCH_MAX).await;
         if count == 0 {
             return Ok(());
         }
 
         let now = Instant::now();
         let mut bytes = 0;
-        for Outgoing {
+        for OutgoingResponse {
             request_id,
             response,
             held,
         } in batch.drain(..)
         {
-            if let Held::Request(_, Some(start)) = &held {
-                traffic.answered(*start, &response, now);
+            if let HeldResources::Request(_, Some(start)) = &held {
+                traffic.record_response(*start, &response, now);
             }
 
             let mut body = response.encode(protocol);
@@ -261,9 +264,9 @@ async fn try_send_responses<P: Protocol>(
             drop(held);
         }
 
-        traffic.sent(bytes);
+        traffic.record_sent(bytes);
         // Let other connections run.
-        if count == RESPONSES_MAX {
+        if count == RESPONSE_BATCH_MAX {
             yield_now().await;
         }
     }
@@ -272,24 +275,24 @@ async fn try_send_responses<P: Protocol>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clients::quota::{ConnectionQuota, Quota};
+    use crate::clients::quota::{ConnectionQuota, NodeQuota};
 
     /// Without this rule, a user with many connections could keep a large value in each send queue.
     #[test]
-    fn a_large_response_counts_until_it_is_sent() {
-        let common = Arc::new(Quota::new(&raft_node_budget::Budgets::default(), 1));
-        let quota = ConnectionQuota::open(common, Bytes::new(), 1).unwrap();
-        let is_free = || quota.is_idle(1);
-        let held = || Held::Request(quota.try_take(0).unwrap(), None);
-        let large = Bytes::from(vec![7; HOLD_FROM_BYTES]);
+    fn large_response_holds_quota_until_sent() {
+        let node_quota = Arc::new(NodeQuota::new(&raft_node_budget::Budgets::default(), 1));
+        let quota = ConnectionQuota::open(node_quota, Bytes::new(), 1).unwrap();
+        let is_idle = || quota.is_idle(1);
+        let held = || HeldResources::Request(quota.try_take(0).unwrap(), None);
+        let large = Bytes::from(vec![7; LARGE_CHUNK_BYTES]);
         let mut body = vec![Bytes::from_static(b"head"), large.clone()];
         assert!(hold_until_sent(&mut body, held()).is_none());
         assert_eq!((&body[0][..], &body[1]), (&b"head"[..], &large));
-        assert!(!is_free());
+        assert!(!is_idle());
         drop(body);
-        assert!(is_free());
+        assert!(is_idle());
 
         let small = hold_until_sent(&mut [Bytes::from_static(b"head")], held());
-        assert!(small.is_some() && !is_free());
+        assert!(small.is_some() && !is_idle());
     }
 }

@@ -7,30 +7,30 @@ use raft_node_budget::Budgets;
 use raft_node_protocol::Protocol;
 use tokio::sync::mpsc;
 
-use super::quota::{ConnectionQuota, Quota, SOCKET_REQUESTS_MAX};
-use super::responder::{Outgoing, Outlet, Responder};
+use super::quota::{ConnectionQuota, NodeQuota, SOCKET_REQUESTS_MAX};
+use super::responder::{OutgoingResponse, Responder, ResponseSender};
 
 /// The quota and the responses of one connection.
 #[derive(Debug)]
 pub struct TestConnection<P: Protocol> {
-    pub outlet: Outlet<P>,
-    pub responses: mpsc::UnboundedReceiver<Outgoing<P>>,
+    pub response_sender: ResponseSender<P>,
+    pub responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
     quota: ConnectionQuota,
 }
 
 impl<P: Protocol> TestConnection<P> {
     /// Creates a connection without TLS, which has no user.
     pub fn new() -> Self {
-        Self::of_user(Bytes::new())
+        Self::for_user(Bytes::new())
     }
 
     #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
-    pub fn of_user(user: Bytes) -> Self {
-        let common = Arc::new(Quota::new(&Budgets::default(), 1));
-        let quota = ConnectionQuota::open(common, user, SOCKET_REQUESTS_MAX);
-        let (outlet, responses) = mpsc::unbounded_channel();
+    pub fn for_user(user: Bytes) -> Self {
+        let node_quota = Arc::new(NodeQuota::new(&Budgets::default(), 1));
+        let quota = ConnectionQuota::open(node_quota, user, SOCKET_REQUESTS_MAX);
+        let (response_sender, responses) = mpsc::unbounded_channel();
         Self {
-            outlet,
+            response_sender,
             responses,
             quota: quota.expect("the first connection is allowed"),
         }
@@ -42,11 +42,11 @@ impl<P: Protocol> TestConnection<P> {
     /// If the connection has too many requests in progress.
     pub fn responder(&self, request_id: u64) -> Responder<P> {
         let permit = self.quota.try_take(0).expect("the quota is not used up");
-        Responder::new(request_id, self.outlet.clone(), permit, None)
+        Responder::new(request_id, self.response_sender.clone(), permit, None)
     }
 
     /// Whether no request is in progress, so that the whole quota is available.
-    pub fn is_free(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.quota.is_idle(SOCKET_REQUESTS_MAX)
     }
 }

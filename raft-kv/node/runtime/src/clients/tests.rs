@@ -13,8 +13,8 @@ use crate::any_service::AnyService;
 
 /// Without this limit, small commands that return large values could exhaust the node's memory.
 #[test]
-fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
-    let mut connection = TestConnection::<Opaque>::of_user("eve".into());
+fn client_with_unread_replies_gets_errors_instead_of_large_replies() {
+    let mut connection = TestConnection::<Opaque>::for_user("eve".into());
     let value = Bytes::from(vec![0; 1 << 20]);
     let applied = || PreparedResponse::Applied(Header::default(), value.clone().into());
 
@@ -22,7 +22,9 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         connection.responder(7).respond(applied());
     }
     let unread: Vec<_> = std::iter::from_fn(|| connection.responses.try_recv().ok()).collect();
-    let errors = unread.iter().filter_map(|all| all.response.error());
+    let errors = unread
+        .iter()
+        .filter_map(|outgoing| outgoing.response.error());
     // A client gets less than half of the 256 MiB for replies. All commands were applied.
     assert_eq!(
         errors.collect::<Vec<_>>(),
@@ -40,16 +42,16 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
 #[test]
 fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
     #[derive(Default, serde::Serialize, serde::Deserialize)]
-    struct Nothing;
+    struct EmptyState;
 
-    impl State for Nothing {
+    impl State for EmptyState {
         type Command = ();
         type Output = ();
 
         fn apply(&mut self, (): ()) {}
     }
 
-    let application = AnyService::application(AnyMachine::new(Machine::<Nothing>::default()));
+    let application = AnyService::application(AnyMachine::new(Machine::<EmptyState>::default()));
     let config = NodeConfig::joining(1, "", "");
     let (clients, _closer) = Clients::<AnyService>::new(&config, &application.backend, 1);
     let admission = Admission {

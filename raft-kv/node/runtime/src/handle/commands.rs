@@ -7,20 +7,20 @@
 
 use bytes::Bytes;
 use raft_core::Term;
-use raft_node_client::machine::{Ask, End};
+use raft_node_client::machine::{RequestOutcome, Submission};
 use raft_node_client::{Cause, Failure};
 use raft_node_machine::EntryReply;
-use raft_node_protocol::{Command, Custom, Never, Opaque, Reply, at_most, wire};
+use raft_node_protocol::{Command, Never, Opaque, OpaqueCommand, Reply, check_size_limit, wire};
 use raft_node_replica::{NotApplied, WriteFailure};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Handle, PAUSE};
+use super::{Handle, RETRY_DELAY};
 use crate::any_service::AnyRules;
-use crate::clients::requests::{ClientWrite, LoopRequest};
-use crate::clients::response::not_applied;
+use crate::clients::loop_requests::{LoopRequest, WriteWaiter};
+use crate::clients::response::not_applied_error;
 use crate::config::COMMAND_BYTES_MAX;
-use crate::control::NodeError;
+use crate::node_control::NodeError;
 use crate::service::Service;
 
 impl<S: Service<Rules = AnyRules>> Handle<S> {
@@ -37,13 +37,14 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     /// until the cluster version has reached `version`.
     pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
         let node = &self.control.node;
-        let Some(_open) = node.lifecycle.begin_command() else {
-            return Err(self.control.refuse_command().await);
+        let Some(_in_flight) = node.lifecycle.begin_command() else {
+            return Err(self.control.reject_command().await);
         };
 
         // The leader checks the size too. But once an attempt has had no response, the client
         // cannot rule out that the command was applied.
-        at_most("the request", command.len(), COMMAND_BYTES_MAX).map_err(NodeError::Refused)?;
+        check_size_limit("the request", command.len(), COMMAND_BYTES_MAX)
+            .map_err(NodeError::Rejected)?;
 
         // The futures of the rare cases are boxed, which keeps the future of each command small.
         let deadline = self.deadline();
@@ -51,10 +52,15 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
             Box::pin(self.wait_for_version(version, deadline)).await?;
         }
 
-        let command = Custom { version, command };
+        let command = OpaqueCommand { version, command };
         let output = match self.leader_term {
             Some(term) => Box::pin(self.propose_in_term(term, command, deadline)).await,
-            None => output_of(node.client.until(deadline).ask(Ask::Write(command)).await),
+            None => command_output(
+                node.client
+                    .until(deadline)
+                    .submit(Submission::Write(command))
+                    .await,
+            ),
         };
         match output {
             Ok(output) => Ok(output),
@@ -66,15 +72,15 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     async fn wait_for_version(&self, version: u16, deadline: Instant) -> Result<(), NodeError> {
         let mut view = self.control.watch_cluster();
         let mut is_stopping = self.control.node.lifecycle.watch_stop();
-        let raised = async {
+        let upgraded = async {
             tokio::select! {
-                raised = view.wait_for(|view| view.version >= version) => raised.is_ok(),
+                upgraded = view.wait_for(|view| view.version >= version) => upgraded.is_ok(),
                 _ = is_stopping.wait_for(|is_stopping| *is_stopping) => false,
             }
         };
-        match timeout_at(deadline, raised).await {
+        match timeout_at(deadline, upgraded).await {
             Ok(true) => return Ok(()),
-            Ok(false) => return Err(self.control.refuse_command().await),
+            Ok(false) => return Err(self.control.reject_command().await),
             Err(_) => {}
         }
 
@@ -84,7 +90,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         if let Some(leader) = overview.leader() {
             why += &format!(", and {} is in force", leader.cluster_version);
         }
-        if let Some((_, reason)) = overview.held_back() {
+        if let Some((_, reason)) = overview.blocked_upgrade() {
             why += &format!(": {reason}");
         }
         Err(NodeError::NotApplied(why))
@@ -94,63 +100,67 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     async fn propose_in_term(
         &self,
         term: Term,
-        command: Custom,
+        command: OpaqueCommand,
         deadline: Instant,
     ) -> Result<Bytes, NodeError> {
         let payload = self.admit_in_term(term, command)?;
 
         loop {
-            let why = match self.try_in_term(term, payload.clone(), deadline).await {
+            let reason = match self
+                .try_propose_in_term(term, payload.clone(), deadline)
+                .await
+            {
                 Ok(output) => return Ok(output),
-                Err(WriteFailure::NotApplied(why)) => why,
+                Err(WriteFailure::NotApplied(reason)) => reason,
                 Err(WriteFailure::Unknown) => {
-                    let why = "this node has lost its leadership, or had no answer in time";
-                    return Err(NodeError::Unknown(why.into()));
+                    let reason = "this node has lost its leadership, or had no answer in time";
+                    return Err(NodeError::Unknown(reason.into()));
                 }
             };
 
-            match why {
+            match reason {
                 NotApplied::NotLeader { .. } | NotApplied::Stopping => {
                     return Err(NodeError::NotLeader(term));
                 }
-                NotApplied::Refused(_) | NotApplied::TooLarge => {
-                    return Err(NodeError::Refused(not_applied(why)));
+                NotApplied::Rejected(_) | NotApplied::TooLarge => {
+                    return Err(NodeError::Rejected(not_applied_error(reason)));
                 }
-                _ if Instant::now() + PAUSE >= deadline => {
-                    return Err(NodeError::NotApplied(why.to_string()));
+                _ if Instant::now() + RETRY_DELAY >= deadline => {
+                    return Err(NodeError::NotApplied(reason.to_string()));
                 }
-                _ => sleep(PAUSE).await,
+                _ => sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Validates a command as a client connection would, and encodes it for the log.
-    fn admit_in_term(&self, term: Term, command: Custom) -> Result<Bytes, NodeError> {
+    fn admit_in_term(&self, term: Term, command: OpaqueCommand) -> Result<Bytes, NodeError> {
         // Admission rules exist only while the node loop runs.
         let rules = self
-            .link
+            .channels
             .clients
             .rules()
             .ok_or(NodeError::NotLeader(term))?;
         rules
-            .validate_custom(&command)
-            .map_err(NodeError::Refused)?;
+            .validate_custom_command(&command)
+            .map_err(NodeError::Rejected)?;
 
         let payload = wire::encode_command(&Command::without_session(command));
-        at_most("the request", payload.len(), COMMAND_BYTES_MAX).map_err(NodeError::Refused)?;
+        check_size_limit("the request", payload.len(), COMMAND_BYTES_MAX)
+            .map_err(NodeError::Rejected)?;
         Ok(payload)
     }
 
-    async fn try_in_term(
+    async fn try_propose_in_term(
         &self,
         term: Term,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, WriteFailure> {
         let (waiter, outcome) = oneshot::channel();
-        let write = (payload, ClientWrite::Process(waiter));
+        let write = (payload, WriteWaiter::Internal(waiter));
         let request = LoopRequest::WriteInTerm { term, write };
-        match timeout_at(deadline, self.link.requests.send(request)).await {
+        match timeout_at(deadline, self.channels.requests.send(request)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(WriteFailure::NotApplied(NotApplied::Stopping)),
             Err(_) => return Err(WriteFailure::NotApplied(NotApplied::Busy)),
@@ -166,18 +176,20 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     }
 }
 
-fn output_of(end: End<Opaque>) -> Result<Bytes, NodeError> {
+fn command_output(end: RequestOutcome<Opaque>) -> Result<Bytes, NodeError> {
     match end {
-        End::Replied {
+        RequestOutcome::Replied {
             reply: Reply::Command(output),
             ..
         } => Ok(output),
-        End::Replied { .. } => Err(NodeError::Unknown(Cause::<Never>::Protocol.to_string())),
-        End::NotApplied(Failure {
-            cause: Cause::Refused(why),
+        RequestOutcome::Replied { .. } => {
+            Err(NodeError::Unknown(Cause::<Never>::Protocol.to_string()))
+        }
+        RequestOutcome::NotApplied(Failure {
+            cause: Cause::Rejected(reason),
             ..
-        }) => Err(NodeError::Refused(why)),
-        End::NotApplied(why) => Err(NodeError::NotApplied(why.to_string())),
-        End::Unknown(why) => Err(NodeError::Unknown(why.to_string())),
+        }) => Err(NodeError::Rejected(reason)),
+        RequestOutcome::NotApplied(reason) => Err(NodeError::NotApplied(reason.to_string())),
+        RequestOutcome::Unknown(reason) => Err(NodeError::Unknown(reason.to_string())),
     }
 }

@@ -1,8 +1,8 @@
 //! `Handle`: starts a node, and reads, waits for and backs up its state from the same process.
 
-mod changes;
+mod change_stream;
 mod commands;
-mod condition;
+mod wait_until;
 
 use std::any::Any;
 use std::fmt;
@@ -17,7 +17,7 @@ use raft_node_client::{Options, deadline_after};
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
-use raft_node_protocol::{Protocol, Readability, RequestError};
+use raft_node_protocol::{Protocol, ReadAvailability, RequestError};
 use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -25,21 +25,21 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::any_service::AnyService;
 use crate::clients::in_process::LocalClients;
-use crate::clients::requests::{ClientRead, LoopRequest, RequestQueue};
+use crate::clients::loop_requests::{LoopRequest, ReadWaiter, RequestQueue};
 use crate::config::NodeConfig;
-use crate::control::{NodeControl, NodeError, Shared};
-use crate::launch::{Application, Running, StartError, launch};
+use crate::launch::{Application, RunningNode, StartError, launch};
 use crate::lifecycle::Lifecycle;
 use crate::monitoring::{LogTail, MonitorRequest};
+use crate::node_control::{NodeControl, NodeError, SharedNode};
 use crate::node_loop::inbox::LocalEvent;
 use crate::service::{BackendOf, ProtocolOf, Service};
 
-pub use changes::Changes;
+pub use change_stream::Changes;
 
 /// The timeout of each read with which [`Handle::ready`] probes the cluster.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before a failed request is retried.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The error of a request through a [`Handle`].
 type HandleError<S> = NodeError<<ProtocolOf<S> as Protocol>::Error>;
@@ -48,13 +48,13 @@ type HandleError<S> = NodeError<<ProtocolOf<S> as Protocol>::Error>;
 /// dropped.
 pub struct Handle<S: Service> {
     control: NodeControl<ProtocolOf<S>>,
-    link: Arc<Link<S>>,
+    channels: Arc<LoopChannels<S>>,
     /// The only term in which the commands of this handle may reach the log.
     leader_term: Option<Term>,
 }
 
 /// The channels that connect a node's handles with its node loop.
-struct Link<S: Service> {
+struct LoopChannels<S: Service> {
     requests: RequestQueue<S>,
     clients: LocalClients<S>,
     /// The channel of the applied index. Handles keep the sender and subscribe on demand, because
@@ -75,12 +75,12 @@ impl<S: Service> Handle<S> {
         let mut options = Options::default();
         // An application is the administrator of its own node. The exception is a migration to TLS,
         // during which plaintext connections have no users.
-        if config.authenticates() && !config.tls_migrate {
+        if config.has_authenticated_connections() && !config.tls_migrate {
             options.machine.user = ADMIN.into();
         }
 
         let timeout = config.request_timeout;
-        let Running {
+        let RunningNode {
             applied,
             inbox,
             liveness,
@@ -98,12 +98,12 @@ impl<S: Service> Handle<S> {
             .connect(vec![clients.address.clone()], options)
             .expect("the address has a port");
         let local = inbox.local.clone();
-        let tell_loop = move |step| {
+        let notify_loop = move |step| {
             let _ = local.send(LocalEvent::Stop(step));
         };
-        let node = Arc::new(Shared {
-            lifecycle: Lifecycle::supervise(exit, tell_loop, client.clone(), draining),
-            monitor: inbox.monitor(),
+        let node = Arc::new(SharedNode {
+            lifecycle: Lifecycle::supervise(exit, notify_loop, client.clone(), draining),
+            send_monitor_request: inbox.monitor_sender(),
             liveness,
             local_addr,
             address: clients.address.clone(),
@@ -113,14 +113,14 @@ impl<S: Service> Handle<S> {
             client,
         });
 
-        let link = Link {
+        let link = LoopChannels {
             requests: inbox.requests,
             clients,
             applied,
         };
         Ok(Self {
             control: NodeControl { node, timeout },
-            link: Arc::new(link),
+            channels: Arc::new(link),
             leader_term: None,
         })
     }
@@ -165,8 +165,8 @@ impl<S: Service> Handle<S> {
 
     /// Returns a reader that tails this node's log, or `None` if the node has stopped.
     pub async fn log_tail(&self) -> Option<LogTail> {
-        let (answer, tail) = oneshot::channel();
-        (self.control.node.monitor)(MonitorRequest::LogTail(answer));
+        let (reply_to, tail) = oneshot::channel();
+        (self.control.node.send_monitor_request)(MonitorRequest::LogTail(reply_to));
         tail.await.ok()
     }
 
@@ -191,17 +191,17 @@ impl<S: Service> Handle<S> {
     {
         let deadline = self.deadline();
         loop {
-            let answer = timeout_at(deadline, self.try_read(freshness, inspect)).await;
-            match answer {
+            let attempt = timeout_at(deadline, self.try_read(freshness, inspect)).await;
+            match attempt {
                 Ok(Ok(value)) => return Ok(value),
-                Ok(Err(Some((unused, why)))) => {
+                Ok(Err(Some((unused_inspect, reason)))) => {
                     // There is no time for another attempt, and this reason says more than a
                     // timeout would.
-                    if Instant::now() + PAUSE >= deadline {
-                        return Err(NodeError::NotApplied(why.to_string()));
+                    if Instant::now() + RETRY_DELAY >= deadline {
+                        return Err(NodeError::NotApplied(reason.to_string()));
                     }
-                    inspect = unused;
-                    sleep(PAUSE).await;
+                    inspect = unused_inspect;
+                    sleep(RETRY_DELAY).await;
                 }
                 Ok(Err(None)) => return Err(NodeError::Stopped(self.control.ended().await)),
                 Err(_) => return Err(NodeError::NotApplied("no answer in time".into())),
@@ -220,12 +220,12 @@ impl<S: Service> Handle<S> {
         T: Send + 'static,
         F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
-        let (sender, answer) = oneshot::channel();
-        let waiter = ClientRead::<S>::Process(Box::new(move |backend| {
+        let (sender, reply) = oneshot::channel();
+        let waiter = ReadWaiter::<S>::Internal(Box::new(move |backend| {
             // A panic in `inspect` belongs to the caller, and must not end the node.
             let _ = sender.send(match backend {
                 Ok(backend) => Ok(catch_unwind(AssertUnwindSafe(|| inspect(backend)))),
-                Err(why) => Err((inspect, why)),
+                Err(reason) => Err((inspect, reason)),
             });
         }));
 
@@ -238,9 +238,9 @@ impl<S: Service> Handle<S> {
             }],
         };
 
-        self.link.requests.send(batch).await.map_err(|_| None)?;
+        self.channels.requests.send(batch).await.map_err(|_| None)?;
         let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotApplied)> =
-            answer.await.map_err(|_| None)?;
+            reply.await.map_err(|_| None)?;
 
         match result {
             Ok(Ok(value)) => Ok(value),
@@ -258,16 +258,16 @@ impl<S: Service> Handle<S> {
         E: From<HandleError<S>>,
     {
         let deadline = self.deadline();
-        let met = condition::wait(&self.link.applied, deadline, check);
+        let condition_met = wait_until::wait_for_condition(&self.channels.applied, deadline, check);
 
-        let mut readability = self.link.clients.readability.clone();
+        let mut readability = self.channels.clients.readability.clone();
         let error: HandleError<S> = tokio::select! {
             biased;
-            result = met => return result,
+            result = condition_met => return result,
             exit = self.control.ended() => NodeError::Stopped(exit),
-            Ok(_) = readability.wait_for(|now| *now == Readability::Removed) => {
-                let why = "this node was removed from the cluster; ask a member";
-                NodeError::Refused(RequestError::Invalid(why.into()))
+            Ok(_) = readability.wait_for(|now| *now == ReadAvailability::Removed) => {
+                let reason = "this node was removed from the cluster; ask a member";
+                NodeError::Rejected(RequestError::Invalid(reason.into()))
             }
             () = sleep_until(deadline) => NodeError::ConditionNotMet(self.control.timeout),
         };
@@ -286,24 +286,24 @@ impl<S: Service> Handle<S> {
         let file = file.as_ref().to_owned();
         // Create the file first, so that a wrong path is reported before the cluster does any work.
         let mut writer = self
-            .on_disk(move || BackupWriter::create(&file, false))
+            .run_blocking_io(move || BackupWriter::create(&file, false))
             .await?;
 
         let control = &self.control;
-        let mut stream = control.query(control.client().backup()).await?;
-        while let Some(bytes) = control.query(stream.next()).await? {
+        let mut stream = control.run_query(control.client().backup()).await?;
+        while let Some(bytes) = control.run_query(stream.next()).await? {
             writer = self
-                .on_disk(move || writer.write_all(&bytes).map(|()| writer))
+                .run_blocking_io(move || writer.write_all(&bytes).map(|()| writer))
                 .await?;
         }
 
-        let backup = self.on_disk(move || writer.finish::<C>()).await?;
+        let backup = self.run_blocking_io(move || writer.finish::<C>()).await?;
         Ok(backup.summary())
     }
 
     /// Runs blocking disk I/O on another thread. The node loop may share the current thread, and a
     /// hanging disk must not block it.
-    async fn on_disk<T, E>(
+    async fn run_blocking_io<T, E>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Result<T, HandleError<S>>
@@ -313,8 +313,8 @@ impl<S: Service> Handle<S> {
     {
         spawn_blocking(work)
             .await
-            .map_err(|error| self.control.not_applied(&error))?
-            .map_err(|error| self.control.not_applied(&error))
+            .map_err(|error| self.control.query_error(&error))?
+            .map_err(|error| self.control.query_error(&error))
     }
 }
 
@@ -326,9 +326,9 @@ impl Handle<AnyService> {
         T: Send + 'static,
         F: FnOnce(&BackendOf<AnyService>) -> T + Send + 'static,
     {
-        let readability = self.link.clients.readability.clone();
+        let readability = self.channels.clients.readability.clone();
         let inspect = |backend: &BackendOf<AnyService>| {
-            let changes = Changes::new(backend.machine.follow(), readability);
+            let changes = Changes::new(backend.machine.subscribe(), readability);
             (inspect(backend), changes)
         };
         self.read(inspect).await
@@ -339,7 +339,7 @@ impl<S: Service> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Self {
             control: self.control.clone(),
-            link: self.link.clone(),
+            channels: self.channels.clone(),
             leader_term: self.leader_term,
         }
     }

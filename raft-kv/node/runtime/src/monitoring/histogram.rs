@@ -5,15 +5,15 @@ use std::time::Duration;
 
 /// The number of buckets. The first ends at [`FIRST_BUCKET_BOUND`], each further upper bound is
 /// twice as large, and the last bucket is unbounded.
-const RANGES: usize = 17;
+const BUCKET_COUNT: usize = 17;
 /// The inclusive upper bound of the first bucket.
-const FIRST: Duration = Duration::from_micros(100);
+const FIRST_BUCKET_BOUND: Duration = Duration::from_micros(100);
 
 /// A histogram that threads can update at the same time. An update takes two relaxed additions.
 #[derive(Debug, Default)]
 pub struct AtomicHistogram {
-    counts: [AtomicU64; RANGES],
-    micros: AtomicU64,
+    counts: [AtomicU64; BUCKET_COUNT],
+    total_micros: AtomicU64,
 }
 
 /// The values of a histogram at one moment.
@@ -21,7 +21,7 @@ pub struct AtomicHistogram {
 pub struct Histogram {
     /// The inclusive upper bound of the first bucket. Each further bound is twice as large, and the
     /// last bucket is unbounded.
-    pub first: Duration,
+    pub first_bucket_bound: Duration,
     /// The number of durations in each bucket.
     pub counts: Vec<u64>,
     /// The sum of all durations.
@@ -32,23 +32,23 @@ impl AtomicHistogram {
     pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         // The bit length of `units` says how often to double the first bucket's bound.
-        let units = micros.saturating_sub(1) / FIRST.as_micros() as u64;
-        let range = (u64::BITS - units.leading_zeros()) as usize;
-        if let Some(count) = self.counts.get(range.min(RANGES - 1)) {
+        let units = micros.saturating_sub(1) / FIRST_BUCKET_BOUND.as_micros() as u64;
+        let bucket = (u64::BITS - units.leading_zeros()) as usize;
+        if let Some(count) = self.counts.get(bucket.min(BUCKET_COUNT - 1)) {
             count.fetch_add(1, Ordering::Relaxed);
-            self.micros.fetch_add(micros, Ordering::Relaxed);
+            self.total_micros.fetch_add(micros, Ordering::Relaxed);
         }
     }
 
     pub fn histogram(&self) -> Histogram {
         Histogram {
-            first: FIRST,
+            first_bucket_bound: FIRST_BUCKET_BOUND,
             counts: self
                 .counts
                 .iter()
                 .map(|count| count.load(Ordering::Relaxed))
                 .collect(),
-            total: Duration::from_micros(self.micros.load(Ordering::Relaxed)),
+            total: Duration::from_micros(self.total_micros.load(Ordering::Relaxed)),
         }
     }
 }
@@ -57,16 +57,16 @@ impl Histogram {
     /// Returns the 99th percentile, rounded up to a bucket's bound, so the true value may be half
     /// as large.
     pub fn p99(&self) -> Option<Duration> {
-        let all: u64 = self.counts.iter().sum();
+        let total_count: u64 = self.counts.iter().sum();
 
         let mut count = 0;
-        let mut end = self.first;
-        for more in &self.counts {
-            count += more;
-            if count > 0 && count * 100 >= all * 99 {
-                return Some(end);
+        let mut bound = self.first_bucket_bound;
+        for bucket_count in &self.counts {
+            count += bucket_count;
+            if count > 0 && count * 100 >= total_count * 99 {
+                return Some(bound);
             }
-            end *= 2;
+            bound *= 2;
         }
         None
     }
@@ -77,12 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_histogram_range_belongs_to_the_range() {
+    fn bucket_upper_bound_is_inclusive() {
         let times = AtomicHistogram::default();
         for micros in [0, 100, 101, 200, 801, 3_276_800, 3_276_801] {
             times.record(Duration::from_micros(micros));
         }
-        let mut counts = vec![0; RANGES];
+        let mut counts = vec![0; BUCKET_COUNT];
         counts[0] = 2;
         counts[1] = 2;
         counts[4] = 1;
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(
             times.histogram(),
             Histogram {
-                first: FIRST,
+                first_bucket_bound: FIRST_BUCKET_BOUND,
                 counts,
                 total
             }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_99th_percentile_ignores_the_slowest_of_100() {
+    fn p99_ignores_the_slowest_of_100_durations() {
         let times = AtomicHistogram::default();
         assert_eq!(times.histogram().p99(), None);
         for _ in 0..99 {

@@ -4,9 +4,9 @@ use raft_log::{OwnedRecord, ReadError, Reader};
 use raft_node_disk::WatchedFiles;
 
 /// How many entries one read returns at most.
-const ENTRIES_MAX: u64 = 64;
+const READ_ENTRIES_MAX: u64 = 64;
 /// Limit on the payload bytes that one read returns. The first entry may exceed the limit.
-const BYTES_MAX: usize = 4 << 20;
+const READ_BYTES_MAX: usize = 4 << 20;
 
 /// Tails a node's log, for diagnosis. It reads the log files directly, so it never delays the node,
 /// and it also returns uncommitted entries.
@@ -14,12 +14,15 @@ const BYTES_MAX: usize = 4 << 20;
 pub struct LogTail {
     reader: Reader<WatchedFiles>,
     /// The index and the term of the last entry that was returned.
-    seen: Option<(u64, u64)>,
+    last_returned: Option<(u64, u64)>,
 }
 
 impl LogTail {
     pub(crate) fn new(reader: Reader<WatchedFiles>) -> Self {
-        Self { reader, seen: None }
+        Self {
+            reader,
+            last_returned: None,
+        }
     }
 
     /// Reads the entries that have become durable since the last call. This blocks the thread.
@@ -30,27 +33,27 @@ impl LogTail {
     /// # Errors
     /// Fails if the log is corrupt, or cannot be read.
     pub fn read_new(&mut self) -> Result<Vec<OwnedRecord>, ReadError> {
-        let after_seen = self.seen.map_or(0, |(index, _)| index + 1);
-        let newest = (self.reader.last_index() + 1).saturating_sub(ENTRIES_MAX);
+        let after_seen = self.last_returned.map_or(0, |(index, _)| index + 1);
+        let newest = (self.reader.last_index() + 1).saturating_sub(READ_ENTRIES_MAX);
         let from = after_seen.max(newest).max(self.reader.first_index());
 
-        let mut records = match self.reader.read(from, BYTES_MAX) {
+        let mut records = match self.reader.read(from, READ_BYTES_MAX) {
             Ok(records) => records,
             Err(ReadError::BeyondEnd { .. } | ReadError::Compacted { .. }) => Vec::new(),
             Err(error) => return Err(error),
         };
-        records.truncate(ENTRIES_MAX as usize);
+        records.truncate(READ_ENTRIES_MAX as usize);
 
         // Check for a truncation after the read, because the log may be truncated during it.
-        if let Some((index, term)) = self.seen
+        if let Some((index, term)) = self.last_returned
             && self.reader.term(index) != Some(term)
         {
-            self.seen = None;
+            self.last_returned = None;
             return self.read_new();
         }
 
         if let Some(last) = records.last() {
-            self.seen = Some((last.index, last.term));
+            self.last_returned = Some((last.index, last.term));
         }
         Ok(records)
     }
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     /// Writes entries of `term` at `indexes`, and first truncates the log if they overlap it.
-    fn write(log: &mut Log<WatchedFiles>, indexes: RangeInclusive<u64>, term: u64) {
+    fn write_entries(log: &mut Log<WatchedFiles>, indexes: RangeInclusive<u64>, term: u64) {
         let mut batch = Batch::new();
         if *indexes.start() <= log.last_index() {
             batch.truncate_from(*indexes.start());
@@ -83,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_follows_appends_and_truncations_and_skips_a_backlog() {
+    fn log_tail_follows_appends_and_truncations_and_skips_a_backlog() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("log");
         let opened = Log::open_with(WatchedFiles::default(), &dir, Options::new("tail"));
@@ -99,16 +102,16 @@ mod tests {
         };
         assert_eq!(read(), []);
 
-        write(&mut log, 1..=2, 1);
+        write_entries(&mut log, 1..=2, 1);
         assert_eq!(read(), [(1, 1), (2, 1)]);
         assert_eq!(read(), []);
 
-        write(&mut log, 2..=3, 2);
+        write_entries(&mut log, 2..=3, 2);
         assert_eq!(read(), [(1, 1), (2, 2), (3, 2)]);
-        write(&mut log, 4..=4, 2);
+        write_entries(&mut log, 4..=4, 2);
         assert_eq!(read(), [(4, 2)]);
 
-        write(&mut log, 5..=200, 2);
+        write_entries(&mut log, 5..=200, 2);
         let newest: Vec<_> = (137..=200).map(|index| (index, 2)).collect();
         assert_eq!(read(), newest);
     }

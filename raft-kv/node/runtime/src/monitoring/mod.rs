@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use raft_core::{ClusterId, Index, NodeId, Slowness};
 use raft_log::Counters;
-use raft_node_protocol::{FileKind, NodeStatus, Readability};
+use raft_node_protocol::{FileKind, NodeStatus, ReadAvailability};
 use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-pub use crate::Kind;
-pub use crate::clients::metrics::{KindMetrics, Traffic, TrafficMetrics};
+pub use crate::RequestKind;
+pub use crate::clients::metrics::{ClientTraffic, KindMetrics, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
 pub use raft_node_budget::BudgetMetrics;
 
 /// A function that sends a [`MonitorRequest`] to the node loop. The request is dropped if the loop
 /// has exited.
-pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
+pub type SendMonitorRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
 
 /// A monitoring or maintenance request to the node loop, with a channel for the reply.
 #[derive(Debug)]
@@ -50,32 +50,32 @@ pub struct NodeState {
     /// on a node that may not campaign.
     pub election_in: Option<Duration>,
     /// The first entry of each term among the newest entries, as index and term.
-    pub recent: Vec<(u64, u64)>,
+    pub recent_terms: Vec<(u64, u64)>,
     /// The log index of the membership that contains this node. `None` if it is not a member.
-    pub member_by: Option<u64>,
+    pub membership_index: Option<u64>,
     pub cluster: ClusterId,
     /// Describes the nodes that this node waits for, while its cluster is not formed.
     pub waits_for: Option<String>,
     /// The most recent leaders that this node has seen, newest first.
-    pub leaders: Vec<SeenLeader>,
+    pub recent_leaders: Vec<SeenLeader>,
     /// How long the node has known the same leader, or has known none.
     pub same_leader_for: Duration,
     /// How long ago the node learned of its oldest committed but unapplied entry. `None` until the
     /// node has applied all entries that were committed before its start.
-    pub behind_for: Option<Duration>,
+    pub apply_lag: Option<Duration>,
     /// Whether the node has applied an entry within the last second, or its database is applying
     /// one.
     pub is_applying: bool,
     /// Whether the node cannot apply entries, for example because its database is full or is being
     /// replaced.
-    pub is_blocked: bool,
+    pub is_apply_blocked: bool,
     /// Whether this node has diverged from a majority of the members.
     pub is_outvoted: bool,
-    pub readability: Readability,
+    pub readability: ReadAvailability,
     /// A running voter that has not connected to this node yet. Only set shortly after the start.
     pub voter_yet_to_connect: Option<raft_core::NodeId>,
     /// Whether the node was told to stop.
-    pub stopping: bool,
+    pub is_stopping: bool,
 }
 
 /// An entry in a node's history of recent leaders.
@@ -84,9 +84,9 @@ pub struct SeenLeader {
     pub node: u64,
     pub term: u64,
     /// How long ago this node learned of the leader.
-    pub ago: Duration,
+    pub seen_ago: Duration,
     /// How long this node was leaderless before. `None` for the first leader since its start.
-    pub after: Option<Duration>,
+    pub leaderless_before: Option<Duration>,
 }
 
 /// The metric values that the node loop collects.
@@ -98,7 +98,7 @@ pub struct NodeMetrics {
     pub proposals_failed: u64,
     pub proposals_pending: usize,
     /// The number of dead voters whose replacement this node has begun.
-    pub replacements: u64,
+    pub voter_replacements: u64,
     /// The number of standbys that are ready to replace a voter. `None` unless this node leads.
     pub ready_standbys: Option<usize>,
     pub log: Counters,
@@ -106,27 +106,27 @@ pub struct NodeMetrics {
     /// On a leader: the members that are much slower than a majority.
     pub slow_members: Vec<(NodeId, Slowness)>,
     /// The percentage of the last second in which the process was paused or waited for a CPU.
-    pub processor_wait_percent: u8,
+    pub cpu_wait_percent: u8,
     /// Open connections, by role.
     pub connections: [(&'static str, u64); 3],
     /// Open connections without TLS.
-    pub plain_connections: u64,
+    pub plaintext_connections: u64,
     /// When the node's certificate expires, as Unix time in seconds. None without TLS.
     pub certificate_expiry: Option<u64>,
     /// When the certificate is due for renewal, as Unix time in seconds. None without TLS.
     pub renewal_deadline: Option<u64>,
     /// Whether there are new certificates that cannot be used.
-    pub certificates_failed: bool,
+    pub has_certificate_reload_failed: bool,
     /// Whether clients cannot connect to the node.
-    pub unusable: bool,
+    pub is_unusable_for_clients: bool,
     /// Whether the node has found corruption, at its start or since.
-    pub repaired: bool,
+    pub has_found_corruption: bool,
     /// The number of repaired files of each kind.
     pub repairs: Vec<(FileKind, u64)>,
     /// The number of corrupt files that are not repaired yet.
-    pub damaged_files: usize,
+    pub corrupt_files: usize,
     /// The age of the oldest disk operation if it hangs, or else 0.
-    pub hanging_seconds: u64,
+    pub disk_hang_seconds: u64,
     pub tasks: Vec<TaskMetrics>,
     /// Whether the node still lacks entries that it has lost to corruption.
     pub lacks_entries: bool,
@@ -135,7 +135,7 @@ pub struct NodeMetrics {
     /// The newest log index at which this node's state was compared with another member's.
     pub compared_index: u64,
     /// Whether the divergence check can compare this node's state with every member's.
-    pub is_comparable: bool,
+    pub is_state_comparable: bool,
     pub sessions: usize,
     pub traffic: TrafficMetrics,
     pub budgets: Vec<BudgetMetrics>,
@@ -160,7 +160,7 @@ pub struct StateSize {
     /// The storage quota that applies while this node leads. 0 means no quota.
     pub bytes_max: u64,
     /// The highest usage of any user's storage quota, in percent.
-    pub share_percent: u64,
+    pub user_quota_percent: u64,
 }
 
 /// The metrics of one background task.
@@ -186,7 +186,7 @@ pub struct PeerMetrics {
 
 /// The node loop counts as hanging if it completes no round for this long. Even an idle loop
 /// completes one round a second.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tracks when the node loop last completed a round, for the liveness probe. The loop writes the
 /// time, and other threads read it.
@@ -219,13 +219,13 @@ impl Liveness {
 
     /// Returns the time since the node loop's last round.
     pub fn since_last_round(&self) -> Duration {
-        let turned = Duration::from_millis(self.last_round_ms.load(Ordering::Relaxed));
-        self.started.elapsed().saturating_sub(turned)
+        let last_round = Duration::from_millis(self.last_round_ms.load(Ordering::Relaxed));
+        self.started.elapsed().saturating_sub(last_round)
     }
 
     /// Whether the node loop has completed a round recently. If not, only a restart helps.
     pub fn is_live(&self) -> bool {
-        self.since_last_round() < SILENCE_MAX
+        self.since_last_round() < LIVENESS_TIMEOUT
     }
 }
 
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_hangs_is_detected() {
+    async fn liveness_fails_after_ten_seconds_without_a_round() {
         let liveness = Liveness::new();
         advance(Duration::from_secs(9)).await;
         assert!(liveness.is_live());

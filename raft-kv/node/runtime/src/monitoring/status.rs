@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_core::{NodeId, PeerStatus, RoleName, Status, Term};
 use raft_log::Counters;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
-use raft_node_replica::ticks::millis;
+use raft_node_replica::ticks::ticks_to_millis;
 use raft_node_replica::{Backend, Divergence, Replica, convert, standbys};
 
 /// A node's view of its cluster: the leader, the term, the members and the version. See
@@ -32,9 +32,9 @@ pub struct ClusterView {
 }
 
 /// The inputs from which [`status_of_node`] builds a node's status.
-pub struct Inspection<'a, S: Backend, W, R> {
+pub struct StatusInputs<'a, S: Backend, W, R> {
     pub replica: &'a Replica<S, W, R>,
-    pub counters: Counters,
+    pub log_counters: Counters,
     /// The current problems of this node and its peers.
     pub problems: Vec<Problem>,
     /// The recent rates and latency of client requests.
@@ -42,15 +42,15 @@ pub struct Inspection<'a, S: Backend, W, R> {
     /// Days until the node's certificate expires.
     pub certificate_days: Option<u64>,
     /// Whether connections without TLS are possible.
-    pub takes_plain: bool,
+    pub accepts_plaintext: bool,
     /// The highest usage of any user's storage quota, as in [`NodeStatus`]. The caller caches it,
     /// because computing it visits all users.
-    pub share_percent: u64,
+    pub user_quota_percent: u64,
 }
 
 /// Builds a node's status, without the fields for its state machine and its data directory.
-pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
-    let replica = inspection.replica;
+pub fn status_of_node<S: Backend, W, R>(inputs: &StatusInputs<'_, S, W, R>) -> NodeStatus {
+    let replica = inputs.replica;
     let view = replica.view();
     let identity = replica.identity();
     let mut node = NodeStatus::default();
@@ -63,17 +63,17 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
     });
     node.term = view.term.0;
     node.applied = view.applied.0;
-    node.syncs = inspection.counters.syncs;
+    node.syncs = inputs.log_counters.syncs;
     node.version = replica.release().name.clone();
-    node.cluster_version = replica.version();
+    node.cluster_version = replica.cluster_version();
     node.cluster_version_max = replica.release().version_max;
     node.toolkit_version = Some(replica.format_versions().toolkit);
-    node.held_back = replica.holds_version_back().unwrap_or_default();
-    node.election_timeout_ms = millis(replica.election_timeout_ticks().into());
-    node.activity = inspection.activity;
-    node.certificate_days = inspection.certificate_days;
-    node.takes_plain = inspection.takes_plain;
-    node.share_percent = inspection.share_percent;
+    node.held_back = replica.upgrade_blocker().unwrap_or_default();
+    node.election_timeout_ms = ticks_to_millis(replica.election_timeout_ticks().into());
+    node.activity = inputs.activity;
+    node.certificate_days = inputs.certificate_days;
+    node.accepts_plaintext = inputs.accepts_plaintext;
+    node.share_percent = inputs.user_quota_percent;
 
     node.hashes = replica.state_hashes();
     node.hash_format = replica.backend().report().hash_format;
@@ -84,28 +84,28 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
             // may look like a learner.
             let is_voter =
                 status.role == RoleName::Learner && replica.is_voter_by_lost_membership();
-            let shown = if is_voter {
+            let reported_role = if is_voter {
                 RoleName::Follower
             } else {
                 status.role
             };
-            node.role = role(shown);
+            node.role = node_role(reported_role);
             node.commit = status.commit.0;
             node.first = status.first.0;
             node.last = status.last.index.0;
             node.members = member_statuses(&status);
-            node.replacements = replica.replacement_notes(&status);
+            node.replacements = replica.replacement_problems(&status);
         }
         None => {
             node.role = NodeRole::Forming;
-            node.problems.extend(replica.waits_for());
+            node.problems.extend(replica.cluster_wait_reason());
         }
     }
-    node.problems.extend_from_slice(&inspection.problems);
+    node.problems.extend_from_slice(&inputs.problems);
     node
 }
 
-fn role(role: RoleName) -> NodeRole {
+fn node_role(role: RoleName) -> NodeRole {
     match role {
         RoleName::Learner => NodeRole::Learner,
         RoleName::Follower => NodeRole::Follower,
@@ -124,7 +124,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
         .map(|(member, context)| {
             let peer: Option<&PeerStatus> = status.peers.iter().find(|peer| peer.member == member);
             let (match_index, silent_ms) = match peer {
-                Some(peer) => (peer.match_index.0, peer.silent_ticks.map(millis)),
+                Some(peer) => (peer.match_index.0, peer.silent_ticks.map(ticks_to_millis)),
                 // A leader sends no messages to itself.
                 None if member == me && status.role == RoleName::Leader => {
                     (status.durable.0, Some(0))
@@ -133,19 +133,19 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
                 None => (0, None),
             };
 
-            let mut shown = MemberStatus::default();
-            shown.id = member.node.0;
-            shown.incarnation = member.incarnation.0;
-            shown.address = convert::address(context).unwrap_or_default();
-            shown.voter = status.membership.is_voter(member);
+            let mut member_status = MemberStatus::default();
+            member_status.id = member.node.0;
+            member_status.incarnation = member.incarnation.0;
+            member_status.address = convert::member_address(context).unwrap_or_default();
+            member_status.voter = status.membership.is_voter(member);
             let in_membership = status.membership.member(member.node);
-            shown.promotable = in_membership.is_some_and(|member| member.promote);
-            shown.priority = in_membership.map_or(0, |member| member.priority);
-            shown.standby = standbys.contains(&member);
-            shown.match_index = match_index;
-            shown.silent_ms = silent_ms;
-            shown.has_full_disk = peer.is_some_and(|peer| peer.full);
-            shown
+            member_status.promotable = in_membership.is_some_and(|member| member.promote);
+            member_status.priority = in_membership.map_or(0, |member| member.priority);
+            member_status.standby = standbys.contains(&member);
+            member_status.match_index = match_index;
+            member_status.silent_ms = silent_ms;
+            member_status.has_full_disk = peer.is_some_and(|peer| peer.full);
+            member_status
         })
         .collect()
 }

@@ -7,65 +7,68 @@ use raft_node_disk::restored_state;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{Action, CommittedMembers, Exit, Notice, PeerMessage};
 
-use super::{ActionOf, NodeLoop, Parts, log};
-use crate::clients::requests::ClientRead;
+use super::{ActionOf, NodeComponents, NodeLoop, log_messages};
+use crate::clients::loop_requests::ReadWaiter;
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
-    pub(super) fn carry_out(&mut self, action: ActionOf<S>) -> Result<(), Exit> {
+    pub(super) fn execute_action(&mut self, action: ActionOf<S>) -> Result<(), Exit> {
         match action {
             Action::Send { to, message } => {
                 if let PeerMessage::Raft(envelope) = &message {
-                    self.counts.sent(envelope, self.parts.replica.ticks());
+                    self.loop_metrics
+                        .on_message_sent(envelope, self.node.replica.ticks());
                 }
-                self.parts.peers.send(to, &message);
+                self.node.peers.send(to, &message);
             }
             Action::Persist(job) => self.persist(job)?,
-            Action::Fetch(job) => self.parts.threads.fetches.submit(job),
-            Action::Work(job) => self.parts.threads.workers.submit(job),
+            Action::FetchLog(job) => self.node.threads.log_fetcher.submit(job),
+            Action::RunJob(job) => self.node.threads.workers.submit(job),
             // If the writer has stopped, the next start compacts the log.
             Action::CompactLog { up_to } => {
-                let _ = self.parts.threads.writer.compact(up_to.0);
+                let _ = self.node.threads.writer.compact(up_to.0);
             }
-            Action::RetireSegments => self.parts.threads.writer.retire_segments(),
-            Action::Peers(nodes) => self.set_peers(&nodes),
-            Action::Members(members) => self.on_members_committed(members),
-            Action::Written { waiter, at, output } => {
-                waiter.done(self.header(), Ok((at, output)));
+            Action::RetireSegments => self.node.threads.writer.retire_segments(),
+            Action::UpdatePeerAddresses(nodes) => self.set_peers(&nodes),
+            Action::AnnounceMembers(members) => self.on_members_committed(members),
+            Action::WriteApplied { waiter, at, output } => {
+                waiter.complete(self.response_header(), Ok((at, output)));
             }
-            Action::WriteFailed { waiter, why } => {
-                self.counts.write_failed(&why);
-                waiter.done(self.header(), Err(why));
+            Action::WriteFailed { waiter, reason } => {
+                self.loop_metrics.count_failed_write(&reason);
+                waiter.complete(self.response_header(), Err(reason));
             }
-            Action::ReadReady(waiter) => self.answer_read(waiter),
-            Action::ReadFailed { waiter, why } => waiter.fail(self.header(), why),
-            Action::Changed { id, outcome } => self.on_changed(id, outcome),
+            Action::ReadReady(waiter) => self.serve_read(waiter),
+            Action::ReadFailed { waiter, reason } => waiter.fail(self.response_header(), reason),
+            Action::MembershipChangeEnded { id, outcome } => {
+                self.on_membership_change_outcome(id, outcome);
+            }
             Action::Notice(notice) => self.on_notice(&notice),
-            Action::Fatal(why) => return Err(Exit::Fatal(why)),
+            Action::Fatal(reason) => return Err(Exit::Fatal(reason)),
         }
         Ok(())
     }
 
     fn set_peers(&mut self, nodes: &NodeAddresses) {
-        let Parts {
+        let NodeComponents {
             replica,
             handshake,
             peers,
             ..
-        } = &mut self.parts;
+        } = &mut self.node;
         // Update the handshake policy first, because the new connections need the member list.
-        handshake.update(replica.identity(), Some(replica.member_addresses()));
+        handshake.update_identity_and_members(replica.identity(), Some(replica.member_addresses()));
 
         // Only invalid settings can cause this error, and they were validated at the start.
-        if let Err(error) = peers.update(nodes) {
+        if let Err(error) = peers.set_nodes(nodes) {
             tracing::error!(%error, "cannot connect to peers");
         }
-        replica.set_moved(peers.moved_nodes().clone());
+        replica.set_address_overrides(peers.moved_nodes().clone());
     }
 
     fn on_members_committed(&mut self, mut members: CommittedMembers) {
-        let Parts { replica, peers, .. } = &self.parts;
-        self.checks.note_members(replica.ticks());
+        let NodeComponents { replica, peers, .. } = &self.node;
+        self.scrub_schedule.expect_members_file(replica.ticks());
         peers
             .address_book
             .on_committed(&members.addresses, &replica.member_addresses());
@@ -77,14 +80,14 @@ impl<S: Service> NodeLoop<S> {
         }
 
         // Clients need the members to find another node if theirs is removed.
-        self.parts.clients.announce_members(members.for_clients());
-        let view = &self.parts.publisher.view;
+        self.node.clients.announce_members(members.for_clients());
+        let view = &self.node.publisher.view;
         view.send_modify(|view| view.members = members.addresses);
     }
 
     fn persist(&mut self, job: PersistJob) -> Result<(), Exit> {
-        let batch = self.parts.replica.log_batch(job);
-        match self.parts.threads.writer.try_submit(batch) {
+        let batch = self.node.replica.log_batch(job);
+        match self.node.threads.writer.try_submit(batch) {
             // The writer stops by itself only when it fails, and reports why through the inbox.
             // That ends the loop. Until then, nothing becomes durable, so nothing is acknowledged.
             Ok(()) | Err(SubmitError::Closed(_)) => Ok(()),
@@ -94,48 +97,49 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    fn answer_read(&mut self, waiter: ClientRead<S>) {
-        let (service, mut context) = self.service();
-        if let Some(waiting) = waiter.answer(service, &mut context) {
-            self.parts.replica.read(vec![waiting]);
+    fn serve_read(&mut self, waiter: ReadWaiter<S>) {
+        let (service, mut context) = self.service_with_context();
+        if let Some(waiting) = waiter.serve(service, &mut context) {
+            self.node.replica.read(vec![waiting]);
         }
     }
 
     fn on_notice(&mut self, notice: &Notice) {
         // The node may have just joined a cluster, which changes its identity in handshakes.
-        self.parts
+        self.node
             .handshake
-            .update(self.parts.replica.identity(), None);
+            .update_identity_and_members(self.node.replica.identity(), None);
 
-        log::notice(notice, self.parts.advisor);
+        log_messages::log_notice(notice, self.node.advisor);
         self.rejected_votes.observe(notice);
-        self.counts.notice(notice);
-        self.damage.notice(notice);
-        self.note_contradiction(notice);
-        self.failures
-            .observe_notice(notice, self.parts.replica.ticks());
+        self.loop_metrics.observe_notice(notice);
+        self.corrupt_files.observe_notice(notice);
+        self.record_protocol_violation(notice);
+        self.task_failures
+            .observe_notice(notice, self.node.replica.ticks());
 
-        if let Notice::Formed { .. } = notice
-            && self.parts.has_restored_state
+        if let Notice::ClusterFormed { .. } = notice
+            && self.node.has_restored_state
         {
-            self.parts.has_restored_state = false;
-            let dir = self.parts.data_dir.clone();
+            self.node.has_restored_state = false;
+            let dir = self.node.data_dir.clone();
             // Removing a large file may take long.
             std::thread::spawn(move || restored_state::remove(&OsFiles, &dir));
         }
     }
 
-    fn note_contradiction(&mut self, notice: &Notice) {
+    fn record_protocol_violation(&mut self, notice: &Notice) {
         // A log line is not enough: operators must also see a protocol violation in the status.
         let Notice::Core(Event::ProtocolViolation { member, why }) = notice else {
             return;
         };
-        let what = format!(
+        let description = format!(
             "the data of node {} contradicts that of this node: {why}; one of them may run on an old copy of its data directory, so copy both directories before you restart or replace either node",
             member.node
         );
 
-        let now = self.parts.replica.ticks();
-        self.problems.contradiction(*member, what, now);
+        let now = self.node.replica.ticks();
+        self.problems
+            .record_contradiction(*member, description, now);
     }
 }

@@ -4,26 +4,26 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_core::{Envelope, Index, Message, NodeId, Term};
-use raft_node_replica::ticks::tick_times;
+use raft_node_replica::ticks::ticks_to_duration;
 
 use crate::monitoring::SeenLeader;
 
 /// Limit on the length of the history of recent leaders.
-const LEADERS_MAX: usize = 4;
-/// Commit indexes that arrive within this many ticks share one entry of [`Health::unapplied`].
+const RECENT_LEADERS_MAX: usize = 4;
+/// Commit indexes that arrive within this many ticks share one entry of [`HealthTracker::unapplied`].
 const SAMPLE_TICKS: u64 = 10;
-/// Limit on the entries of [`Health::unapplied`]. The newest entry then covers all later indexes.
+/// Limit on the entries of [`HealthTracker::unapplied`]. The newest entry then covers all later indexes.
 const SAMPLES_MAX: usize = 32;
 /// A node counts as making progress for this long after it has applied an entry.
 const PROGRESS_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The history of recent leaders, and the apply lag. Times are in ticks since the loop's start.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct HealthTracker {
     leader: Option<(NodeId, Term)>,
     leader_since: u64,
     /// The most recent leaders, newest first.
-    leaders: VecDeque<Leadership>,
+    recent_leaders: VecDeque<LeaderRecord>,
     /// The highest commit index that the node has heard of.
     committed: Index,
     /// The last applied index, and when it was reached.
@@ -35,18 +35,18 @@ pub(super) struct Health {
 }
 
 #[derive(Debug)]
-struct Leadership {
+struct LeaderRecord {
     node: NodeId,
     term: Term,
-    since: u64,
+    since_tick: u64,
     /// How long the node was leaderless before. `None` for the first leader since the start.
-    after: Option<u64>,
+    leaderless_ticks_before: Option<u64>,
 }
 
-impl Health {
+impl HealthTracker {
     /// Records the leader's commit index from an `AppendEntries` or a heartbeat.
-    pub(super) fn hear(&mut self, envelope: &Envelope) {
-        if let Message::AppendRequest { commit, .. } | Message::HeartbeatRequest { commit, .. } =
+    pub(super) fn observe_leader_commit(&mut self, envelope: &Envelope) {
+        if let Message::AppendEntries { commit, .. } | Message::Heartbeat { commit, .. } =
             &envelope.message
         {
             self.committed = self.committed.max(*commit);
@@ -54,7 +54,7 @@ impl Health {
     }
 
     /// Records the state at the end of a round of the loop. `applied` is the last applied index.
-    pub(super) fn note(
+    pub(super) fn record_round(
         &mut self,
         leader: Option<(NodeId, Term)>,
         committed: Index,
@@ -63,20 +63,21 @@ impl Health {
     ) {
         if leader != self.leader {
             if let Some((node, term)) = leader {
-                let without = match self.leader {
+                let leaderless_ticks = match self.leader {
                     None => now.saturating_sub(self.leader_since),
                     Some(_) => 0,
                 };
                 // The time before the first leader is no outage, because this node has just
                 // started.
-                let after = (!self.leaders.is_empty()).then_some(without);
-                self.leaders.push_front(Leadership {
+                let leaderless_ticks_before =
+                    (!self.recent_leaders.is_empty()).then_some(leaderless_ticks);
+                self.recent_leaders.push_front(LeaderRecord {
                     node,
                     term,
-                    since: now,
-                    after,
+                    since_tick: now,
+                    leaderless_ticks_before,
                 });
-                self.leaders.truncate(LEADERS_MAX);
+                self.recent_leaders.truncate(RECENT_LEADERS_MAX);
             }
 
             self.leader = leader;
@@ -84,23 +85,25 @@ impl Health {
         }
 
         self.committed = self.committed.max(committed);
-        self.note_applied(applied, now);
+        self.record_applied(applied, now);
     }
 
     /// Updates the samples of the apply lag. Under load, a node is always a few entries behind the
     /// commit index. So the lag is the age of the oldest committed entry that is not applied.
-    fn note_applied(&mut self, applied: Index, now: u64) {
+    fn record_applied(&mut self, applied: Index, now: u64) {
         if applied != self.applied {
             self.applied = applied;
             self.applied_at = now;
         }
 
         self.unapplied.retain(|(_, index)| *index > applied);
-        let full = self.unapplied.len() >= SAMPLES_MAX;
+        let is_full = self.unapplied.len() >= SAMPLES_MAX;
         match self.unapplied.back_mut() {
             // Merge the commit index into the last sample, so that a busy node needs little memory.
             // Merging can only overestimate the lag.
-            Some((since, index)) if full || now - *since < SAMPLE_TICKS => *index = self.committed,
+            Some((since, index)) if is_full || now - *since < SAMPLE_TICKS => {
+                *index = self.committed;
+            }
             Some((_, index)) if *index == self.committed => {}
             _ if self.committed > applied => self.unapplied.push_back((now, self.committed)),
             _ => {}
@@ -108,33 +111,33 @@ impl Health {
     }
 
     /// Returns the most recent leaders, newest first.
-    pub(super) fn leaders(&self, now: u64) -> Vec<SeenLeader> {
-        let seen = |leadership: &Leadership| SeenLeader {
-            node: leadership.node.0,
-            term: leadership.term.0,
-            ago: tick_times(now.saturating_sub(leadership.since)),
-            after: leadership.after.map(tick_times),
+    pub(super) fn recent_leaders(&self, now: u64) -> Vec<SeenLeader> {
+        let seen = |record: &LeaderRecord| SeenLeader {
+            node: record.node.0,
+            term: record.term.0,
+            seen_ago: ticks_to_duration(now.saturating_sub(record.since_tick)),
+            leaderless_before: record.leaderless_ticks_before.map(ticks_to_duration),
         };
-        self.leaders.iter().map(seen).collect()
+        self.recent_leaders.iter().map(seen).collect()
     }
 
     /// How long the node has known the same leader, or has known none.
     pub(super) fn same_leader_for(&self, now: u64) -> Duration {
-        tick_times(now.saturating_sub(self.leader_since))
+        ticks_to_duration(now.saturating_sub(self.leader_since))
     }
 
     /// Returns how long ago the node learned of its oldest committed but unapplied entry, or zero
     /// if there is none.
-    pub(super) fn behind_for(&self, now: u64) -> Duration {
+    pub(super) fn apply_lag(&self, now: u64) -> Duration {
         let oldest = self.unapplied.front();
-        let late = oldest.map_or(0, |(since, _)| now.saturating_sub(*since));
-        tick_times(late)
+        let lag = oldest.map_or(0, |(since, _)| now.saturating_sub(*since));
+        ticks_to_duration(lag)
     }
 
     /// Whether the node has recently applied an entry, which tells an overloaded node from a stuck
     /// one.
     pub(super) fn makes_progress(&self, now: u64) -> bool {
-        tick_times(now.saturating_sub(self.applied_at)) <= PROGRESS_PAUSE_MAX
+        ticks_to_duration(now.saturating_sub(self.applied_at)) <= PROGRESS_PAUSE_MAX
     }
 }
 
@@ -145,59 +148,59 @@ mod tests {
     const LEADER: Option<(NodeId, Term)> = Some((NodeId(1), Term(5)));
 
     #[test]
-    fn a_node_that_is_always_a_few_entries_behind_is_up_to_date() {
-        let mut health = Health::default();
+    fn apply_lag_stays_small_if_a_node_is_always_a_few_entries_behind() {
+        let mut health = HealthTracker::default();
         for now in 0..1_000 {
-            health.note(LEADER, Index(now + 30), Index(now), now);
-            let late = health.behind_for(now);
-            assert!(late <= tick_times(30 + SAMPLE_TICKS));
+            health.record_round(LEADER, Index(now + 30), Index(now), now);
+            let lag = health.apply_lag(now);
+            assert!(lag <= ticks_to_duration(30 + SAMPLE_TICKS));
         }
         assert!(health.unapplied.len() <= SAMPLES_MAX);
     }
 
     #[test]
     fn an_overloaded_node_falls_behind_but_makes_progress() {
-        let mut health = Health::default();
+        let mut health = HealthTracker::default();
         for now in 0..1_000 {
-            health.note(LEADER, Index(now), Index(now / 2), now);
+            health.record_round(LEADER, Index(now), Index(now / 2), now);
         }
-        assert!(health.behind_for(1_000) >= tick_times(500));
+        assert!(health.apply_lag(1_000) >= ticks_to_duration(500));
         assert!(health.makes_progress(1_000));
     }
 
     #[test]
-    fn a_node_that_applies_nothing_falls_behind() {
-        let mut health = Health::default();
+    fn apply_lag_grows_while_a_node_applies_nothing() {
+        let mut health = HealthTracker::default();
         for now in 0..1_000 {
-            health.note(LEADER, Index(now + 1), Index(1), now);
+            health.record_round(LEADER, Index(now + 1), Index(1), now);
         }
-        assert_eq!(health.behind_for(1_000), tick_times(999));
+        assert_eq!(health.apply_lag(1_000), ticks_to_duration(999));
         assert!(!health.makes_progress(1_000));
         assert!(health.unapplied.len() <= SAMPLES_MAX);
-        health.note(LEADER, Index(1_000), Index(1_000), 1_001);
-        assert_eq!(health.behind_for(1_001), Duration::ZERO);
+        health.record_round(LEADER, Index(1_000), Index(1_000), 1_001);
+        assert_eq!(health.apply_lag(1_001), Duration::ZERO);
     }
 
     #[test]
-    fn the_last_leaders_are_remembered_with_the_time_between_them() {
-        let mut health = Health::default();
-        let mut note = |leader: Option<(u64, u64)>, now| {
+    fn recent_leaders_are_recorded_with_the_leaderless_time_between_them() {
+        let mut health = HealthTracker::default();
+        let mut record = |leader: Option<(u64, u64)>, now| {
             let leader = leader.map(|(node, term)| (NodeId(node), Term(term)));
-            health.note(leader, Index(1), Index(1), now);
+            health.record_round(leader, Index(1), Index(1), now);
         };
-        note(None, 10);
-        note(Some((1, 5)), 40);
-        note(Some((1, 5)), 50);
-        note(None, 100);
-        note(Some((2, 6)), 121);
+        record(None, 10);
+        record(Some((1, 5)), 40);
+        record(Some((1, 5)), 50);
+        record(None, 100);
+        record(Some((2, 6)), 121);
         let leader = |node, term, ago, after: Option<u64>| SeenLeader {
             node,
             term,
-            ago: Duration::from_millis(ago),
-            after: after.map(Duration::from_millis),
+            seen_ago: Duration::from_millis(ago),
+            leaderless_before: after.map(Duration::from_millis),
         };
         assert_eq!(
-            health.leaders(200),
+            health.recent_leaders(200),
             [leader(2, 6, 790, Some(210)), leader(1, 5, 1_600, None)]
         );
     }

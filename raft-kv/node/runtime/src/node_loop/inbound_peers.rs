@@ -1,5 +1,5 @@
 //! Tracks which peers have connected to this node, for its log messages, its status and its
-//! readiness. [`verification`](crate::peers::verification) decides whose messages are accepted.
+//! readiness. [`process_verification`](crate::peers::process_verification) decides whose messages are accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::service::Service;
 
 /// An unverified process is reported after this number of election timeouts, and forgotten when it
 /// has been silent for twice as long.
-const UNVERIFIED_TIMEOUTS: u64 = 2;
+const UNVERIFIED_ELECTION_TIMEOUTS: u64 = 2;
 
 /// How long after its start a node's readiness may wait for voters to connect: 35 seconds, because
 /// Kubernetes caches a name for 30.
@@ -28,7 +28,7 @@ pub(super) struct InboundPeers {
     /// The nodes from which a verified process has connected since the start.
     verified: BTreeSet<NodeId>,
     /// Whether the node's readiness no longer waits for connections.
-    has_finished_waiting: bool,
+    has_finished_readiness_wait: bool,
 }
 
 /// A process that has connected with the id of a peer, but does not respond at the peer's address.
@@ -36,8 +36,8 @@ pub(super) struct InboundPeers {
 struct UnverifiedProcess {
     /// The address that the process advertises.
     address: String,
-    first_heard: u64,
-    last_heard: u64,
+    first_heard_tick: u64,
+    last_heard_tick: u64,
     is_reported: bool,
 }
 
@@ -45,20 +45,20 @@ impl<S: Service> NodeLoop<S> {
     /// Records that a peer's process has connected, has sent an unverified message, or was
     /// verified.
     pub(super) fn track_inbound_peer(&mut self, event: &PeerEvent) {
-        let now = self.parts.replica.ticks();
+        let now = self.node.replica.ticks();
         let inbound = &mut self.inbound_peers;
         match event {
             PeerEvent::Connected {
                 from,
                 address: Some(address),
             } => {
-                self.parts.peers.restore_resolved_name(from.node, address);
+                self.node.peers.restore_resolved_name(from.node, address);
 
                 let earlier = inbound.unverified.get(&from.node);
                 let process = UnverifiedProcess {
                     address: address.clone(),
-                    first_heard: earlier.map_or(now, |earlier| earlier.first_heard),
-                    last_heard: now,
+                    first_heard_tick: earlier.map_or(now, |earlier| earlier.first_heard_tick),
+                    last_heard_tick: now,
                     is_reported: earlier.is_some_and(|earlier| earlier.is_reported),
                 };
                 // A node that joins does not know its peers yet, so any node id is tracked.
@@ -68,7 +68,7 @@ impl<S: Service> NodeLoop<S> {
             }
             PeerEvent::Unverified { from, .. } => {
                 if let Some(process) = inbound.unverified.get_mut(&from.node) {
-                    process.last_heard = now;
+                    process.last_heard_tick = now;
                 }
             }
             PeerEvent::Verified { from, .. } => {
@@ -81,40 +81,40 @@ impl<S: Service> NodeLoop<S> {
 
     /// Logs the processes that have stayed unverified, and forgets those that are gone.
     pub(super) fn poll_inbound_peers(&mut self) {
-        let replica = &self.parts.replica;
+        let replica = &self.node.replica;
         let now = replica.ticks();
-        let timeout = UNVERIFIED_TIMEOUTS * u64::from(replica.election_timeout_ticks());
+        let timeout = UNVERIFIED_ELECTION_TIMEOUTS * u64::from(replica.election_timeout_ticks());
 
         let unverified = &mut self.inbound_peers.unverified;
         unverified.retain(|node, process| {
-            now - process.last_heard < 2 * timeout && !replica.is_former_member(*node)
+            now - process.last_heard_tick < 2 * timeout && !replica.is_former_member(*node)
         });
         for (&node, process) in unverified {
             if !process.is_reported
-                && process.last_heard - process.first_heard >= timeout
-                && let Some(expected) = self.parts.peers.address(node)
+                && process.last_heard_tick - process.first_heard_tick >= timeout
+                && let Some(expected) = self.node.peers.address(node)
             {
                 process.is_reported = true;
                 let problem = describe_unverified(node, &process.address, expected);
-                warn!("{}", self.parts.advisor.advise(problem));
+                warn!("{}", self.node.advisor.advise(problem));
             }
         }
 
         if now >= READINESS_WAIT_TICKS
             || (replica.has_caught_up() && self.voter_yet_to_connect().is_none())
         {
-            self.inbound_peers.has_finished_waiting = true;
+            self.inbound_peers.has_finished_readiness_wait = true;
         }
     }
 
     /// Describes the processes that have stayed unverified.
-    pub(super) fn unverified_processes(&self) -> impl Iterator<Item = Problem> {
+    pub(super) fn unverified_process_problems(&self) -> impl Iterator<Item = Problem> {
         self.inbound_peers
             .unverified
             .iter()
             .filter(|(_, process)| process.is_reported)
             .filter_map(|(&node, process)| {
-                let expected = self.parts.peers.address(node)?;
+                let expected = self.node.peers.address(node)?;
                 Some(describe_unverified(node, &process.address, expected))
             })
     }
@@ -123,12 +123,12 @@ impl<S: Service> NodeLoop<S> {
     /// resolve this node's name to an earlier IP address, so the two could not form a quorum yet.
     pub(super) fn voter_yet_to_connect(&self) -> Option<NodeId> {
         let inbound = &self.inbound_peers;
-        if inbound.has_finished_waiting {
+        if inbound.has_finished_readiness_wait {
             return None;
         }
 
-        let membership = self.parts.replica.raft()?.membership();
-        let voter = self.parts.peers.connected_member(|member| {
+        let membership = self.node.replica.raft()?.membership();
+        let voter = self.node.peers.find_connected_member(|member| {
             membership.is_voter(member) && !inbound.verified.contains(&member.node)
         })?;
         Some(voter.node)
@@ -137,18 +137,18 @@ impl<S: Service> NodeLoop<S> {
 
 /// Describes a process at `address` that claims to be `node`, which this node dials at `expected`.
 fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
-    let what = format!(
+    let description = format!(
         "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"
     );
     if address == expected {
-        return Problem::other(format!("{what}; otherwise, check the network"));
+        return Problem::other(format!("{description}; otherwise, check the network"));
     }
 
     // The IP address of a pod is temporary, so it must not replace the name.
-    let is_in_dns = !is_ip_address(expected) && !expected.starts_with("localhost:");
-    if is_in_dns && is_ip_address(address) {
+    let is_dns_name = !is_ip_address(expected) && !expected.starts_with("localhost:");
+    if is_dns_name && is_ip_address(address) {
         return Problem::other(format!(
-            "{what}; otherwise, check what that name resolves to"
+            "{description}; otherwise, check what that name resolves to"
         ));
     }
 
@@ -157,6 +157,6 @@ fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
         address: address.to_owned(),
     };
     kind.with_text(format!(
-        "{what}; if the member has moved there for good, update its address; without a quorum, first restart this node with that address in `cluster`"
+        "{description}; if the member has moved there for good, update its address; without a quorum, first restart this node with that address in `cluster`"
     ))
 }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use raft_node_replica::{Backend, DiskEvent, PeerEvent};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::clients::requests::{LoopRequest, RequestQueue};
+use crate::clients::loop_requests::{LoopRequest, RequestQueue};
+use crate::cluster_retirement::RetirementNotice;
 use crate::lifecycle::StopStep;
-use crate::monitoring::{MonitorRequest, SendRequest};
-use crate::retirement::RetirementNotice;
+use crate::monitoring::{MonitorRequest, SendMonitorRequest};
 use crate::service::Service;
 
 /// The capacity of the queue of request batches, and of the queue of peer messages.
-const WAITING_MAX: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// A queued event from a peer, with the permit for its size in bytes.
 pub(crate) struct QueuedPeerEvent {
@@ -35,13 +35,13 @@ pub(crate) enum LocalEvent<T: Backend> {
     /// A monitoring request, usually from the HTTP server. It is not a [`LoopRequest`], because
     /// those wait while the disk lags, which is when monitoring matters most.
     Monitor(MonitorRequest),
-    Check(CheckEvent),
+    Scrub(ScrubEvent),
     Retirement(RetirementNotice),
     Stop(StopStep),
 }
 
 /// An event from the scrub threads. They report corruption separately, as a [`DiskEvent`].
-pub(crate) enum CheckEvent {
+pub(crate) enum ScrubEvent {
     /// The scrub with this sequence number has read this many files and bytes in total.
     Progress {
         number: u64,
@@ -50,7 +50,7 @@ pub(crate) enum CheckEvent {
         has_read_all: bool,
     },
     /// The file `members` was read, and is not corrupt.
-    MembersIntact,
+    MembersFileIntact,
 }
 
 /// The sender of the node loop's queue of [`LocalEvent`]s.
@@ -75,7 +75,7 @@ impl<S: Service> Clone for Inbox<S> {
 
 impl<S: Service> Inbox<S> {
     /// Returns a function that sends monitoring requests to the node loop.
-    pub(crate) fn monitor(&self) -> SendRequest {
+    pub(crate) fn monitor_sender(&self) -> SendMonitorRequest {
         let local = self.local.clone();
         // If the node loop has ended, the request is dropped, and its sender notices that.
         Arc::new(move |request| {
@@ -93,8 +93,8 @@ pub(crate) struct InboxReceivers<S: Service> {
 
 /// Creates the node loop's input queues.
 pub(crate) fn inbox<S: Service>() -> (Inbox<S>, InboxReceivers<S>) {
-    let (requests, requests_in) = mpsc::channel(WAITING_MAX);
-    let (peers, peers_in) = mpsc::channel(WAITING_MAX);
+    let (requests, requests_in) = mpsc::channel(QUEUE_CAPACITY);
+    let (peers, peers_in) = mpsc::channel(QUEUE_CAPACITY);
     // The local queue is unbounded, because most of its events are results of this node's own jobs.
     let (local, local_in) = mpsc::unbounded_channel();
 

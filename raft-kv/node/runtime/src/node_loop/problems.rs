@@ -6,55 +6,55 @@ use std::time::Duration;
 
 use raft_core::{Index, MemberId, NodeId, Raft, Slowness};
 use raft_node_protocol::{Advisor, NodeStatus, Problem, ProblemKind, state_percent};
-use raft_node_replica::repair::NotFound;
+use raft_node_replica::repair::MissingLogData;
 use tracing::{info, warn};
 
 /// A node that waits this long for its cluster to form logs the reason. Most clusters form
 /// immediately.
-const INFO_TICKS: u64 = 100;
+const FORMATION_INFO_AFTER_TICKS: u64 = 100;
 /// A node that waits this long for its cluster to form logs a warning. Starting all nodes by hand
 /// may take half a minute.
-const WARN_TICKS: u64 = 3_000;
+const FORMATION_WARN_AFTER_TICKS: u64 = 3_000;
 
 /// A node that has lost entries logs a warning after this long without a leader.
-const NO_SENDER_TICKS: u64 = 500;
+const LOST_ENTRIES_WARN_AFTER_TICKS: u64 = 500;
 
 /// The log sync time from which the disk counts as slow. Typical disks need up to 20 ms.
-const SLOW_SYNC: Duration = Duration::from_millis(200);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// A restarted node logs its survey of the other voters if it takes this long. A survey usually
 /// takes a few milliseconds.
 const SLOW_SURVEY_TICKS: u64 = 100;
 
 /// How long the status shows a member's contradicting data after it was last observed.
-const CONTRADICTION_TICKS: u64 = 1_000;
+const CONTRADICTION_EXPIRY_TICKS: u64 = 1_000;
 
 /// The node's current problems, with the state that keeps each from being logged twice.
 #[derive(Debug, Default)]
 pub(super) struct Problems {
     advisor: Advisor,
-    no_space: bool,
+    is_disk_full: bool,
     /// The average log sync time, while the disk counts as slow.
-    slow_sync: Option<Duration>,
-    waiting: Option<Waiting>,
+    slow_sync_time: Option<Duration>,
+    formation_wait: Option<FormationWait>,
     has_logged_survey: bool,
-    unheard: bool,
-    quorum_wiped: bool,
-    unusable: bool,
-    tls_mismatch: bool,
+    is_unreachable: bool,
+    is_quorum_wiped: bool,
+    is_unusable: bool,
+    has_tls_mismatch: bool,
     /// Describes the entries that this node has lost to corruption, and has not received again.
     lost_entries: Option<Problem>,
     /// The tick since which the node has waited for its lost entries without a leader, and whether
     /// that wait was logged.
-    no_sender: Option<(u64, bool)>,
+    lost_entries_wait: Option<(u64, bool)>,
     /// The backend's problems that are already logged. The status gets them from the backend
     /// directly.
-    backend: Vec<Problem>,
+    logged_backend_problems: Vec<Problem>,
     /// Why the leader rejects the node that has started at the address of an unstarted member.
-    cannot_join: Option<String>,
-    state_size: StateSize,
+    join_rejection: Option<String>,
+    state_quota_level: QuotaLevel,
     /// Like `state_quota_level`, but for the user who is closest to their storage quota.
-    share_size: StateSize,
+    user_quota_level: QuotaLevel,
     /// The members whose data contradicts this node's, each with a description and the tick at
     /// which it was last observed.
     contradictions: BTreeMap<MemberId, (String, u64)>,
@@ -62,7 +62,7 @@ pub(super) struct Problems {
 
 /// How close a size is to its storage quota, such as `--state-max`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum StateSize {
+enum QuotaLevel {
     #[default]
     Normal,
     NearLimit,
@@ -71,10 +71,10 @@ enum StateSize {
 
 /// A node's wait for its cluster to form: the reason, its start, and how it was logged.
 #[derive(Debug)]
-struct Waiting {
-    what_for: String,
+struct FormationWait {
+    waits_for: String,
     since_ticks: u64,
-    logged: LogLevel,
+    logged_level: LogLevel,
 }
 
 /// The highest level at which the wait for the cluster has been logged.
@@ -85,10 +85,10 @@ enum LogLevel {
     Warning,
 }
 
-impl StateSize {
+impl QuotaLevel {
     /// Returns the level for a new usage in percent. A level ends only 5 % below its start, so that
     /// a size near a threshold does not flap.
-    fn after(self, percent: u128) -> Self {
+    fn next_level(self, percent: u128) -> Self {
         match (percent, self) {
             (100.., _) | (95.., Self::AtLimit) => Self::AtLimit,
             (80.., _) | (75.., Self::NearLimit | Self::AtLimit) => Self::NearLimit,
@@ -110,8 +110,8 @@ impl Problems {
     }
 
     /// Records whether the disk has no space for the log.
-    pub(super) fn full(&mut self, full: bool) {
-        match (std::mem::replace(&mut self.no_space, full), full) {
+    pub(super) fn record_disk_full(&mut self, full: bool) {
+        match (std::mem::replace(&mut self.is_disk_full, full), full) {
             (false, true) => warn!("the disk is full; writes are refused until there is space"),
             (true, false) => info!("the disk has space again; accepting writes"),
             _ => {}
@@ -119,18 +119,18 @@ impl Problems {
     }
 
     /// Records the average log sync time, or nothing if there were too few syncs.
-    pub(super) fn sync_time(&mut self, time: Option<Duration>) {
+    pub(super) fn record_sync_time(&mut self, time: Option<Duration>) {
         let Some(time) = time else { return };
 
         // Halve the limit while the disk is slow, so that a sync time near the limit does not flap.
-        let limit = match self.slow_sync {
-            Some(_) => SLOW_SYNC / 2,
-            None => SLOW_SYNC,
+        let limit = match self.slow_sync_time {
+            Some(_) => SLOW_SYNC_THRESHOLD / 2,
+            None => SLOW_SYNC_THRESHOLD,
         };
         let now = (time >= limit).then_some(time);
 
-        match (std::mem::replace(&mut self.slow_sync, now), now) {
-            (None, Some(time)) => warn!("{}", slow_disk(time)),
+        match (std::mem::replace(&mut self.slow_sync_time, now), now) {
+            (None, Some(time)) => warn!("{}", describe_slow_disk(time)),
             (Some(_), None) => info!("the disk is no longer slow"),
             _ => {}
         }
@@ -138,17 +138,20 @@ impl Problems {
 
     /// Records whether a TLS mismatch prevents a connection to a peer. The transport logs the
     /// details, but gives no hint on how to fix it.
-    pub(super) fn record_tls_mismatch(&mut self, exists: bool) {
-        if exists && !self.tls_mismatch {
+    pub(super) fn record_tls_mismatch(&mut self, has_mismatch: bool) {
+        if has_mismatch && !self.has_tls_mismatch {
             self.warn(ProblemKind::TlsMismatch.with_text("cannot agree on TLS with a peer"));
         }
-        self.tls_mismatch = exists;
+        self.has_tls_mismatch = has_mismatch;
     }
 
     /// Records why clients cannot connect to this node, if they cannot.
-    pub(super) fn record_unusable(&mut self, why: Option<Problem>) {
-        match (std::mem::replace(&mut self.unusable, why.is_some()), why) {
-            (false, Some(why)) => self.warn(why),
+    pub(super) fn record_unusable(&mut self, reason: Option<Problem>) {
+        match (
+            std::mem::replace(&mut self.is_unusable, reason.is_some()),
+            reason,
+        ) {
+            (false, Some(reason)) => self.warn(reason),
             (true, None) => info!("clients can connect to this node again"),
             _ => {}
         }
@@ -162,16 +165,16 @@ impl Problems {
         state_max: u64,
         share_percent: u64,
     ) {
-        let before = (self.state_size, self.share_size);
-        self.state_size = before.0.after(state_percent(state_bytes, state_max));
-        self.share_size = before.1.after(share_percent.into());
+        let before = (self.state_quota_level, self.user_quota_level);
+        self.state_quota_level = before.0.next_level(state_percent(state_bytes, state_max));
+        self.user_quota_level = before.1.next_level(share_percent.into());
 
         let mut status = NodeStatus::default();
         status.state_bytes = state_bytes;
         status.state_max = state_max;
         status.share_percent = share_percent;
         // The size is recorded every second, so only a higher level is logged.
-        if (self.state_size > before.0 || self.share_size > before.1)
+        if (self.state_quota_level > before.0 || self.user_quota_level > before.1)
             && let Some(warning) = status.state_warning()
         {
             warn!(state_bytes, state_max, "{}", self.advisor.advise(warning));
@@ -179,7 +182,7 @@ impl Problems {
     }
 
     /// Logs once which voters a restarted node waits for, if its survey is slow.
-    pub(super) fn survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
+    pub(super) fn record_survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
         if let Some(wait) = wait
             && now_ticks >= SLOW_SURVEY_TICKS
             && !self.has_logged_survey
@@ -190,18 +193,18 @@ impl Problems {
     }
 
     /// Records whether no member can reach this node, and logs the problem when it begins.
-    pub(super) fn record_unreachable(&mut self, why: Option<Problem>) {
-        let before = std::mem::replace(&mut self.unheard, why.is_some());
-        if let (false, Some(why)) = (before, why) {
-            self.warn(why);
+    pub(super) fn record_unreachable(&mut self, reason: Option<Problem>) {
+        let before = std::mem::replace(&mut self.is_unreachable, reason.is_some());
+        if let (false, Some(reason)) = (before, reason) {
+            self.warn(reason);
         }
     }
 
     /// Records whether a majority of the voters has lost its data.
-    pub(super) fn record_quorum_wiped(&mut self, why: Option<Problem>) {
-        let before = std::mem::replace(&mut self.quorum_wiped, why.is_some());
-        if let (false, Some(why)) = (before, why) {
-            self.warn(why);
+    pub(super) fn record_quorum_wiped(&mut self, reason: Option<Problem>) {
+        let before = std::mem::replace(&mut self.is_quorum_wiped, reason.is_some());
+        if let (false, Some(reason)) = (before, reason) {
+            self.warn(reason);
         }
     }
 
@@ -210,12 +213,12 @@ impl Problems {
     pub(super) fn record_lost_entries(
         &mut self,
         raft: Option<&Raft>,
-        not_found: Option<&NotFound>,
+        not_found: Option<&MissingLogData>,
         now_ticks: u64,
     ) {
         let Some((raft, claim)) = raft.and_then(|raft| Some((raft, raft.claim()?))) else {
             self.lost_entries = None;
-            self.no_sender = None;
+            self.lost_entries_wait = None;
             return;
         };
 
@@ -233,7 +236,7 @@ impl Problems {
             self.lost_entries = Some(Problem::other(format!(
                 "{lost}; the leader is sending them"
             )));
-            self.no_sender = None;
+            self.lost_entries_wait = None;
             return;
         }
         let Some(not_found) = not_found else {
@@ -243,7 +246,7 @@ impl Problems {
             return;
         };
 
-        let (kind, answers) = match &not_found.silent[..] {
+        let (kind, responses) = match &not_found.silent_nodes[..] {
             [] => (ProblemKind::EntriesLost, "all nodes have answered".into()),
             silent => {
                 let nodes: Vec<_> = silent.iter().map(|node| format!("node {node}")).collect();
@@ -254,12 +257,14 @@ impl Problems {
             }
         };
         let problem = kind.with_text(format!(
-            "{lost}, there is no leader, and {}; {answers}",
-            not_found.what
+            "{lost}, there is no leader, and {}; {responses}",
+            not_found.description
         ));
 
-        let (since, is_logged) = self.no_sender.get_or_insert((now_ticks, false));
-        if now_ticks - *since >= NO_SENDER_TICKS && !std::mem::replace(is_logged, true) {
+        let (since, is_logged) = self.lost_entries_wait.get_or_insert((now_ticks, false));
+        if now_ticks - *since >= LOST_ENTRIES_WARN_AFTER_TICKS
+            && !std::mem::replace(is_logged, true)
+        {
             self.warn(problem.clone());
         }
         self.lost_entries = Some(problem);
@@ -269,99 +274,105 @@ impl Problems {
     pub(super) fn record_backend_problems(&mut self, problems: Vec<Problem>) {
         for new in problems
             .iter()
-            .filter(|problem| !self.backend.contains(problem))
+            .filter(|problem| !self.logged_backend_problems.contains(problem))
         {
             self.warn(new.clone());
         }
-        self.backend = problems;
+        self.logged_backend_problems = problems;
     }
 
     /// Records why the leader rejects the node of an unstarted member, and logs a new reason.
     pub(super) fn record_join_rejection(&mut self, problem: Option<String>) {
         if let Some(new) = &problem
-            && problem != self.cannot_join
+            && problem != self.join_rejection
         {
             warn!("{new}");
         }
-        self.cannot_join = problem;
+        self.join_rejection = problem;
     }
 
     /// Records that a member's data contradicts this node's. Repeated reports in quick succession
     /// are logged only once.
-    pub(super) fn contradiction(&mut self, member: MemberId, what: String, now_ticks: u64) {
+    pub(super) fn record_contradiction(
+        &mut self,
+        member: MemberId,
+        description: String,
+        now_ticks: u64,
+    ) {
         // Remove expired entries, because a peer can reconnect with ever new incarnations.
         self.contradictions
-            .retain(|_, (_, seen)| now_ticks - *seen < CONTRADICTION_TICKS);
+            .retain(|_, (_, seen)| now_ticks - *seen < CONTRADICTION_EXPIRY_TICKS);
         if !self.contradictions.contains_key(&member) {
-            warn!("{what}");
+            warn!("{description}");
         }
-        self.contradictions.insert(member, (what, now_ticks));
+        self.contradictions.insert(member, (description, now_ticks));
     }
 
     /// Describes the recent contradictions between members' data and this node's.
-    pub(super) fn contradictions_at(&self, now_ticks: u64) -> impl Iterator<Item = &String> {
+    pub(super) fn recent_contradictions(&self, now_ticks: u64) -> impl Iterator<Item = &String> {
         self.contradictions
             .values()
-            .filter(move |(_, seen)| now_ticks - seen < CONTRADICTION_TICKS)
-            .map(|(what, _)| what)
+            .filter(move |(_, seen)| now_ticks - seen < CONTRADICTION_EXPIRY_TICKS)
+            .map(|(description, _)| description)
     }
 
     /// Records and logs the node's wait for its cluster to form. `waits_for` is `None` once the
     /// cluster is formed. `obstacle` says why the cluster may never form, if that is known.
-    pub(super) fn waits_for(
+    pub(super) fn record_formation_wait(
         &mut self,
-        what_for: Option<String>,
-        in_vain: Option<String>,
+        waits_for: Option<String>,
+        obstacle: Option<String>,
         now_ticks: u64,
     ) {
-        let Some(what_for) = what_for else {
-            self.waiting = None;
+        let Some(waits_for) = waits_for else {
+            self.formation_wait = None;
             return;
         };
 
-        match &mut self.waiting {
-            Some(waiting) if waiting.what_for == what_for => {
+        match &mut self.formation_wait {
+            Some(waiting) if waiting.waits_for == waits_for => {
                 let waited = now_ticks - waiting.since_ticks;
                 // After a start, it is normal to wait for some time.
-                if waited < INFO_TICKS || waiting.logged == LogLevel::Warning {
+                if waited < FORMATION_INFO_AFTER_TICKS || waiting.logged_level == LogLevel::Warning
+                {
                     return;
                 }
-                if let Some(why) = in_vain {
-                    waiting.logged = LogLevel::Warning;
-                    warn!("this node has not joined a cluster yet: {what_for} ({why})");
-                } else if waited >= WARN_TICKS {
-                    waiting.logged = LogLevel::Warning;
-                    warn!("this node has still not joined a cluster: {what_for}");
-                } else if waiting.logged == LogLevel::Nothing {
-                    waiting.logged = LogLevel::Info;
-                    info!("this node has not joined a cluster yet: {what_for}");
+                if let Some(reason) = obstacle {
+                    waiting.logged_level = LogLevel::Warning;
+                    warn!("this node has not joined a cluster yet: {waits_for} ({reason})");
+                } else if waited >= FORMATION_WARN_AFTER_TICKS {
+                    waiting.logged_level = LogLevel::Warning;
+                    warn!("this node has still not joined a cluster: {waits_for}");
+                } else if waiting.logged_level == LogLevel::Nothing {
+                    waiting.logged_level = LogLevel::Info;
+                    info!("this node has not joined a cluster yet: {waits_for}");
                 }
             }
             // The reason for the wait is new, so restart the timer.
             _ => {
-                self.waiting = Some(Waiting {
-                    what_for,
+                self.formation_wait = Some(FormationWait {
+                    waits_for,
                     since_ticks: now_ticks,
-                    logged: LogLevel::Nothing,
+                    logged_level: LogLevel::Nothing,
                 });
             }
         }
     }
 
     /// Returns the problems that the status shows.
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
+    pub(super) fn for_status(&self) -> impl Iterator<Item = Problem> {
         let full = self
-            .no_space
+            .is_disk_full
             .then(|| ProblemKind::DiskFull.with_text("the disk is full"));
-        let slow = self.slow_sync.map(slow_disk);
+        let slow = self.slow_sync_time.map(describe_slow_disk);
         full.into_iter()
             .chain(slow)
             .chain(self.lost_entries.clone())
-            .chain(self.cannot_join.clone().map(Problem::other))
+            .chain(self.join_rejection.clone().map(Problem::other))
     }
 }
 
-fn slow_disk(sync_time: Duration) -> Problem {
+fn describe_slow_disk(sync_time: Duration) -> Problem {
     ProblemKind::DiskSlow.with_text(format!(
         "the disk is slow: a sync takes {} ms; move the data directory to a faster disk",
         sync_time.as_millis()
@@ -369,17 +380,17 @@ fn slow_disk(sync_time: Duration) -> Problem {
 }
 
 /// Describes a member that is much slower than a majority, and suggests a fix.
-pub(super) fn slow_member(node: NodeId, why: Slowness) -> String {
-    let why = match why {
+pub(super) fn describe_slow_member(node: NodeId, reason: Slowness) -> String {
+    let reason = match reason {
         Slowness::Disk { sync_micros } => format!(
             "a sync takes {} ms; move its data directory to a faster disk",
             sync_micros / 1000
         ),
-        Slowness::Processor { time_percent } => {
+        Slowness::Cpu { time_percent } => {
             format!("it waits for a CPU {time_percent} % of the time; give it more CPU time")
         }
     };
-    format!("node {node} is much slower than most members: {why}")
+    format!("node {node} is much slower than most members: {reason}")
 }
 
 #[cfg(test)]
@@ -387,25 +398,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_shows_until_there_is_room_again() {
+    fn full_disk_is_reported_until_there_is_space_again() {
         let mut problems = Problems::default();
-        problems.full(false);
-        assert_eq!(problems.problems().count(), 0);
-        problems.full(true);
+        problems.record_disk_full(false);
+        assert_eq!(problems.for_status().count(), 0);
+        problems.record_disk_full(true);
         assert_eq!(
-            problems.problems().collect::<Vec<_>>(),
+            problems.for_status().collect::<Vec<_>>(),
             [ProblemKind::DiskFull.with_text("the disk is full")]
         );
-        problems.full(false);
-        assert_eq!(problems.problems().count(), 0);
+        problems.record_disk_full(false);
+        assert_eq!(problems.for_status().count(), 0);
     }
 
     #[test]
-    fn a_slow_disk_shows_until_syncs_are_fast_again() {
+    fn slow_disk_is_reported_until_syncs_are_fast_again() {
         let mut problems = Problems::default();
         let mut problem = |millis: Option<u64>| {
-            problems.sync_time(millis.map(Duration::from_millis));
-            problems.problems().next().unwrap_or_default().text
+            problems.record_sync_time(millis.map(Duration::from_millis));
+            problems.for_status().next().unwrap_or_default().text
         };
         assert_eq!(problem(Some(199)), "");
         assert!(problem(Some(400)).contains("a sync takes 400 ms"));
@@ -418,13 +429,13 @@ mod tests {
     }
 
     #[test]
-    fn a_size_around_a_level_is_logged_once() {
-        use StateSize::{AtLimit, NearLimit, Normal};
+    fn quota_level_does_not_flap_near_a_threshold() {
+        use QuotaLevel::{AtLimit, NearLimit, Normal};
         let mut problems = Problems::default();
         let mut levels = |sizes: &[u64]| {
             let level = |size: &u64| {
                 problems.record_state_size(*size, 1000, 0);
-                problems.state_size
+                problems.state_quota_level
             };
             sizes.iter().map(level).collect::<Vec<_>>()
         };
@@ -438,15 +449,18 @@ mod tests {
         );
         assert_eq!(levels(&[1000, 0, 790]), [AtLimit, Normal, Normal]);
         problems.record_state_size(u64::MAX, 0, 0);
-        assert_eq!(problems.state_size, Normal, "there is no limit");
+        assert_eq!(problems.state_quota_level, Normal, "there is no limit");
     }
 
     #[test]
-    fn waiting_is_logged_when_it_lasts_and_a_warning_when_it_lasts_long() {
+    fn wait_for_cluster_formation_is_logged_as_info_and_later_as_a_warning() {
         let mut problems = Problems::default();
-        let mut logged = |what_for: Option<&str>, ticks| {
-            problems.waits_for(what_for.map(str::to_owned), None, ticks);
-            problems.waiting.as_ref().map(|waiting| waiting.logged)
+        let mut logged = |waits_for: Option<&str>, ticks| {
+            problems.record_formation_wait(waits_for.map(str::to_owned), None, ticks);
+            problems
+                .formation_wait
+                .as_ref()
+                .map(|waiting| waiting.logged_level)
         };
         assert_eq!(logged(Some("n2"), 0), Some(LogLevel::Nothing));
         assert_eq!(logged(Some("n2"), 99), Some(LogLevel::Nothing));

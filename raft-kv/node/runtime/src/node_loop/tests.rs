@@ -15,21 +15,21 @@ use raft_node_replica::{Freshness, NotApplied, ReadRequest};
 use super::*;
 use crate::any_service::AnyService;
 use crate::clients::admission::{Admission, Admitted};
-use crate::clients::requests::{BackupState, ReadCallback};
+use crate::clients::loop_requests::{BackupState, ReadCallback};
 use crate::config::NodeConfig;
-use crate::launch::{Running, launch};
+use crate::launch::{RunningNode, launch};
 use crate::lifecycle::StopStep;
 use crate::monitoring::MonitorRequest;
 use crate::service::BackendOf;
 use crate::threads::spawn_thread;
 
 /// A state machine without state, whose snapshots are slow.
-struct Nothing;
+struct SlowSnapshotMachine;
 
 /// How long the test's state machine takes to create a snapshot for a backup.
-const SNAPSHOT_TIME: Duration = CLIENTS_TIME;
+const SNAPSHOT_TIME: Duration = CLIENT_TIME_PER_ROUND;
 
-impl StateMachine for Nothing {
+impl StateMachine for SlowSnapshotMachine {
     type Output = Encoded;
 
     fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
@@ -51,20 +51,20 @@ impl StateMachine for Nothing {
 }
 
 type Request = LoopRequest<AnyService>;
-type Copied = Result<BackupState, RequestError>;
+type BackupResult = Result<BackupState, RequestError>;
 
 /// Creates a read request that calls `callback` when it is served.
-fn read(
+fn read_request(
     callback: impl FnOnce(Result<&BackendOf<AnyService>, NotApplied>) + Send + 'static,
 ) -> Request {
-    batch(vec![Box::new(callback)])
+    read_batch(vec![Box::new(callback)])
 }
 
-fn batch(callbacks: Vec<ReadCallback<AnyService>>) -> Request {
+fn read_batch(callbacks: Vec<ReadCallback<AnyService>>) -> Request {
     let reads = callbacks.into_iter().map(|callback| ReadRequest {
         freshness: Freshness::Stale,
         min_applied: Index::ZERO,
-        waiter: ClientRead::Process(callback),
+        waiter: ReadWaiter::Internal(callback),
     });
     LoopRequest::Batch {
         writes: Vec::new(),
@@ -72,13 +72,19 @@ fn batch(callbacks: Vec<ReadCallback<AnyService>>) -> Request {
     }
 }
 
-fn backup() -> (Request, oneshot::Receiver<Copied>) {
-    let (answer, state) = oneshot::channel();
+fn backup_request() -> (Request, oneshot::Receiver<BackupResult>) {
+    let (reply_to, state) = oneshot::channel();
     let caller = Caller::default();
-    (LoopRequest::Backup { caller, answer }, state)
+    (
+        LoopRequest::Backup {
+            caller,
+            reply: reply_to,
+        },
+        state,
+    )
 }
 
-async fn start(dir: &Path) -> Running<AnyService> {
+async fn start_node(dir: &Path) -> RunningNode<AnyService> {
     let config = NodeConfig {
         // After a few election timeouts without a leader, the node would serve reads before it has
         // a state.
@@ -87,67 +93,68 @@ async fn start(dir: &Path) -> Running<AnyService> {
         listen: "127.0.0.1:0".into(),
         ..NodeConfig::new(1, dir, BTreeMap::from([(1, "127.0.0.1:1".to_owned())]))
     };
-    let application = AnyService::application(AnyMachine::new(Nothing));
+    let application = AnyService::application(AnyMachine::new(SlowSnapshotMachine));
     launch(config, application).await.unwrap()
 }
 
 /// Sends `requests` to a node, and queues a local event while they are processed. Returns whether
 /// the loop handles the event before the last request, which shows that the requests took more than
 /// one round.
-async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
+async fn yields_to_local_events(requests: impl IntoIterator<Item = Request>) -> bool {
     let home = tempfile::tempdir().unwrap();
-    let node = start(home.path()).await;
+    let node = start_node(home.path()).await;
     let inbox = &node.inbox.requests;
     let local = node.inbox.local.clone();
     // Wait until the node serves reads.
     loop {
-        let (answer, is_answered) = oneshot::channel();
-        let request = read(move |state| assert!(answer.send(state.is_ok()).is_ok()));
+        let (reply_to, is_served) = oneshot::channel();
+        let request = read_request(move |state| assert!(reply_to.send(state.is_ok()).is_ok()));
         inbox.send(request).await.ok().unwrap();
-        if is_answered.await.unwrap() {
+        if is_served.await.unwrap() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    let (ask, mut asked) = oneshot::channel();
-    let first = read(move |_| {
+    let (ask, mut state_reply) = oneshot::channel();
+    let first = read_request(move |_| {
         let ask = LocalEvent::Monitor(MonitorRequest::State(ask));
         assert!(local.send(ask).is_ok());
     });
-    let (answer, was_answered) = oneshot::channel();
-    let last = read(move |_| assert!(answer.send(asked.try_recv().is_ok()).is_ok()));
+    let (reply_to, event_was_handled) = oneshot::channel();
+    let last =
+        read_request(move |_| assert!(reply_to.send(state_reply.try_recv().is_ok()).is_ok()));
     // The loop runs only while this test awaits, so all requests are queued before its next round.
     for request in [first].into_iter().chain(requests).chain([last]) {
         assert!(inbox.try_send(request).is_ok());
     }
-    let gives_turns = was_answered.await.unwrap();
+    let has_yielded = event_was_handled.await.unwrap();
     node.inbox
         .local
         .send(LocalEvent::Stop(StopStep::ShutDown))
         .unwrap();
     assert_eq!(node.exit.await.unwrap(), Exit::Stopped);
-    gives_turns
+    has_yielded
 }
 
 /// Without a limit on the requests of a round, other events would wait until all requests are
 /// served.
 #[tokio::test]
-async fn a_round_takes_a_limited_number_of_requests() {
-    let nothing = |_| -> ReadCallback<AnyService> { Box::new(|_| {}) };
-    let many = batch((0..REQUESTS_MAX).map(nothing).collect());
-    assert!(gives_turns([many]).await);
+async fn loop_round_takes_a_limited_number_of_requests() {
+    let no_op = |_| -> ReadCallback<AnyService> { Box::new(|_| {}) };
+    let many = read_batch((0..ROUND_REQUESTS_MAX).map(no_op).collect());
+    assert!(yields_to_local_events([many]).await);
 }
 
 #[tokio::test]
-async fn a_round_takes_requests_for_a_limited_time() {
-    assert!(gives_turns([backup().0, backup().0]).await);
+async fn loop_round_serves_requests_for_a_limited_time() {
+    assert!(yields_to_local_events([backup_request().0, backup_request().0]).await);
 }
 
 #[tokio::test]
 async fn a_node_stops_if_one_of_its_threads_panics() {
     let home = tempfile::tempdir().unwrap();
-    let node = start(home.path()).await;
+    let node = start_node(home.path()).await;
     spawn_thread("state-write", node.inbox.local.clone(), || panic!("a bug")).unwrap();
     let why = "thread state-write: a bug".into();
     assert_eq!(node.exit.await.unwrap(), Exit::Panicked(why));
@@ -155,7 +162,7 @@ async fn a_node_stops_if_one_of_its_threads_panics() {
 
 #[test]
 fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
-    let application = AnyService::application(AnyMachine::new(Nothing));
+    let application = AnyService::application(AnyMachine::new(SlowSnapshotMachine));
     let config = NodeConfig::joining(1, "", "");
     let (clients, _closer) = Clients::<AnyService>::new(&config, &application.backend, 1);
     let admission = Admission {

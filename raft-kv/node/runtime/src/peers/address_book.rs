@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 /// The delay before a failed write of the file `addresses` is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The members' addresses from sources other than the membership: the configuration and saved DNS
 /// results.
@@ -25,7 +25,7 @@ pub(crate) struct AddressBook {
     /// The addresses in the setting `cluster`.
     listed: NodeAddresses,
     /// The addresses in the membership when the node started.
-    at_start: NodeAddresses,
+    addresses_at_start: NodeAddresses,
     saved: watch::Sender<SavedAddresses>,
 }
 
@@ -65,7 +65,7 @@ impl AddressBook {
 
         Self {
             listed,
-            at_start: current.clone(),
+            addresses_at_start: current.clone(),
             saved: watch::Sender::new(saved),
         }
     }
@@ -87,14 +87,15 @@ impl AddressBook {
     /// `committed` may be an old membership that the node replays, so it counts only where
     /// `current` agrees.
     pub(crate) fn on_committed(&self, committed: &NodeAddresses, current: &NodeAddresses) {
-        self.change(|saved| {
+        self.update_saved(|saved| {
             saved.replaced.retain(|node, replaced| {
                 current.get(node) == Some(replaced) || current.get(node) != committed.get(node)
             });
 
             saved.adopted.retain(|(node, _)| current.contains_key(node));
             for (node, address) in current {
-                if committed.get(node) == Some(address) && self.at_start.get(node) != Some(address)
+                if committed.get(node) == Some(address)
+                    && self.addresses_at_start.get(node) != Some(address)
                 {
                     saved.adopted.insert((*node, address.clone()));
                 }
@@ -115,10 +116,10 @@ impl AddressBook {
         let resolved = names
             .filter_map(|(name, socket)| Some((name.to_owned(), socket.or(self.resolved(name))?)))
             .collect();
-        self.change(|saved| saved.resolved = resolved);
+        self.update_saved(|saved| saved.resolved = resolved);
     }
 
-    fn change(&self, change: impl FnOnce(&mut SavedAddresses)) {
+    fn update_saved(&self, change: impl FnOnce(&mut SavedAddresses)) {
         self.saved.send_if_modified(|saved| {
             let before = saved.clone();
             change(saved);
@@ -128,7 +129,7 @@ impl AddressBook {
 
     /// Returns a task that writes each change to the file `addresses`, whose current content is
     /// `on_disk`. The task ends after the address book is dropped.
-    pub(crate) fn keep_saved(
+    pub(crate) fn persist_changes(
         &self,
         mut on_disk: Option<SavedAddresses>,
         files: WatchedFiles,
@@ -140,7 +141,7 @@ impl AddressBook {
             loop {
                 let saved = changes.borrow_and_update().clone();
                 if on_disk.as_ref() != Some(&saved) {
-                    match write(saved.clone(), files.clone(), dir.clone()).await {
+                    match write_saved(saved.clone(), files.clone(), dir.clone()).await {
                         Ok(()) => on_disk = Some(saved),
                         Err(_) if has_warned => {}
                         Err(error) => {
@@ -151,7 +152,7 @@ impl AddressBook {
                     }
                 }
 
-                if let Ok(Err(_)) = timeout(RETRY_AFTER, changes.changed()).await {
+                if let Ok(Err(_)) = timeout(WRITE_RETRY_INTERVAL, changes.changed()).await {
                     return;
                 }
             }
@@ -167,7 +168,7 @@ pub(crate) fn read_saved(dir: &Path) -> Option<SavedAddresses> {
     })
 }
 
-async fn write(saved: SavedAddresses, files: WatchedFiles, dir: PathBuf) -> io::Result<()> {
+async fn write_saved(saved: SavedAddresses, files: WatchedFiles, dir: PathBuf) -> io::Result<()> {
     spawn_blocking(move || saved.write(&files, &dir)).await?
 }
 
@@ -177,23 +178,28 @@ mod tests {
 
     use super::*;
 
-    fn at(address: &str) -> NodeAddresses {
+    fn member_2_at(address: &str) -> NodeAddresses {
         [(NodeId(2), address.to_owned())].into()
     }
 
     /// Starts a node in a cluster whose member 2 was first at `a`.
     fn start(listed: &str, current: &str, previous: Option<AddressBook>) -> AddressBook {
         let saved = previous.map(|book| book.saved.borrow().clone());
-        AddressBook::new(at(listed), saved.as_ref(), &at(current), &at("a"))
+        AddressBook::new(
+            member_2_at(listed),
+            saved.as_ref(),
+            &member_2_at(current),
+            &member_2_at("a"),
+        )
     }
 
     #[test]
-    fn an_outdated_list_replaces_nothing() {
+    fn outdated_cluster_setting_does_not_override_membership_address() {
         for listed in ["a", "b"] {
             for previous in [None, Some(start(listed, listed, None))] {
                 assert!(
                     start(listed, "c", previous)
-                        .replacements(&at("c"))
+                        .replacements(&member_2_at("c"))
                         .is_empty()
                 );
             }
@@ -201,43 +207,46 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_was_edited_between_two_member_updates_replaces_nothing() {
+    fn address_configured_between_two_member_updates_does_not_override_membership() {
         let book = start("a", "a", None);
-        book.on_committed(&at("b"), &at("b"));
-        book.on_committed(&at("c"), &at("c"));
+        book.on_committed(&member_2_at("b"), &member_2_at("b"));
+        book.on_committed(&member_2_at("c"), &member_2_at("c"));
         assert!(
             start("b", "c", Some(book))
-                .replacements(&at("c"))
+                .replacements(&member_2_at("c"))
                 .is_empty()
         );
     }
 
     #[test]
-    fn without_the_file_the_list_replaces_an_initial_address() {
-        assert_eq!(start("b", "a", None).replacements(&at("a")), at("b"));
+    fn cluster_setting_overrides_initial_address_without_saved_addresses() {
+        assert_eq!(
+            start("b", "a", None).replacements(&member_2_at("a")),
+            member_2_at("b")
+        );
     }
 
     #[test]
-    fn a_changed_entry_survives_a_restart_and_the_replay_of_old_memberships() {
+    fn address_override_survives_restart_and_membership_replay() {
         let changed = start("a", "b", Some(start("b", "b", None)));
         let restarted = start("a", "b", Some(changed));
-        restarted.on_committed(&at("a"), &at("b"));
-        restarted.on_committed(&at("b"), &at("b"));
-        assert_eq!(restarted.replacements(&at("b")), at("a"));
+        restarted.on_committed(&member_2_at("a"), &member_2_at("b"));
+        restarted.on_committed(&member_2_at("b"), &member_2_at("b"));
+        assert_eq!(restarted.replacements(&member_2_at("b")), member_2_at("a"));
     }
 
     #[test]
-    fn a_member_update_ends_the_replacement_for_good_once_it_is_committed() {
+    fn committed_member_update_ends_address_override_permanently() {
         let book = start("b", "a", None);
-        assert!(book.replacements(&at("c")).is_empty());
+        assert!(book.replacements(&member_2_at("c")).is_empty());
 
-        book.on_committed(&at("a"), &at("c"));
-        assert_eq!(book.replacements(&at("a")), at("b"));
+        book.on_committed(&member_2_at("a"), &member_2_at("c"));
+        assert_eq!(book.replacements(&member_2_at("a")), member_2_at("b"));
 
-        book.on_committed(&at("c"), &at("c"));
+        book.on_committed(&member_2_at("c"), &member_2_at("c"));
         assert!(
             start("b", "a", Some(book))
-                .replacements(&at("a"))
+                .replacements(&member_2_at("a"))
                 .is_empty()
         );
     }

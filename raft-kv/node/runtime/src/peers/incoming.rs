@@ -12,13 +12,13 @@ use raft_node_replica::{PeerEvent, PeerMessage, convert};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::warn;
 
-use super::verification::{Process, UnverifiedConnection, VerifiedPeers};
+use super::process_verification::{NodeProcess, UnverifiedConnection, VerifiedPeers};
 use crate::config::check_address;
 use crate::node_loop::inbox::QueuedPeerEvent;
 
 /// Limit on the bytes of one peer's frames that wait for the node loop. At the limit, the peer's
 /// connection is not read.
-const PEER_BYTES_MAX: u32 = 16 << 20;
+const QUEUED_BYTES_MAX: u32 = 16 << 20;
 
 /// Passes a peer's messages to the node loop until the connection ends, a message cannot be
 /// decoded, or another process is verified at the peer's address.
@@ -28,29 +28,29 @@ pub(crate) async fn serve_peer(
     events: mpsc::Sender<QueuedPeerEvent>,
     received_bytes: &AtomicU64,
 ) {
-    let process = Process::of(&link.hello);
-    let mut incoming = Incoming {
+    let process = NodeProcess::from_hello(&link.hello);
+    let mut incoming = IncomingConnection {
         link,
         events,
         received_bytes,
-        capacity: Arc::new(Semaphore::new(PEER_BYTES_MAX as usize)),
+        capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX as usize)),
     };
 
     if incoming
-        .hold_until(verified.until_verified(process))
+        .buffer_until_verified(verified.until_verified(process))
         .await
         .is_some()
     {
         tokio::select! {
             biased;
             () = verified.until_superseded(process) => {}
-            _ = incoming.forward() => {}
+            _ = incoming.deliver_messages() => {}
         }
     }
 }
 
 /// A connection from a peer. Its methods return `None` when the connection or the node has ended.
-struct Incoming<'a> {
+struct IncomingConnection<'a> {
     link: Link,
     events: mpsc::Sender<QueuedPeerEvent>,
     received_bytes: &'a AtomicU64,
@@ -59,9 +59,9 @@ struct Incoming<'a> {
     capacity: Arc<Semaphore>,
 }
 
-impl Incoming<'_> {
+impl IncomingConnection<'_> {
     /// Buffers the peer's messages until its process is verified, and then delivers them.
-    async fn hold_until(&mut self, verified: impl Future<Output = ()>) -> Option<()> {
+    async fn buffer_until_verified(&mut self, verified: impl Future<Output = ()>) -> Option<()> {
         self.send(connected_event(&self.link.hello, self.link.remote), 0)
             .await?;
 
@@ -75,7 +75,7 @@ impl Incoming<'_> {
             };
             for frame in frames {
                 let bytes = frame.body.len();
-                let event = self.log_if_malformed(unverified.hold(frame))?;
+                let event = self.log_if_malformed(unverified.buffer_frame(frame))?;
                 self.send(event, bytes).await?;
             }
         }
@@ -87,7 +87,7 @@ impl Incoming<'_> {
     }
 
     /// Delivers the messages of a verified process, and then the end of its connection.
-    async fn forward(&mut self) -> Option<()> {
+    async fn deliver_messages(&mut self) -> Option<()> {
         let identity = self.link.hello.identity;
         let from = convert::member_from_net(&identity);
         loop {
@@ -117,7 +117,7 @@ impl Incoming<'_> {
 
     /// Queues an event for the node loop, as soon as there is capacity for its `bytes`.
     async fn send(&self, event: PeerEvent, bytes: usize) -> Option<()> {
-        let _permit = reserve(&self.capacity, bytes).await;
+        let _permit = reserve_capacity(&self.capacity, bytes).await;
         self.events
             .send(QueuedPeerEvent { event, _permit })
             .await
@@ -137,8 +137,10 @@ impl Incoming<'_> {
 
 /// Reserves queue capacity for a frame, and waits if there is none. A frame larger than the limit
 /// takes the whole capacity.
-async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(PEER_BYTES_MAX);
+async fn reserve_capacity(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let bytes = u32::try_from(bytes)
+        .unwrap_or(u32::MAX)
+        .min(QUEUED_BYTES_MAX);
     capacity.clone().acquire_many_owned(bytes).await.ok()
 }
 
@@ -161,8 +163,8 @@ fn connected_event(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent
 fn peer_address(address: String, remote: IpAddr) -> Option<String> {
     match address.parse::<SocketAddr>() {
         // The peer listens on all of its addresses. Only the connection shows one of them.
-        Ok(all) if all.ip().is_unspecified() => {
-            Some(SocketAddr::new(remote.to_canonical(), all.port()).to_string())
+        Ok(wildcard) if wildcard.ip().is_unspecified() => {
+            Some(SocketAddr::new(remote.to_canonical(), wildcard.port()).to_string())
         }
         // Validate the address, because it comes from the network and goes into the log.
         _ => check_address(&address, true).is_ok().then_some(address),
@@ -175,18 +177,18 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
 /// Both connections of a peer report the event. Otherwise, the peer's last `AppendEntries` could
 /// arrive after the report, and would look like a sign of life.
 pub fn disconnected_event(
-    named: &raft_net_tcp::ProcessIdentity,
+    identity: &raft_net_tcp::ProcessIdentity,
     reason: &CloseReason,
 ) -> Option<PeerEvent> {
-    let ended = matches!(
+    let has_process_ended = matches!(
         reason,
         CloseReason::Ended
             | CloseReason::Truncated { .. }
             | CloseReason::Remote(Refusal::Finished)
             | CloseReason::Io(ErrorKind::ConnectionReset)
     );
-    ended.then(|| PeerEvent::Disconnected {
-        from: convert::member_from_net(named),
+    has_process_ended.then(|| PeerEvent::Disconnected {
+        from: convert::member_from_net(identity),
     })
 }
 
@@ -195,16 +197,16 @@ pub fn disconnected_event(
 /// # Errors
 /// The frame is malformed, or its sender does not match the handshake.
 pub fn decode_frame(
-    named: &raft_net_tcp::ProcessIdentity,
+    identity: &raft_net_tcp::ProcessIdentity,
     frame: Frame,
 ) -> Result<PeerMessage, DecodeError> {
-    let from = convert::member_from_net(named);
+    let from = convert::member_from_net(identity);
     let message = PeerMessage::decode(frame.kind, frame.body)?;
 
     // Check the sender, or a node could vote in the name of another node. All other messages take
     // their sender from the handshake, so it cannot be forged in them.
     if let PeerMessage::Raft(envelope) = &message
-        && (envelope.from.member != from || envelope.from.boot.0 != named.boot)
+        && (envelope.from.member != from || envelope.from.boot.0 != identity.boot)
     {
         return Err(DecodeError::Malformed {
             what: "envelope",
@@ -223,21 +225,24 @@ mod tests {
 
     #[test]
     fn a_peer_on_a_wildcard_address_is_reached_at_its_connection_address() {
-        let at = |address: &str, remote: &str| {
+        let reachable_at = |address: &str, remote: &str| {
             let reached = peer_address(address.to_owned(), remote.parse().unwrap());
             reached.unwrap_or_default()
         };
-        assert_eq!(at("0.0.0.0:7101", "10.0.0.5"), "10.0.0.5:7101");
-        assert_eq!(at("[::]:7101", "::ffff:10.0.0.5"), "10.0.0.5:7101");
-        assert_eq!(at("[::]:7101", "fe80::1"), "[fe80::1]:7101");
-        assert_eq!(at("10.0.0.6:7101", "10.0.0.5"), "10.0.0.6:7101");
-        assert_eq!(at("node-1:7101", "10.0.0.5"), "node-1:7101");
-        assert_eq!(at("", "10.0.0.5"), "");
-        assert_eq!(at("a\u{7}:1", "10.0.0.5"), "");
+        assert_eq!(reachable_at("0.0.0.0:7101", "10.0.0.5"), "10.0.0.5:7101");
+        assert_eq!(
+            reachable_at("[::]:7101", "::ffff:10.0.0.5"),
+            "10.0.0.5:7101"
+        );
+        assert_eq!(reachable_at("[::]:7101", "fe80::1"), "[fe80::1]:7101");
+        assert_eq!(reachable_at("10.0.0.6:7101", "10.0.0.5"), "10.0.0.6:7101");
+        assert_eq!(reachable_at("node-1:7101", "10.0.0.5"), "node-1:7101");
+        assert_eq!(reachable_at("", "10.0.0.5"), "");
+        assert_eq!(reachable_at("a\u{7}:1", "10.0.0.5"), "");
     }
 
     #[test]
-    fn only_the_end_of_a_process_counts_as_disconnected() {
+    fn closed_connection_reports_peer_disconnected_but_silence_does_not() {
         let identity = raft_net_tcp::ProcessIdentity::default();
         let is_reported = |reason| disconnected_event(&identity, &reason).is_some();
 

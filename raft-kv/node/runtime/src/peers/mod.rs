@@ -2,9 +2,9 @@
 //! those for its own messages, and opens them again when they end.
 
 pub(crate) mod address_book;
+pub(crate) mod forwarding_routes;
 pub(crate) mod incoming;
-pub(crate) mod routes;
-pub(crate) mod verification;
+pub(crate) mod process_verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, watch};
 use tracing::trace;
 
 use self::address_book::AddressBook;
-use self::routes::{Destination, Routes};
-use self::verification::Process;
+use self::forwarding_routes::{Destination, Routes};
+use self::process_verification::NodeProcess;
 use crate::node_loop::inbox::QueuedPeerEvent;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
@@ -54,7 +54,7 @@ impl fmt::Debug for Dialer {
 impl Dialer {
     pub(crate) fn dial(&self, role: Role) -> Dial {
         let handshake = self.handshake.clone();
-        Dial::new(self.config.clone(), role, move || handshake.local())
+        Dial::new(self.config.clone(), role, move || handshake.local_hello())
             .transport(self.transport.clone())
             .handshakes_in(self.runtime.clone())
     }
@@ -62,22 +62,22 @@ impl Dialer {
 
 /// The identity and release that another node has reported in its handshake.
 #[derive(Clone, Debug)]
-pub(crate) struct FoundNode {
+pub(crate) struct ContactedNode {
     pub(crate) member: MemberId,
     pub(crate) boot: Boot,
-    pub(crate) process: Process,
+    pub(crate) process: NodeProcess,
     pub(crate) release: Release,
     /// Whether the node's data directory already belongs to a cluster.
     pub(crate) has_cluster: bool,
 }
 
-impl FoundNode {
+impl ContactedNode {
     /// Reads a node's identity and release from its handshake.
-    pub(crate) fn of(hello: &raft_net_tcp::Hello) -> Self {
+    pub(crate) fn from_hello(hello: &raft_net_tcp::Hello) -> Self {
         Self {
             member: convert::member_from_net(&hello.identity),
             boot: Boot(hello.identity.boot),
-            process: Process::of(hello),
+            process: NodeProcess::from_hello(hello),
             release: convert::node_info(hello).release,
             has_cluster: hello.identity.has_cluster(),
         }
@@ -90,33 +90,33 @@ pub(crate) struct Peers {
     dialer: Dialer,
     seed: u64,
     /// Whether the leader readmits members with new data directories.
-    readmits: bool,
+    readmits_wiped_members: bool,
     peers: BTreeMap<NodeId, Peer>,
     /// The address of each node, as recorded in the membership.
     addresses: NodeAddresses,
     /// The addresses in the setting `cluster` that replace those in the membership.
-    moved: NodeAddresses,
+    replaced_addresses: NodeAddresses,
     pub(crate) address_book: AddressBook,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
     /// The traffic totals of the connections that this node has closed.
-    closed: BTreeMap<NodeId, Sent>,
+    closed_traffic: BTreeMap<NodeId, SentTraffic>,
     /// The last connection to each peer that
     /// [`connected_without_cluster`](Self::connected_without_cluster) has examined.
-    seen: BTreeMap<NodeId, Arc<PeerInfo>>,
+    seen_connections: BTreeMap<NodeId, Arc<PeerInfo>>,
     /// The node loop's queue, to which connection failures are reported.
     events: mpsc::Sender<QueuedPeerEvent>,
 }
 
 /// Metrics of the traffic to a node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sent {
+pub(crate) struct SentTraffic {
     pub(crate) bytes: u64,
     /// Frames that were dropped because there was no connection or the queue was full.
     pub(crate) dropped_frames: u64,
 }
 
-impl Sent {
+impl SentTraffic {
     fn add(&mut self, peer: &Peer) {
         self.bytes += peer.sent_bytes();
         self.dropped_frames += peer.dropped_frames();
@@ -129,38 +129,38 @@ impl Peers {
         dialer: Dialer,
         address_book: AddressBook,
         seed: u64,
-        readmits: bool,
+        readmits_wiped_members: bool,
         events: mpsc::Sender<QueuedPeerEvent>,
     ) -> Self {
         Self {
             me,
             dialer,
             seed,
-            readmits,
+            readmits_wiped_members,
             peers: BTreeMap::new(),
             addresses: NodeAddresses::new(),
-            moved: NodeAddresses::new(),
+            replaced_addresses: NodeAddresses::new(),
             address_book,
             unstarted: BTreeSet::new(),
-            closed: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            closed_traffic: BTreeMap::new(),
+            seen_connections: BTreeMap::new(),
             events,
         }
     }
 
     /// Sets the nodes of the cluster and their addresses. Connects to new nodes, and disconnects
     /// from removed ones.
-    pub(crate) fn update(
+    pub(crate) fn set_nodes(
         &mut self,
         nodes: &NodeAddresses,
     ) -> Result<(), raft_net_tcp::NetworkConfigError> {
         self.peers.retain(|node, _| nodes.contains_key(node));
         self.dialer
             .handshake
-            .verified()
+            .verified_peers()
             .retain(|node| nodes.contains_key(node));
         self.addresses = nodes.clone();
-        self.moved = self.address_book.replacements(nodes);
+        self.replaced_addresses = self.address_book.replacements(nodes);
 
         for &node in nodes.keys().filter(|node| **node != self.me) {
             let address = self.address(node).expect("each node has an address");
@@ -173,9 +173,13 @@ impl Peers {
 
         let destination = |(node, address): (&NodeId, &String)| match self.peers.get(node) {
             Some(peer) => (address.clone(), Destination::Peer(*node, peer.status())),
-            None => (address.clone(), Destination::Here),
+            None => (address.clone(), Destination::ThisNode),
         };
-        let members = nodes.iter().chain(&self.moved).map(destination).collect();
+        let members = nodes
+            .iter()
+            .chain(&self.replaced_addresses)
+            .map(destination)
+            .collect();
         self.dialer.routes.set_members(members);
         Ok(())
     }
@@ -192,23 +196,26 @@ impl Peers {
 
         for node in nodes.difference(&self.unstarted) {
             if let Some(peer) = self.peers.remove(node) {
-                self.closed.entry(*node).or_default().add(&peer);
+                self.closed_traffic.entry(*node).or_default().add(&peer);
             }
         }
 
         self.unstarted = nodes;
-        self.update(&self.addresses.clone())
+        self.set_nodes(&self.addresses.clone())
     }
 
     /// Returns the address at which this node dials a peer, after all overrides.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
-        let address = self.moved.get(&node).or(self.addresses.get(&node))?;
+        let address = self
+            .replaced_addresses
+            .get(&node)
+            .or(self.addresses.get(&node))?;
         Some(self.dialer.routes.override_of(node).unwrap_or(address))
     }
 
     /// The addresses in the setting `cluster` that replace those in the membership.
     pub(crate) fn moved_nodes(&self) -> &NodeAddresses {
-        &self.moved
+        &self.replaced_addresses
     }
 
     /// Saves the IP addresses that the peers' host names resolve to, for a restart while DNS is
@@ -255,7 +262,10 @@ impl Peers {
         let peer = Peer::spawn(address, dial, Overflow::DropOldest, self.seed ^ node.0)?;
         // Any node may become the leader, and then sends `AppendEntries` at once.
         peer.open_bulk();
-        tokio::spawn(record_answers(peer.status(), self.dialer.handshake.clone()));
+        tokio::spawn(record_verified_processes(
+            peer.status(),
+            self.dialer.handshake.clone(),
+        ));
         tokio::spawn(report_failures(
             node,
             peer.status(),
@@ -290,10 +300,10 @@ impl Peers {
     }
 
     /// Returns the totals of the traffic sent to each peer.
-    pub(crate) fn sent(&self) -> impl Iterator<Item = (NodeId, Sent)> {
+    pub(crate) fn sent_traffic(&self) -> impl Iterator<Item = (NodeId, SentTraffic)> {
         self.peers.iter().map(|(&node, peer)| {
             // A counter metric must never decrease, so closed connections still count.
-            let mut sent = self.closed.get(&node).copied().unwrap_or_default();
+            let mut sent = self.closed_traffic.get(&node).copied().unwrap_or_default();
             sent.add(peer);
             (node, sent)
         })
@@ -309,9 +319,10 @@ impl Peers {
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
     /// counts once, because the membership may replace the node later.
-    pub(crate) fn connected_without_cluster(&mut self) -> Vec<FoundNode> {
+    pub(crate) fn connected_without_cluster(&mut self) -> Vec<ContactedNode> {
         let mut nodes = Vec::new();
-        self.seen.retain(|node, _| self.peers.contains_key(node));
+        self.seen_connections
+            .retain(|node, _| self.peers.contains_key(node));
 
         for (&node, peer) in &self.peers {
             let status = peer.status();
@@ -320,11 +331,11 @@ impl Peers {
             };
 
             let identity = last.hello.identity;
-            let seen = self.seen.insert(node, last.clone());
+            let seen = self.seen_connections.insert(node, last.clone());
             // Each connection has its own object, even if it leads to the same node.
             let is_new = seen.is_none_or(|seen| !Arc::ptr_eq(&seen, &last));
             if is_new && !identity.has_cluster() {
-                nodes.push(FoundNode::of(&last.hello));
+                nodes.push(ContactedNode::from_hello(&last.hello));
             }
         }
 
@@ -335,33 +346,36 @@ impl Peers {
     /// another address, or no connection. Peers with the same connection error share a line.
     pub(crate) fn problems(
         &self,
-        matters: impl Fn(NodeId) -> bool,
-        expected: impl Fn(NodeId) -> Option<Incarnation>,
+        is_relevant: impl Fn(NodeId) -> bool,
+        expected_incarnation: impl Fn(NodeId) -> Option<Incarnation>,
         is_standby: impl Fn(NodeId) -> bool,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut unreached = BTreeMap::<String, (ProblemKind, Vec<String>)>::new();
-        for (node, peer) in self.peers.iter().filter(|(node, _)| matters(**node)) {
+        let mut nodes_by_error = BTreeMap::<String, (ProblemKind, Vec<String>)>::new();
+        for (node, peer) in self.peers.iter().filter(|(node, _)| is_relevant(**node)) {
             // Report only the first problem of each peer, because it explains the others.
-            if let (Some(here), Some(expected)) = (connected_identity(peer), expected(*node))
-                && here.incarnation != expected
+            if let (Some(connected_as), Some(expected_incarnation)) =
+                (connected_identity(peer), expected_incarnation(*node))
+                && connected_as.incarnation != expected_incarnation
             {
-                problems.push(self.describe_wiped(*node, is_standby(*node)));
+                problems.push(self.describe_wiped_member(*node, is_standby(*node)));
             } else if let Some(moved) = self
-                .describe_moved(*node, peer)
-                .filter(|_| expected(*node).is_some())
+                .describe_moved_member(*node, peer)
+                .filter(|_| expected_incarnation(*node).is_some())
             {
                 problems.push(moved);
-            } else if let Some(why) = connection_error(peer) {
-                let (_, nodes) = unreached.entry(why.text).or_insert((why.kind, Vec::new()));
+            } else if let Some(error) = connection_error(peer) {
+                let (_, nodes) = nodes_by_error
+                    .entry(error.text)
+                    .or_insert((error.kind, Vec::new()));
                 nodes.push(node.to_string());
             }
         }
 
-        problems.extend(unreached.into_iter().map(|(why, (kind, nodes))| {
+        problems.extend(nodes_by_error.into_iter().map(|(error, (kind, nodes))| {
             let plural = if nodes.len() > 1 { "s" } else { "" };
             kind.with_text(format!(
-                "cannot reach node{plural} {}: {why}",
+                "cannot reach node{plural} {}: {error}",
                 nodes.join(", ")
             ))
         }));
@@ -370,17 +384,17 @@ impl Peers {
 
     /// Describes a member that is reachable at a configured address that differs from the
     /// membership's.
-    fn describe_moved(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
+    fn describe_moved_member(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
         connected_identity(peer)?;
-        let at = self.moved.get(&node)?;
+        let configured_address = self.replaced_addresses.get(&node)?;
         let address = self.addresses.get(&node)?;
 
         let kind = ProblemKind::MemberMoved {
             node: node.0,
-            address: at.to_owned(),
+            address: configured_address.to_owned(),
         };
         Some(kind.with_text(format!(
-            "node {node} answers at {at}, but the membership has {address}"
+            "node {node} answers at {configured_address}, but the membership has {address}"
         )))
     }
 
@@ -390,37 +404,48 @@ impl Peers {
     }
 
     /// Returns a connected member that satisfies `predicate`.
-    pub(crate) fn connected_member(&self, of: impl Fn(MemberId) -> bool) -> Option<MemberId> {
-        self.connected().find(|member| of(*member))
+    pub(crate) fn find_connected_member(
+        &self,
+        predicate: impl Fn(MemberId) -> bool,
+    ) -> Option<MemberId> {
+        self.connected().find(|member| predicate(*member))
     }
 
     /// Returns the identity and release from a peer's handshake, if the peer is connected.
-    pub(crate) fn found(&self, node: NodeId) -> Option<FoundNode> {
+    pub(crate) fn connected_node(&self, node: NodeId) -> Option<ContactedNode> {
         let receiver = self.peers.get(&node)?.status();
         let status = receiver.borrow();
-        Some(FoundNode::of(&status.connected.as_ref()?.hello))
+        Some(ContactedNode::from_hello(&status.connected.as_ref()?.hello))
     }
 
     /// Like [`connected_node`](Self::connected_node), but only if the connection leads to
     /// `address`, or to the configured address that replaces it.
-    pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
-        let address = self.moved.get(&node).map_or(address, String::as_str);
+    pub(crate) fn connected_node_at(&self, node: NodeId, address: &str) -> Option<ContactedNode> {
+        let address = self
+            .replaced_addresses
+            .get(&node)
+            .map_or(address, String::as_str);
         let address = self.dialer.routes.override_of(node).unwrap_or(address);
         let receiver = self.peers.get(&node)?.status();
         let status = receiver.borrow();
         let connected = status.connected.as_ref()?;
-        (connected.address == address).then(|| FoundNode::of(&connected.hello))
+        (connected.address == address).then(|| ContactedNode::from_hello(&connected.hello))
     }
 
     /// Whether a peer has refused this node's connection, because its cluster does not contain this
     /// node.
     pub(crate) fn is_refused_by_cluster(&self) -> bool {
-        self.refusing(is_cluster_without_node).next().is_some()
+        self.refusing_peers(is_cluster_without_node)
+            .next()
+            .is_some()
     }
 
     /// Returns the peers that refused the last connection attempt for a reason that `is_reason`
     /// accepts.
-    pub(crate) fn refusing(&self, is_reason: fn(&Refusal) -> bool) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn refusing_peers(
+        &self,
+        is_reason: fn(&Refusal) -> bool,
+    ) -> impl Iterator<Item = NodeId> {
         let refusing = self.peers.iter().filter(move |(_, peer)| {
             let receiver = peer.status();
             let status = receiver.borrow();
@@ -440,7 +465,7 @@ impl Peers {
     /// Explains why a bootstrap may never finish: another node already belongs to a cluster. If
     /// this node is a member of that cluster, it learns so within moments, and the problem
     /// disappears.
-    pub(crate) fn why_bootstrap_waits(&self) -> Option<Problem> {
+    pub(crate) fn bootstrap_problem(&self) -> Option<Problem> {
         let (node, _) = self.peers.iter().find(|(_, peer)| {
             let status = peer.status();
             let connected = &status.borrow().connected;
@@ -468,9 +493,9 @@ impl Peers {
     }
 
     /// Describes a member that returned with a new data directory.
-    pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> Problem {
+    pub(crate) fn describe_wiped_member(&self, node: NodeId, is_standby: bool) -> Problem {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
-        if self.readmits {
+        if self.readmits_wiped_members {
             Problem::other(format!(
                 "node {node} has a new data directory; a leader readmits it when the old one has been silent for long enough, unless replacements are paused"
             ))
@@ -492,15 +517,18 @@ impl Peers {
 
 /// Marks each process that this node connects to at a peer's address as verified, until the peer is
 /// dropped.
-async fn record_answers(mut status: watch::Receiver<PeerStatus>, policy: Arc<HandshakePolicy>) {
+async fn record_verified_processes(
+    mut status: watch::Receiver<PeerStatus>,
+    policy: Arc<HandshakePolicy>,
+) {
     let mut recorded = 0;
     while let Ok(status) = status
         .wait_for(|status| status.connections > recorded)
         .await
     {
         recorded = status.connections;
-        if let Some(answer) = &status.last_connected {
-            policy.verified().record(&answer.hello);
+        if let Some(connection) = &status.last_connected {
+            policy.verified_peers().record(&connection.hello);
         }
     }
 }
@@ -516,8 +544,8 @@ async fn report_failures(
         let event = tokio::select! {
             Ok(()) = main.changed() => {
                 let status = main.borrow();
-                let is_gone = status.last_error.as_ref().is_some_and(suggests_peer_is_down);
-                if status.connected.is_some() || !is_gone {
+                let seems_down = status.last_error.as_ref().is_some_and(suggests_peer_is_down);
+                if status.connected.is_some() || !seems_down {
                     continue;
                 }
                 PeerEvent::Unreachable { peer }

@@ -10,17 +10,17 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 /// How often a node looks for new certificates.
-const RELOAD_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before a failed reload is retried and reported. A key and its certificate do not match
 /// while only one of the two files has been copied.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const RELOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often a node logs that it cannot use the new certificates.
-const LOG_EVERY: Duration = Duration::from_secs(3600);
+const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a node warns that its certificate should have been renewed.
-const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// A node's TLS certificate files and the transport that uses them. Tests replace it with a fake.
-pub(super) trait Files: Send + Sync {
+pub(super) trait CertificateFiles: Send + Sync {
     /// Loads new certificates, if there are any. Returns whether there were.
     fn reload(&self) -> Result<bool, String>;
 
@@ -32,17 +32,17 @@ pub(super) trait Files: Send + Sync {
 
     /// Why peers would reject the certificate, assuming that the local clock is right. `None` if it
     /// is valid.
-    fn refusal(&self) -> Option<String>;
+    fn rejection_reason(&self) -> Option<String>;
 
     /// How long ago the last connection without TLS was accepted, and from where.
-    fn last_plain(&self) -> Option<(Duration, IpAddr)>;
+    fn last_plaintext_connection(&self) -> Option<(Duration, IpAddr)>;
 
     /// Whether the certificate is valid for a host name.
-    fn is_named(&self, host: &str) -> bool;
+    fn is_valid_for_host(&self, host: &str) -> bool;
 }
 
 #[cfg(feature = "tls")]
-impl Files for raft_net_tcp::tls::Tls {
+impl CertificateFiles for raft_net_tcp::tls::Tls {
     fn reload(&self) -> Result<bool, String> {
         self.reload().map_err(|error| error.to_string())
     }
@@ -55,15 +55,15 @@ impl Files for raft_net_tcp::tls::Tls {
         self.renewal_deadline()
     }
 
-    fn refusal(&self) -> Option<String> {
-        self.refusal(std::time::SystemTime::now())
+    fn rejection_reason(&self) -> Option<String> {
+        self.rejection_reason(std::time::SystemTime::now())
     }
 
-    fn last_plain(&self) -> Option<(Duration, IpAddr)> {
+    fn last_plaintext_connection(&self) -> Option<(Duration, IpAddr)> {
         self.last_plain()
     }
 
-    fn is_named(&self, host: &str) -> bool {
+    fn is_valid_for_host(&self, host: &str) -> bool {
         self.own_certificate()
             .is_some_and(|certificate| certificate.is_for(host))
     }
@@ -71,9 +71,9 @@ impl Files for raft_net_tcp::tls::Tls {
 
 /// The certificates in use, with the results of their last check and their last reload.
 pub(super) struct Certificates {
-    pub(super) files: Arc<dyn Files>,
+    pub(super) files: Arc<dyn CertificateFiles>,
     last_check: Mutex<CertificateCheck>,
-    failure: Mutex<Option<Failure>>,
+    reload_failure: Mutex<Option<ReloadFailure>>,
     advisor: Advisor,
 }
 
@@ -86,21 +86,21 @@ struct CertificateCheck {
     /// By when the certificate should have been renewed, as Unix time in seconds.
     renewal_deadline: Option<u64>,
     /// Why peers would reject the certificate. `None` if it is valid.
-    refusal: Option<String>,
+    rejection_reason: Option<String>,
 }
 
 /// A failed certificate reload: its error, and when the error was last logged.
-struct Failure {
-    why: String,
-    logged: Instant,
+struct ReloadFailure {
+    reason: String,
+    logged_at: Instant,
 }
 
 impl Certificates {
-    pub(super) fn new(files: Arc<dyn Files>, advisor: Advisor) -> Arc<Self> {
+    pub(super) fn new(files: Arc<dyn CertificateFiles>, advisor: Advisor) -> Arc<Self> {
         let certificates = Self {
             files,
             last_check: Mutex::default(),
-            failure: Mutex::default(),
+            reload_failure: Mutex::default(),
             advisor,
         };
         certificates.check();
@@ -112,7 +112,7 @@ impl Certificates {
         let check = CertificateCheck {
             expiry: self.files.certificate_expiry(),
             renewal_deadline: self.files.renewal_deadline(),
-            refusal: self.files.refusal(),
+            rejection_reason: self.files.rejection_reason(),
         };
         *self.last_check() = check;
     }
@@ -128,8 +128,8 @@ impl Certificates {
     }
 
     /// Why peers would reject the node's certificate. `None` if it is valid.
-    pub(super) fn refusal(&self) -> Option<String> {
-        self.last_check().refusal.clone()
+    pub(super) fn rejection_reason(&self) -> Option<String> {
+        self.last_check().rejection_reason.clone()
     }
 
     /// Returns a warning if the certificate has reached its renewal deadline.
@@ -144,21 +144,23 @@ impl Certificates {
 
     /// Why the new certificates are not used, if there are any.
     pub(super) fn reload_problem(&self) -> Option<Problem> {
-        Some(certificates_unused(&self.failure().as_ref()?.why))
+        Some(reload_failure_problem(
+            &self.reload_failure().as_ref()?.reason,
+        ))
     }
 
     /// Looks for new certificates from time to time, and warns before the one in use expires.
     pub(super) async fn watch_files(self: Arc<Self>) {
-        let mut warned: Option<Instant> = None;
+        let mut warned_at: Option<Instant> = None;
         loop {
-            if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
+            if warned_at.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL)
                 && let Some(warning) = self.expiry_warning()
             {
                 warn!("{}", self.advisor.advise(warning));
-                warned = Some(Instant::now());
+                warned_at = Some(Instant::now());
             }
 
-            sleep(RELOAD_EVERY).await;
+            sleep(RELOAD_INTERVAL).await;
             self.clone().reload().await;
         }
     }
@@ -172,12 +174,12 @@ impl Certificates {
     fn reload_blocking(&self) {
         let mut result = self.files.reload();
         if result.is_err() {
-            std::thread::sleep(RETRY_AFTER);
+            std::thread::sleep(RELOAD_RETRY_DELAY);
             result = self.files.reload();
         }
         self.check();
 
-        let mut failure = self.failure();
+        let mut failure = self.reload_failure();
         match (result, &mut *failure) {
             (Ok(changed), _) => {
                 if changed {
@@ -186,11 +188,15 @@ impl Certificates {
                 *failure = None;
             }
             // The reload is retried periodically, so its error is not logged each time.
-            (Err(why), Some(known)) if known.logged.elapsed() < LOG_EVERY => known.why = why,
-            (Err(why), _) => {
-                error!("{}", certificates_unused(&why));
-                let logged = Instant::now();
-                *failure = Some(Failure { why, logged });
+            (Err(reason), Some(previous))
+                if previous.logged_at.elapsed() < RELOAD_ERROR_LOG_INTERVAL =>
+            {
+                previous.reason = reason;
+            }
+            (Err(reason), _) => {
+                error!("{}", reload_failure_problem(&reason));
+                let logged_at = Instant::now();
+                *failure = Some(ReloadFailure { reason, logged_at });
             }
         }
     }
@@ -202,11 +208,14 @@ impl Certificates {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failure(&self) -> MutexGuard<'_, Option<Failure>> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reload_failure(&self) -> MutexGuard<'_, Option<ReloadFailure>> {
+        self.reload_failure
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn certificates_unused(why: &str) -> Problem {
-    ProblemKind::CertificatesUnused.with_text(format!("the new certificates are not used: {why}"))
+fn reload_failure_problem(reason: &str) -> Problem {
+    ProblemKind::CertificateReloadFailed
+        .with_text(format!("the new certificates are not used: {reason}"))
 }

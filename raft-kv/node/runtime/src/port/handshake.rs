@@ -16,8 +16,8 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::convert;
 use raft_node_replica::wire::{NodeInfo, encode_node_info};
 
-use crate::peers::verification::{Process, VerifiedPeers};
-use crate::retirement;
+use crate::cluster_retirement;
+use crate::peers::process_verification::{NodeProcess, VerifiedPeers};
 
 /// Refusal code: the node is not a member.
 const NOT_A_MEMBER: u16 = 1;
@@ -33,7 +33,7 @@ const CLUSTER_WITHOUT_NODE: u16 = 3;
 const NOT_CAUGHT_UP: u16 = 4;
 
 /// Refusal code: the two nodes would begin a restored store at different revisions.
-const OTHER_FIRST_REVISION: u16 = 5;
+const FIRST_REVISION_MISMATCH: u16 = 5;
 
 /// Refusal code: the refusing node belongs to a cluster that has retired the other node's cluster.
 pub(crate) const RETIRED: u16 = 6;
@@ -42,7 +42,7 @@ pub(crate) const RETIRED: u16 = 6;
 const NOT_AT_MEMBER_ADDRESS: u16 = 7;
 
 /// The retryable error message that replaces a denial until the node has caught up after its start.
-pub const MAY_LACK_USERS: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
+pub const NOT_CAUGHT_UP_MESSAGE: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
 
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
 pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
@@ -55,7 +55,7 @@ pub(crate) fn is_duplicate_process(refusal: &Refusal) -> bool {
 }
 
 /// The refusal for a client that has the certificate of a node which is not a member.
-pub(crate) fn certificate_of_non_member() -> Refusal {
+pub(crate) fn non_member_certificate_refusal() -> Refusal {
     Refusal::Application {
         code: NOT_A_MEMBER,
         message: "the client's certificate belongs to a node that is not a member".into(),
@@ -63,7 +63,7 @@ pub(crate) fn certificate_of_non_member() -> Refusal {
 }
 
 /// A callback that tells whether a client is authenticated, and so may send requests.
-pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
+pub type AuthenticateClient = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 
 /// Decides which nodes and clients may connect, and provides this node's side of the handshake. The
 /// listener and all outgoing connections of a node share it.
@@ -71,8 +71,8 @@ pub struct HandshakePolicy {
     /// The release that this node runs.
     release: Release,
     process_id: u64,
-    verified: VerifiedPeers,
-    admits: Admits,
+    verified_peers: VerifiedPeers,
+    is_authenticated: AuthenticateClient,
     may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether this node has started with a restored store that had no cluster yet.
     has_restored_store: bool,
@@ -100,8 +100,8 @@ impl HandshakePolicy {
         Self {
             release,
             process_id,
-            verified: VerifiedPeers::default(),
-            admits: Box::new(|_| false),
+            verified_peers: VerifiedPeers::default(),
+            is_authenticated: Box::new(|_| false),
             may_lack_users: Box::new(|| false),
             has_restored_store: false,
             predecessors: BTreeSet::new(),
@@ -110,12 +110,15 @@ impl HandshakePolicy {
     }
 
     /// Sets the check that authenticates clients. A client with a valid token needs no certificate.
-    pub fn with_clients(self, admits: Admits) -> Self {
-        Self { admits, ..self }
+    pub fn with_client_authentication(self, is_authenticated: AuthenticateClient) -> Self {
+        Self {
+            is_authenticated,
+            ..self
+        }
     }
 
     /// Sets the callback behind [`may_lack_users`](Self::may_lack_users).
-    pub fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
+    pub fn with_catch_up_check(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
             may_lack_users,
             ..self
@@ -146,13 +149,13 @@ impl HandshakePolicy {
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
-    pub fn admits(&self, caller: &Caller) -> bool {
-        (self.admits)(caller)
+    pub fn is_authenticated(&self, caller: &Caller) -> bool {
+        (self.is_authenticated)(caller)
     }
 
     /// Whether a token is valid now.
-    pub fn has_token(&self, token: &Token) -> bool {
-        self.admits(&Caller {
+    pub fn is_valid_token(&self, token: &Token) -> bool {
+        self.is_authenticated(&Caller {
             user: token.user().to_owned().into(),
             token: Some(token.hash()),
             ..Caller::default()
@@ -160,7 +163,7 @@ impl HandshakePolicy {
     }
 
     /// The identity, release and address that this node sends in a handshake.
-    pub fn local(&self) -> Local {
+    pub fn local_hello(&self) -> Local {
         let state = self.state();
         Local {
             application: encode_node_info(&NodeInfo {
@@ -168,28 +171,31 @@ impl HandshakePolicy {
                 address: state.address.clone(),
                 process_id: Some(self.process_id),
             }),
-            ..Local::new(wire::PROTOCOL, convert::identity_to_net(state.identity))
+            ..Local::new(
+                wire::PROTOCOL_VERSIONS,
+                convert::identity_to_net(state.identity),
+            )
         }
     }
 
     /// Returns the identity of this node's own process.
-    pub(crate) fn process(&self) -> Process {
+    pub(crate) fn process(&self) -> NodeProcess {
         let identity = self.state().identity;
-        Process::new(identity.member, identity.boot, Some(self.process_id))
+        NodeProcess::new(identity.member, identity.boot, Some(self.process_id))
     }
 
     /// Returns the verified processes of the other members.
-    pub fn verified(&self) -> &VerifiedPeers {
-        &self.verified
+    pub fn verified_peers(&self) -> &VerifiedPeers {
+        &self.verified_peers
     }
 
     /// Sets the address that this node advertises in its handshakes.
-    pub fn announce(&self, address: String) {
+    pub fn set_advertised_address(&self, address: String) {
         self.state().address = address;
     }
 
     /// Updates the identity after the node has joined a cluster, and the members after a change.
-    pub fn update(&self, identity: Identity, members: Option<NodeAddresses>) {
+    pub fn update_identity_and_members(&self, identity: Identity, members: Option<NodeAddresses>) {
         let mut state = self.state();
         state.identity = identity;
         if let Some(members) = members {
@@ -225,7 +231,7 @@ impl fmt::Debug for HandshakePolicy {
 pub struct SharedHandshakePolicy(pub std::sync::Arc<HandshakePolicy>);
 
 impl Policy for SharedHandshakePolicy {
-    fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
+    fn admit_unauthenticated(&self, remote: &Hello) -> Result<(), Refusal> {
         let may_lack_users = self.0.may_lack_users();
         let forwarded = ForwardRequest::decode(&remote.application);
         let hello = forwarded
@@ -234,11 +240,11 @@ impl Policy for SharedHandshakePolicy {
         let token = decode_hello(hello).ok();
 
         let message = match token.and_then(|(_, token)| token) {
-            Some(token) if self.0.has_token(&token) => return Ok(()),
+            Some(token) if self.0.is_valid_token(&token) => return Ok(()),
             Some(_) if may_lack_users => {
                 return Err(Refusal::Application {
                     code: NOT_CAUGHT_UP,
-                    message: MAY_LACK_USERS.into(),
+                    message: NOT_CAUGHT_UP_MESSAGE.into(),
                 });
             }
             Some(_) => "the token is not valid, or not any more",
@@ -250,9 +256,9 @@ impl Policy for SharedHandshakePolicy {
     }
 
     fn admit(&self, remote: &Hello) -> Result<(), Refusal> {
-        let theirs = ClusterId(remote.identity.cluster);
-        if remote.role != Role::Client && self.0.predecessors.contains(&theirs) {
-            return Err(retirement::refusal(theirs));
+        let their_cluster = ClusterId(remote.identity.cluster);
+        if remote.role != Role::Client && self.0.predecessors.contains(&their_cluster) {
+            return Err(cluster_retirement::retirement_refusal(their_cluster));
         }
 
         let state = self.0.state();
@@ -272,7 +278,7 @@ impl Policy for SharedHandshakePolicy {
             let message = "release 0.1.0 and a later one cannot form a cluster from a backup; \
                 stop the old cluster, and start all new nodes with the same release";
             return Err(Refusal::Application {
-                code: OTHER_FIRST_REVISION,
+                code: FIRST_REVISION_MISMATCH,
                 message: message.into(),
             });
         }
@@ -281,13 +287,13 @@ impl Policy for SharedHandshakePolicy {
         // Accept every node of the same cluster, even if it is not a known member. This node may
         // lag behind, and not know the current leader yet (thesis §4.2.3).
         let same_cluster = ours.has_cluster() && ours.cluster == remote.identity.cluster;
-        let known = state.members.is_empty() || state.members.contains_key(&member.node);
+        let is_known_member = state.members.is_empty() || state.members.contains_key(&member.node);
         // A node without a cluster may have lost its data directory. A member of its old cluster
         // must be able to connect and tell it so.
         let lists_this_node = !ours.has_cluster()
             && remote.identity.has_cluster()
             && remote.expected_node == Some(state.identity.member.node.0);
-        if !same_cluster && !known && !lists_this_node {
+        if !same_cluster && !is_known_member && !lists_this_node {
             let NodeId(node) = member.node;
             let (code, advice) = if ours.has_cluster() {
                 (CLUSTER_WITHOUT_NODE, "add it, or check `id` and `cluster`")
@@ -322,8 +328,8 @@ impl Policy for SharedHandshakePolicy {
     }
 
     fn admit_duplicate(&self, remote: &Hello, connected: &Hello) -> Result<(), Refusal> {
-        let verified = &self.0.verified;
-        if verified.contains(remote) || !verified.contains(connected) {
+        let verified = &self.0.verified_peers;
+        if verified.is_verified(remote) || !verified.is_verified(connected) {
             return Ok(());
         }
 
@@ -356,7 +362,7 @@ mod tests {
 
     use super::*;
 
-    const OURS: ClusterId = ClusterId([1; 16]);
+    const OUR_CLUSTER: ClusterId = ClusterId([1; 16]);
 
     fn identity(cluster: ClusterId, node: u64, boot: u64) -> Identity {
         Identity {
@@ -370,18 +376,18 @@ mod tests {
     }
 
     /// The policy of node 1. The members are nodes 1 and 2.
-    fn handshake(cluster: ClusterId) -> SharedHandshakePolicy {
+    fn policy_of_node_1(cluster: ClusterId) -> SharedHandshakePolicy {
         let handshake = HandshakePolicy::new(identity(cluster, 1, 1), Release::default(), 1);
         let members = [1, 2].map(|node| (NodeId(node), format!("host{node}:1")));
-        handshake.update(identity(cluster, 1, 1), Some(members.into()));
+        handshake.update_identity_and_members(identity(cluster, 1, 1), Some(members.into()));
         SharedHandshakePolicy(std::sync::Arc::new(handshake))
     }
 
-    fn hello(role: Role, who: Identity, application: Bytes) -> Hello {
+    fn hello(role: Role, peer: Identity, application: Bytes) -> Hello {
         Hello {
             role,
-            versions: wire::PROTOCOL,
-            identity: convert::identity_to_net(who),
+            versions: wire::PROTOCOL_VERSIONS,
+            identity: convert::identity_to_net(peer),
             expected_node: None,
             frame_bytes_max: 1024,
             silence_timeout: Duration::from_secs(1),
@@ -389,20 +395,20 @@ mod tests {
         }
     }
 
-    fn admits(handshake: &SharedHandshakePolicy, who: Identity) -> Result<(), Refusal> {
-        handshake.admit(&hello(Role::Peer, who, Bytes::new()))
+    fn admits(handshake: &SharedHandshakePolicy, peer: Identity) -> Result<(), Refusal> {
+        handshake.admit(&hello(Role::Peer, peer, Bytes::new()))
     }
 
     #[test]
     fn without_a_certificate_a_client_needs_a_valid_token() {
         let valid = Token::generate("web").unwrap();
         let known = valid.hash();
-        let policy = HandshakePolicy::new(identity(OURS, 1, 1), Release::default(), 1)
-            .with_clients(Box::new(move |caller| caller.token == Some(known)));
+        let policy = HandshakePolicy::new(identity(OUR_CLUSTER, 1, 1), Release::default(), 1)
+            .with_client_authentication(Box::new(move |caller| caller.token == Some(known)));
         let policy = SharedHandshakePolicy(std::sync::Arc::new(policy));
         let admits = |application| {
-            let hello = hello(Role::Client, identity(OURS, 0, 0), application);
-            policy.admit_stranger(&hello).is_ok()
+            let hello = hello(Role::Client, identity(OUR_CLUSTER, 0, 0), application);
+            policy.admit_unauthenticated(&hello).is_ok()
         };
         assert!(admits(encode_hello("web", Some(&valid))));
         let other = Token::generate("web").unwrap();
@@ -418,63 +424,67 @@ mod tests {
 
     #[test]
     fn a_node_of_the_same_cluster_may_connect_without_being_a_member() {
-        let handshake = handshake(OURS);
-        assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
-        assert_eq!(admits(&handshake, identity(OURS, 9, 1)), Ok(()));
+        let handshake = policy_of_node_1(OUR_CLUSTER);
+        assert_eq!(admits(&handshake, identity(OUR_CLUSTER, 2, 1)), Ok(()));
+        assert_eq!(admits(&handshake, identity(OUR_CLUSTER, 9, 1)), Ok(()));
     }
 
     #[test]
     fn a_node_without_a_cluster_must_be_a_known_member() {
-        for ours in [OURS, ClusterId::UNKNOWN] {
-            let handshake = handshake(ours);
+        for ours in [OUR_CLUSTER, ClusterId::UNKNOWN] {
+            let handshake = policy_of_node_1(ours);
             assert_eq!(
                 admits(&handshake, identity(ClusterId::UNKNOWN, 2, 1)),
                 Ok(())
             );
             let refused = admits(&handshake, identity(ClusterId::UNKNOWN, 9, 1));
             // Only a cluster that exists makes the node give up its bootstrap.
-            assert_eq!(is_cluster_without_node(&refused.unwrap_err()), ours == OURS);
+            assert_eq!(
+                is_cluster_without_node(&refused.unwrap_err()),
+                ours == OUR_CLUSTER
+            );
         }
     }
 
     #[test]
     fn before_bootstrap_only_initial_members_may_connect() {
-        let handshake = handshake(ClusterId::UNKNOWN);
-        assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
-        assert!(admits(&handshake, identity(OURS, 9, 1)).is_err());
+        let handshake = policy_of_node_1(ClusterId::UNKNOWN);
+        assert_eq!(admits(&handshake, identity(OUR_CLUSTER, 2, 1)), Ok(()));
+        assert!(admits(&handshake, identity(OUR_CLUSTER, 9, 1)).is_err());
         // A node that waits to join knows no members, so it accepts all nodes.
-        let joins = HandshakePolicy::new(identity(ClusterId::UNKNOWN, 4, 1), Release::default(), 1);
-        let joins = SharedHandshakePolicy(std::sync::Arc::new(joins));
-        assert_eq!(admits(&joins, identity(OURS, 9, 1)), Ok(()));
+        let joining_policy =
+            HandshakePolicy::new(identity(ClusterId::UNKNOWN, 4, 1), Release::default(), 1);
+        let joining_policy = SharedHandshakePolicy(std::sync::Arc::new(joining_policy));
+        assert_eq!(admits(&joining_policy, identity(OUR_CLUSTER, 9, 1)), Ok(()));
     }
 
     #[test]
-    fn host_names_of_members_are_known() {
-        let handshake = handshake(OURS);
+    fn policy_recognizes_member_and_own_host_names() {
+        let handshake = policy_of_node_1(OUR_CLUSTER);
         assert!(handshake.0.knows_host("Host2"));
         assert!(!handshake.0.knows_host("host3") && !handshake.0.knows_host("host2:1"));
-        handshake.0.announce("host3:1".into());
+        handshake.0.set_advertised_address("host3:1".into());
         assert!(handshake.0.knows_host("host3"));
     }
 
     #[test]
     fn other_clusters_and_duplicate_ids_are_refused() {
-        let handshake = handshake(OURS);
+        let handshake = policy_of_node_1(OUR_CLUSTER);
         let other = admits(&handshake, identity(ClusterId([2; 16]), 2, 1));
         assert!(matches!(other, Err(Refusal::WrongCluster { .. })));
-        assert!(admits(&handshake, identity(OURS, 1, 1)).is_err());
+        assert!(admits(&handshake, identity(OUR_CLUSTER, 1, 1)).is_err());
     }
 
     #[test]
-    fn only_a_verified_process_displaces_the_connection_of_a_verified_process() {
-        let policy = handshake(OURS);
+    fn unverified_process_cannot_displace_a_verified_connection() {
+        let policy = policy_of_node_1(OUR_CLUSTER);
         let start = |boot, process_id| {
-            let node = identity(OURS, 2, boot);
-            let local = HandshakePolicy::new(node, Release::default(), process_id).local();
+            let node = identity(OUR_CLUSTER, 2, boot);
+            let local = HandshakePolicy::new(node, Release::default(), process_id).local_hello();
             hello(Role::Peer, node, local.application)
         };
         let original = start(5, 100);
-        policy.0.verified().record(&original);
+        policy.0.verified_peers().record(&original);
         assert_eq!(policy.admit_duplicate(&original, &original), Ok(()));
 
         for copy in [start(4, 101), start(5, 102), start(6, 103)] {
@@ -483,15 +493,15 @@ mod tests {
         }
 
         let rolled_back = start(2, 104);
-        policy.0.verified().record(&rolled_back);
+        policy.0.verified_peers().record(&rolled_back);
         assert_eq!(policy.admit_duplicate(&rolled_back, &original), Ok(()));
     }
 
     #[test]
-    fn an_impossible_boot_is_refused() {
-        let handshake = handshake(OURS);
-        let refused = admits(&handshake, identity(OURS, 2, u64::MAX));
+    fn peer_with_impossible_boot_number_is_refused() {
+        let handshake = policy_of_node_1(OUR_CLUSTER);
+        let refused = admits(&handshake, identity(OUR_CLUSTER, 2, u64::MAX));
         assert!(matches!(refused, Err(Refusal::Application { .. })));
-        assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
+        assert_eq!(admits(&handshake, identity(OUR_CLUSTER, 2, 1)), Ok(()));
     }
 }

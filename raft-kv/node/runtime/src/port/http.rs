@@ -13,7 +13,7 @@ use super::security::NodeSecurity;
 use crate::clients::forwarding::ForwardingCheck;
 use crate::clients::in_process::LocalClients;
 use crate::config::NodeConfig;
-use crate::monitoring::{Liveness, SendRequest};
+use crate::monitoring::{Liveness, SendMonitorRequest};
 use crate::service::Service;
 
 /// A function that starts an HTTP server. The server ends when [`HttpPort::connections`] is closed
@@ -36,7 +36,7 @@ pub struct HttpPort<S: Service> {
     /// The runtime of the handshake thread, which neither the node loop nor clients keep busy.
     pub runtime: runtime::Handle,
     /// Sends monitoring requests to the node loop.
-    pub send: SendRequest,
+    pub send_request: SendMonitorRequest,
     /// Creates in-process clients of the node.
     pub clients: LocalClients<S>,
     /// Becomes true when a graceful stop begins. The node then keeps working until all receivers

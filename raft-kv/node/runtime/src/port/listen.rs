@@ -9,12 +9,12 @@ use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use super::custom::CustomTransport;
+use super::custom_transport::CustomTransport;
 use super::handshake::SharedHandshakePolicy;
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::launch::StartError;
 use crate::peers::Dialer;
-use crate::system;
+use crate::platform;
 
 /// Limit on the connections that wait in the kernel's accept queue.
 const BACKLOG: u32 = 1024;
@@ -23,16 +23,16 @@ const BACKLOG: u32 = 1024;
 const DEBIAN_HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
 /// The source of a node's incoming connections: its own socket, or the application's transport.
-pub(crate) enum Source {
+pub(crate) enum ConnectionSource {
     /// A socket that is bound but not listening yet, or the error from [`bind`].
     Socket(io::Result<TcpSocket>),
-    Program(CustomTransport),
+    Custom(CustomTransport),
 }
 
-impl Source {
-    pub(crate) fn of(config: &NodeConfig, addresses: ListenAddresses) -> Self {
+impl ConnectionSource {
+    pub(crate) fn from_config(config: &NodeConfig, addresses: ListenAddresses) -> Self {
         match &config.transport {
-            Some(transport) => Self::Program(transport.clone()),
+            Some(transport) => Self::Custom(transport.clone()),
             None => Self::Socket(addresses.and_then(|addresses| bind(config, addresses))),
         }
     }
@@ -46,18 +46,18 @@ impl Source {
     ) -> Result<Listener, StartError> {
         let transport = match self {
             Self::Socket(socket) => return Ok(listen(config, socket, dialer, http)?),
-            Self::Program(transport) => transport,
+            Self::Custom(transport) => transport,
         };
 
         let address = config.advertise.as_ref().unwrap_or(&config.listen);
-        dialer.handshake.announce(address.clone());
+        dialer.handshake.set_advertised_address(address.clone());
 
-        let local = dialer.handshake.clone();
+        let policy = dialer.handshake.clone();
         Ok(Listener::from_tunnels(
             transport.attach()?,
             dialer.config.clone(),
             dialer.transport.clone(),
-            move || local.local(),
+            move || policy.local_hello(),
             SharedHandshakePolicy(dialer.handshake.clone()),
         )?)
     }
@@ -77,15 +77,15 @@ pub(crate) async fn listen_addresses(
     if config.transport.is_some() {
         return Ok(Ok(Vec::new()));
     }
-    let found = match lookup_host(&config.listen).await {
-        Ok(found) => found,
+    let resolved = match lookup_host(&config.listen).await {
+        Ok(resolved) => resolved,
         Err(error) => return Ok(Err(error)),
     };
 
     let may_expose = config.tls_dir.is_some() || config.insecure;
     // `::ffff:127.0.0.1` is a loopback address, too.
     let is_allowed = |address: &SocketAddr| may_expose || address.ip().to_canonical().is_loopback();
-    let (allowed, exposed): (Vec<_>, Vec<_>) = found.partition(is_allowed);
+    let (allowed, exposed): (Vec<_>, Vec<_>) = resolved.partition(is_allowed);
     match exposed.first() {
         Some(&address) if allowed.is_empty() => Err(NodeConfigError::Exposed(address)),
         _ => Ok(Ok(allowed)),
@@ -97,15 +97,15 @@ pub(crate) async fn listen_addresses(
 fn bind(config: &NodeConfig, addresses: Vec<SocketAddr>) -> io::Result<TcpSocket> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
-        result = reserve(address);
+        result = bind_socket(address);
         if result.is_ok() {
             break;
         }
     }
     let (address, socket) = result?;
 
-    let is_name = config.listen.parse::<SocketAddr>().is_err();
-    if is_name && address.ip() == DEBIAN_HOST_ADDRESS {
+    let is_host_name = config.listen.parse::<SocketAddr>().is_err();
+    if is_host_name && address.ip() == DEBIAN_HOST_ADDRESS {
         let problem = ProblemKind::ListensOnLoopback.with_text(format!(
             "{} resolves to {address}, so no other machine can reach this node",
             config.listen
@@ -116,21 +116,21 @@ fn bind(config: &NodeConfig, addresses: Vec<SocketAddr>) -> io::Result<TcpSocket
 }
 
 /// Binds a socket. Returns its address too, which has the real port.
-fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
+fn bind_socket(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         // `[::]` means all addresses on every machine, so that one configuration suits all.
         SocketAddr::V6(_) if address.ip().is_unspecified() => {
             let Ok(socket) = TcpSocket::new_v6() else {
-                return reserve((Ipv4Addr::UNSPECIFIED, address.port()).into());
+                return bind_socket((Ipv4Addr::UNSPECIFIED, address.port()).into());
             };
-            system::accept_ipv4_too(&socket)?;
+            platform::enable_dual_stack(&socket)?;
             socket
         }
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
 
-    system::allow_restart(&socket)?;
+    platform::allow_address_reuse(&socket)?;
     socket.bind(address)?;
     Ok((socket.local_addr()?, socket))
 }
@@ -143,7 +143,7 @@ fn listen(
     dialer: &Dialer,
     http: Option<mpsc::Sender<Secured>>,
 ) -> Result<Listener, raft_net_tcp::BindError> {
-    let failed = |source| raft_net_tcp::BindError::Io {
+    let bind_error = |source| raft_net_tcp::BindError::Io {
         address: config.listen.clone(),
         source,
     };
@@ -151,12 +151,12 @@ fn listen(
     // A socket and its tasks belong to the runtime in which they are created.
     let _entered = dialer.runtime.enter();
     let socket = socket.and_then(|socket| socket.listen(BACKLOG));
-    let local = dialer.handshake.clone();
+    let policy = dialer.handshake.clone();
     let listener = Listener::from_tcp(
-        socket.map_err(failed)?,
+        socket.map_err(bind_error)?,
         dialer.config.clone(),
         dialer.transport.clone(),
-        move || local.local(),
+        move || policy.local_hello(),
         SharedHandshakePolicy(dialer.handshake.clone()),
         http,
     )?;
@@ -166,6 +166,6 @@ fn listen(
         .advertise
         .clone()
         .unwrap_or_else(|| listener.local_addr().to_string());
-    dialer.handshake.announce(address);
+    dialer.handshake.set_advertised_address(address);
     Ok(listener)
 }

@@ -2,11 +2,11 @@
 //! the node loop, and client connections are passed to [`clients`](crate::clients).
 
 mod certificates;
-pub(crate) mod custom;
+pub(crate) mod custom_transport;
 pub(crate) mod handshake;
 pub(crate) mod http;
 pub(crate) mod listen;
-pub(crate) mod network;
+pub(crate) mod network_config;
 pub(crate) mod security;
 
 use std::collections::BTreeMap;
@@ -20,11 +20,11 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::clients::{Clients, socket};
+use crate::cluster_retirement::RetirementNotice;
 use crate::node_loop::inbox::{Inbox, LocalEvent};
 use crate::peers::incoming::serve_peer;
-use crate::retirement::RetirementNotice;
 use crate::service::Service;
-use crate::threads::runtime::RuntimeThread;
+use crate::threads::tokio_runtime::RuntimeThread;
 use handshake::HandshakePolicy;
 use security::NodeSecurity;
 
@@ -32,13 +32,13 @@ use security::NodeSecurity;
 pub(crate) struct Port {
     /// The task that accepts connections. It closes the socket when `accept_guard` is dropped.
     acceptor: JoinHandle<()>,
-    accepts: Option<oneshot::Sender<Infallible>>,
-    pub connections: Arc<Connections>,
+    accept_guard: Option<oneshot::Sender<Infallible>>,
+    pub connections: Arc<ConnectionCounters>,
     /// A channel that closes when the HTTP server has ended, which happens after the acceptor ends.
     http_ended: Option<oneshot::Receiver<Infallible>>,
     /// The task that reloads the certificates. Dropping the set aborts the task.
-    _reloads: JoinSet<()>,
-    _handshakes: Option<Arc<RuntimeThread>>,
+    _certificate_reloads: JoinSet<()>,
+    _handshake_thread: Option<Arc<RuntimeThread>>,
     pub security: Arc<NodeSecurity>,
 }
 
@@ -53,11 +53,11 @@ impl Port {
         inbox: &Inbox<S>,
         clients: &Arc<Clients<S>>,
     ) -> Self {
-        security.log(listener.local_addr());
+        security.log_security_mode(listener.local_addr());
 
-        let connections = Arc::new(Connections::default());
-        let (accepts, stop) = oneshot::channel();
-        let accepting = accept(
+        let connections = Arc::new(ConnectionCounters::default());
+        let (accept_guard, stop) = oneshot::channel();
+        let accepting = accept_connections(
             listener,
             stop,
             security.clone(),
@@ -79,23 +79,23 @@ impl Port {
 
         Self {
             acceptor: tokio::spawn(accepting),
-            accepts: Some(accepts),
+            accept_guard: Some(accept_guard),
             connections,
             http_ended,
-            _reloads: reloads,
-            _handshakes: handshakes,
+            _certificate_reloads: reloads,
+            _handshake_thread: handshakes,
             security,
         }
     }
 
     /// Stops accepting connections, and aborts the pending handshakes.
     pub(crate) fn stop_accepting(&mut self) {
-        self.accepts = None;
+        self.accept_guard = None;
     }
 
     /// Waits until the address is free, and the HTTP requests in progress have completed. Call it
     /// after [`stop_accepting`](Self::stop_accepting).
-    pub(crate) async fn closed(self) {
+    pub(crate) async fn wait_until_closed(self) {
         let _ = self.acceptor.await;
         if let Some(http_ended) = self.http_ended {
             let _ = http_ended.await;
@@ -104,19 +104,19 @@ impl Port {
 
     /// Returns the problems with TLS and authentication that need an operator's attention.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.security.problems(self.connections.plain())
+        self.security.problems(self.connections.plaintext())
     }
 }
 
 /// Accepts connections until `stop` is closed. `security` has the transport of the listener.
-async fn accept<S: Service>(
+async fn accept_connections<S: Service>(
     mut listener: Listener,
     mut stop: oneshot::Receiver<Infallible>,
     security: Arc<NodeSecurity>,
     policy: Arc<HandshakePolicy>,
     inbox: Inbox<S>,
     clients: Arc<Clients<S>>,
-    connections: Arc<Connections>,
+    connections: Arc<ConnectionCounters>,
 ) {
     loop {
         let mut link = tokio::select! {
@@ -125,13 +125,13 @@ async fn accept<S: Service>(
             link = listener.accept() => link,
         };
 
-        if let Some(notice) = RetirementNotice::of(&link) {
+        if let Some(notice) = RetirementNotice::from_handshake(&link) {
             // Sending fails only if the node has stopped.
             let _ = inbox.local.send(LocalEvent::Retirement(notice));
             continue;
         }
 
-        let open = connections.open(&link);
+        let count_guard = connections.track(&link);
         let security = security.clone();
         let sender = link.sender.clone();
 
@@ -139,37 +139,37 @@ async fn accept<S: Service>(
             // A removed node may still forward the requests of valid users. A denial would be final
             // for those users, so close the connection instead, which makes them retry.
             Role::Client if security.is_non_member_acting_for_user(&link) => {
-                sender.close_with(handshake::certificate_of_non_member());
+                sender.close_with(handshake::non_member_certificate_refusal());
             }
             Role::Client => {
-                link.security = security.of_client(link.security);
+                link.security = security.trusted_client_security(link.security);
                 let client = link.security.clone();
                 let served = socket::serve(clients.clone(), link, inbox.requests.clone());
-                let outdated = async move { security.client_outdated(&client).await };
+                let outdated = async move { security.wait_until_client_outdated(&client).await };
                 tokio::spawn(async move {
                     tokio::select! {
                         () = served => {}
                         () = close_when(outdated, sender) => {}
                     }
-                    drop(open);
+                    drop(count_guard);
                 });
             }
             Role::Peer | Role::PeerBulk => {
-                let received = connections.received_from(link.hello.identity.node);
+                let received = connections.received_bytes_counter(link.hello.identity.node);
                 let peers = inbox.peers.clone();
                 let policy = policy.clone();
-                let node = peers.clone();
+                let node_loop_queue = peers.clone();
                 let peer = link.security.clone();
                 let outdated = async move { security.transport.outdated(&peer).await };
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = serve_peer(link, policy.verified(), peers, &received) => {}
+                        () = serve_peer(link, policy.verified_peers(), peers, &received) => {}
                         () = close_when(outdated, sender) => {}
                         // The node has stopped, but its process may keep running. Close the
                         // connection, so that even an idle peer notices.
-                        () = node.closed() => {}
+                        () = node_loop_queue.closed() => {}
                     }
-                    drop(open);
+                    drop(count_guard);
                 });
             }
         }
@@ -185,39 +185,39 @@ async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
 
 /// Limit on the number of nodes whose received bytes are counted. Former members may connect too,
 /// so the membership does not bound that number.
-const NODES_MAX: usize = 64;
+const COUNTED_NODES_MAX: usize = 64;
 
 /// Counts the open incoming connections, and the bytes received from each node.
 #[derive(Debug, Default)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionCounters {
     // Each open connection holds a clone, so the reference counts are the numbers of connections.
     clients: Arc<()>,
     peers: Arc<()>,
     bulk: Arc<()>,
     /// Counts the connections without TLS, of all roles.
-    plain: Arc<()>,
+    plaintext: Arc<()>,
     received: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
 }
 
-impl Connections {
+impl ConnectionCounters {
     /// Counts a connection as open until the result is dropped.
-    fn open(&self, link: &Link) -> (Arc<()>, Option<Arc<()>>) {
+    fn track(&self, link: &Link) -> (Arc<()>, Option<Arc<()>>) {
         let role = match link.hello.role {
             Role::Client => &self.clients,
             Role::Peer => &self.peers,
             Role::PeerBulk => &self.bulk,
         };
-        let plain = (!link.security.tls).then(|| self.plain.clone());
-        (role.clone(), plain)
+        let plaintext = (!link.security.tls).then(|| self.plaintext.clone());
+        (role.clone(), plaintext)
     }
 
     /// The number of open connections without TLS.
-    pub(crate) fn plain(&self) -> u64 {
-        (Arc::strong_count(&self.plain) - 1) as u64
+    pub(crate) fn plaintext(&self) -> u64 {
+        (Arc::strong_count(&self.plaintext) - 1) as u64
     }
 
     /// The number of open connections by role.
-    pub(crate) fn count(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn open_by_role(&self) -> [(&'static str, u64); 3] {
         let count = |held: &Arc<()>| (Arc::strong_count(held) - 1) as u64;
         [
             ("client", count(&self.clients)),
@@ -227,14 +227,14 @@ impl Connections {
     }
 
     /// The counter for bytes received from a node.
-    fn received_from(&self, node: u64) -> Arc<AtomicU64> {
+    fn received_bytes_counter(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
-        if received.len() >= NODES_MAX {
+        if received.len() >= COUNTED_NODES_MAX {
             // Drop the counters of disconnected nodes, most of which are former members.
             received.retain(|_, counter| Arc::strong_count(counter) > 1);
         }
 
-        if received.len() < NODES_MAX {
+        if received.len() < COUNTED_NODES_MAX {
             received.entry(node).or_default().clone()
         } else {
             received.get(&node).cloned().unwrap_or_default()

@@ -16,7 +16,7 @@ use raft_node_replica::addresses;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use super::certificates::{Certificates, Files};
+use super::certificates::{CertificateFiles, Certificates};
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::threads::marker_file::MarkerFile;
 
@@ -26,12 +26,13 @@ const NEEDS_TLS: &str = "authentication is enabled, so nobody can connect withou
 
 /// The marker file in the data directory that exists while authentication is enabled. After a
 /// start, the node may not know that otherwise, because its snapshot may be older.
-const CLOSED_FILE: &str = "access-closed";
+const AUTH_ENABLED_FILE: &str = "access-closed";
 
 /// How often a node logs that it ignores the common name of a client.
-const LOG_EVERY: Duration = Duration::from_secs(600);
+const COMMON_NAME_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while authentication is enabled";
+const MIGRATION_HAS_NO_EFFECT: &str =
+    "the migration to TLS has no effect while authentication is enabled";
 
 /// The security of a node's connections: its transport, its certificates, and whether TLS is
 /// required.
@@ -40,18 +41,18 @@ pub struct NodeSecurity {
     /// The node's TLS certificates. `None` without TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether the settings allow connections without TLS.
-    allows_plain: bool,
+    allows_plaintext: bool,
     /// Whether a certificate's common name identifies a user. See
     /// [`NodeConfig::common_name_users`].
     trusts_common_names: bool,
     /// When the node has last logged that it ignores a common name.
-    common_name_logged: Mutex<Option<Instant>>,
+    common_name_logged_at: Mutex<Option<Instant>>,
     /// Whether authentication is enabled. If so, only health checks work without TLS.
-    closed: watch::Sender<bool>,
+    auth_enabled: watch::Sender<bool>,
     /// The newest membership that contains this node, once it knows one.
     members: watch::Sender<Option<Membership>>,
     /// Records on disk whether authentication is enabled. See [`AUTH_ENABLED_FILE`].
-    closed_file: Arc<MarkerFile>,
+    auth_enabled_file: Arc<MarkerFile>,
     advisor: Advisor,
 }
 
@@ -60,7 +61,7 @@ impl NodeSecurity {
     /// that the node offers with TLS.
     pub fn load(
         config: &NodeConfig,
-        http: &'static [&'static str],
+        http_versions: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
         if let Some(custom) = &config.transport {
             let tunnels: Arc<dyn Transport> = Arc::new(custom.tunnels.clone());
@@ -73,30 +74,30 @@ impl NodeSecurity {
         }
 
         match &config.tls_dir {
-            Some(dir) => Self::with_tls(dir, config, http),
+            Some(dir) => Self::with_tls(dir, config, http_versions),
             None => Ok(Self::new(Arc::new(Plain), None, config, true)),
         }
     }
 
     fn new(
         transport: Arc<dyn Transport>,
-        files: Option<Arc<dyn Files>>,
+        files: Option<Arc<dyn CertificateFiles>>,
         config: &NodeConfig,
-        allows_plain: bool,
+        allows_plaintext: bool,
     ) -> Self {
         // Until the node has caught up, it uses the authentication state from its last stop.
-        let closed_file = MarkerFile::open(&config.data_dir, CLOSED_FILE);
-        let closed = watch::Sender::new(closed_file.is_set());
+        let auth_enabled_file = MarkerFile::open(&config.data_dir, AUTH_ENABLED_FILE);
+        let auth_enabled = watch::Sender::new(auth_enabled_file.is_set());
 
         Self {
-            transport: Arc::new(OnlyTls::new(transport, closed.subscribe())),
+            transport: Arc::new(OnlyTls::new(transport, auth_enabled.subscribe())),
             certificates: files.map(|files| Certificates::new(files, config.advisor)),
-            allows_plain,
+            allows_plaintext,
             trusts_common_names: config.common_name_users,
-            common_name_logged: Mutex::default(),
-            closed,
+            common_name_logged_at: Mutex::default(),
+            auth_enabled,
             members: watch::Sender::new(None),
-            closed_file,
+            auth_enabled_file,
             advisor: config.advisor,
         }
     }
@@ -105,9 +106,10 @@ impl NodeSecurity {
     fn with_tls(
         dir: &Path,
         config: &NodeConfig,
-        http: &'static [&'static str],
+        http_versions: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
-        let tls = raft_net_tcp::tls::Tls::for_node(dir, config.id, config.tls_migrate, http);
+        let tls =
+            raft_net_tcp::tls::Tls::for_node(dir, config.id, config.tls_migrate, http_versions);
         let tls = Arc::new(tls.map_err(|error| {
             if error.is_permission_denied() {
                 NodeConfigError::TlsPermission(error.to_string())
@@ -130,43 +132,43 @@ impl NodeSecurity {
         _: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
         Err(NodeConfigError::Tls(
-            raft_node_protocol::release::NO_TLS.into(),
+            raft_node_protocol::release::NO_TLS_MESSAGE.into(),
         ))
     }
 
     /// Whether the transport can authenticate the other side, by certificates or by tunnels.
-    pub fn authenticates(&self) -> bool {
+    pub fn can_authenticate(&self) -> bool {
         self.certificates.is_some() || !self.transport.uses_tcp()
     }
 
     /// Whether authentication is enabled.
-    pub fn is_closed(&self) -> bool {
-        *self.closed.borrow()
+    pub fn is_auth_enabled(&self) -> bool {
+        *self.auth_enabled.borrow()
     }
 
     /// Whether the settings allow connections without TLS. This never changes while the node runs.
-    pub(crate) fn allows_plain(&self) -> bool {
-        self.allows_plain
+    pub(crate) fn allows_plaintext(&self) -> bool {
+        self.allows_plaintext
     }
 
     /// Whether the node currently accepts connections without TLS: the settings allow them, and
     /// authentication is disabled.
-    pub fn takes_plain(&self) -> bool {
-        self.allows_plain && !self.is_closed()
+    pub fn accepts_plaintext(&self) -> bool {
+        self.allows_plaintext && !self.is_auth_enabled()
     }
 
     /// Records whether authentication is enabled. Enabling it ends all connections without TLS.
-    pub fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
-        self.closed_file.set(closed, disk);
+    pub fn set_auth_enabled(&self, auth_enabled: bool, disk: &WatchedFiles) {
+        self.auth_enabled_file.set(auth_enabled, disk);
 
         // The node loop calls this after each round, but the setting rarely changes.
-        if closed == self.is_closed() {
+        if auth_enabled == self.is_auth_enabled() {
             return;
         }
-        if closed && !self.authenticates() {
+        if auth_enabled && !self.can_authenticate() {
             error!("{NEEDS_TLS}");
         }
-        self.closed.send_replace(closed);
+        self.auth_enabled.send_replace(auth_enabled);
     }
 
     /// Records the membership, if it contains `me`. The members' certificates are also valid for
@@ -177,10 +179,10 @@ impl NodeSecurity {
             return;
         }
 
-        self.members.send_if_modified(|known| {
-            let changed = known.as_ref() != Some(members);
+        self.members.send_if_modified(|current| {
+            let changed = current.as_ref() != Some(members);
             if changed {
-                *known = Some(members.clone());
+                *current = Some(members.clone());
             }
             changed
         });
@@ -195,8 +197,8 @@ impl NodeSecurity {
 
     /// Removes the credentials that this node does not trust from a client's connection: the
     /// certificate of a non-member node, and a common name unless the settings allow it.
-    pub fn of_client(&self, mut security: Security) -> Security {
-        if is_other_node(&self.members.borrow(), &security) {
+    pub fn trusted_client_security(&self, mut security: Security) -> Security {
+        if is_non_member_node(&self.members.borrow(), &security) {
             security.certificate = None;
         }
 
@@ -212,7 +214,7 @@ impl NodeSecurity {
     /// Whether a node that is not a member connects for a user, and only its certificate vouches
     /// for that user.
     pub(crate) fn is_non_member_acting_for_user(&self, link: &Link) -> bool {
-        is_other_node(&self.members.borrow(), &link.security)
+        is_non_member_node(&self.members.borrow(), &link.security)
             && decode_hello(&link.hello.application).is_ok_and(|(_, token)| token.is_none())
     }
 
@@ -224,12 +226,12 @@ impl NodeSecurity {
             return;
         }
 
-        let mut logged = self
-            .common_name_logged
+        let mut logged_at = self
+            .common_name_logged_at
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            *logged = Some(Instant::now());
+        if logged_at.is_none_or(|at| at.elapsed() >= COMMON_NAME_LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
             let problem = ProblemKind::CommonNameIgnored.with_text(format!(
                 "the certificate of a client names no user; its common name {name:?} is ignored"
             ));
@@ -238,36 +240,38 @@ impl NodeSecurity {
     }
 
     /// Waits until the client's certificate belongs to a node that is no longer a member.
-    pub async fn removed(&self, client: &Security) {
+    pub async fn wait_for_node_removal(&self, client: &Security) {
         let mut members = self.members.subscribe();
         // Waiting cannot fail, because `self` owns the sender.
-        let _ = members.wait_for(|now| is_other_node(now, client)).await;
+        let _ = members
+            .wait_for(|membership| is_non_member_node(membership, client))
+            .await;
     }
 
     /// Waits until the connection of a client should end: it may not be secure any more, or the
     /// client is a node that was removed.
-    pub async fn client_outdated(&self, client: &Security) {
+    pub async fn wait_until_client_outdated(&self, client: &Security) {
         tokio::select! {
             () = self.transport.outdated(client) => {}
-            () = self.removed(client) => {}
+            () = self.wait_for_node_removal(client) => {}
         }
     }
 
     /// Waits until authentication changes to enabled. Keeps waiting if it is already enabled.
-    pub async fn closes(&self) {
-        let mut closed = self.closed.subscribe();
-        while closed.changed().await.is_ok() {
-            if *closed.borrow_and_update() {
+    pub async fn wait_for_auth_enabled(&self) {
+        let mut auth_enabled = self.auth_enabled.subscribe();
+        while auth_enabled.changed().await.is_ok() {
+            if *auth_enabled.borrow_and_update() {
                 return;
             }
         }
     }
 
     /// Whether the node has a certificate for a host name.
-    pub fn is_named(&self, host: &str) -> bool {
+    pub fn has_certificate_for(&self, host: &str) -> bool {
         self.certificates
             .as_ref()
-            .is_some_and(|certificates| certificates.files.is_named(host))
+            .is_some_and(|certificates| certificates.files.is_valid_for_host(host))
     }
 
     /// Checks the node's own certificate. Call it once a second, because the clock may change.
@@ -291,28 +295,28 @@ impl NodeSecurity {
     ///
     /// If the clock is wrong, the node's own certificate seems invalid too. The node then rejects
     /// the certificates of clients.
-    pub fn unusable(&self) -> Option<Problem> {
-        let (kind, why) = match &self.certificates {
-            Some(certificates) => (ProblemKind::Other, certificates.refusal()?),
-            None if self.is_closed() && !self.authenticates() => {
+    pub fn unusable_reason(&self) -> Option<Problem> {
+        let (kind, reason) = match &self.certificates {
+            Some(certificates) => (ProblemKind::Other, certificates.rejection_reason()?),
+            None if self.is_auth_enabled() && !self.can_authenticate() => {
                 (ProblemKind::NeedsTls, NEEDS_TLS.to_owned())
             }
             None => return None,
         };
-        Some(kind.with_text(format!("clients cannot connect to this node: {why}")))
+        Some(kind.with_text(format!("clients cannot connect to this node: {reason}")))
     }
 
     /// Logs whether this node's connections are encrypted and authenticated.
-    pub fn log(&self, listen: SocketAddr) {
+    pub fn log_security_mode(&self, listen: SocketAddr) {
         if !self.transport.uses_tcp() {
             return info!("the application opens, accepts and secures all connections");
         }
-        if self.is_closed() && !self.authenticates() {
+        if self.is_auth_enabled() && !self.can_authenticate() {
             let problem = ProblemKind::NeedsTls.with_text(NEEDS_TLS);
             return error!("{}", self.advisor.advise(problem));
         }
 
-        match (self.authenticates(), self.allows_plain) {
+        match (self.can_authenticate(), self.allows_plaintext) {
             (true, false) => info!(%listen, "every connection uses TLS"),
             (true, true) => {
                 let problem =
@@ -327,7 +331,7 @@ impl NodeSecurity {
     }
 
     /// Loads new certificates, if there are any.
-    pub async fn reload(&self) {
+    pub async fn reload_certificates(&self) {
         if let Some(certificates) = &self.certificates {
             certificates.clone().reload().await;
         }
@@ -342,19 +346,22 @@ impl NodeSecurity {
 
     /// Returns the problems with TLS and certificates, for the status. `plaintext_connections` is
     /// the number of open connections without TLS.
-    pub fn problems(&self, plain: u64) -> impl Iterator<Item = Problem> {
-        let mut problems = Vec::from_iter(self.unusable());
+    pub fn problems(&self, plaintext_connections: u64) -> impl Iterator<Item = Problem> {
+        let mut problems = Vec::from_iter(self.unusable_reason());
         let is_usable = problems.is_empty();
         let Some(certificates) = &self.certificates else {
             return problems.into_iter();
         };
         problems.extend(certificates.reload_problem());
 
-        if self.allows_plain {
-            let text = if self.is_closed() {
-                MIGRATES_IN_VAIN.to_owned()
+        if self.allows_plaintext {
+            let text = if self.is_auth_enabled() {
+                MIGRATION_HAS_NO_EFFECT.to_owned()
             } else {
-                migration(plain, certificates.files.last_plain())
+                describe_tls_migration(
+                    plaintext_connections,
+                    certificates.files.last_plaintext_connection(),
+                )
             };
             problems.push(ProblemKind::TlsMigration.with_text(text));
         }
@@ -368,22 +375,22 @@ impl NodeSecurity {
 }
 
 /// Whether authentication was enabled when the node with this data directory last stopped.
-pub(crate) fn was_closed(data_dir: &Path) -> bool {
-    data_dir.join(CLOSED_FILE).exists()
+pub(crate) fn was_auth_enabled_at_stop(data_dir: &Path) -> bool {
+    data_dir.join(AUTH_ENABLED_FILE).exists()
 }
 
 impl fmt::Debug for NodeSecurity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeSecurity")
-            .field("authenticates", &self.authenticates())
-            .field("takes_plain", &self.takes_plain())
+            .field("authenticates", &self.can_authenticate())
+            .field("takes_plain", &self.accepts_plaintext())
             .finish_non_exhaustive()
     }
 }
 
 /// Describes the remaining connections without TLS during a migration. `open` counts the open
 /// connections of nodes and clients. Other tools, and short-lived clients, show only in `last`.
-fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
+fn describe_tls_migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
     let open = match open {
         0 => "no connection without TLS is open".to_owned(),
         1 => "1 connection uses no TLS".to_owned(),
@@ -403,7 +410,7 @@ fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
 }
 
 /// Whether the certificate is for a node that the membership does not contain.
-fn is_other_node(members: &Option<Membership>, security: &Security) -> bool {
+fn is_non_member_node(members: &Option<Membership>, security: &Security) -> bool {
     let (Some(members), Some(certificate)) = (members, &security.certificate) else {
         return false;
     };
@@ -424,7 +431,7 @@ mod tests {
         was_reloaded: AtomicBool,
     }
 
-    impl Files for FakeFiles {
+    impl CertificateFiles for FakeFiles {
         fn reload(&self) -> Result<bool, String> {
             if self.was_reloaded.swap(true, Ordering::Relaxed) {
                 Ok(true)
@@ -441,16 +448,16 @@ mod tests {
             None
         }
 
-        fn refusal(&self) -> Option<String> {
+        fn rejection_reason(&self) -> Option<String> {
             let checks = self.checks.fetch_add(1, Ordering::Relaxed);
             Some(format!("{checks} checks"))
         }
 
-        fn last_plain(&self) -> Option<(Duration, IpAddr)> {
+        fn last_plaintext_connection(&self) -> Option<(Duration, IpAddr)> {
             None
         }
 
-        fn is_named(&self, _: &str) -> bool {
+        fn is_valid_for_host(&self, _: &str) -> bool {
             false
         }
     }
@@ -458,29 +465,33 @@ mod tests {
     /// A certificate check is slow, so clients that poll the status could otherwise stall the node
     /// loop.
     #[test]
-    fn a_report_does_not_check_the_certificate_again() {
+    fn status_report_uses_cached_certificate_check() {
         let config = NodeConfig::joining(1, "", "");
         let files = Arc::new(FakeFiles::default());
         let security = NodeSecurity::new(Arc::new(Plain), Some(files.clone()), &config, false);
         let report = || {
             let expiry = security.certificate_expiry();
-            (expiry, security.unusable(), security.problems(0).next())
+            (
+                expiry,
+                security.unusable_reason(),
+                security.problems(0).next(),
+            )
         };
-        let why = |checks| {
+        let reason = |checks| {
             Some(Problem::other(format!(
                 "clients cannot connect to this node: {checks} checks"
             )))
         };
         for _ in 0..3 {
-            assert_eq!(report(), (Some(0), why(1), why(1)));
+            assert_eq!(report(), (Some(0), reason(1), reason(1)));
         }
         security.check_certificate();
-        assert_eq!(report(), (Some(2), why(3), why(3)));
+        assert_eq!(report(), (Some(2), reason(3), reason(3)));
         assert_eq!(files.checks.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test]
-    async fn a_reload_between_the_copies_of_two_files_is_no_problem() {
+    async fn certificate_reload_retries_after_transient_key_mismatch() {
         let advisor = NodeConfig::joining(1, "", "").advisor;
         let certificates = Certificates::new(Arc::new(FakeFiles::default()), advisor);
 

@@ -9,14 +9,14 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::runtime::RuntimeThread;
+use super::tokio_runtime::RuntimeThread;
 
-static SHARED: Mutex<Weak<RuntimeThread>> = Mutex::new(Weak::new());
+static SHARED_THREAD: Mutex<Weak<RuntimeThread>> = Mutex::new(Weak::new());
 
 /// Returns the process-wide handshake thread, and starts it if no other node has.
-pub(crate) fn thread() -> io::Result<Arc<RuntimeThread>> {
+pub(crate) fn shared_thread() -> io::Result<Arc<RuntimeThread>> {
     // The mutex is never poisoned, because no code panics while holding it.
-    let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = SHARED_THREAD.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(running) = shared.upgrade() {
         return Ok(running);
     }

@@ -59,11 +59,11 @@ impl MarkerFile {
             // Several updates may be queued. Each reads the flag again, so the last one writes the
             // newest value.
             if let Err(error) = write_marker(&disk, &path, marker.is_set()) {
-                let what = format!("cannot create or remove {}", path.display());
+                let message = format!("cannot create or remove {}", path.display());
                 if has_changed {
-                    error!(%error, "{what}; trying again each second");
+                    error!(%error, "{message}; trying again each second");
                 }
-                disk.report_failure(format!("{what}: {error}"));
+                disk.report_failure(format!("{message}: {error}"));
                 *marker.retry_at() = Some(Instant::now() + RETRY_AFTER);
             }
         });
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_be_created_is_reported_and_created_later() {
+    async fn failed_marker_creation_is_reported_and_retried() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("missing");
         let marker = MarkerFile::open(&dir, "marker");

@@ -4,16 +4,16 @@
 //! An idle node has only the thread that writes its log. The others start when they have work, or
 //! all nodes of the process share them.
 
-pub(crate) mod cached;
-pub(crate) mod checks;
+pub(crate) mod cached_value;
+pub(crate) mod cpu_wait;
 pub(crate) mod disk_use;
+pub(crate) mod disk_workers;
 pub(crate) mod handshakes;
-pub(crate) mod log;
+pub(crate) mod log_io;
 pub(crate) mod marker_file;
 mod on_demand;
-pub(crate) mod processor_wait;
-pub(crate) mod runtime;
-pub(crate) mod workers;
+pub(crate) mod scrub;
+pub(crate) mod tokio_runtime;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,21 +24,21 @@ use std::thread::{self, JoinHandle};
 use raft_core::FetchJob;
 use raft_log::Log;
 use raft_log::writer::Writer;
-use raft_node_disk::{BackendFiles, NodeFiles, OpenedDirectory, WatchedFiles};
+use raft_node_disk::{BackendFiles, DirectoryMonitor, NodeFiles, WatchedFiles};
 use raft_node_replica::{Backend, DiskEvent, panic_message};
 
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
-use checks::{CheckJob, NameChecks};
+use disk_workers::DiskWorkers;
 use on_demand::OnDemandThread;
-use workers::Workers;
+use scrub::{MissingFileChecker, ScrubJob};
 
 /// The threads that read and write the data directory. Each ends when its field is dropped.
 pub(crate) struct DiskThreads<T: BackendFiles> {
-    pub(crate) workers: Workers<T::Backend>,
-    pub(crate) fetches: OnDemandThread<FetchJob, T::Backend>,
+    pub(crate) workers: DiskWorkers<T::Backend>,
+    pub(crate) log_fetcher: OnDemandThread<FetchJob, T::Backend>,
     /// The thread that scrubs all files.
-    pub(crate) checks: OnDemandThread<CheckJob<T::Backend>, T::Backend>,
-    pub(crate) name_checks: NameChecks<T>,
+    pub(crate) scrubber: OnDemandThread<ScrubJob<T::Backend>, T::Backend>,
+    pub(crate) missing_file_checker: MissingFileChecker<T>,
     /// The log writer. This field is last, because dropping it blocks on the disk.
     pub(crate) writer: Writer<WatchedFiles>,
 }
@@ -48,23 +48,23 @@ impl<T: BackendFiles> DiskThreads<T> {
         path: &Path,
         files: &WatchedFiles,
         log: Log<WatchedFiles>,
-        data: T,
+        backend_files: T,
         events: &LocalQueue<T::Backend>,
     ) -> io::Result<Self> {
-        let dir = Arc::new(OpenedDirectory::new(path.to_owned())?);
+        let dir = Arc::new(DirectoryMonitor::new(path.to_owned())?);
         let node = NodeFiles {
             files: files.clone(),
             reader: log.reader(),
             snapshots: log.snapshots(),
-            data,
+            backend_files,
         };
 
         Ok(Self {
-            workers: Workers::new(&node, path, events),
-            writer: log::spawn_writer(log, dir.clone(), events.clone())?,
-            fetches: log::reader(node.reader.clone(), dir.clone(), events.clone()),
-            checks: checks::file_checks(node.clone(), path.to_owned(), events.clone()),
-            name_checks: NameChecks::new(node, dir, events.clone()),
+            workers: DiskWorkers::new(&node, path, events),
+            writer: log_io::spawn_writer(log, dir.clone(), events.clone())?,
+            log_fetcher: log_io::reader_thread(node.reader.clone(), dir.clone(), events.clone()),
+            scrubber: scrub::scrub_thread(node.clone(), path.to_owned(), events.clone()),
+            missing_file_checker: MissingFileChecker::new(node, dir, events.clone()),
         })
     }
 }
@@ -77,14 +77,14 @@ pub(crate) fn spawn_thread<T: Backend>(
 ) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.into()).spawn(move || {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
-            report_end(&events, name, &panic_message(&*panic));
+            report_thread_failure(&events, name, &panic_message(&*panic));
         }
     })
 }
 
 /// Reports a fatal failure of the thread `name` to the node loop, which then stops the node.
-fn report_end<T: Backend>(events: &LocalQueue<T>, name: &str, why: &str) {
-    let why = format!("thread {name}: {why}");
+fn report_thread_failure<T: Backend>(events: &LocalQueue<T>, name: &str, reason: &str) {
+    let reason = format!("thread {name}: {reason}");
     // Sending fails only if the node has stopped.
-    let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
+    let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(reason)));
 }

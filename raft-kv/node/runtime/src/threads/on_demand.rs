@@ -10,37 +10,37 @@ use std::time::Duration;
 
 use raft_node_replica::Backend;
 
-use super::{report_end, spawn_thread};
+use super::{report_thread_failure, spawn_thread};
 use crate::node_loop::inbox::LocalQueue;
 
 /// An on-demand thread exits after this long without a job. Starting a thread takes less than a
 /// thousandth of this time.
-const IDLE_MAX: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that runs one job. It may take further jobs from the queue.
-type Work<J> = Box<dyn FnMut(J, &Receiver<J>) + Send>;
+type RunJob<J> = Box<dyn FnMut(J, &Receiver<J>) + Send>;
 
 /// A job queue whose thread runs only while there are jobs. After the queue is dropped, the thread
 /// finishes the remaining jobs, and exits.
 pub(crate) struct OnDemandThread<J, T: Backend> {
     name: &'static str,
-    idle_max: Duration,
+    idle_timeout: Duration,
     events: LocalQueue<T>,
     jobs: Sender<J>,
-    state: Arc<Mutex<State<J>>>,
+    state: Arc<Mutex<ThreadState<J>>>,
 }
 
-struct State<J> {
+struct ThreadState<J> {
     /// The runner, parked between two threads. `None` while a thread owns it.
-    idle: Option<Runner<J>>,
+    parked_runner: Option<JobRunner<J>>,
     /// The thread that was started last.
     thread: Option<JoinHandle<()>>,
 }
 
 /// The job receiver and the job function, which each thread hands over to its successor.
-struct Runner<J> {
+struct JobRunner<J> {
     jobs: Receiver<J>,
-    work: Work<J>,
+    work: RunJob<J>,
 }
 
 impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
@@ -53,14 +53,14 @@ impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
     ) -> Self {
         let (sender, jobs) = mpsc::channel();
         let work = Box::new(work);
-        let state = State {
-            idle: Some(Runner { jobs, work }),
+        let state = ThreadState {
+            parked_runner: Some(JobRunner { jobs, work }),
             thread: None,
         };
 
         Self {
             name,
-            idle_max: IDLE_MAX,
+            idle_timeout: IDLE_TIMEOUT,
             events,
             jobs: sender,
             state: Arc::new(Mutex::new(state)),
@@ -74,18 +74,18 @@ impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
         let _ = self.jobs.send(job);
 
         let mut state = lock(&self.state);
-        let Some(runner) = state.idle.take() else {
+        let Some(runner) = state.parked_runner.take() else {
             return;
         };
 
         let shared = self.state.clone();
-        let idle_max = self.idle_max;
-        let run = move || runner.run(&shared, idle_max);
+        let idle_timeout = self.idle_timeout;
+        let run = move || runner.run(&shared, idle_timeout);
         match spawn_thread(self.name, self.events.clone(), run) {
             Ok(thread) => state.thread = Some(thread),
             Err(error) => {
-                let why = format!("it cannot be started: {error}; raise the limit on threads");
-                report_end(&self.events, self.name, &why);
+                let reason = format!("it cannot be started: {error}; raise the limit on threads");
+                report_thread_failure(&self.events, self.name, &reason);
             }
         }
     }
@@ -98,14 +98,14 @@ impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
             // A panic of the thread has already been logged.
             let _ = thread.join();
         }
-        drop(lock(&self.state).idle.take());
+        drop(lock(&self.state).parked_runner.take());
     }
 }
 
-impl<J> Runner<J> {
-    fn run(mut self, state: &Mutex<State<J>>, idle_max: Duration) {
+impl<J> JobRunner<J> {
+    fn run(mut self, state: &Mutex<ThreadState<J>>, idle_timeout: Duration) {
         loop {
-            let job = match self.jobs.recv_timeout(idle_max) {
+            let job = match self.jobs.recv_timeout(idle_timeout) {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
@@ -113,7 +113,7 @@ impl<J> Runner<J> {
                     // timeout, and its sender relies on this thread.
                     let mut state = lock(state);
                     let Ok(job) = self.jobs.try_recv() else {
-                        state.idle = Some(self);
+                        state.parked_runner = Some(self);
                         return;
                     };
                     job
@@ -125,7 +125,7 @@ impl<J> Runner<J> {
 }
 
 /// Locks the shared state. The mutex is never poisoned, because no code panics while holding it.
-fn lock<J>(state: &Mutex<State<J>>) -> MutexGuard<'_, State<J>> {
+fn lock<J>(state: &Mutex<ThreadState<J>>) -> MutexGuard<'_, ThreadState<J>> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -140,15 +140,15 @@ mod tests {
 
     /// Submits each job while the previous job's thread is exiting, or soon after.
     #[test]
-    fn no_job_is_lost_when_a_thread_ends_and_the_state_lives_on() {
-        let (inbox, _arrivals) = inbox::<AnyService>();
+    fn idle_thread_exit_loses_neither_jobs_nor_worker_state() {
+        let (inbox, _receivers) = inbox::<AnyService>();
         let (done, results) = mpsc::channel();
         let mut sum = 0;
         let mut lane = OnDemandThread::new("lane", inbox.local, move |job: u64, _| {
             sum += job;
             done.send((sum, thread::current())).unwrap();
         });
-        lane.idle_max = Duration::ZERO;
+        lane.idle_timeout = Duration::ZERO;
 
         let mut threads = HashSet::new();
         let mut job = 0;
@@ -161,7 +161,7 @@ mod tests {
         }
 
         lane.join();
-        let after_the_end = results.try_recv().unwrap_err();
-        assert_eq!(after_the_end, mpsc::TryRecvError::Disconnected);
+        let after_join = results.try_recv().unwrap_err();
+        assert_eq!(after_join, mpsc::TryRecvError::Disconnected);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use xtask_process::usage::processor_time;
+use xtask_process::usage::cpu_time;
 
 use crate::cluster::{Cluster, IDS};
 use crate::node::Settings;
@@ -33,9 +33,7 @@ pub fn run(dir: &Path, library: &str, binary: &Path) -> Result<()> {
     measure(&mut theirs, 64)?;
 
     println!("Medians of {ROUNDS} runs of {RUN_MILLIS} ms, with the quartiles.\n");
-    println!(
-        "| clients | library | inserts per second | CPU µs per insert | other processes, % |"
-    );
+    println!("| clients | library | inserts per second | CPU µs per insert | other processes, % |");
     println!("| --- | --- | --- | --- | --- |");
     for clients in [1, 64] {
         let mut our_samples = Vec::new();
@@ -49,7 +47,10 @@ pub fn run(dir: &Path, library: &str, binary: &Path) -> Result<()> {
         print_row(clients, library, &their_samples);
         let pairs = || our_samples.iter().zip(&their_samples);
         let rate = quartiles(pairs().map(|(a, b)| a.per_second / b.per_second), 2);
-        let time = quartiles(pairs().map(|(a, b)| a.cpu_micros_per_insert / b.cpu_micros_per_insert), 2);
+        let time = quartiles(
+            pairs().map(|(a, b)| a.cpu_micros_per_insert / b.cpu_micros_per_insert),
+            2,
+        );
         println!("| {clients} | ratio | {rate} | {time} | |");
     }
     Ok(())
@@ -104,7 +105,7 @@ fn measure(cluster: &mut Cluster, clients: usize) -> Result<Sample> {
 }
 
 fn cpu_seconds_of_nodes(cluster: &mut Cluster) -> Result<f64> {
-    let seconds = |id| Ok(processor_time(cluster.process_id(id))?.as_secs_f64());
+    let seconds = |id| Ok(cpu_time(cluster.process_id(id))?.as_secs_f64());
     IDS.into_iter().map(seconds).sum()
 }
 

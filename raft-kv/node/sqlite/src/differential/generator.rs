@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 
-use super::grammar::{Grammar, Table, parameter};
+use super::grammar::{Grammar, Table, random_parameter};
 use super::{Event, Step, extensions};
-use crate::command::{BoundStatement, Command, Work};
+use crate::command::{BoundStatement, Command, Operation};
 
 /// The clocks of the proposers are anywhere from 1970 to 2070.
 const NOW_MS_MAX: u64 = 100 * 365 * 24 * 3600 * 1000;
@@ -17,11 +17,11 @@ pub(super) struct Generator {
     random: Rng,
     grammar: Grammar,
     /// Repeated statements come from the cache of a replica, unless it has restarted.
-    earlier: Vec<BoundStatement>,
-    commands: u32,
+    earlier_statements: Vec<BoundStatement>,
+    command_count: u32,
     /// The number of the command that enables the user-defined functions.
-    enable_at: u32,
-    mean_batch: u32,
+    enable_extensions_at: u32,
+    mean_batch_size: u32,
 }
 
 impl Generator {
@@ -29,10 +29,10 @@ impl Generator {
         let mut random = Rng::with_seed(seed);
         Self {
             grammar: Grammar::new(&mut random),
-            earlier: Vec::new(),
-            commands: 0,
-            enable_at: random.choice([1, 1, 1, 50]).unwrap(),
-            mean_batch: random.choice([3, 8, 20]).unwrap(),
+            earlier_statements: Vec::new(),
+            command_count: 0,
+            enable_extensions_at: random.choice([1, 1, 1, 50]).unwrap(),
+            mean_batch_size: random.choice([3, 8, 20]).unwrap(),
             random,
         }
     }
@@ -40,7 +40,7 @@ impl Generator {
     /// `migrations` are those that have succeeded.
     pub(super) fn next(&mut self, tables: &[Table], migrations: &BTreeMap<u32, String>) -> Step {
         let mut command = Command {
-            work: self.work(tables, migrations),
+            operation: self.operation(tables, migrations),
             now_ms: self.random.u64(..NOW_MS_MAX),
             seed: self.random.u128(..).to_le_bytes(),
             steps_max: STEPS_MAX,
@@ -57,10 +57,10 @@ impl Generator {
         Step { command, event }
     }
 
-    fn work(&mut self, tables: &[Table], migrations: &BTreeMap<u32, String>) -> Work {
-        self.commands += 1;
-        if self.commands == self.enable_at {
-            return Work::Enable(extensions().names());
+    fn operation(&mut self, tables: &[Table], migrations: &BTreeMap<u32, String>) -> Operation {
+        self.command_count += 1;
+        if self.command_count == self.enable_extensions_at {
+            return Operation::EnableExtensions(extensions().names());
         }
         if tables
             .iter()
@@ -68,10 +68,10 @@ impl Generator {
             .count()
             < 3
         {
-            return Work::Transaction(vec![self.expand("$stored:first_table", tables)]);
+            return Operation::Transaction(vec![self.expand("$stored:first_table", tables)]);
         }
-        if self.commands < 15 {
-            return Work::Transaction(vec![self.expand("$stored:first_objects", tables)]);
+        if self.command_count < 15 {
+            return Operation::Transaction(vec![self.expand("$stored:first_objects", tables)]);
         }
 
         let count = match self.random.u8(..50) {
@@ -79,10 +79,10 @@ impl Generator {
             1..12 => self.random.u8(2..5),
             _ => 1,
         };
-        Work::Transaction((0..count).map(|_| self.statement(tables)).collect())
+        Operation::Transaction((0..count).map(|_| self.statement(tables)).collect())
     }
 
-    fn migration(&mut self, tables: &[Table], applied: &BTreeMap<u32, String>) -> Work {
+    fn migration(&mut self, tables: &[Table], applied: &BTreeMap<u32, String>) -> Operation {
         let mut number = applied.len() as u32 + 1;
         let mut script = self.expand("$stored:migration", tables).sql;
 
@@ -95,19 +95,23 @@ impl Generator {
                 script.clone_from(last);
             }
         }
-        Work::Migration {
+        Operation::Migration {
             number,
             script,
-            sqlite: rusqlite::version().into(),
+            sqlite_version: rusqlite::version().into(),
         }
     }
 
     fn statement(&mut self, tables: &[Table]) -> BoundStatement {
         if self.random.u8(..4) == 0
-            && let Some(recent) = self.random.choice(self.earlier.iter().rev().take(12))
+            && let Some(recent) = self
+                .random
+                .choice(self.earlier_statements.iter().rev().take(12))
         {
             let mut statement = recent.clone();
-            statement.params.fill_with(|| parameter(&mut self.random));
+            statement
+                .params
+                .fill_with(|| random_parameter(&mut self.random));
             return statement;
         }
 
@@ -115,7 +119,7 @@ impl Generator {
         if self.random.u8(..50) == 0 {
             statement.expected_rows = Some(1);
         }
-        self.earlier.push(statement.clone());
+        self.earlier_statements.push(statement.clone());
         statement
     }
 
@@ -125,7 +129,7 @@ impl Generator {
             2..4 => Some(Event::Crash),
             4 => Some(Event::Image),
             5..8 => Some(Event::Compare),
-            _ if self.random.u32(..self.mean_batch) == 0 => Some(Event::Commit),
+            _ if self.random.u32(..self.mean_batch_size) == 0 => Some(Event::Commit),
             _ => None,
         }
     }

@@ -28,7 +28,7 @@ pub(super) struct Table {
     pub(super) name: String,
     pub(super) columns: Vec<String>,
     /// Without `id` and generated columns.
-    pub(super) writable: Vec<String>,
+    pub(super) writable_columns: Vec<String>,
 }
 
 /// What the SQL may refer to.
@@ -36,7 +36,7 @@ pub(super) struct Table {
 struct Scope<'a> {
     table: &'a Table,
     /// What comes before the name of a column. None where there is no row.
-    row: Option<&'static str>,
+    row_prefix: Option<&'static str>,
     is_pure: bool,
     has_parameters: bool,
     depth: u32,
@@ -82,7 +82,7 @@ impl Grammar {
         let columns = Vec::from(["a", "b", "c"].map(String::from));
         let new_table = Table {
             name: format!("t{}", random.u8(..5)),
-            writable: columns.clone(),
+            writable_columns: columns.clone(),
             columns,
         };
         let mut expansion = Expansion {
@@ -95,13 +95,13 @@ impl Grammar {
         };
 
         let scope = Scope {
-            table: expansion.table('t'),
-            row: Some(""),
+            table: expansion.random_table('t'),
+            row_prefix: Some(""),
             is_pure: false,
             has_parameters: true,
             depth: 0,
         };
-        expansion.text(text, scope);
+        expansion.expand_text(text, scope);
         BoundStatement {
             sql: expansion.sql,
             params: expansion.params,
@@ -111,7 +111,7 @@ impl Grammar {
 }
 
 impl<'a> Expansion<'a> {
-    fn text(&mut self, mut text: &str, scope: Scope<'a>) {
+    fn expand_text(&mut self, mut text: &str, scope: Scope<'a>) {
         while let Some((before, after)) = text.split_once('$') {
             self.sql += before;
             text = after.trim_start_matches(|letter| matches!(letter, 'a'..='z' | '_' | ':'));
@@ -136,15 +136,15 @@ impl<'a> Expansion<'a> {
     fn enter(&mut self, name: &str, mut scope: Scope<'a>) -> Scope<'a> {
         match name {
             "other" => {
-                scope.table = self.table('t');
-                scope.row = Some("");
+                scope.table = self.random_table('t');
+                scope.row_prefix = Some("");
             }
-            "view" => scope.table = self.table('v'),
-            "fts" => scope.table = self.table('f'),
+            "view" => scope.table = self.random_table('v'),
+            "fts" => scope.table = self.random_table('f'),
             "new" => scope.table = self.new_table,
-            "rowless" => scope.row = None,
-            "inserted" => scope.row = Some("new."),
-            "deleted" => scope.row = Some("old."),
+            "rowless" => scope.row_prefix = None,
+            "inserted" => scope.row_prefix = Some("new."),
+            "deleted" => scope.row_prefix = Some("old."),
             "pure" => scope.is_pure = true,
             "stored" => scope.has_parameters = false,
             _ => panic!("there is no scope {name}"),
@@ -160,45 +160,48 @@ impl<'a> Expansion<'a> {
             "digit" => self.sql += &self.random.u8(..6).to_string(),
             "small" => self.sql += &self.random.u8(..16).to_string(),
             "table" => self.sql += &table.name,
-            "column" => match scope.row {
+            "column" => match scope.row_prefix {
                 Some(row) => {
                     self.sql += row;
-                    self.one_of(&table.columns);
+                    self.push_random_column(&table.columns);
                 }
-                None => self.rule("literal", scope),
+                None => self.expand_rule("literal", scope),
             },
-            "writable" => self.one_of(&table.writable),
-            "columns" => self.sql += &table.writable.join(", "),
-            "values" => self.text(&vec!["$value"; table.writable.len()].join(", "), scope),
+            "writable" => self.push_random_column(&table.writable_columns),
+            "columns" => self.sql += &table.writable_columns.join(", "),
+            "values" => self.expand_text(
+                &vec!["$value"; table.writable_columns.len()].join(", "),
+                scope,
+            ),
             "parameter" if scope.has_parameters => {
                 self.sql += "?";
-                self.params.push(parameter(self.random));
+                self.params.push(random_parameter(self.random));
             }
-            "parameter" => self.rule("literal", scope),
-            _ => self.rule(name, scope),
+            "parameter" => self.expand_rule("literal", scope),
+            _ => self.expand_rule(name, scope),
         }
     }
 
-    fn rule(&mut self, name: &str, mut scope: Scope<'a>) {
+    fn expand_rule(&mut self, name: &str, mut scope: Scope<'a>) {
         let Some(rule) = self.grammar.0.get(name) else {
             panic!("there is no rule {name}");
         };
         scope.depth += 1;
         if scope.depth > DEPTH_MAX {
-            return self.text(&rule[0].text, scope);
+            return self.expand_text(&rule[0].text, scope);
         }
 
         let total: u32 = rule.iter().map(|alternative| alternative.weight).sum();
         let mut point = self.random.u32(..total);
         for Alternative { weight, text } in rule {
             if point < *weight {
-                return self.text(text, scope);
+                return self.expand_text(text, scope);
             }
             point -= weight;
         }
     }
 
-    fn table(&mut self, kind: char) -> &'a Table {
+    fn random_table(&mut self, kind: char) -> &'a Table {
         let tables = Vec::from_iter(
             self.tables
                 .iter()
@@ -207,12 +210,12 @@ impl<'a> Expansion<'a> {
         self.random.choice(tables).unwrap_or(self.new_table)
     }
 
-    fn one_of(&mut self, columns: &[String]) {
+    fn push_random_column(&mut self, columns: &[String]) {
         self.sql += self.random.choice(columns).map_or("id", String::as_str);
     }
 }
 
-pub(super) fn parameter(random: &mut Rng) -> Value {
+pub(super) fn random_parameter(random: &mut Rng) -> Value {
     const TEXTS: [&str; 7] = ["red", "Red fox ", "%e_", "7", "now", "a\0b", "{\"k\":2}"];
 
     match random.u8(..100) {

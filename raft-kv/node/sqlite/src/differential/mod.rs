@@ -9,13 +9,13 @@
     reason = "a test may fail so"
 )]
 
+mod cluster_replay;
 mod generator;
 mod grammar;
-mod nodes;
-mod plain;
+mod plain_sqlite;
 mod replica;
-mod report;
 mod run;
+mod shrink;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,8 +24,8 @@ use anyhow::Result;
 use rusqlite::types::ValueRef;
 use xtask_testing::seeds;
 
-use crate::command::{Command, Output, Rejection, Work};
-use crate::{Extensions, stack};
+use crate::command::{Command, CommandOutput, Operation, Rejection};
+use crate::{Extensions, large_stack};
 use generator::Generator;
 use run::Run;
 
@@ -48,19 +48,19 @@ enum Event {
 #[derive(Default)]
 struct History {
     steps: Vec<Step>,
-    outputs: Vec<Output>,
+    outputs: Vec<CommandOutput>,
     content: Vec<String>,
 }
 
 #[test]
 fn replicas_agree_with_plain_sqlite_in_short_runs() {
-    check(0..3, 100);
+    run_seeds(0..3, 100);
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn replicas_agree_with_plain_sqlite_in_long_runs() {
-    let counts = check(0..5, 1000);
+    let counts = run_seeds(0..5, 1000);
 
     let total: usize = counts.values().sum();
     println!("{total} statements, by the outcome of their commands: {counts:?}");
@@ -75,24 +75,26 @@ fn replicas_agree_with_plain_sqlite_in_long_runs() {
 #[ignore = "slow; use cargo xtask test"]
 async fn nodes_agree_with_plain_sqlite() {
     for seed in seeds(0..1) {
-        nodes::repeat(&History::of(seed, 350)).await.unwrap();
+        cluster_replay::replay_on_cluster(&History::from_seed(seed, 350))
+            .await
+            .unwrap();
     }
 }
 
 /// Runs this number of statements for each seed, and counts them by their outcome.
-fn check(usual_seeds: Range<u64>, statements: usize) -> BTreeMap<&'static str, usize> {
+fn run_seeds(usual_seeds: Range<u64>, statements: usize) -> BTreeMap<&'static str, usize> {
     let mut counts = BTreeMap::new();
     for seed in seeds(usual_seeds) {
-        let history = History::of(seed, statements);
+        let history = History::from_seed(seed, statements);
         for (step, output) in history.steps.iter().zip(history.outputs) {
             let outcome = match output {
                 Ok(_) => "applied",
-                Err(Rejection::Refused(_)) => "refused",
+                Err(Rejection::NotAllowed(_)) => "refused",
                 Err(Rejection::Limit(_)) => "over a limit",
                 Err(Rejection::Constraint(..)) => "against a constraint",
                 Err(_) => "other error",
             };
-            *counts.entry(outcome).or_default() += step.statements();
+            *counts.entry(outcome).or_default() += step.statement_count();
         }
     }
     counts
@@ -100,11 +102,14 @@ fn check(usual_seeds: Range<u64>, statements: usize) -> BTreeMap<&'static str, u
 
 impl History {
     /// Panics unless the run passes.
-    fn of(seed: u64, statements: usize) -> Self {
+    fn from_seed(seed: u64, statements: usize) -> Self {
         let mut history = Self::default();
-        stack::run(|| match history.generate(seed, statements) {
+        large_stack::run(|| match history.generate(seed, statements) {
             Ok(()) => history,
-            Err(error) => panic!("seed {seed}:\n{}", report::explain(history.steps, error)),
+            Err(error) => panic!(
+                "seed {seed}:\n{}",
+                shrink::shrink_and_describe(history.steps, error)
+            ),
         })
     }
 
@@ -115,7 +120,7 @@ impl History {
         while statements_left > 0 {
             run.plain.update_tables()?;
             let step = generator.next(&run.plain.tables, &run.plain.migrations);
-            statements_left = statements_left.saturating_sub(step.statements());
+            statements_left = statements_left.saturating_sub(step.statement_count());
             self.steps.push(step.clone());
             run = run.step(&step)?;
         }
@@ -128,11 +133,11 @@ impl History {
 
 impl Step {
     /// A migration counts as one.
-    fn statements(&self) -> usize {
-        match &self.command.work {
-            Work::Transaction(statements) => statements.len(),
-            Work::Migration { .. } => 1,
-            Work::Enable(_) => 0,
+    fn statement_count(&self) -> usize {
+        match &self.command.operation {
+            Operation::Transaction(statements) => statements.len(),
+            Operation::Migration { .. } => 1,
+            Operation::EnableExtensions(_) => 0,
         }
     }
 }

@@ -13,14 +13,14 @@ use raft_node_database::offline;
 use raft_node_machine::SessionTable;
 use tempfile::{TempDir, tempdir};
 
-use super::{extensions, plain};
+use super::{extensions, plain_sqlite};
 use crate::Source;
-use crate::command::{Command, Output, decode, encode};
+use crate::command::{Command, CommandOutput, decode, encode};
 use crate::engine::Engine;
-use crate::reader::Limits;
+use crate::reader::RequestLimits;
 use crate::wal::MAIN_FILE;
 
-pub(super) const NO_LIMITS: Limits = Limits {
+pub(super) const NO_LIMITS: RequestLimits = RequestLimits {
     steps_max: u32::MAX,
     timeout: Duration::MAX,
     quota_bytes: u64::MAX,
@@ -37,17 +37,17 @@ impl Replica {
         Ok(Self { engine, dir })
     }
 
-    pub(super) fn apply(&mut self, batch: Vec<Command>) -> Result<Vec<Output>> {
+    pub(super) fn apply(&mut self, batch: Vec<Command>) -> Result<Vec<CommandOutput>> {
         let mut outputs = Vec::new();
         while outputs.len() < batch.len() {
-            let apply = AssertUnwindSafe(|| self.apply_part(&batch[outputs.len()..]));
+            let apply = AssertUnwindSafe(|| self.apply_one_transaction(&batch[outputs.len()..]));
             outputs.extend(catch_unwind(apply).map_err(|_| anyhow!("it has panicked"))??);
         }
         Ok(outputs)
     }
 
     /// Applies as many of the commands as the writer wants in one transaction.
-    fn apply_part(&mut self, commands: &[Command]) -> Result<Vec<Output>> {
+    fn apply_one_transaction(&mut self, commands: &[Command]) -> Result<Vec<CommandOutput>> {
         let Engine { writer, files, .. } = &mut self.engine;
         let mut outputs = Vec::new();
 
@@ -109,7 +109,10 @@ impl Replica {
     }
 
     pub(super) fn dump(&mut self) -> Result<Vec<String>> {
-        Ok(self.engine.reader()?.read(NO_LIMITS, plain::dump)??)
+        Ok(self
+            .engine
+            .reader()?
+            .read(NO_LIMITS, plain_sqlite::dump)??)
     }
 
     /// Stops, and returns the content of an export.
@@ -121,7 +124,7 @@ impl Replica {
 
         let connection = rusqlite::Connection::open(file)?;
         extensions().install(&connection)?;
-        Ok(plain::dump(&connection)?)
+        Ok(plain_sqlite::dump(&connection)?)
     }
 }
 

@@ -5,16 +5,16 @@ use std::mem::take;
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::tempdir;
 
-use super::plain::{self, Plain};
+use super::plain_sqlite::{self, PlainSqlite};
 use super::replica::Replica;
 use super::{Event, Step};
-use crate::command::{Command, Output, Rejection, encode, without_message};
-use crate::to_sql::NEEDS_UTF8;
+use crate::command::{Command, CommandOutput, Rejection, encode, strip_error_message};
+use crate::rusqlite_compat::INVALID_UTF8_MESSAGE;
 
 pub(super) struct Run {
-    pub(super) plain: Plain,
+    pub(super) plain: PlainSqlite,
     /// The outputs of the leader.
-    pub(super) outputs: Vec<Output>,
+    pub(super) outputs: Vec<CommandOutput>,
     /// Applies each command at once, in a batch of its own, and never restarts.
     leader: Replica,
     /// Applies them later, and goes through the events.
@@ -26,7 +26,7 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new() -> Result<Self> {
         Ok(Self {
-            plain: Plain::open()?,
+            plain: PlainSqlite::open()?,
             outputs: Vec::new(),
             leader: Replica::open(tempdir()?)?,
             follower: Replica::open(tempdir()?)?,
@@ -40,7 +40,7 @@ impl Run {
             .apply(vec![command.clone()])
             .context("the leader stops")?
             .remove(0);
-        self.judge(command, &output)
+        self.compare_with_plain_sqlite(command, &output)
             .context("plain SQLite has another output")?;
         self.outputs.push(output);
         self.pending.push(command.clone());
@@ -49,11 +49,11 @@ impl Run {
         self.catch_up()?;
         match event {
             Event::Commit => {}
-            Event::Compare => self.compare()?,
+            Event::Compare => self.compare_content()?,
             Event::Restart => self.follower = self.follower.restart()?,
             Event::Crash => self.follower = self.follower.crash()?,
             Event::Image => {
-                self.compare()?;
+                self.compare_content()?;
                 self.follower = self.leader.send_image()?;
             }
         }
@@ -63,19 +63,23 @@ impl Run {
     /// Returns the content.
     pub(super) fn finish(mut self) -> Result<Vec<String>> {
         self.catch_up()?;
-        self.compare()?;
+        self.compare_content()?;
 
-        let content = plain::dump(&self.plain.connection)?;
+        let content = plain_sqlite::dump(&self.plain.connection)?;
         let exported = self.follower.export().context("the export fails")?;
         compare_lines(&exported, &content).context("the export has other content")?;
         Ok(content)
     }
 
-    fn judge(&mut self, command: &Command, output: &Output) -> Result<()> {
+    fn compare_with_plain_sqlite(
+        &mut self,
+        command: &Command,
+        output: &CommandOutput,
+    ) -> Result<()> {
         // Plain SQLite has no such rules. The content will show that nothing has changed.
         match output {
-            Err(Rejection::Refused(_) | Rejection::Limit(_)) => return Ok(()),
-            Err(Rejection::Sql(why)) if why.contains(NEEDS_UTF8) => return Ok(()),
+            Err(Rejection::NotAllowed(_) | Rejection::Limit(_)) => return Ok(()),
+            Err(Rejection::Sql(reason)) if reason.contains(INVALID_UTF8_MESSAGE) => return Ok(()),
             _ => {}
         }
 
@@ -100,8 +104,8 @@ impl Run {
         Ok(())
     }
 
-    fn compare(&mut self) -> Result<()> {
-        let content = plain::dump(&self.plain.connection)?;
+    fn compare_content(&mut self) -> Result<()> {
+        let content = plain_sqlite::dump(&self.plain.connection)?;
         compare_lines(&self.follower.dump()?, &content)
             .context("plain SQLite has other content")?;
 
@@ -113,9 +117,9 @@ impl Run {
 }
 
 /// Like members, this ignores the wording of errors.
-pub(super) fn compare_outputs(found: &Output, expected: &Output) -> Result<()> {
+pub(super) fn compare_outputs(found: &CommandOutput, expected: &CommandOutput) -> Result<()> {
     ensure!(
-        without_message(&encode(found)) == without_message(&encode(expected)),
+        strip_error_message(&encode(found)) == strip_error_message(&encode(expected)),
         "\n   found {found:?}\nexpected {expected:?}"
     );
     Ok(())

@@ -4,14 +4,14 @@ use std::path::{self, Path, PathBuf};
 
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 
-use crate::command::without_message;
+use crate::command::strip_error_message;
 use crate::failure::Failure;
 use crate::reader::Reader;
-use crate::seal::{self, Seal};
-use crate::temp_files::TempFiles;
-use crate::wal::{Files, MAIN_FILE};
+use crate::temp_files::TempDirRegistration;
+use crate::wal::{DatabaseFiles, MAIN_FILE};
+use crate::wal_consistency::{self, MarkerFile};
 use crate::writer::Writer;
-use crate::{Extensions, scan, schema, stack};
+use crate::{Extensions, content_scan, large_stack, schema};
 
 #[cfg(test)]
 mod tests;
@@ -20,8 +20,8 @@ mod tests;
 /// before `files`, see [`DatabaseFiles`].
 pub(crate) struct Engine {
     pub(crate) writer: Writer,
-    pub(crate) files: Files,
-    temp_files: TempFiles,
+    pub(crate) files: DatabaseFiles,
+    temp_files: TempDirRegistration,
     main_file: PathBuf,
     extensions: Extensions,
 }
@@ -30,14 +30,14 @@ impl Engine {
     pub(crate) fn open_with(dir: &Path, extensions: &Extensions) -> Result<Self, Failure> {
         // SQLite would take a relative path that starts with `file:` for a URI.
         let main_file = path::absolute(dir)?.join(MAIN_FILE);
-        let temp_files = TempFiles::register(&path::absolute(dir)?);
+        let temp_files = TempDirRegistration::register(&path::absolute(dir)?);
 
-        let last = stack::run(|| seal::check(&main_file))?;
-        let writer = stack::run(|| Writer::open(&main_file, extensions))?;
-        let seal = Seal::open(&main_file, last, writer.stamper.clone())?;
+        let last_stamp = large_stack::run(|| wal_consistency::verify_files_match(&main_file))?;
+        let writer = large_stack::run(|| Writer::open(&main_file, extensions))?;
+        let marker_file = MarkerFile::open(&main_file, last_stamp, writer.stamper.clone())?;
         Ok(Self {
             writer,
-            files: Files::open(dir, seal)?,
+            files: DatabaseFiles::open(dir, marker_file)?,
             temp_files,
             main_file,
             extensions: extensions.clone(),
@@ -62,8 +62,8 @@ impl Database for Engine {
 
     fn apply(&mut self, mut batch: Batch<'_>) -> Result<(), Failure> {
         self.files.check_writable()?;
-        self.temp_files.prefer();
-        stack::run(|| {
+        self.temp_files.make_current();
+        large_stack::run(|| {
             while !batch.is_complete() {
                 self.writer
                     .apply(|apply| batch.run_part(|command| apply(command.bytes)))?;
@@ -74,7 +74,7 @@ impl Database for Engine {
     }
 
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
-        Ok(schema::records(&self.writer.connection)?)
+        Ok(schema::load_records(&self.writer.connection)?)
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
@@ -86,11 +86,12 @@ impl Database for Engine {
     }
 
     fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
-        let scan = stack::run(|| scan::begin(&self.main_file, &self.extensions))?;
-        let running = self.files.note_scan();
+        let scan =
+            large_stack::run(|| content_scan::begin_scan(&self.main_file, &self.extensions))?;
+        let scan_guard = self.files.register_scan();
         Ok(Scan::new(move |out| {
-            let _running = running;
-            stack::run(|| scan.write_to(out))
+            let _scan_guard = scan_guard;
+            large_stack::run(|| scan.write_to(out))
         }))
     }
 
@@ -99,6 +100,6 @@ impl Database for Engine {
     }
 
     fn compared_part(output: &[u8]) -> &[u8] {
-        without_message(output)
+        strip_error_message(output)
     }
 }

@@ -11,19 +11,19 @@ use tempfile::{TempDir, tempdir};
 
 use super::*;
 use crate::Statement;
-use crate::command::{Command, Output, Rejection, Value, Work};
-use crate::functions::error_with_code;
-use crate::reader::Limits;
+use crate::command::{Command, CommandOutput, Operation, Rejection, Value};
+use crate::deterministic_functions::error_with_code;
+use crate::reader::RequestLimits;
 
-mod bounds;
+mod determinism;
 mod extensions;
 mod fts5;
-mod functions;
-mod versions;
-mod weights;
+mod limits;
+mod mixed_sqlite_versions;
+mod step_costs;
 
 const WAL_FILE: &str = "data.sqlite-wal";
-const LIMITS: Limits = Limits {
+const LIMITS: RequestLimits = RequestLimits {
     steps_max: 100_000,
     timeout: std::time::Duration::MAX,
     quota_bytes: u64::MAX,
@@ -37,7 +37,7 @@ impl Engine {
 
 fn command(sql: &str) -> Command {
     Command {
-        work: Work::Transaction(vec![Statement::new(sql, ()).bind().unwrap()]),
+        operation: Operation::Transaction(vec![Statement::new(sql, ()).bind().unwrap()]),
         now_ms: 1_700_000_000_123,
         seed: [7; 16],
         steps_max: 100_000,
@@ -46,13 +46,13 @@ fn command(sql: &str) -> Command {
 }
 
 /// Applies one batch.
-fn apply(engine: &mut Engine, commands: impl IntoIterator<Item = Command>) -> Vec<Output> {
+fn apply(engine: &mut Engine, commands: impl IntoIterator<Item = Command>) -> Vec<CommandOutput> {
     let Engine { writer, files, .. } = engine;
     let mut done = Vec::new();
 
     writer.begin().unwrap();
     let apply = |command| writer.apply_command(command, &mut done).unwrap();
-    let outputs = stack::run(|| commands.into_iter().map(apply).collect());
+    let outputs = large_stack::run(|| commands.into_iter().map(apply).collect());
     writer.commit().unwrap();
 
     files.checkpoint_if_due(&writer.connection).unwrap();
@@ -69,7 +69,7 @@ fn execute(engine: &mut Engine, sql: &str) -> Vec<Value> {
     effects.remove(0).rows.concat()
 }
 
-fn content(engine: &mut Engine) -> Vec<u8> {
+fn scan_content(engine: &mut Engine) -> Vec<u8> {
     let mut content = Vec::new();
     engine.scan().unwrap().write_to(&mut content).unwrap();
     content
@@ -85,33 +85,36 @@ fn new_engine() -> (TempDir, Engine) {
 }
 
 fn migration(number: u32, script: &str) -> Command {
-    let work = Work::Migration {
+    let operation = Operation::Migration {
         number,
         script: script.into(),
-        sqlite: rusqlite::version().into(),
+        sqlite_version: rusqlite::version().into(),
     };
     Command {
-        work,
+        operation,
         ..command("")
     }
 }
 
 /// Applies the first command of a batch that has begun.
-fn try_command(engine: &mut Engine, command: Command) -> Result<Output, Failure> {
+fn try_command(engine: &mut Engine, command: Command) -> Result<CommandOutput, Failure> {
     engine.writer.apply_command(command, &mut Vec::new())
 }
 
 #[track_caller]
-fn assert_refused(engine: &mut Engine, sql: &str) {
+fn assert_not_allowed(engine: &mut Engine, sql: &str) {
     let output = apply(engine, [command(sql)]).remove(0);
     assert!(
-        matches!(output, Err(Rejection::Refused(_))),
+        matches!(output, Err(Rejection::NotAllowed(_))),
         "{sql}: {output:?}"
     );
 }
 
 /// Applies the commands in one batch, and each after a restart. Both must give the same.
-fn apply_in_both_ways(extensions: &Extensions, commands: &[Command]) -> Vec<Output> {
+fn apply_batched_and_with_restarts(
+    extensions: &Extensions,
+    commands: &[Command],
+) -> Vec<CommandOutput> {
     let open = |dir: &TempDir| Engine::open_with(dir.path(), extensions).unwrap();
     let together = tempdir().unwrap();
     let outputs = apply(&mut open(&together), commands.to_vec());
@@ -121,26 +124,26 @@ fn apply_in_both_ways(extensions: &Extensions, commands: &[Command]) -> Vec<Outp
         let found = apply(&mut open(&alone), [command.clone()]).remove(0);
         assert_eq!(found, *output, "{command:?}");
     }
-    assert!(content(&mut open(&alone)) == content(&mut open(&together)));
+    assert!(scan_content(&mut open(&alone)) == scan_content(&mut open(&together)));
     outputs
 }
 
 /// Each command comes with whether it succeeds.
 fn assert_equal_outcomes(extensions: &Extensions, script: &[(Command, bool)]) {
     let commands: Vec<Command> = script.iter().map(|(command, _)| command.clone()).collect();
-    let outputs = apply_in_both_ways(extensions, &commands);
+    let outputs = apply_batched_and_with_restarts(extensions, &commands);
     for ((command, succeeds), output) in script.iter().zip(outputs) {
         assert_eq!(output.is_ok(), *succeeds, "{command:?}: {output:?}");
     }
 }
 
-fn count_to(end: u32) -> String {
+fn counting_cte(end: u32) -> String {
     format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {end})")
 }
 
 #[test]
 fn results_depend_neither_on_batches_nor_on_restarts() {
-    let endless = format!("{} INSERT INTO log SELECT i FROM n", count_to(u32::MAX));
+    let endless = format!("{} INSERT INTO log SELECT i FROM n", counting_cte(u32::MAX));
     let script = [
         ("CREATE TABLE log (x)", true),
         (
@@ -191,18 +194,18 @@ fn results_depend_neither_on_batches_nor_on_restarts() {
     }
 
     let mut alone = Engine::open(dir.path()).unwrap();
-    assert_eq!(content(&mut alone), content(&mut together));
+    assert_eq!(scan_content(&mut alone), scan_content(&mut together));
     let rows = execute(&mut together, "SELECT count(*) FROM t");
     assert_eq!(rows, [Value::Integer(4)]);
 }
 
 #[test]
-fn a_cached_statement_reaches_the_step_limit_exactly_when_a_new_one_does() {
+fn step_limit_is_the_same_for_cached_and_new_statements() {
     let (_dir, mut engine) = new_engine();
     let mut verdicts = Vec::new();
 
     for end in 40..140 {
-        let sql = format!("{} SELECT max(i) FROM n", count_to(end));
+        let sql = format!("{} SELECT max(i) FROM n", counting_cte(end));
         let limited = Command {
             steps_max: 1000,
             ..command(&sql)
@@ -247,7 +250,7 @@ fn time_and_random_numbers_come_from_the_command() {
 /// If the scanned content changed, members of two releases would report replica divergence during
 /// an upgrade. Even the SQL that creates our internal tables counts.
 #[test]
-fn the_form_of_the_content_does_not_change() {
+fn scanned_content_matches_golden_checksum() {
     let (_dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE TABLE t (a, b, c, d, e)");
     execute(
@@ -255,11 +258,11 @@ fn the_form_of_the_content_does_not_change() {
         "INSERT INTO t VALUES (NULL, -1, 0.5, 'text', x'00ff')",
     );
 
-    assert_eq!(crc32c::crc32c(&content(&mut engine)), 503_330_226);
+    assert_eq!(crc32c::crc32c(&scan_content(&mut engine)), 503_330_226);
 }
 
 #[test]
-fn the_content_tells_databases_apart() {
+fn scanned_content_differs_after_each_schema_or_row_change() {
     let changes = [
         "CREATE TABLE t (x)",
         "INSERT INTO t VALUES (1)",
@@ -275,21 +278,21 @@ fn the_content_tells_databases_apart() {
     ];
 
     let (_dir, mut engine) = new_engine();
-    let mut seen = vec![content(&mut engine)];
+    let mut seen = vec![scan_content(&mut engine)];
     for sql in changes {
         execute(&mut engine, sql);
-        let content = content(&mut engine);
+        let content = scan_content(&mut engine);
         assert!(!seen.contains(&content), "{sql}");
         seen.push(content);
     }
 }
 
 #[test]
-fn a_scan_sees_the_moment_of_its_start_and_finds_damage() {
+fn scan_ignores_later_writes_and_detects_corruption() {
     let (dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE TABLE t (x UNIQUE)");
     execute(&mut engine, "INSERT INTO t VALUES ('needle')");
-    let before = content(&mut engine);
+    let before = scan_content(&mut engine);
 
     let scan = engine.scan().unwrap();
     execute(&mut engine, "INSERT INTO t VALUES ('later')");
@@ -309,11 +312,11 @@ fn a_scan_sees_the_moment_of_its_start_and_finds_damage() {
 
     let scan = Engine::open(dir.path()).unwrap().scan().unwrap();
     let failure = scan.write_to(&mut Vec::new()).unwrap_err();
-    assert_eq!(failure.fault, Fault::Damaged, "{failure}");
+    assert_eq!(failure.fault, Fault::Corrupt, "{failure}");
 }
 
 #[test]
-fn the_files_only_grow_while_an_image_exists_and_the_wal_shrinks_afterwards() {
+fn checkpoints_are_postponed_while_an_image_exists() {
     let (dir, mut engine) = new_engine();
     let read = |name| fs::read(dir.path().join(name)).unwrap();
     let grow = "INSERT INTO t VALUES (zeroblob(6000000))";
@@ -349,7 +352,7 @@ fn the_files_only_grow_while_an_image_exists_and_the_wal_shrinks_afterwards() {
 }
 
 #[test]
-fn a_full_disk_is_no_output() {
+fn full_disk_is_a_node_failure_and_not_a_command_output() {
     let (_dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE TABLE t (x)");
     let writer = &mut engine.writer;

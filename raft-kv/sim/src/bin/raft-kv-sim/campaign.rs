@@ -12,10 +12,10 @@ use raft_kv_sim::{Mark, Marks, Report};
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::{Arguments, simulate};
-use crate::show;
+use crate::single_seed;
 
 /// The number of seeds after which the progress is saved.
-const CHUNK: u64 = 200;
+const SEEDS_PER_CHUNK: u64 = 200;
 /// The number of failures that are described. Further ones are only counted.
 const FAILURES_SHOWN: usize = 10;
 
@@ -61,7 +61,7 @@ impl Totals {
 
 /// Runs up to `count` seeds from `first` on, in parallel, until the time `until`. Passes the
 /// results to `take` in any order, and stops early if it returns false.
-pub(crate) fn all<T: Send>(
+pub(crate) fn run_seeds_in_parallel<T: Send>(
     first: u64,
     count: u64,
     until: Option<Instant>,
@@ -109,20 +109,20 @@ pub(crate) fn jobs(arguments: &Arguments) -> usize {
 }
 
 /// Prints the hash of each run.
-fn hashes(arguments: &Arguments) -> bool {
+fn print_hashes(arguments: &Arguments) -> bool {
     let mut lines = Vec::new();
-    let mut good = true;
+    let mut has_passed = true;
     let count = arguments.seeds.unwrap_or(4);
     let run = |seed| simulate(&arguments.setup(seed), false);
 
-    all(
+    run_seeds_in_parallel(
         arguments.first,
         count,
         None,
         jobs(arguments),
         run,
         |report| {
-            good &= report.violation.is_none();
+            has_passed &= report.violation.is_none();
             lines.push((report.setup.seed, report.hash));
             true
         },
@@ -133,13 +133,13 @@ fn hashes(arguments: &Arguments) -> bool {
     for (seed, hash) in lines {
         println!("{seed} {hash:016x}");
     }
-    good
+    has_passed
 }
 
 /// Runs the requested seeds. Returns whether all of them succeeded.
 pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
     if arguments.hashes {
-        return Ok(hashes(arguments));
+        return Ok(print_hashes(arguments));
     }
 
     let begun = Instant::now();
@@ -157,7 +157,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
     }
 
     let failed_before = totals.failed.len();
-    let bar = bar(
+    let bar = progress_bar(
         end.saturating_sub(first),
         until.is_some() && arguments.seeds.is_none(),
     );
@@ -165,9 +165,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
 
     while first < end && until.is_none_or(|until| Instant::now() < until) {
         // Each chunk is complete, so the saved progress has no gaps.
-        let count = (end - first).min(CHUNK);
+        let count = (end - first).min(SEEDS_PER_CHUNK);
         let mut chunk = Totals::default();
-        all(
+        run_seeds_in_parallel(
             first,
             count,
             until,
@@ -180,10 +180,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
                 if report.violation.is_some() && failures <= FAILURES_SHOWN {
                     // Only the first failure comes with its last records.
                     let last = if failures == 1 { arguments.last } else { 0 };
-                    bar.suspend(|| show::failure(&report, last));
+                    bar.suspend(|| single_seed::print_failure(&report, last));
                 }
                 bar.inc(1);
-                bar.set_message(message(&totals, begun));
+                bar.set_message(progress_message(&totals, begun));
                 true
             },
         );
@@ -194,13 +194,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
         }
 
         if let Some(file) = &arguments.resume {
-            write_down(file, first, chunk)?;
+            save_chunk(file, first, chunk)?;
         }
         first += count;
     }
 
     bar.finish_and_clear();
-    summary(&totals, begun);
+    print_summary(&totals, begun);
 
     let missing: Vec<Mark> = totals.marks.missing(totals.has_database).collect();
     let unreached = arguments.marks && !missing.is_empty();
@@ -227,7 +227,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
         && !unreached)
 }
 
-fn bar(count: u64, endless: bool) -> ProgressBar {
+fn progress_bar(count: u64, endless: bool) -> ProgressBar {
     let bar = if endless {
         ProgressBar::new_spinner()
     } else {
@@ -241,7 +241,7 @@ fn bar(count: u64, endless: bool) -> ProgressBar {
     bar
 }
 
-fn message(totals: &Totals, begun: Instant) -> String {
+fn progress_message(totals: &Totals, begun: Instant) -> String {
     let seconds = begun.elapsed().as_secs_f64().max(0.001);
     let required = Mark::required(totals.has_database).count();
     let missing = totals.marks.missing(totals.has_database).count();
@@ -255,12 +255,12 @@ fn message(totals: &Totals, begun: Instant) -> String {
     )
 }
 
-fn summary(totals: &Totals, begun: Instant) {
+fn print_summary(totals: &Totals, begun: Instant) {
     println!(
         "{} seeds in {:.1} s: {}; {:.1} h of virtual time, {} operations acknowledged, {} % of all concurrent on a key",
         totals.seeds,
         begun.elapsed().as_secs_f64(),
-        message(totals, begun),
+        progress_message(totals, begun),
         totals.virtual_time.as_secs_f64() / 3600.0,
         totals.acknowledged,
         totals.concurrent * 100 / totals.acknowledged.max(1)
@@ -328,7 +328,7 @@ fn resume(file: &Path, first: u64, totals: &mut Totals) -> Result<u64, String> {
     Ok(next)
 }
 
-fn write_down(file: &Path, first: u64, chunk: Totals) -> Result<(), String> {
+fn save_chunk(file: &Path, first: u64, chunk: Totals) -> Result<(), String> {
     let saved = SavedChunk {
         first,
         end: first + chunk.seeds,

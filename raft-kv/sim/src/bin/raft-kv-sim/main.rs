@@ -2,7 +2,7 @@
 
 mod arguments;
 mod campaign;
-mod show;
+mod single_seed;
 
 use std::process::ExitCode;
 
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
 /// Returns whether all runs succeeded.
 fn run(arguments: &Arguments) -> Result<bool, String> {
     match arguments.seed {
-        Some(seed) => show::one(arguments, seed),
+        Some(seed) => single_seed::run_seed(arguments, seed),
         None => campaign::run(arguments),
     }
 }

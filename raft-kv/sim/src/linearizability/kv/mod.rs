@@ -3,10 +3,10 @@
 //! It is written from the documentation of [`raft_kv_api`], not from the code of
 //! [`raft_kv_store`] that it checks.
 
-mod compare;
-mod coordination;
-mod show;
+mod conditions;
+mod format;
 mod state;
+mod transactions_and_leases;
 
 use raft_kv_api::{
     self as api, CommandReply, LeaseReply, LeaseRequest, Query, QueryReply, Revision, SessionReply,
@@ -14,7 +14,7 @@ use raft_kv_api::{
 
 use super::Model;
 
-pub(crate) use compare::relates;
+pub(crate) use conditions::satisfies_relation;
 pub use state::StoreState;
 
 /// A request to the store.
@@ -25,7 +25,7 @@ pub enum Input {
     /// Serve a linearizable query.
     Read(Query),
     /// Serve a request about leases.
-    Ask(LeaseRequest),
+    Lease(LeaseRequest),
 }
 
 /// A reply of the store.
@@ -49,9 +49,9 @@ pub enum Output {
     /// The rejection of a renewal, because the lease does not exist.
     NoSuchLease,
     /// The reply to a request about leases.
-    Answer {
+    Lease {
         /// The reply.
-        answer: LeaseReply,
+        lease_reply: LeaseReply,
         /// The revision in the header of the response, if it is known.
         revision: Option<Revision>,
     },
@@ -96,15 +96,19 @@ impl Model for StoreModel {
                 write(&mut next, operation, Some(reply))
             }
             (Input::Read(query), Some(Output::Read { reply, revision })) => {
-                is_current(*revision) && state.answers(query, reply)
+                is_current(*revision) && state.is_correct_reply(query, reply)
             }
-            (Input::Ask(question), Some(Output::Answer { answer, revision })) => {
-                is_current(*revision) && state.tells(question, answer)
+            (
+                Input::Lease(request),
+                Some(Output::Lease {
+                    lease_reply,
+                    revision,
+                }),
+            ) => is_current(*revision) && state.is_correct_lease_reply(request, lease_reply),
+            (Input::Lease(LeaseRequest::KeepAlive { lease }), Some(Output::NoSuchLease)) => {
+                !state.contains_lease(*lease)
             }
-            (Input::Ask(LeaseRequest::KeepAlive { lease }), Some(Output::NoSuchLease)) => {
-                !state.has(*lease)
-            }
-            (Input::Read(_) | Input::Ask(_), None) => true,
+            (Input::Read(_) | Input::Lease(_), None) => true,
             // The reply is of another kind than the request.
             (_, Some(_)) => false,
         };
@@ -113,13 +117,13 @@ impl Model for StoreModel {
     }
 
     fn describe(&self, input: &Input, output: Option<&Output>) -> String {
-        show::describe(input, output)
+        format::describe(input, output)
     }
 }
 
 /// Executes a write, and returns whether the reply that the client got is correct.
 fn write(state: &mut StoreState, operation: &api::Operation, reply: Option<&CommandReply>) -> bool {
-    let Some(expected) = state.carry_out(operation) else {
+    let Some(expected) = state.execute(operation) else {
         return true;
     };
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_api::{
     CommandReply, Condition, Delete, DeleteReply, Event, Expire, Grant, GrantReply, KeyRange,
-    KeyValue, LeaseId, Operation, Put, PutReply, Query, QueryReply, Refusal, Revision, Revoke,
+    KeyValue, LeaseId, Operation, Put, PutReply, Query, QueryReply, Rejection, Revision, Revoke,
     SortBy,
 };
 
-use super::compare::compare;
-use super::show;
+use super::conditions::condition_holds;
+use super::format;
 
 /// The keys, the leases and the revision of the store.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -49,7 +49,7 @@ impl fmt::Debug for StoreState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "@{}", self.revision)?;
         for (key, record) in &*self.keys {
-            write!(f, " {}", show::key_value(&record.key_value(key)))?;
+            write!(f, " {}", format::key_value(&record.key_value(key)))?;
         }
         if !self.leases.is_empty() {
             write!(f, " leases {:?}", self.leases)?;
@@ -74,12 +74,12 @@ impl Record {
 impl StoreState {
     /// Executes an operation and returns its reply, or `None` if the operation changes neither keys
     /// nor leases.
-    pub(crate) fn carry_out(&mut self, operation: &Operation) -> Option<CommandReply> {
+    pub(crate) fn execute(&mut self, operation: &Operation) -> Option<CommandReply> {
         Some(match operation {
-            Operation::Put(put, conditions) => match self.first_failed(conditions) {
+            Operation::Put(put, conditions) => match self.first_failed_condition(conditions) {
                 Some(failed) => self.condition_failed(failed),
                 None => match self.put(put) {
-                    Err(refusal) => CommandReply::Refused(refusal),
+                    Err(rejection) => CommandReply::Rejected(rejection),
                     Ok(previous) => {
                         self.revision += 1;
                         CommandReply::Put(PutReply {
@@ -95,7 +95,7 @@ impl StoreState {
                     want_previous,
                 },
                 conditions,
-            ) => match self.first_failed(conditions) {
+            ) => match self.first_failed_condition(conditions) {
                 Some(failed) => self.condition_failed(failed),
                 None => {
                     let found = self.delete(keys);
@@ -109,8 +109,8 @@ impl StoreState {
                 }
             },
             Operation::Transaction(transaction) => self.transact(transaction),
-            Operation::Grant(Grant { lease, .. }) if self.has(*lease) => {
-                CommandReply::Refused(Refusal::LeaseExists)
+            Operation::Grant(Grant { lease, .. }) if self.contains_lease(*lease) => {
+                CommandReply::Rejected(Rejection::LeaseExists)
             }
             Operation::Grant(Grant { ttl_ms, lease }) => {
                 let lease = *lease;
@@ -118,7 +118,7 @@ impl StoreState {
                 CommandReply::Granted(GrantReply { lease })
             }
             Operation::Revoke(Revoke { lease }) if !self.leases.contains_key(lease) => {
-                CommandReply::Refused(Refusal::NoSuchLease)
+                CommandReply::Rejected(Rejection::NoSuchLease)
             }
             Operation::Revoke(Revoke { lease }) => self.end_leases(&[*lease]),
             Operation::Expire(Expire { leases, .. }) => self.end_leases(leases),
@@ -132,23 +132,23 @@ impl StoreState {
     }
 
     /// Returns the key-values in a range, sorted by key.
-    pub(crate) fn found(&self, keys: &KeyRange) -> Vec<KeyValue> {
+    pub(crate) fn key_values_in(&self, keys: &KeyRange) -> Vec<KeyValue> {
         let within = self.keys.iter().filter(|(key, _)| contains(keys, key));
         within.map(|(key, record)| record.key_value(key)).collect()
     }
 
     /// Returns whether `reply` is correct. A long reply may be truncated.
-    pub(crate) fn answers(&self, query: &Query, reply: &QueryReply) -> bool {
-        let whole = self.answer(query);
+    pub(crate) fn is_correct_reply(&self, query: &Query, reply: &QueryReply) -> bool {
+        let whole = self.query(query);
         let cut = reply.kvs.len() < whole.kvs.len();
         reply.count == whole.count
             && reply.more == (cut || whole.more)
-            && is_cut(&whole.kvs, &reply.kvs)
+            && is_valid_prefix(&whole.kvs, &reply.kvs)
     }
 
     /// Returns the complete reply to a query.
-    pub(super) fn answer(&self, query: &Query) -> QueryReply {
-        let mut kvs = self.found(&query.keys);
+    pub(super) fn query(&self, query: &Query) -> QueryReply {
+        let mut kvs = self.key_values_in(&query.keys);
         let count = kvs.len() as u64;
 
         if query.count_only {
@@ -219,9 +219,12 @@ impl StoreState {
         events
     }
 
-    pub(super) fn first_failed<'a>(&self, conditions: &'a [Condition]) -> Option<&'a Condition> {
+    pub(super) fn first_failed_condition<'a>(
+        &self,
+        conditions: &'a [Condition],
+    ) -> Option<&'a Condition> {
         conditions.iter().find(|condition| {
-            let holds = |record| compare(record, condition.relation, &condition.field);
+            let holds = |record| condition_holds(record, condition.relation, &condition.field);
             let within = self
                 .keys
                 .iter()
@@ -239,24 +242,24 @@ impl StoreState {
         }
     }
 
-    pub(super) fn has_lease(&self, lease: LeaseId) -> bool {
+    pub(super) fn is_usable_lease(&self, lease: LeaseId) -> bool {
         lease == 0 || self.leases.contains_key(&lease)
     }
 
     /// Puts a key, and returns its previous value if the client asked for it.
-    pub(super) fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Refusal> {
+    pub(super) fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Rejection> {
         let revision = self.revision + 1;
         let previous = self.key_value(&put.key);
 
         let mut value = put.value.clone();
         let mut lease = put.lease;
         if put.keep_value || put.keep_lease {
-            let kept = previous.clone().ok_or(Refusal::NoSuchKey)?;
+            let kept = previous.clone().ok_or(Rejection::NoSuchKey)?;
             value = if put.keep_value { kept.value } else { value };
             lease = if put.keep_lease { kept.lease } else { lease };
         }
-        if !self.has_lease(lease) {
-            return Err(Refusal::NoSuchLease);
+        if !self.is_usable_lease(lease) {
+            return Err(Rejection::NoSuchLease);
         }
 
         let (create_revision, version) = match &previous {
@@ -281,7 +284,7 @@ impl StoreState {
 
     /// Deletes keys, and returns them.
     pub(super) fn delete(&mut self, keys: &KeyRange) -> Vec<KeyValue> {
-        let found = self.found(keys);
+        let found = self.key_values_in(keys);
         if !found.is_empty() {
             let map = Arc::make_mut(&mut self.keys);
             for kv in &found {
@@ -305,6 +308,6 @@ fn contains(keys: &KeyRange, key: &Bytes) -> bool {
 }
 
 /// Returns whether `cut` is a beginning of `whole`. It may be empty only if `whole` is.
-fn is_cut(whole: &[KeyValue], cut: &[KeyValue]) -> bool {
+fn is_valid_prefix(whole: &[KeyValue], cut: &[KeyValue]) -> bool {
     whole.starts_with(cut) && (whole.is_empty() || !cut.is_empty())
 }

@@ -27,7 +27,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 
-use super::connection::Failed;
+use super::connection::BoxError;
 use super::endpoint::EtcdOptions;
 
 /// Performs the TLS handshake with an etcd member, whose certificate must be valid for `host`.
@@ -35,13 +35,16 @@ pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
     options: &EtcdOptions,
-) -> Result<TlsStream<S>, Failed> {
-    let connector = TlsConnector::from(Arc::new(config(options)?));
+) -> Result<TlsStream<S>, BoxError> {
+    let connector = TlsConnector::from(Arc::new(client_config(options)?));
     let name = host.to_owned().try_into()?;
-    connector.connect(name, stream).await.map_err(with_advice)
+    connector
+        .connect(name, stream)
+        .await
+        .map_err(with_certificate_hint)
 }
 
-fn with_advice(error: io::Error) -> Failed {
+fn with_certificate_hint(error: io::Error) -> BoxError {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(_)) => format!(
             "{error}; use an address that it names, and give its CA or the certificate itself with --cacert; \
@@ -52,7 +55,7 @@ fn with_advice(error: io::Error) -> Failed {
     }
 }
 
-fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
+fn client_config(options: &EtcdOptions) -> Result<ClientConfig, BoxError> {
     #[expect(
         deprecated,
         reason = "it has no post-quantum key exchange; the alternative is a large C build"
@@ -60,12 +63,12 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
     let provider = Arc::new(crypto::ring::default_provider());
     let trusted = match &options.ca {
         _ if options.skip_verify => None,
-        Some(file) => Some(certificates(file)?),
+        Some(file) => Some(read_pem_certificates(file)?),
         None => Some(system_certificates()?),
     };
-    let verifier = Verifier {
+    let verifier = EtcdCertVerifier {
         trusted,
-        algorithms: p521::added_to(provider.signature_verification_algorithms),
+        algorithms: p521::extend_algorithms(provider.signature_verification_algorithms),
     };
 
     let config = ClientConfig::builder_with_provider(provider.clone())
@@ -74,8 +77,8 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &options.certificate {
         Some((certificate, key)) => {
-            let own = own_certificate(certificate, key, &provider)?;
-            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
+            let certified_key = load_client_certificate(certificate, key, &provider)?;
+            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)))
         }
         None => config.with_no_client_auth(),
     };
@@ -86,57 +89,58 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
 }
 
 /// The CAs of the system. If `SSL_CERT_FILE` or `SSL_CERT_DIR` is set, only those that they name.
-fn system_certificates() -> Result<Vec<CertificateDer<'static>>, Failed> {
-    let found = rustls_native_certs::load_native_certs();
+fn system_certificates() -> Result<Vec<CertificateDer<'static>>, BoxError> {
+    let loaded = rustls_native_certs::load_native_certs();
     // One unreadable file must not prevent the use of the others.
-    if found.certs.is_empty()
-        && let Some(error) = found.errors.first()
+    if loaded.certs.is_empty()
+        && let Some(error) = loaded.errors.first()
     {
         return Err(format!("cannot load the CAs of the system: {error}").into());
     }
-    Ok(found.certs)
+    Ok(loaded.certs)
 }
 
 /// Loads the client certificate and its key. Only etcd validates the certificate, because rustls
 /// would reject X.509 version 1.
-fn own_certificate(
+fn load_client_certificate(
     certificate: &Path,
     key_file: &Path,
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, Failed> {
-    let shown = key_file.display();
-    let key = PrivateKeyDer::from_pem_file(key_file).map_err(|why| format!("{shown}: {why}"))?;
+) -> Result<CertifiedKey, BoxError> {
+    let key_path = key_file.display();
+    let key =
+        PrivateKeyDer::from_pem_file(key_file).map_err(|error| format!("{key_path}: {error}"))?;
     let key = provider
         .key_provider
         .load_private_key(key.clone_key())
-        .or_else(|why| p521::signing_key(&key).ok_or(why))
-        .map_err(|why| format!("{shown}: {why}"))?;
+        .or_else(|error| p521::signing_key(&key).ok_or(error))
+        .map_err(|error| format!("{key_path}: {error}"))?;
 
-    let own = CertifiedKey::new(certificates(certificate)?, key);
-    if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-        return Err(format!("{shown} is not the key of {}", certificate.display()).into());
+    let certified_key = CertifiedKey::new(read_pem_certificates(certificate)?, key);
+    if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(format!("{key_path} is not the key of {}", certificate.display()).into());
     }
-    Ok(own)
+    Ok(certified_key)
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_pem_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match all {
         Ok(all) if all.is_empty() => Err(format!("{} has no certificate in PEM", file.display())),
-        all => all.map_err(|why| format!("{}: {why}", file.display())),
+        all => all.map_err(|error| format!("{}: {error}", file.display())),
     }
 }
 
 /// Verifies the server certificate of an etcd member.
 #[derive(Debug)]
-struct Verifier {
+struct EtcdCertVerifier {
     /// The trusted CAs and member certificates. None accepts every certificate. A handshake
     /// signature then proves nothing, and is not checked either.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for EtcdCertVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -163,7 +167,7 @@ impl ServerCertVerifier for Verifier {
         match chain {
             // A directly trusted certificate needs no CA, and may be a CA itself. rustls checks the
             // validity period first, so no other error hides that the certificate has expired.
-            Err(error) if trusted.contains(certificate) && !is_about_time(&error) => {}
+            Err(error) if trusted.contains(certificate) && !is_validity_period_error(&error) => {}
             chain => chain?,
         }
 
@@ -200,7 +204,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-fn is_about_time(error: &Error) -> bool {
+fn is_validity_period_error(error: &Error) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     matches!(
         error,

@@ -19,39 +19,51 @@ use tokio_rustls::rustls::{Error, SignatureAlgorithm, SignatureScheme};
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
 /// Returns the signature verification algorithms of ring, extended by those for P-521.
-pub(super) fn added_to(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
+pub(super) fn extend_algorithms(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     // rustls needs lists that are never freed, so they are made only once.
     static ALGORITHMS: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
     *ALGORITHMS.get_or_init(|| {
-        let and = |others: &[Algorithm], added: &[Algorithm]| &*[others, added].concat().leak();
+        let concat_static =
+            |existing: &[Algorithm], added: &[Algorithm]| &*[existing, added].concat().leak();
 
         // In TLS 1.2, a scheme names only the hash, and a key on any curve may use it.
-        let schemes = ring.mapping.iter().map(|&(scheme, others)| match scheme {
-            SignatureScheme::ECDSA_NISTP256_SHA256 => (scheme, and(others, &[&Hash::Sha256])),
-            SignatureScheme::ECDSA_NISTP384_SHA384 => (scheme, and(others, &[&Hash::Sha384])),
-            _ => (scheme, others),
+        let schemes = ring.mapping.iter().map(|&(scheme, existing)| match scheme {
+            SignatureScheme::ECDSA_NISTP256_SHA256 => {
+                (scheme, concat_static(existing, &[&P521Verifier::Sha256]))
+            }
+            SignatureScheme::ECDSA_NISTP384_SHA384 => {
+                (scheme, concat_static(existing, &[&P521Verifier::Sha384]))
+            }
+            _ => (scheme, existing),
         });
         // List the P-521 scheme last, or members with keys on other curves would choose it too.
-        let own = (SCHEME, and(&[], &[&Hash::Sha512]));
+        let p521_scheme = (P521_SCHEME, concat_static(&[], &[&P521Verifier::Sha512]));
 
         WebPkiSupportedAlgorithms {
-            all: and(ring.all, &[&Hash::Sha256, &Hash::Sha384, &Hash::Sha512]),
-            mapping: schemes.chain([own]).collect::<Vec<_>>().leak(),
+            all: concat_static(
+                ring.all,
+                &[
+                    &P521Verifier::Sha256,
+                    &P521Verifier::Sha384,
+                    &P521Verifier::Sha512,
+                ],
+            ),
+            mapping: schemes.chain([p521_scheme]).collect::<Vec<_>>().leak(),
         }
     })
 }
 
-const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
+const P521_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
 /// Verifies ECDSA signatures on P-521, with one variant for each hash function.
 #[derive(Debug)]
-enum Hash {
+enum P521Verifier {
     Sha256,
     Sha384,
     Sha512,
 }
 
-impl SignatureVerificationAlgorithm for Hash {
+impl SignatureVerificationAlgorithm for P521Verifier {
     fn verify_signature(
         &self,
         public_key: &[u8],
@@ -93,26 +105,26 @@ pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>
         PrivateKeyDer::Sec1(key) => SecretKey::from_sec1_der(key.secret_sec1_der()).ok()?,
         _ => return None,
     };
-    key_of(&secret)
+    signing_key_from_secret(&secret)
 }
 
-pub(super) fn key_of(secret: &SecretKey) -> Option<Arc<dyn SigningKey>> {
+pub(super) fn signing_key_from_secret(secret: &SecretKey) -> Option<Arc<dyn SigningKey>> {
     let key = ecdsa::SigningKey::from_bytes(&secret.to_bytes()).ok()?;
-    Some(Arc::new(Key(key)))
+    Some(Arc::new(P521SigningKey(key)))
 }
 
 #[derive(Clone)]
-struct Key(ecdsa::SigningKey);
+struct P521SigningKey(ecdsa::SigningKey);
 
-impl fmt::Debug for Key {
+impl fmt::Debug for P521SigningKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Key").finish_non_exhaustive()
     }
 }
 
-impl SigningKey for Key {
+impl SigningKey for P521SigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        if !offered.contains(&SCHEME) {
+        if !offered.contains(&P521_SCHEME) {
             return None;
         }
         Some(Box::new(self.clone()))
@@ -123,7 +135,7 @@ impl SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for P521SigningKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature: Signature = self
             .0
@@ -133,6 +145,6 @@ impl Signer for Key {
     }
 
     fn scheme(&self) -> SignatureScheme {
-        SCHEME
+        P521_SCHEME
     }
 }

@@ -10,17 +10,17 @@ use tokio_rustls::rustls::{ServerConfig, SupportedProtocolVersion};
 
 use super::*;
 
-fn file(name: &str) -> PathBuf {
+fn fixture_path(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/backup/etcd/tls");
     folder.join(name)
 }
 
-fn provider() -> CryptoProvider {
+fn crypto_provider() -> CryptoProvider {
     #[expect(deprecated, reason = "as in the code")]
     crypto::ring::default_provider()
 }
 
-fn trusting(file: &Path) -> EtcdOptions {
+fn options_trusting(file: &Path) -> EtcdOptions {
     EtcdOptions {
         ca: Some(file.to_owned()),
         ..EtcdOptions::new(Vec::new())
@@ -28,10 +28,14 @@ fn trusting(file: &Path) -> EtcdOptions {
 }
 
 /// Creates a PEM file with a self-signed certificate for `localhost`, and its key.
-fn self_signed() -> tempfile::NamedTempFile {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+fn self_signed_pem() -> tempfile::NamedTempFile {
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    fs::write(
+        &file,
+        generated.cert.pem() + &generated.signing_key.serialize_pem(),
+    )
+    .unwrap();
     file
 }
 
@@ -41,38 +45,45 @@ async fn handshake(
     host: &str,
     options: &EtcdOptions,
 ) -> Result<(), String> {
-    let config = ServerConfig::builder_with_provider(Arc::new(provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(server)));
-    let (near, far) = tokio::io::duplex(1 << 16);
-    let accepted = TlsAcceptor::from(Arc::new(config)).accept(far);
-    let (connected, _) = tokio::join!(connect(near, host, options), accepted);
-    connected.map(drop).map_err(|why| why.to_string())
+    let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
+    let accepted = TlsAcceptor::from(Arc::new(config)).accept(server_stream);
+    let (connected, _) = tokio::join!(connect(client_stream, host, options), accepted);
+    connected.map(drop).map_err(|error| error.to_string())
 }
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_server_needs_a_trusted_certificate_with_its_name_and_the_key() {
-    let p521 = file("test-p521.pem");
-    let p256 = self_signed();
-    let other = self_signed();
-    let load = |file: &Path| own_certificate(file, file, &provider()).unwrap();
+async fn tls_handshake_requires_a_trusted_certificate_with_matching_name_and_key() {
+    let p521 = fixture_path("test-p521.pem");
+    let p256 = self_signed_pem();
+    let other = self_signed_pem();
+    let load = |file: &Path| load_client_certificate(file, file, &crypto_provider()).unwrap();
     let trusts_anyone = EtcdOptions {
         skip_verify: true,
         ..EtcdOptions::new(Vec::new())
     };
 
     for version in [&TLS12, &TLS13] {
-        for own in [&p521, p256.path()] {
-            let shake = async |host, options| handshake(load(own), version, host, &options).await;
-            assert_eq!(shake("localhost", trusting(own)).await, Ok(()));
-            assert_eq!(shake("other", trusts_anyone.clone()).await, Ok(()));
+        for server_certificate in [&p521, p256.path()] {
+            let try_handshake = async |host, options| {
+                handshake(load(server_certificate), version, host, &options).await
+            };
+            assert_eq!(
+                try_handshake("localhost", options_trusting(server_certificate)).await,
+                Ok(())
+            );
+            assert_eq!(try_handshake("other", trusts_anyone.clone()).await, Ok(()));
 
-            let misnamed = shake("other", trusting(own)).await.unwrap_err();
+            let misnamed = try_handshake("other", options_trusting(server_certificate))
+                .await
+                .unwrap_err();
             assert!(misnamed.contains("not valid for name"), "{misnamed}");
-            let unknown = shake("localhost", trusting(other.path()))
+            let unknown = try_handshake("localhost", options_trusting(other.path()))
                 .await
                 .unwrap_err();
             assert!(unknown.contains("--cacert"), "{unknown}");
@@ -81,34 +92,43 @@ async fn a_server_needs_a_trusted_certificate_with_its_name_and_the_key() {
         // A server with a copy of the trusted certificate, but another key, must fail the
         // handshake.
         let secret = ::p521::SecretKey::from_slice(&[1; 66]).unwrap();
-        let stolen = CertifiedKey::new(load(&p521).cert, p521::key_of(&secret).unwrap());
-        let refused = handshake(stolen, version, "localhost", &trusting(&p521)).await;
-        assert!(refused.unwrap_err().contains("BadSignature"));
+        let stolen = CertifiedKey::new(
+            load(&p521).cert,
+            p521::signing_key_from_secret(&secret).unwrap(),
+        );
+        let rejected = handshake(stolen, version, "localhost", &options_trusting(&p521)).await;
+        assert!(rejected.unwrap_err().contains("BadSignature"));
     }
 }
 
 #[test]
-fn a_certificate_that_is_trusted_itself_ends_too() {
-    let own = certificates(&file("test-p521.pem")).unwrap();
-    let verifier = Verifier {
-        trusted: Some(own.clone()),
-        algorithms: p521::added_to(provider().signature_verification_algorithms),
+fn directly_trusted_certificate_is_rejected_outside_its_validity_period() {
+    let server_certificate = read_pem_certificates(&fixture_path("test-p521.pem")).unwrap();
+    let verifier = EtcdCertVerifier {
+        trusted: Some(server_certificate.clone()),
+        algorithms: p521::extend_algorithms(crypto_provider().signature_verification_algorithms),
     };
     let name = "localhost".try_into().unwrap();
 
     for years in [0, 200] {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(years * 365 * 86_400));
-        let verified = verifier.verify_server_cert(&own[0], &[], &name, &[], now);
-        assert!(is_about_time(&verified.unwrap_err()));
+        let verified = verifier.verify_server_cert(&server_certificate[0], &[], &name, &[], now);
+        assert!(is_validity_period_error(&verified.unwrap_err()));
     }
 }
 
 #[test]
-fn a_client_may_have_a_certificate_of_version_1_but_not_the_wrong_key() {
-    let old = file("test-version-1.pem");
-    let key = self_signed();
-    assert!(own_certificate(&old, key.path(), &provider()).is_ok());
+fn client_certificate_may_be_x509_v1_but_a_mismatched_key_is_rejected() {
+    let v1_certificate = fixture_path("test-version-1.pem");
+    let key = self_signed_pem();
+    assert!(load_client_certificate(&v1_certificate, key.path(), &crypto_provider()).is_ok());
 
-    let wrong = own_certificate(self_signed().path(), key.path(), &provider());
-    assert!(wrong.unwrap_err().to_string().contains("is not the key of"));
+    let mismatched =
+        load_client_certificate(self_signed_pem().path(), key.path(), &crypto_provider());
+    assert!(
+        mismatched
+            .unwrap_err()
+            .to_string()
+            .contains("is not the key of")
+    );
 }

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 
+use crate::soak::app::backups::Backup;
+use crate::soak::app::writers::Writers;
 use crate::soak::cluster::Cluster;
-use crate::soak::programs::backups::Backup;
-use crate::soak::programs::writers::Writers;
 use crate::soak::store::{self, clients::Clients};
 
 #[derive(Clone, Copy)]
@@ -12,7 +12,7 @@ pub(super) enum Load<'a> {
     /// Writes, watches, leases and locks of the store, through raft-cli and the etcd API.
     Store(&'a Clients),
     /// Writes and reads of `xtask/soak-app`, with a `State` or with SQLite.
-    Notes(&'a Writers),
+    App(&'a Writers),
 }
 
 impl Load<'_> {
@@ -20,7 +20,7 @@ impl Load<'_> {
     pub(super) fn wait_for_progress(self) -> Result<()> {
         match self {
             Load::Store(clients) => clients.wait_for_progress(),
-            Load::Notes(writers) => writers.wait_acknowledged(20),
+            Load::App(writers) => writers.wait_acknowledged(20),
         }
     }
 
@@ -28,7 +28,7 @@ impl Load<'_> {
     pub(super) fn inspect(self, cluster: &Cluster) -> Result<()> {
         match self {
             Load::Store(clients) => store::inspect(cluster, clients),
-            Load::Notes(writers) => {
+            Load::App(writers) => {
                 for endpoint in cluster.local.endpoints() {
                     writers.check(&endpoint, &writers.seen())?;
                 }
@@ -42,7 +42,7 @@ impl Load<'_> {
     pub(super) fn check_backup(self, cluster: &Cluster) -> Result<()> {
         match self {
             Load::Store(clients) => store::backup::restore_and_compare(cluster, clients),
-            Load::Notes(writers) => Backup::save(cluster, writers)?.restore(cluster, writers),
+            Load::App(writers) => Backup::save(cluster, writers)?.restore(cluster, writers),
         }
     }
 }

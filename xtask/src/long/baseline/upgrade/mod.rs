@@ -16,10 +16,10 @@ use fastrand::Rng;
 
 use self::load::Load;
 use crate::cargo::{self, Binaries};
+use crate::soak::app::{self, Kind};
 use crate::soak::cluster::Cluster;
-use crate::soak::in_folder;
-use crate::soak::programs::{self, Kind};
 use crate::soak::store::{clients, users};
+use crate::soak::with_temporary_folder;
 use crate::writers::Writers;
 
 /// The arguments of the build. Naming a test gives the binaries all features, and the same
@@ -45,12 +45,12 @@ const STORE_SETTINGS: [&str; 4] = [
 ];
 
 /// The release of `xtask/soak-app` on both sides of the upgrade. Only our libraries change.
-const NOTES_RELEASE: u8 = 4;
+const APP_RELEASE: u8 = 4;
 
 /// The binaries of one commit. Each server comes with raft-cli.
 struct Build {
     store: Binaries,
-    notes: Binaries,
+    app: Binaries,
 }
 
 impl Build {
@@ -66,8 +66,8 @@ impl Build {
             server: folder.join(APP),
             client: store.client.clone(),
         };
-        cargo::keep(&built_notes, &notes.server)?;
-        Ok(Build { store, notes })
+        cargo::keep_binary(&built_notes, &notes.server)?;
+        Ok(Build { store, app: notes })
     }
 }
 
@@ -83,15 +83,15 @@ pub(crate) fn check(seed: u64) -> Result<()> {
     transcript::check_complete(&old.store.client)?;
 
     println!("\nUpgrade the store");
-    in_folder(seed, |folder| {
+    with_temporary_folder(seed, |folder| {
         upgrade_store(&old.store, &new.store, folder, seed)
     })
     .context("the store")?;
 
     for (name, kind) in [("a State", Kind::State), ("SQLite", Kind::Sqlite)] {
         println!("\nUpgrade {name}");
-        in_folder(seed, |folder| {
-            upgrade_notes(kind, &old.notes, &new.notes, folder, seed)
+        with_temporary_folder(seed, |folder| {
+            upgrade_app(kind, &old.app, &new.app, folder, seed)
         })
         .context(name)?;
     }
@@ -100,7 +100,7 @@ pub(crate) fn check(seed: u64) -> Result<()> {
 
 fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
     let settings = STORE_SETTINGS.map(str::to_owned).to_vec();
-    let mut cluster = Cluster::form(
+    let mut cluster = Cluster::bootstrap(
         old.clone(),
         settings,
         &users::WITH_CERTIFICATES,
@@ -124,7 +124,7 @@ fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Re
         for writers in [old_writers, new_writers] {
             let verdict = writers.check(&cluster.client("admin"))?;
             ensure!(
-                verdict.unknown + verdict.refused == 0,
+                verdict.unknown + verdict.rejected == 0,
                 "writes have failed: {verdict:?}"
             );
         }
@@ -139,17 +139,11 @@ fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Re
     cluster.finish()
 }
 
-fn upgrade_notes(
-    kind: Kind,
-    old: &Binaries,
-    new: &Binaries,
-    folder: &Path,
-    seed: u64,
-) -> Result<()> {
-    let settings = kind.arguments(NOTES_RELEASE);
-    let mut cluster = Cluster::form(old.clone(), settings, &[], folder, seed)?;
-    let writers = programs::writers::Writers::new(&cluster);
-    let load = Load::Notes(&writers);
+fn upgrade_app(kind: Kind, old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
+    let settings = kind.arguments(APP_RELEASE);
+    let mut cluster = Cluster::bootstrap(old.clone(), settings, &[], folder, seed)?;
+    let writers = app::writers::Writers::new(&cluster);
+    let load = Load::App(&writers);
 
     writers.during(Rng::with_seed(seed), || {
         schedule::run(&mut cluster, load, old, new)

@@ -53,7 +53,9 @@ pub(super) fn run(
     };
     upgrade.wait_for_newest_version()?;
     upgrade.lead(1)?;
-    upgrade.operate(1, New, &[New]).context("with old nodes")?;
+    upgrade
+        .run_operator_tasks(1, New, &[New])
+        .context("with old nodes")?;
 
     // Any member may supply the data of a snapshot. So a node falls behind only while both of its
     // peers run the other release.
@@ -61,13 +63,13 @@ pub(super) fn run(
     upgrade.restart(1, Outage::Crash, Old)?;
     upgrade.restart(1, Outage::FallBehind, New)?;
     upgrade
-        .operate(1, Old, &[Old, New])
+        .run_operator_tasks(1, Old, &[Old, New])
         .context("with a new leader of old nodes")?;
 
     upgrade.restart(2, Outage::Crash, New)?;
     upgrade.restart(3, Outage::FallBehind, Old)?;
     upgrade
-        .operate(3, New, &[Old, New])
+        .run_operator_tasks(3, New, &[Old, New])
         .context("with an old leader of new nodes")?;
 
     // A rollback is possible until the last node is upgraded, even after a new majority ran alone.
@@ -78,7 +80,9 @@ pub(super) fn run(
     // From here on, the files may have formats that only the new release knows.
     upgrade.wait_for_newest_version()?;
     upgrade.restart(1, Outage::Crash, New)?;
-    upgrade.operate(1, New, &[Old]).context("with new nodes")
+    upgrade
+        .run_operator_tasks(1, New, &[Old])
+        .context("with new nodes")
 }
 
 impl<'a> Upgrade<'a> {
@@ -122,7 +126,12 @@ impl<'a> Upgrade<'a> {
 
     /// Does the work of an operator, with each release of raft-cli in `clis`. The nodes that
     /// restore a backup or join the cluster run the release `newcomer`.
-    fn operate(&mut self, leader: u8, newcomer: Release, clis: &[Release]) -> Result<()> {
+    fn run_operator_tasks(
+        &mut self,
+        leader: u8,
+        newcomer: Release,
+        clis: &[Release],
+    ) -> Result<()> {
         self.cluster.binaries = self.binaries(newcomer).clone();
         self.load.check_backup(self.cluster)?;
 

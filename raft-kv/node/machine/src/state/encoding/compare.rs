@@ -9,32 +9,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use cbor4ii::core::marker;
 
 use super::reader::{Names, Reader, Token};
-use super::{Error, MAP, Subject};
+use super::{Error, MAP_START, ValueKind};
 
 /// The bytes of a key and of its value.
-type Entry<'a> = [&'a [u8]; 2];
+type MapEntry<'a> = [&'a [u8]; 2];
 
-pub(super) struct Comparer {
-    subject: Subject,
+pub(super) struct EncodingComparer {
+    subject: ValueKind,
     /// The field and variant names that the decoder has seen, for recognizing aliases. `None` in a
     /// strict comparison.
     names: Option<BTreeSet<Names>>,
 }
 
-impl Comparer {
+impl EncodingComparer {
     /// Creates a comparer that requires every stored field and name to be present again.
-    pub(super) fn strict(subject: Subject) -> Self {
+    pub(super) fn strict(kind: ValueKind) -> Self {
         Self {
-            subject,
+            subject: kind,
             names: None,
         }
     }
 
     /// Creates a comparer that tolerates safe edits of a type. A field that is `None` may be gone,
     /// and an alias may have become another of the `names` of the same struct or enum.
-    pub(super) fn after_edit(subject: Subject, names: BTreeSet<Names>) -> Self {
+    pub(super) fn allowing_type_edits(kind: ValueKind, names: BTreeSet<Names>) -> Self {
         Self {
-            subject,
+            subject: kind,
             names: Some(names),
         }
     }
@@ -55,7 +55,7 @@ impl Comparer {
             // In a state, the stored order may differ between nodes, because each writes its own
             // snapshot. A command has the same order on all nodes.
             (Token::Set, Token::List) | (Token::UnorderedMap, Token::Map)
-                if matches!(self.subject, Subject::State | Subject::UnmarkedState)
+                if matches!(self.subject, ValueKind::State | ValueKind::UntaggedState)
                     && !stored.starts_with(marker::BREAK) =>
             {
                 Err(Error::new(
@@ -90,7 +90,7 @@ impl Comparer {
                 Ok(()) => {}
                 // The sets of other crates look like lists.
                 Err(_) if sorted(stored) == sorted(read) => break,
-                Err(error) => return Err(error.at(position)),
+                Err(error) => return Err(error.at_path_segment(position)),
             }
         }
         Ok(())
@@ -119,21 +119,21 @@ impl Comparer {
         Ok(())
     }
 
-    fn compare_maps(&self, stored: &[Entry<'_>], read: &[Entry<'_>]) -> Result<(), Error> {
+    fn compare_maps(&self, stored: &[MapEntry<'_>], read: &[MapEntry<'_>]) -> Result<(), Error> {
         let mut added: BTreeMap<_, _> = read.iter().map(|&[key, value]| (key, value)).collect();
         let mut missing = Vec::new();
         for &[key, old] in stored {
             if let Some(new) = added.remove(key) {
                 let compared = self.compare(old, new);
-                compared.map_err(|error| error.at(Reader(key).name()))?;
+                compared.map_err(|error| error.at_path_segment(Reader(key).path_segment()))?;
             } else {
                 missing.push([key, old]);
             }
         }
 
-        let added: Vec<Entry<'_>> = added.into_iter().map(Into::into).collect();
+        let added: Vec<MapEntry<'_>> = added.into_iter().map(Into::into).collect();
         if missing.iter().all(|[key, _]| is_text(key)) {
-            return self.find_renamed(&missing, added);
+            return self.check_renamed_fields(&missing, added);
         }
 
         // The type of the keys was edited.
@@ -142,7 +142,11 @@ impl Comparer {
     }
 
     /// Checks that each missing field is among the added ones, under another of its names.
-    fn find_renamed(&self, missing: &[Entry<'_>], mut added: Vec<Entry<'_>>) -> Result<(), Error> {
+    fn check_renamed_fields(
+        &self,
+        missing: &[MapEntry<'_>],
+        mut added: Vec<MapEntry<'_>>,
+    ) -> Result<(), Error> {
         for &[name, value] in missing {
             let renamed = added.iter().position(|[new_name, new_value]| {
                 self.compare(name, new_name).is_ok() && self.compare(value, new_value).is_ok()
@@ -151,7 +155,9 @@ impl Comparer {
             match renamed {
                 Some(position) => _ = added.remove(position),
                 None if self.names.is_some() && value == [marker::NULL] => {}
-                None => return Err(Error::would_be_lost().at(Reader(name).name())),
+                None => {
+                    return Err(Error::would_be_lost().at_path_segment(Reader(name).path_segment()));
+                }
             }
         }
         Ok(())
@@ -183,8 +189,8 @@ fn sorted_tokens<'a>(values: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, Error> {
             if !reader.consume(marker::BREAK) {
                 tokens.push(match reader.token()? {
                     // A snapshot of toolkit version 1 lacks the tag.
-                    Token::UnorderedMap => &[MAP],
-                    _ => reader.since(start),
+                    Token::UnorderedMap => &[MAP_START],
+                    _ => reader.bytes_since(start),
                 });
             }
         }

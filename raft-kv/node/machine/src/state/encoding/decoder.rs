@@ -9,20 +9,20 @@ use serde::de::{
 };
 
 use super::reader::{Names, Reader, Token};
-use super::{Depth, Error, LIST, MAP, SOME};
+use super::{Error, LIST_START, MAP_START, RemainingDepth, SOME_TAG};
 
 type Result<T> = std::result::Result<T, Error>;
 
 pub(super) struct Decoder<'de> {
     reader: Reader<'de>,
-    depth: Depth,
+    depth: RemainingDepth,
     /// The field and variant names of the decoded structs and enums. Only [`Self::collect_names`]
     /// records them.
     names: Option<BTreeSet<Names>>,
 }
 
 impl<'de> Decoder<'de> {
-    pub(super) fn new(bytes: &'de [u8], depth: Depth) -> Self {
+    pub(super) fn new(bytes: &'de [u8], depth: RemainingDepth) -> Self {
         Self {
             reader: Reader(bytes),
             depth,
@@ -40,20 +40,20 @@ impl<'de> Decoder<'de> {
     }
 
     /// Decodes a value, and returns only the field and variant names of its structs and enums.
-    pub(super) fn names_in<V: Deserialize<'de>>(mut self) -> Result<BTreeSet<Names>> {
+    pub(super) fn collect_names<V: Deserialize<'de>>(mut self) -> Result<BTreeSet<Names>> {
         self.names = Some(BTreeSet::new());
         self.decode::<V>()?;
         Ok(self.names.expect("it was set above"))
     }
 
     #[inline]
-    fn note(&mut self, names: Names) {
+    fn record_names(&mut self, names: Names) {
         if let Some(all) = &mut self.names {
             all.insert(names);
         }
     }
 
-    fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    fn read_nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.depth.enter()?;
         let value = read(self);
         self.depth.leave();
@@ -61,13 +61,13 @@ impl<'de> Decoder<'de> {
     }
 
     /// Reads the rest of a list or a map. `names` are the keys to expect.
-    fn elements<T>(
+    fn read_container<T>(
         &mut self,
         names: Names,
-        read: impl FnOnce(Elements<'_, 'de>) -> Result<T>,
+        read: impl FnOnce(ContainerAccess<'_, 'de>) -> Result<T>,
     ) -> Result<T> {
         self.depth.enter()?;
-        let value = read(Elements {
+        let value = read(ContainerAccess {
             names,
             position: 0,
             key: self.reader,
@@ -82,7 +82,7 @@ impl<'de> Decoder<'de> {
     }
 
     /// Reads a scalar value.
-    fn simple_value<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+    fn read_scalar<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
         match self.reader.token()? {
             Token::None => visitor.visit_none(),
             Token::Unit => visitor.visit_unit(),
@@ -111,14 +111,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.reader.consume(MAP) || self.reader.consume_unordered_map() {
-            self.elements(&[], |entries| visitor.visit_map(entries))
-        } else if self.reader.consume(LIST) || self.reader.consume_set() {
-            self.elements(&[], |elements| visitor.visit_seq(elements))
-        } else if self.reader.consume(SOME) {
-            self.nested(|decoder| visitor.visit_some(decoder))
+        if self.reader.consume(MAP_START) || self.reader.consume_unordered_map() {
+            self.read_container(&[], |entries| visitor.visit_map(entries))
+        } else if self.reader.consume(LIST_START) || self.reader.consume_set() {
+            self.read_container(&[], |elements| visitor.visit_seq(elements))
+        } else if self.reader.consume(SOME_TAG) {
+            self.read_nested(|decoder| visitor.visit_some(decoder))
         } else {
-            self.simple_value(visitor)
+            self.read_scalar(visitor)
         }
     }
 
@@ -131,52 +131,52 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     where
         V: Visitor<'de>,
     {
-        self.note(fields);
-        if !self.reader.consume(MAP) {
-            return Err(unexpected(self.reader.token()?, &visitor));
+        self.record_names(fields);
+        if !self.reader.consume(MAP_START) {
+            return Err(unexpected_token(self.reader.token()?, &visitor));
         }
-        self.elements(fields, |entries| visitor.visit_map(entries))
+        self.read_container(fields, |entries| visitor.visit_map(entries))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         if self.reader.consume(marker::NULL) {
             return visitor.visit_none();
         }
-        self.reader.consume(SOME);
-        self.nested(|decoder| visitor.visit_some(decoder))
+        self.reader.consume(SOME_TAG);
+        self.read_nested(|decoder| visitor.visit_some(decoder))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
-        self.nested(|decoder| visitor.visit_newtype_struct(decoder))
+        self.read_nested(|decoder| visitor.visit_newtype_struct(decoder))
     }
 
     fn deserialize_enum<V>(self, _: &str, variants: Names, visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
     {
-        self.note(variants);
-        if self.reader.consume(MAP) {
-            return self.elements(variants, |entry| visitor.visit_enum(entry));
+        self.record_names(variants);
+        if self.reader.consume(MAP_START) {
+            return self.read_container(variants, |entry| visitor.visit_enum(entry));
         }
 
         // With `#[serde(other)]`, the enum itself would accept any name, and forget it.
         let Some(name) = self.reader.consume_name(variants) else {
             return Err(match self.reader.token()? {
                 Token::Text(name) => Error::unknown_variant(name, variants),
-                token => unexpected(token, &"an enum"),
+                token => unexpected_token(token, &"an enum"),
             });
         };
         let value = visitor.visit_enum(BorrowedStrDeserializer::<Error>::new(name));
-        value.map_err(|error| error.at(name))
+        value.map_err(|error| error.at_path_segment(name))
     }
 }
 
-fn unexpected(found: Token<'_>, expected: &dyn de::Expected) -> Error {
+fn unexpected_token(found: Token<'_>, expected: &dyn de::Expected) -> Error {
     Error::invalid_type(Unexpected::Other(&found.to_string()), expected)
 }
 
 /// Gives serde access to the elements of a list, or to the entries of a map.
-struct Elements<'a, 'de> {
+struct ContainerAccess<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     names: Names,
     /// In a list, the position of the next element.
@@ -185,7 +185,7 @@ struct Elements<'a, 'de> {
     key: Reader<'de>,
 }
 
-impl<'de> Elements<'_, 'de> {
+impl<'de> ContainerAccess<'_, 'de> {
     fn read_next<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
         if self.decoder.reader.starts_with(marker::BREAK) {
             return Ok(None);
@@ -194,17 +194,18 @@ impl<'de> Elements<'_, 'de> {
     }
 }
 
-impl<'de> de::SeqAccess<'de> for Elements<'_, 'de> {
+impl<'de> de::SeqAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
         let position = self.position;
         self.position += 1;
-        self.read_next(seed).map_err(|error| error.at(position))
+        self.read_next(seed)
+            .map_err(|error| error.at_path_segment(position))
     }
 }
 
-impl<'de> MapAccess<'de> for Elements<'_, 'de> {
+impl<'de> MapAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
@@ -219,28 +220,28 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de> {
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value> {
         let value = seed.deserialize(&mut *self.decoder);
-        value.map_err(|error| error.at(self.key.name()))
+        value.map_err(|error| error.at_path_segment(self.key.path_segment()))
     }
 }
 
-impl<'de> de::EnumAccess<'de> for Elements<'_, 'de> {
+impl<'de> de::EnumAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
     type Variant = Self;
 
     fn variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<(T::Value, Self)> {
         let variant = self.next_key_seed(seed)?;
         Ok((
-            variant.ok_or_else(|| unexpected(Token::Map, &"an enum"))?,
+            variant.ok_or_else(|| unexpected_token(Token::Map, &"an enum"))?,
             self,
         ))
     }
 }
 
-impl<'de> de::VariantAccess<'de> for Elements<'_, 'de> {
+impl<'de> de::VariantAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<()> {
-        Err(Error::would_be_lost().at(self.key.name()))
+        Err(Error::would_be_lost().at_path_segment(self.key.path_segment()))
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<T::Value> {
@@ -249,11 +250,11 @@ impl<'de> de::VariantAccess<'de> for Elements<'_, 'de> {
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
         let value = self.decoder.deserialize_any(visitor);
-        value.map_err(|error| error.at(self.key.name()))
+        value.map_err(|error| error.at_path_segment(self.key.path_segment()))
     }
 
     fn struct_variant<V: Visitor<'de>>(self, fields: Names, visitor: V) -> Result<V::Value> {
         let value = self.decoder.deserialize_struct("", fields, visitor);
-        value.map_err(|error| error.at(self.key.name()))
+        value.map_err(|error| error.at_path_segment(self.key.path_segment()))
     }
 }

@@ -7,39 +7,42 @@ use cbor4ii::core::enc::{Encode, Write};
 use cbor4ii::core::{marker, types};
 use serde::{Serialize, ser};
 
-use super::{Depth, Error, LIST, MAP, SET, SKIPPED, SOME, Subject, UNORDERED};
+use super::{
+    Error, LIST_START, MAP_START, RemainingDepth, SET_TAG, SKIPPED_FIELD_MARKER, SOME_TAG,
+    UNORDERED_MAP_TAG, ValueKind,
+};
 use crate::hash::is_unordered;
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) struct Encoder {
     out: Vec<u8>,
-    depth: Depth,
-    marks_maps: bool,
-    marks_skipped: bool,
+    depth: RemainingDepth,
+    tags_unordered_maps: bool,
+    marks_skipped_fields: bool,
 }
 
 impl Encoder {
     #[inline]
-    pub(super) fn new(capacity: usize, subject: Subject) -> Self {
-        Self::reusing(Vec::with_capacity(capacity), subject)
+    pub(super) fn new(capacity: usize, kind: ValueKind) -> Self {
+        Self::with_buffer(Vec::with_capacity(capacity), kind)
     }
 
     /// Creates an encoder that clears and reuses an existing buffer.
     #[inline]
-    pub(super) fn reusing(mut out: Vec<u8>, subject: Subject) -> Self {
+    pub(super) fn with_buffer(mut out: Vec<u8>, kind: ValueKind) -> Self {
         out.clear();
         Self {
             out,
-            depth: subject.depth_max(),
-            marks_maps: subject == Subject::State,
-            marks_skipped: false,
+            depth: kind.depth_max(),
+            tags_unordered_maps: kind == ValueKind::State,
+            marks_skipped_fields: false,
         }
     }
 
     /// Writes [`SKIPPED`] for the fields that `skip_serializing_if` leaves out.
     pub(super) fn marking_skipped(mut self) -> Self {
-        self.marks_skipped = true;
+        self.marks_skipped_fields = true;
         self
     }
 
@@ -53,7 +56,7 @@ impl Encoder {
         Ok(value.encode(self)?)
     }
 
-    fn nested(&mut self, value: &(impl Serialize + ?Sized)) -> Result {
+    fn write_nested(&mut self, value: &(impl Serialize + ?Sized)) -> Result {
         self.depth.enter()?;
         value.serialize(&mut *self)?;
         self.depth.leave();
@@ -61,22 +64,24 @@ impl Encoder {
     }
 
     #[inline]
-    fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> Result {
+    fn write_field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> Result {
         self.write(name)?;
-        value.serialize(self).map_err(|error| error.at(name))
+        value
+            .serialize(self)
+            .map_err(|error| error.at_path_segment(name))
     }
 
-    fn skipped_field(&mut self, name: &str) -> Result {
-        if self.marks_skipped {
+    fn write_skipped_field(&mut self, name: &str) -> Result {
+        if self.marks_skipped_fields {
             self.write(name)?;
-            self.out.push(SKIPPED);
+            self.out.push(SKIPPED_FIELD_MARKER);
         }
         Ok(())
     }
 
     /// Begins a [`LIST`] or a [`MAP`].
     #[inline]
-    fn open(&mut self, start: u8) -> Result<&mut Self> {
+    fn open_container(&mut self, start: u8) -> Result<&mut Self> {
         self.depth.enter()?;
         self.out.push(start);
         Ok(self)
@@ -86,8 +91,8 @@ impl Encoder {
     /// of its fields.
     #[inline]
     fn open_variant(&mut self, name: &str, start: u8) -> Result<&mut Self> {
-        self.open(MAP)?.write(name)?;
-        self.open(start)
+        self.open_container(MAP_START)?.write(name)?;
+        self.open_container(start)
     }
 
     #[inline]
@@ -172,12 +177,12 @@ impl ser::Serializer for &mut Encoder {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
         let start = self.out.len();
-        self.nested(value)?;
+        self.write_nested(value)?;
 
         // Tag only a `Some` that could be mistaken for `None`. Other values stay untagged, so that
         // a field can become optional.
-        if let Some(&(marker::NULL | marker::UNDEFINED | SOME)) = self.out.get(start) {
-            self.out.insert(start, SOME);
+        if let Some(&(marker::NULL | marker::UNDEFINED | SOME_TAG)) = self.out.get(start) {
+            self.out.insert(start, SOME_TAG);
         }
         Ok(())
     }
@@ -195,27 +200,28 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
-        self.nested(value)
+        self.write_nested(value)
     }
 
     fn serialize_newtype_variant<T>(self, _: &str, _: u32, variant: &str, value: &T) -> Result
     where
         T: Serialize + ?Sized,
     {
-        self.open(MAP)?.field(variant, value)?;
+        self.open_container(MAP_START)?
+            .write_field(variant, value)?;
         self.close(1)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self> {
-        self.open(LIST)
+        self.open_container(LIST_START)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
         if is_set::<I>() {
-            self.out.extend_from_slice(&SET);
+            self.out.extend_from_slice(&SET_TAG);
         }
 
-        self.open(LIST)?;
+        self.open_container(LIST_START)?;
         for element in elements {
             element.serialize(&mut *self)?;
         }
@@ -223,30 +229,30 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Self> {
-        self.open(LIST)
+        self.open_container(LIST_START)
     }
 
     fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
-        self.open(LIST)
+        self.open_container(LIST_START)
     }
 
     fn serialize_tuple_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
-        self.open_variant(variant, LIST)
+        self.open_variant(variant, LIST_START)
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Self> {
-        self.open(MAP)
+        self.open_container(MAP_START)
     }
 
     fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
         self,
         entries: I,
     ) -> Result {
-        if self.marks_maps && is_unordered_map::<I>() {
-            self.out.extend_from_slice(&UNORDERED);
+        if self.tags_unordered_maps && is_unordered_map::<I>() {
+            self.out.extend_from_slice(&UNORDERED_MAP_TAG);
         }
 
-        self.open(MAP)?;
+        self.open_container(MAP_START)?;
         for (key, value) in entries {
             key.serialize(&mut *self)?;
             value.serialize(&mut *self)?;
@@ -255,11 +261,11 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {
-        self.open(MAP)
+        self.open_container(MAP_START)
     }
 
     fn serialize_struct_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
-        self.open_variant(variant, MAP)
+        self.open_variant(variant, MAP_START)
     }
 }
 
@@ -293,11 +299,11 @@ impl ser::SerializeStruct for &mut Encoder {
     type Error = Error;
 
     fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
-        self.field(name, value)
+        self.write_field(name, value)
     }
 
     fn skip_field(&mut self, name: &str) -> Result {
-        self.skipped_field(name)
+        self.write_skipped_field(name)
     }
 
     fn end(self) -> Result {
@@ -310,11 +316,11 @@ impl ser::SerializeStructVariant for &mut Encoder {
     type Error = Error;
 
     fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
-        self.field(name, value)
+        self.write_field(name, value)
     }
 
     fn skip_field(&mut self, name: &str) -> Result {
-        self.skipped_field(name)
+        self.write_skipped_field(name)
     }
 
     fn end(self) -> Result {

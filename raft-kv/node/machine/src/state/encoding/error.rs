@@ -9,20 +9,20 @@ const SHOWN_BYTES_MAX: usize = 300;
 
 /// An encoding or decoding error. It is boxed, because every step of an encoding returns a result.
 #[derive(Debug)]
-pub(super) struct Error(Box<Details>);
+pub(super) struct Error(Box<ErrorDetails>);
 
 #[derive(Debug)]
-struct Details {
-    why: String,
+struct ErrorDetails {
+    reason: String,
     /// The names, keys and positions that lead to the value, the innermost first.
     path: Vec<String>,
 }
 
 impl Error {
     #[cold]
-    pub(super) fn new(why: impl fmt::Display) -> Self {
-        Self(Box::new(Details {
-            why: why.to_string(),
+    pub(super) fn new(reason: impl fmt::Display) -> Self {
+        Self(Box::new(ErrorDetails {
+            reason: reason.to_string(),
             path: Vec::new(),
         }))
     }
@@ -36,14 +36,14 @@ impl Error {
     }
 
     /// Replaces the reason of the error, and keeps its path.
-    pub(super) fn with_reason(mut self, why: &str) -> Self {
-        why.clone_into(&mut self.0.why);
+    pub(super) fn with_reason(mut self, reason: &str) -> Self {
+        reason.clone_into(&mut self.0.reason);
         self
     }
 
     /// Adds the name, key or position at which the error has happened.
     #[cold]
-    pub(super) fn at(mut self, step: impl fmt::Display) -> Self {
+    pub(super) fn at_path_segment(mut self, step: impl fmt::Display) -> Self {
         self.0.path.push(step.to_string());
         self
     }
@@ -55,7 +55,7 @@ impl fmt::Display for Error {
         if !steps.is_empty() {
             write!(f, "at `{}`: ", shorten(&steps.join(".")))?;
         }
-        f.write_str(&shorten(&self.0.why))
+        f.write_str(&shorten(&self.0.reason))
     }
 }
 
@@ -73,14 +73,14 @@ fn shorten(text: &str) -> String {
 impl std::error::Error for Error {}
 
 impl serde::ser::Error for Error {
-    fn custom<T: fmt::Display>(why: T) -> Self {
-        Self::new(why)
+    fn custom<T: fmt::Display>(reason: T) -> Self {
+        Self::new(reason)
     }
 }
 
 impl serde::de::Error for Error {
-    fn custom<T: fmt::Display>(why: T) -> Self {
-        Self::new(why)
+    fn custom<T: fmt::Display>(reason: T) -> Self {
+        Self::new(reason)
     }
 }
 

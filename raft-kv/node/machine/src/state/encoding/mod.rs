@@ -23,29 +23,29 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::StateError;
-use compare::Comparer;
+use compare::EncodingComparer;
 use decoder::Decoder;
 use encoder::Encoder;
 use error::Error;
 
 /// The CBOR tag 6. It marks a `Some` that would otherwise be read as `None`.
-const SOME: u8 = 0xc6;
+const SOME_TAG: u8 = 0xc6;
 /// The start of an array of indefinite length.
-const LIST: u8 = 0x9f;
+const LIST_START: u8 = 0x9f;
 /// The start of a map of indefinite length.
-const MAP: u8 = 0xbf;
+const MAP_START: u8 = 0xbf;
 /// The CBOR tag 258, before the list of a set's elements.
-const SET: [u8; 3] = [0xd9, 0x01, 0x02];
+const SET_TAG: [u8; 3] = [0xd9, 0x01, 0x02];
 /// The CBOR tag 259, before a map whose type forgets the order in which keys were inserted.
-const UNORDERED: [u8; 3] = [0xd9, 0x01, 0x03];
+const UNORDERED_MAP_TAG: [u8; 3] = [0xd9, 0x01, 0x03];
 /// The marker for a field that `skip_serializing_if` leaves out. It is used only in comparisons,
 /// and never stored.
-const SKIPPED: u8 = 0xe0;
+const SKIPPED_FIELD_MARKER: u8 = 0xe0;
 
 /// The initial capacity of an encoding buffer, which is enough for most commands and outputs.
-const INITIAL_BYTES: usize = 64;
+const INITIAL_BUFFER_BYTES: usize = 64;
 /// The largest spare buffer that a thread keeps.
-const SPARE_BYTES_MAX: usize = 4096;
+const SPARE_BUFFER_BYTES_MAX: usize = 4096;
 
 thread_local! {
     /// A reusable buffer, which saves an allocation for each small value that is only encoded to be
@@ -56,46 +56,51 @@ thread_local! {
 /// The kind of value that is encoded. It determines the depth limit, the tags, and the wording of
 /// errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Subject {
+pub(super) enum ValueKind {
     Command,
     Output,
     State,
-    /// A state as toolkit version 1 writes it, without the tag [`UNORDERED`].
-    UnmarkedState,
+    /// A state as toolkit version 1 writes it, without the tag [`UNORDERED_MAP_TAG`].
+    UntaggedState,
     /// A state that a conversion reads as JSON, which has neither sets nor unordered maps.
     UntypedState,
 }
 
-impl Subject {
+impl ValueKind {
     /// Chooses the kind with which to decode a stored state as `V`, so that encoding it again gives
     /// the same tags.
     pub(super) fn of_stored_state<V>(stored: &[u8]) -> Self {
         if std::any::type_name::<V>().starts_with("serde_json::") {
             Self::UntypedState
-        } else if stored.array_windows().any(|bytes| *bytes == UNORDERED) {
+        } else if stored
+            .array_windows()
+            .any(|bytes| *bytes == UNORDERED_MAP_TAG)
+        {
             Self::State
         } else {
-            Self::UnmarkedState
+            Self::UntaggedState
         }
     }
 
     /// How deeply values may be nested. Each level takes space on the stack.
-    const fn depth_max(self) -> Depth {
+    const fn depth_max(self) -> RemainingDepth {
         match self {
-            Self::Command => Depth(128),
+            Self::Command => RemainingDepth(128),
             // Outputs and states may embed the value of the deepest command, so their limit is
             // higher.
-            Self::Output | Self::State | Self::UnmarkedState | Self::UntypedState => Depth(256),
+            Self::Output | Self::State | Self::UntaggedState | Self::UntypedState => {
+                RemainingDepth(256)
+            }
         }
     }
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for ValueKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Command => "command",
             Self::Output => "output",
-            Self::State | Self::UnmarkedState | Self::UntypedState => "state",
+            Self::State | Self::UntaggedState | Self::UntypedState => "state",
         })
     }
 }
@@ -103,9 +108,9 @@ impl fmt::Display for Subject {
 /// The number of further nesting levels that a value may have. Lists, maps, newtypes and `Some`
 /// count.
 #[derive(Clone, Copy, Debug)]
-struct Depth(usize);
+struct RemainingDepth(usize);
 
-impl Depth {
+impl RemainingDepth {
     #[inline]
     fn enter(&mut self) -> Result<(), Error> {
         let too_deep = || Error::new("it is nested too deeply");
@@ -119,48 +124,51 @@ impl Depth {
     }
 }
 
-pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8>, StateError> {
-    Encoder::new(INITIAL_BYTES, subject)
+pub(super) fn encode<V: Serialize>(kind: ValueKind, value: &V) -> Result<Vec<u8>, StateError> {
+    Encoder::new(INITIAL_BUFFER_BYTES, kind)
         .encode(value)
-        .map_err(|error| StateError::new(format!("the {subject} cannot be encoded: {error}")))
+        .map_err(|error| StateError::new(format!("the {kind} cannot be encoded: {error}")))
 }
 
 /// The size of the names that `skip_serializing_if` leaves out of a state. The shape of a type does
 /// not show that attribute.
-pub(super) fn skipped_bytes(state: &impl Serialize) -> usize {
-    let encoder = || Encoder::new(INITIAL_BYTES, Subject::State);
+pub(super) fn skipped_field_bytes(state: &impl Serialize) -> usize {
+    let encoder = || Encoder::new(INITIAL_BUFFER_BYTES, ValueKind::State);
     let size = |encoder: Encoder| encoder.encode(state).map_or(0, |bytes| bytes.len());
     size(encoder().marking_skipped()).abs_diff(size(encoder()))
 }
 
 /// Decodes a value, and fails if that would lose or change any stored data.
-pub(super) fn decode<V>(subject: Subject, stored: &[u8]) -> Result<V, StateError>
+pub(super) fn decode<V>(kind: ValueKind, stored: &[u8]) -> Result<V, StateError>
 where
     V: Serialize + DeserializeOwned,
 {
-    decode_without_loss(stored, subject)
-        .map_err(|error| StateError::new(format!("the {subject} cannot be decoded: {error}")))
+    decode_without_loss(stored, kind)
+        .map_err(|error| StateError::new(format!("the {kind} cannot be decoded: {error}")))
 }
 
-fn decode_without_loss<V>(stored: &[u8], subject: Subject) -> Result<V, Error>
+fn decode_without_loss<V>(stored: &[u8], kind: ValueKind) -> Result<V, Error>
 where
     V: Serialize + DeserializeOwned,
 {
-    let value: V = Decoder::new(stored, subject.depth_max()).decode()?;
-    let Some(read) = encode_if_different(&value, stored, subject)? else {
+    let value: V = Decoder::new(stored, kind.depth_max()).decode()?;
+    let Some(read) = encode_if_different(&value, stored, kind)? else {
         return Ok(value);
     };
-    if Comparer::strict(subject).compare(stored, &read).is_ok() {
+    if EncodingComparer::strict(kind)
+        .compare(stored, &read)
+        .is_ok()
+    {
         return Ok(value);
     }
 
     // Some edits of a type, such as a rename with an alias, only look like a loss. Recognizing them
     // takes a second pass.
-    let names = Decoder::new(stored, subject.depth_max()).names_in::<V>()?;
-    let read = Encoder::new(stored.len(), subject)
+    let names = Decoder::new(stored, kind.depth_max()).collect_names::<V>()?;
+    let read = Encoder::new(stored.len(), kind)
         .marking_skipped()
         .encode(&value)?;
-    Comparer::after_edit(subject, names).compare(stored, &read)?;
+    EncodingComparer::allowing_type_edits(kind, names).compare(stored, &read)?;
     Ok(value)
 }
 
@@ -168,19 +176,19 @@ where
 fn encode_if_different(
     value: &impl Serialize,
     expected: &[u8],
-    subject: Subject,
+    kind: ValueKind,
 ) -> Result<Option<Vec<u8>>, Error> {
-    let encoder = if expected.len() <= SPARE_BYTES_MAX {
-        Encoder::reusing(SPARE_BUFFER.take(), subject)
+    let encoder = if expected.len() <= SPARE_BUFFER_BYTES_MAX {
+        Encoder::with_buffer(SPARE_BUFFER.take(), kind)
     } else {
-        Encoder::new(expected.len(), subject)
+        Encoder::new(expected.len(), kind)
     };
 
     let encoded = encoder.encode(value)?;
     if encoded != expected {
         return Ok(Some(encoded));
     }
-    if encoded.capacity() <= SPARE_BYTES_MAX {
+    if encoded.capacity() <= SPARE_BUFFER_BYTES_MAX {
         SPARE_BUFFER.set(encoded);
     }
     Ok(None)
@@ -189,24 +197,24 @@ fn encode_if_different(
 /// Checks that bytes which `V` itself has written decode to the same value. No edit explains a
 /// difference here, so even an added field is an error: it comes from another default, or from
 /// another variant of an untagged enum.
-pub(super) fn verify<V>(subject: Subject, written: &[u8]) -> Result<(), StateError>
+pub(super) fn verify_round_trip<V>(kind: ValueKind, written: &[u8]) -> Result<(), StateError>
 where
     V: Serialize + DeserializeOwned,
 {
     let compare = || {
-        let value: V = Decoder::new(written, subject.depth_max()).decode()?;
-        let Some(read) = encode_if_different(&value, written, subject)? else {
+        let value: V = Decoder::new(written, kind.depth_max()).decode()?;
+        let Some(read) = encode_if_different(&value, written, kind)? else {
             return Ok(());
         };
 
-        Comparer::strict(subject).compare(written, &read)?;
-        let backwards = Comparer::strict(subject).compare(&read, written);
+        EncodingComparer::strict(kind).compare(written, &read)?;
+        let backwards = EncodingComparer::strict(kind).compare(&read, written);
         backwards.map_err(|error| error.with_reason("a value would appear that was not written"))
     };
 
     compare().map_err(|error| {
         StateError::new(format!(
-            "the {subject} cannot be decoded as it was written: {error}"
+            "the {kind} cannot be decoded as it was written: {error}"
         ))
     })
 }

@@ -6,11 +6,13 @@ use std::fmt;
 use cbor4ii::core::dec::{Decode, Read, Reference};
 use cbor4ii::core::{major, marker, types};
 
-use super::{Error, LIST, MAP, SET, SKIPPED, SOME, UNORDERED};
+use super::{
+    Error, LIST_START, MAP_START, SET_TAG, SKIPPED_FIELD_MARKER, SOME_TAG, UNORDERED_MAP_TAG,
+};
 
 /// The CBOR tags 2 and 3, for integers of more than 64 bits.
-const BIG_UNSIGNED: u8 = 0xc2;
-const BIG_NEGATIVE: u8 = 0xc3;
+const BIG_UNSIGNED_TAG: u8 = 0xc2;
+const BIG_NEGATIVE_TAG: u8 = 0xc3;
 
 /// The names of the fields of a struct, or of the variants of an enum, with their aliases.
 pub(super) type Names = &'static [&'static str];
@@ -44,15 +46,15 @@ impl<'a> Reader<'a> {
         Ok(match (first >> 5, first) {
             (major::STRING, _) => Token::Text(Decode::decode(self)?),
             (major::BYTES, _) => Token::Bytes(types::Bytes::<&[u8]>::decode(self)?.0),
-            (major::UNSIGNED, _) | (_, BIG_UNSIGNED) => Token::Unsigned(u128::decode(self)?),
-            (major::NEGATIVE, _) | (_, BIG_NEGATIVE) => Token::Negative(i128::decode(self)?),
+            (major::UNSIGNED, _) | (_, BIG_UNSIGNED_TAG) => Token::Unsigned(u128::decode(self)?),
+            (major::NEGATIVE, _) | (_, BIG_NEGATIVE_TAG) => Token::Negative(i128::decode(self)?),
             (_, marker::F32) => Token::Float(f32::decode(self)?.into()),
             (_, marker::F64) => Token::Float(f64::decode(self)?),
             _ if self.consume_set() => Token::Set,
             _ if self.consume_unordered_map() => Token::UnorderedMap,
             _ => {
                 self.advance(1);
-                Token::of_byte(first)?
+                Token::from_byte(first)?
             }
         })
     }
@@ -85,17 +87,17 @@ impl<'a> Reader<'a> {
     /// Reads the start of a set, if that is next.
     #[inline]
     pub(super) fn consume_set(&mut self) -> bool {
-        let Some([LIST, rest @ ..]) = self.0.strip_prefix(&SET) else {
+        let Some([LIST_START, rest @ ..]) = self.0.strip_prefix(&SET_TAG) else {
             return false;
         };
         self.0 = rest;
         true
     }
 
-    /// Reads the start of a map with the tag [`UNORDERED`], if that is next.
+    /// Reads the start of a map with the tag [`UNORDERED_MAP_TAG`], if that is next.
     #[inline]
     pub(super) fn consume_unordered_map(&mut self) -> bool {
-        let Some([MAP, rest @ ..]) = self.0.strip_prefix(&UNORDERED) else {
+        let Some([MAP_START, rest @ ..]) = self.0.strip_prefix(&UNORDERED_MAP_TAG) else {
             return false;
         };
         self.0 = rest;
@@ -103,7 +105,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The bytes that were read after an earlier position.
-    pub(super) fn since(self, start: Self) -> &'a [u8] {
+    pub(super) fn bytes_since(self, start: Self) -> &'a [u8] {
         start.0.split_at(start.0.len() - self.0.len()).0
     }
 
@@ -113,7 +115,7 @@ impl<'a> Reader<'a> {
         while !self.consume(marker::BREAK) {
             let start = self;
             self.skip_value()?;
-            values.push(self.since(start));
+            values.push(self.bytes_since(start));
         }
         Ok(values)
     }
@@ -134,7 +136,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Formats the next value as a segment of the path in an error message.
-    pub(super) fn name(mut self) -> String {
+    pub(super) fn path_segment(mut self) -> String {
         match self.token() {
             Ok(Token::Text(name)) => name.escape_debug().to_string(),
             Ok(number @ (Token::Unsigned(_) | Token::Negative(_))) => number.to_string(),
@@ -158,16 +160,16 @@ impl<'a> Read<'a> for Reader<'a> {
 }
 
 impl Token<'_> {
-    fn of_byte(byte: u8) -> Result<Self, Error> {
+    fn from_byte(byte: u8) -> Result<Self, Error> {
         match byte {
             marker::NULL => Ok(Self::None),
             marker::UNDEFINED => Ok(Self::Unit),
             marker::FALSE => Ok(Self::Bool(false)),
             marker::TRUE => Ok(Self::Bool(true)),
-            SOME => Ok(Self::Some),
-            LIST => Ok(Self::List),
-            SKIPPED => Ok(Self::Skipped),
-            MAP => Ok(Self::Map),
+            SOME_TAG => Ok(Self::Some),
+            LIST_START => Ok(Self::List),
+            SKIPPED_FIELD_MARKER => Ok(Self::Skipped),
+            MAP_START => Ok(Self::Map),
             _ => Err(Error::malformed()),
         }
     }

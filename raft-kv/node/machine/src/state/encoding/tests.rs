@@ -1,4 +1,4 @@
-//! The bytes and the limits. `raft-kv/node/tests/types` has the table of types and edits.
+//! The bytes and the limits. `raft-kv/node/tests/state_types` has the table of types and edits.
 
 use std::collections::{BTreeSet, BinaryHeap, HashSet};
 
@@ -20,13 +20,13 @@ fn tree(depth: usize) -> Tree {
 }
 
 #[track_caller]
-fn assert_refused<T>(result: Result<T, StateError>, why: &str) {
+fn assert_rejected<T>(result: Result<T, StateError>, reason: &str) {
     let error = result.map(drop).unwrap_err().to_string();
-    assert!(error.ends_with(why) && error.len() < 1000, "{error}");
+    assert!(error.ends_with(reason) && error.len() < 1000, "{error}");
 }
 
 #[test]
-fn the_bytes_are_as_specified() {
+fn cbor_encoding_matches_golden_bytes() {
     let named = |a| Tree::Named { a };
     let samples: [(Tree, &[u8]); 5] = [
         (tree(1), b"\xbf\x65Boxed\x64Leaf\xff"),
@@ -43,51 +43,51 @@ fn the_bytes_are_as_specified() {
     ];
 
     for (value, bytes) in samples {
-        assert_eq!(encode(Subject::State, &value).unwrap(), bytes);
-        assert_eq!(decode(Subject::State, bytes), Ok(value));
+        assert_eq!(encode(ValueKind::State, &value).unwrap(), bytes);
+        assert_eq!(decode(ValueKind::State, bytes), Ok(value));
     }
 }
 
 #[test]
-fn the_deepest_value_that_is_encoded_is_decoded() {
-    for subject in [Subject::Command, Subject::Output, Subject::State] {
-        let Depth(depth) = subject.depth_max();
-        let deepest = encode(subject, &tree(depth)).unwrap();
+fn value_at_the_depth_limit_round_trips_and_a_deeper_value_is_rejected() {
+    for kind in [ValueKind::Command, ValueKind::Output, ValueKind::State] {
+        let RemainingDepth(depth) = kind.depth_max();
+        let deepest = encode(kind, &tree(depth)).unwrap();
 
-        assert_eq!(decode(subject, &deepest), Ok(tree(depth)));
-        assert_refused(encode(subject, &tree(depth + 1)), "nested too deeply");
+        assert_eq!(decode(kind, &deepest), Ok(tree(depth)));
+        assert_rejected(encode(kind, &tree(depth + 1)), "nested too deeply");
     }
 }
 
 #[test]
-fn deep_input_is_refused() {
+fn decoder_rejects_deeply_nested_input() {
     let deep = b"\xbf\x65Boxed".repeat(100_000);
-    assert_refused(decode::<Tree>(Subject::State, &deep), "nested too deeply");
+    assert_rejected(decode::<Tree>(ValueKind::State, &deep), "nested too deeply");
 }
 
 #[test]
-fn a_type_that_nests_without_reading_is_stopped() {
+fn recursive_type_that_consumes_no_input_hits_the_depth_limit() {
     #[derive(Serialize, Deserialize)]
     struct Chain(Option<Box<Chain>>);
 
-    assert_refused(decode::<Chain>(Subject::State, &[1]), "nested too deeply");
+    assert_rejected(decode::<Chain>(ValueKind::State, &[1]), "nested too deeply");
 }
 
 #[test]
-fn a_change_in_deep_lists_is_found() {
+fn float_rounding_in_deeply_nested_lists_is_detected() {
     #[derive(Serialize, Deserialize)]
     struct Lists<F>(F, Option<Box<Self>>);
 
     let lists = (0..100).fold(Lists(0.1, None), |inner, _| Lists(1.0, Some(inner.into())));
-    let stored = encode(Subject::State, &lists).unwrap();
+    let stored = encode(ValueKind::State, &lists).unwrap();
 
-    let read = decode::<Lists<f32>>(Subject::State, &stored);
-    assert_refused(read, "0.1 would be read as 0.10000000149011612");
+    let read = decode::<Lists<f32>>(ValueKind::State, &stored);
+    assert_rejected(read, "0.1 would be read as 0.10000000149011612");
 }
 
 /// This would take many minutes if each element were compared with all others.
 #[test]
-fn a_large_set_of_edited_elements_is_read() {
+fn large_set_decodes_after_its_element_type_gains_a_field() {
     #[derive(PartialEq, Eq, Hash, Serialize)]
     struct Old {
         x: u32,
@@ -101,22 +101,22 @@ fn a_large_set_of_edited_elements_is_read() {
     }
 
     let old: HashSet<_> = (0..20_000).map(|x| Old { x, y: x % 7 }).collect();
-    let stored = encode(Subject::State, &old).unwrap();
+    let stored = encode(ValueKind::State, &old).unwrap();
 
-    let new: HashSet<New> = decode(Subject::State, &stored).unwrap();
+    let new: HashSet<New> = decode(ValueKind::State, &stored).unwrap();
     assert_eq!(new.len(), old.len());
 }
 
 #[test]
-fn the_sets_of_the_standard_library_are_marked() {
+fn standard_library_sets_are_encoded_with_the_set_tag() {
     let set = Ok(b"\xd9\x01\x02\x9f\x01\xff".to_vec());
-    assert_eq!(encode(Subject::State, &HashSet::from([1])), set);
-    assert_eq!(encode(Subject::State, &BTreeSet::from([1])), set);
-    assert_eq!(encode(Subject::State, &BinaryHeap::from([1])), set);
+    assert_eq!(encode(ValueKind::State, &HashSet::from([1])), set);
+    assert_eq!(encode(ValueKind::State, &BTreeSet::from([1])), set);
+    assert_eq!(encode(ValueKind::State, &BinaryHeap::from([1])), set);
 }
 
 #[test]
-fn a_value_that_would_return_as_another_is_found() {
+fn untagged_variant_that_decodes_as_another_variant_is_rejected() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
     enum Ambiguous {
@@ -124,9 +124,9 @@ fn a_value_that_would_return_as_another_is_found() {
         Get { key: u8 },
     }
 
-    let written = encode(Subject::Command, &Ambiguous::Get { key: 1 }).unwrap();
-    let verified = verify::<Ambiguous>(Subject::Command, &written);
-    assert_refused(
+    let written = encode(ValueKind::Command, &Ambiguous::Get { key: 1 }).unwrap();
+    let verified = verify_round_trip::<Ambiguous>(ValueKind::Command, &written);
+    assert_rejected(
         verified,
         "`value`: a value would appear that was not written",
     );
@@ -145,7 +145,7 @@ fn large_structs_at_the_greatest_depth_fit_on_the_stack() {
 
     // The struct and the option are a level each.
     let mut value = Large::default();
-    for _ in 1..Subject::State.depth_max().0 / 2 {
+    for _ in 1..ValueKind::State.depth_max().0 / 2 {
         let next = Some(Box::new(value));
         value = Large {
             next,
@@ -153,29 +153,29 @@ fn large_structs_at_the_greatest_depth_fit_on_the_stack() {
         };
     }
 
-    let written = encode(Subject::State, &value).unwrap();
-    verify::<Large>(Subject::State, &written).unwrap();
+    let written = encode(ValueKind::State, &value).unwrap();
+    verify_round_trip::<Large>(ValueKind::State, &written).unwrap();
 }
 
 proptest! {
     #[test]
     fn corrupt_bytes_cause_no_panic(position: prop::sample::Index, byte: u8) {
         let trees = [tree(2), Tree::Pair(-100, 0.5), Tree::Named { a: Some(None) }];
-        let mut bytes = encode(Subject::State, &trees).unwrap();
+        let mut bytes = encode(ValueKind::State, &trees).unwrap();
         let (start, _) = bytes.split_at(position.index(bytes.len()));
-        prop_assert!(decode::<Vec<Tree>>(Subject::State, start).is_err());
+        prop_assert!(decode::<Vec<Tree>>(ValueKind::State, start).is_err());
 
         *position.get_mut(&mut bytes) = byte;
-        let _ = decode::<Vec<Tree>>(Subject::State, &bytes);
+        let _ = decode::<Vec<Tree>>(ValueKind::State, &bytes);
     }
 }
 
 #[test]
-fn checking_a_small_value_allocates_nothing() {
-    let stored = encode(Subject::Command, &(7, true)).unwrap();
+fn verifying_and_decoding_a_small_value_allocates_nothing() {
+    let stored = encode(ValueKind::Command, &(7, true)).unwrap();
     let check = || {
-        verify::<(u8, bool)>(Subject::Command, &stored).unwrap();
-        decode::<(u8, bool)>(Subject::Command, &stored).unwrap();
+        verify_round_trip::<(u8, bool)>(ValueKind::Command, &stored).unwrap();
+        decode::<(u8, bool)>(ValueKind::Command, &stored).unwrap();
     };
 
     check();

@@ -1,6 +1,6 @@
 //! A value of every type that has an encoding, with its exact bytes.
 
-mod clients;
+mod client_messages;
 
 use bytes::Bytes;
 use raft_node_protocol::wire::DecodeError;
@@ -13,7 +13,7 @@ type Crafted = xtask_fixtures::wire::Crafted<Value>;
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Value {
-    Command(Command<Custom>),
+    Command(Command<OpaqueCommand>),
     Request(Request<Opaque>),
     /// A response as protocol 2 has it.
     Response(Response<Opaque>),
@@ -56,7 +56,7 @@ impl Encoding for Value {
     }
 }
 
-fn command(operation: Custom) -> Command<Custom> {
+fn command(operation: OpaqueCommand) -> Command<OpaqueCommand> {
     Command {
         session: 5,
         sequence: 300,
@@ -66,7 +66,7 @@ fn command(operation: Custom) -> Command<Custom> {
     }
 }
 
-fn respond(body: Result<Reply<Opaque>, RequestError>) -> Value {
+fn response_value(body: Result<Reply<Opaque>, RequestError>) -> Value {
     let header = Header {
         cluster: *b"cluster-identity",
         node: 1,
@@ -77,38 +77,38 @@ fn respond(body: Result<Reply<Opaque>, RequestError>) -> Value {
     Value::Response(Response { header, body })
 }
 
-fn reply(reply: Bytes) -> Value {
-    respond(Ok(Reply::Command(reply)))
+fn command_output_value(reply: Bytes) -> Value {
+    response_value(Ok(Reply::Command(reply)))
 }
 
 /// All samples.
 pub(crate) fn samples() -> Vec<Sample> {
     [
-        clients::requests(),
-        clients::admin(),
-        clients::file_check(),
-        clients::command_replies(),
-        clients::other_replies(),
-        clients::named(),
-        clients::no_room(),
-        clients::announcements(),
-        clients::backups(),
+        client_messages::requests(),
+        client_messages::admin(),
+        client_messages::scrub(),
+        client_messages::command_replies(),
+        client_messages::other_replies(),
+        client_messages::cbor_replies(),
+        client_messages::disk_full_and_problem_errors(),
+        client_messages::member_addresses(),
+        client_messages::backups(),
     ]
     .concat()
 }
 
 /// The most elements that a response may have, one more, and the smallest ones.
 pub(crate) fn crafted() -> Vec<Crafted> {
-    let addresses = |(count, good)| {
+    let addresses = |(count, is_valid)| {
         let addresses = vec![String::new(); count];
-        let value = respond(Ok(Reply::Addresses(MemberAddresses { at: 0, addresses })));
+        let value = response_value(Ok(Reply::Addresses(MemberAddresses { at: 0, addresses })));
         let bytes = join(&value.encode()).to_vec();
-        (value, bytes, good)
+        (value, bytes, is_valid)
     };
     let max = wire::RESPONSE_LIST_MAX;
 
     // Members without any field.
-    let (_, status, _) = clients::named().remove(0);
+    let (_, status, _) = client_messages::cbor_replies().remove(0);
     let empty = [
         &[1, 2][..],
         &[0; 20],

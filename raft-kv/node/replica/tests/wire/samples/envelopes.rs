@@ -20,7 +20,7 @@ pub(super) fn votes() -> Vec<Sample> {
     vec![
         (
             "pre-vote request",
-            envelope(Message::PreVoteRequest { id: ID, last }),
+            envelope(Message::PreVote { id: ID, last }),
             "01 01 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
                 0900000000000000 0500000000000000 0600000000000000",
@@ -37,7 +37,7 @@ pub(super) fn votes() -> Vec<Sample> {
         ),
         (
             "vote request",
-            envelope(Message::VoteRequest {
+            envelope(Message::RequestVote {
                 id: ID,
                 last,
                 transfer: true,
@@ -68,7 +68,7 @@ pub(super) fn votes() -> Vec<Sample> {
         ),
         (
             "vote response",
-            envelope(Message::VoteResponse {
+            envelope(Message::RequestVoteResponse {
                 id: ID,
                 granted: false,
             }),
@@ -84,7 +84,7 @@ pub(super) fn conflicts() -> Vec<Sample> {
     vec![
         (
             "append response: conflict, with a claim",
-            envelope(Message::AppendResponse {
+            envelope(Message::AppendEntriesResponse {
                 id: ID,
                 result: AppendResult::Conflict {
                     prev: Index(8),
@@ -98,7 +98,7 @@ pub(super) fn conflicts() -> Vec<Sample> {
         ),
         (
             "append response: conflict",
-            envelope(Message::AppendResponse {
+            envelope(Message::AppendEntriesResponse {
                 id: ID,
                 result: AppendResult::Conflict {
                     prev: Index(8),
@@ -132,7 +132,7 @@ pub(super) fn appends() -> Vec<Sample> {
     vec![
         (
             "append request",
-            envelope(Message::AppendRequest {
+            envelope(Message::AppendEntries {
                 id: ID,
                 prev: last,
                 entries: entries.into(),
@@ -148,7 +148,7 @@ pub(super) fn appends() -> Vec<Sample> {
         ),
         (
             "append response: matched",
-            envelope(Message::AppendResponse {
+            envelope(Message::AppendEntriesResponse {
                 id: ID,
                 result: AppendResult::Matched(Index(8)),
             }),
@@ -158,7 +158,7 @@ pub(super) fn appends() -> Vec<Sample> {
         ),
         (
             "snapshot request",
-            envelope(Message::SnapshotRequest {
+            envelope(Message::InstallSnapshot {
                 id: ID,
                 snapshot: Snapshot {
                     last: LogId::new(8, 7),
@@ -179,7 +179,7 @@ pub(super) fn heartbeats() -> Vec<Sample> {
     vec![
         (
             "heartbeat request",
-            envelope(Message::HeartbeatRequest {
+            envelope(Message::Heartbeat {
                 id: ID,
                 commit: Index(4),
             }),
@@ -200,7 +200,7 @@ pub(super) fn heartbeats() -> Vec<Sample> {
                 },
                 delays: raft_core::Delays {
                     sync_micros: Some(0x500),
-                    processor: raft_core::ProcessorWait {
+                    cpu: raft_core::CpuWait {
                         time_percent: 0x60,
                         slowdown_percent: 0x700,
                     },
@@ -213,7 +213,7 @@ pub(super) fn heartbeats() -> Vec<Sample> {
     ]
 }
 
-pub(super) fn fullness_and_reads() -> Vec<Sample> {
+pub(super) fn full_disks_and_reads() -> Vec<Sample> {
     vec![
         (
             "heartbeat response: full",
@@ -231,7 +231,7 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
         ),
         (
             "append response: full",
-            envelope(Message::AppendResponse {
+            envelope(Message::AppendEntriesResponse {
                 id: ID,
                 result: AppendResult::Full(Index(8)),
             }),
@@ -241,14 +241,14 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
         ),
         (
             "read request",
-            envelope(Message::ReadRequest { id: ID }),
+            envelope(Message::ReadIndex { id: ID }),
             "01 0b 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
                 0900000000000000",
         ),
         (
             "read response",
-            envelope(Message::ReadResponse {
+            envelope(Message::ReadIndexResponse {
                 id: ID,
                 index: Some(Index(8)),
             }),
@@ -258,7 +258,7 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
         ),
         (
             "read response: rejected",
-            envelope(Message::ReadResponse {
+            envelope(Message::ReadIndexResponse {
                 id: ID,
                 index: None,
             }),
@@ -291,18 +291,18 @@ pub(super) fn pings() -> Vec<Sample> {
 pub(super) fn hash_reports() -> Vec<Sample> {
     let report = wire::HashReport {
         stamp: 2,
-        heard: Some(3),
+        acknowledged_stamp: Some(3),
         wants_reply: true,
         format: 4,
-        run: 5,
-        outputs: vec![(6, 300)],
-        states: vec![(7, 301)],
+        run_id: 5,
+        output_sums: vec![(6, 300)],
+        state_hashes: vec![(7, 301)],
         difference: Some(wire::Difference {
-            after: 8,
+            began_after: 8,
             first_seen: 9,
             last_seen: 10,
-            outputs_in: Some(11),
-            outvoted: Some(12),
+            output_runs_xor: Some(11),
+            outvoted_node: Some(12),
         }),
         copied_at: 13,
     };

@@ -1,7 +1,7 @@
 //! A value of every type that has an encoding, with its exact bytes.
 
 mod envelopes;
-mod stored;
+mod metadata_and_transfers;
 
 use bytes::Bytes;
 use raft_core::{
@@ -98,13 +98,13 @@ pub(crate) fn samples() -> Vec<Sample> {
         envelopes::appends(),
         envelopes::conflicts(),
         envelopes::heartbeats(),
-        envelopes::fullness_and_reads(),
+        envelopes::full_disks_and_reads(),
         envelopes::pings(),
         envelopes::hash_reports(),
-        stored::stored(),
-        stored::backups(),
-        stored::transfers(),
-        stored::fetches(),
+        metadata_and_transfers::bootstrap_and_metadata(),
+        metadata_and_transfers::backups(),
+        metadata_and_transfers::snapshot_messages(),
+        metadata_and_transfers::fetches(),
         envelopes::surveys(),
     ]
     .concat()

@@ -16,39 +16,39 @@ fn extensions() -> Extensions {
         .collation("crash", |_, _| panic!("on purpose"))
 }
 
-fn enable() -> Command {
+fn enable_command() -> Command {
     Command {
-        work: Work::Enable(extensions().names()),
+        operation: Operation::EnableExtensions(extensions().names()),
         ..command("")
     }
 }
 
 #[test]
-fn writes_have_them_from_the_command_that_enables_them() {
+fn writes_can_use_extensions_only_after_the_enable_command() {
     let create = "CREATE TABLE t (k COLLATE reverse PRIMARY KEY, x, y AS (twice(x)) UNIQUE) \
                   WITHOUT ROWID";
     let script = [
         (command("SELECT twice(1)"), false),
         (command("SELECT 'a' < 'b' COLLATE reverse"), false),
-        (enable(), true),
+        (enable_command(), true),
         (command(create), true),
         (command("CREATE INDEX squares ON t (pow(x, 2))"), true),
         (command("INSERT INTO t VALUES ('a', 1), ('b', 2)"), true),
         (command("INSERT OR ROLLBACK INTO t VALUES ('c', 1)"), false),
         (command("INSERT INTO t VALUES ('c', 'no number')"), false),
         (command("SELECT lie()"), false),
-        (enable(), true),
+        (enable_command(), true),
         (command("SELECT * FROM t ORDER BY k"), true),
     ];
     assert_equal_outcomes(&extensions(), &script);
 }
 
 #[test]
-fn a_batch_that_is_repeated_begins_without_them() {
+fn rollback_disables_extensions_enabled_in_the_batch() {
     let dir = tempdir().unwrap();
     let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
     engine.writer.begin().unwrap();
-    try_command(&mut engine, enable()).unwrap().unwrap();
+    try_command(&mut engine, enable_command()).unwrap().unwrap();
 
     engine.writer.roll_back().unwrap();
 
@@ -58,15 +58,15 @@ fn a_batch_that_is_repeated_begins_without_them() {
             .iter()
             .all(Result::is_err)
     );
-    assert_refused(&mut engine, "SELECT pow(2, 2)");
+    assert_not_allowed(&mut engine, "SELECT pow(2, 2)");
 }
 
 #[test]
-fn a_panic_is_no_output() {
+fn extension_panic_is_a_node_failure_and_not_a_command_output() {
     for sql in ["SELECT crash()", "SELECT 'a' < 'b' COLLATE crash"] {
         let dir = tempdir().unwrap();
         let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
-        apply(&mut engine, [enable()]);
+        apply(&mut engine, [enable_command()]);
 
         let reader = engine.reader().unwrap();
         assert!(
@@ -87,7 +87,7 @@ fn a_panic_is_no_output() {
 }
 
 #[test]
-fn a_database_does_not_open_without_them_or_with_a_built_in_name() {
+fn open_fails_if_an_extension_is_missing_or_has_a_built_in_name() {
     let dir = tempdir().unwrap();
     for name in ["LOWER", "random", "ceil"] {
         let replacing = Extensions::new().function(name, 1, |_| Ok(1));
@@ -95,7 +95,7 @@ fn a_database_does_not_open_without_them_or_with_a_built_in_name() {
     }
 
     let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
-    apply(&mut engine, [enable()]);
+    apply(&mut engine, [enable_command()]);
     execute(
         &mut engine,
         "CREATE TABLE t (x COLLATE reverse UNIQUE, y AS (twice(x)))",

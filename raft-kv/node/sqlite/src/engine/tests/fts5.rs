@@ -20,7 +20,7 @@ const SCHEMA: &str = "
 ";
 
 #[test]
-fn the_index_depends_neither_on_batches_nor_on_restarts() {
+fn fts5_index_depends_neither_on_batches_nor_on_restarts() {
     let round = [
         (
             "INSERT INTO notes (body) VALUES ('one two'), ('two three')",
@@ -81,19 +81,22 @@ fn the_index_depends_neither_on_batches_nor_on_restarts() {
 fn the_step_limit_does_not_depend_on_earlier_searches() {
     let mut commands = vec![migration(1, SCHEMA)];
     for rows in (5..100).step_by(5) {
-        let mut insert = command(&format!("{} INSERT INTO f SELECT i FROM n", count_to(rows)));
+        let mut insert = command(&format!(
+            "{} INSERT INTO f SELECT i FROM n",
+            counting_cte(rows)
+        ));
         insert.steps_max = 1000;
         commands.extend([insert.clone(), insert]);
     }
 
-    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+    let outputs = apply_batched_and_with_restarts(&Extensions::new(), &commands);
 
     assert!(outputs.get(1).unwrap().is_ok());
     assert!(matches!(outputs.last(), Some(Err(Rejection::Limit(_)))));
 }
 
 #[test]
-fn the_step_limit_may_interrupt_a_flush_or_a_merge() {
+fn step_limit_interrupts_an_fts5_flush_or_merge_deterministically() {
     let words: String = (0..2000).map(|number| format!("w{number} ")).collect();
     let mut commands = vec![
         migration(1, SCHEMA),
@@ -105,7 +108,7 @@ fn the_step_limit_may_interrupt_a_flush_or_a_merge() {
         commands.extend([insert, merge].map(|base| Command { steps_max, ..base }));
     }
 
-    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+    let outputs = apply_batched_and_with_restarts(&Extensions::new(), &commands);
 
     let inserts: Vec<_> = outputs.iter().skip(2).step_by(2).collect();
     assert!(
@@ -115,7 +118,7 @@ fn the_step_limit_may_interrupt_a_flush_or_a_merge() {
 }
 
 #[test]
-fn only_queries_see_what_depends_on_the_node() {
+fn node_dependent_fts5_values_are_allowed_in_queries_but_not_in_writes() {
     let (_dir, mut engine) = new_engine();
     apply(&mut engine, [migration(1, SCHEMA)])
         .remove(0)
@@ -135,8 +138,8 @@ fn only_queries_see_what_depends_on_the_node() {
 
     for sql in queries {
         // The second one comes from the cache.
-        assert_refused(&mut engine, sql);
-        assert_refused(&mut engine, sql);
+        assert_not_allowed(&mut engine, sql);
+        assert_not_allowed(&mut engine, sql);
 
         let query = |connection: &rusqlite::Connection| connection.prepare(sql)?.exists([]);
         let found = engine.reader().unwrap().read(LIMITS, query).unwrap();
@@ -146,7 +149,7 @@ fn only_queries_see_what_depends_on_the_node() {
         &mut engine,
         "CREATE TRIGGER leak AFTER INSERT ON notes BEGIN UPDATE f SET x = f; END",
     );
-    assert_refused(&mut engine, "INSERT INTO notes (body) VALUES ('a')");
+    assert_not_allowed(&mut engine, "INSERT INTO notes (body) VALUES ('a')");
     execute(
         &mut engine,
         "INSERT INTO f SELECT value FROM json_each('[1]')",
@@ -154,7 +157,7 @@ fn only_queries_see_what_depends_on_the_node() {
 }
 
 #[test]
-fn the_check_of_a_new_statement_affects_neither_changes_nor_the_index() {
+fn hidden_column_check_affects_neither_the_change_count_nor_the_fts5_index() {
     let statements = [
         "INSERT INTO search VALUES ('one')",
         "INSERT INTO plain VALUES (1)",
@@ -170,19 +173,19 @@ fn the_check_of_a_new_statement_affects_neither_changes_nor_the_index() {
         command(statements[1]),
         command(statements[4]),
         Command {
-            work: Work::Transaction(bound.into()),
+            operation: Operation::Transaction(bound.into()),
             ..command("")
         },
         command("SELECT max(x) FROM plain"),
     ];
 
-    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+    let outputs = apply_batched_and_with_restarts(&Extensions::new(), &commands);
 
     assert_eq!(outputs[5].as_ref().unwrap()[0].rows, [[Value::Integer(2)]]);
 }
 
 #[test]
-fn an_index_that_disagrees_with_its_own_text_is_damage_only_in_utf8() {
+fn inconsistent_fts5_index_is_corruption_only_in_a_utf8_database() {
     for (encoding, is_corrupt) in [("UTF-8", true), ("UTF-16le", false)] {
         let dir = tempdir().unwrap();
         let file = dir.path().join(MAIN_FILE);
@@ -199,6 +202,9 @@ fn an_index_that_disagrees_with_its_own_text_is_damage_only_in_utf8() {
         });
 
         assert_eq!(read.is_err(), is_corrupt, "{read:?}");
-        assert_eq!(crate::integrity::check(&connection).is_err(), is_corrupt);
+        assert_eq!(
+            crate::integrity::check_database(&connection).is_err(),
+            is_corrupt
+        );
     }
 }

@@ -1,0 +1,56 @@
+//! The commands that use the history of the store: `history`, `diff`, `revert` and `import --sync`.
+//!
+//! They share these modules:
+//!
+//! - `key_selection` has the arguments that select keys.
+//! - `replay` reads the changes between two revisions.
+//! - `differences` finds the differences between two states.
+//! - `sorted_input` reads a state from a file or a directory.
+//! - `write_plan` has the writes that turn one state into another, and `preview` prints them.
+//! - `revert_hints` guesses which revisions the user wants to undo.
+//! - `undo_capacity` finds out whether a change can be undone, also for `delete` and `import`.
+//! - `guarded_writer` writes only if the keys are unchanged since a preview, also for `delete`.
+
+pub(super) mod diff;
+mod differences;
+pub(super) mod guarded_writer;
+mod key_selection;
+pub(super) mod list_changes;
+mod preview;
+mod replay;
+pub(super) mod revert;
+mod revert_hints;
+mod sorted_input;
+pub(super) mod sync;
+pub(super) mod undo_capacity;
+mod write_plan;
+
+use raft_kv_client::api::{KeyRange, Revision, RevisionError};
+use raft_kv_client::{Client, ReadError};
+
+use crate::failure::{Failure, Outcome};
+
+/// Reads the newest revision of the store. Fails if the user may not read the keys.
+async fn newest_revision(client: &Client, keys: &KeyRange) -> Result<Revision, Failure> {
+    let listed = client.range(keys.clone()).count_only().await?;
+    Ok(listed.header.revision)
+}
+
+/// Fails if a revision does not exist yet.
+fn check_revision_exists(revision: Revision, newest: Revision) -> Outcome {
+    if revision > newest {
+        return Err(ReadError::Revision(RevisionError::Future { newest }).into());
+    }
+    Ok(())
+}
+
+/// Fails if a span of revisions ends before it starts.
+fn check_revision_order(from: Option<Revision>, to: Option<Revision>) -> Outcome {
+    match (from, to) {
+        (Some(from), Some(to)) if from > to => {
+            let failure = Failure::usage(format!("--from {from} is after --to {to}"));
+            Err(failure.hint(format!("use --from {to} --to {from}")))
+        }
+        _ => Ok(()),
+    }
+}

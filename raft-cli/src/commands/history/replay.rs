@@ -1,0 +1,67 @@
+//! Reads the changes of keys between two revisions. A replay is a watch that ends at a given
+//! revision.
+
+use std::time::Duration;
+
+use raft_kv_client::api::{KeyRange, Revision};
+use raft_kv_client::{Client, Update, Watch, WatchError};
+use tokio::time::timeout;
+
+/// How long to wait for the watch before checking that the cluster still responds.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A watch of past changes that ends at the revision `last`.
+pub(super) struct Replay {
+    client: Client,
+    watch: Watch,
+    last: Revision,
+}
+
+impl Replay {
+    /// Starts to read the revisions `first..=last`. `last` must exist. `client` needs a time limit
+    /// for each request, and no deadline.
+    pub(super) async fn start(
+        client: &Client,
+        keys: &KeyRange,
+        first: Revision,
+        last: Revision,
+        with_previous: bool,
+    ) -> Result<Replay, WatchError> {
+        let mut watch = client.watch(keys.clone()).from(first);
+        if with_previous {
+            watch = watch.previous();
+        }
+
+        let watch = watch.await?;
+        // Unless the last revision has changed the keys, only a progress notification shows the
+        // end.
+        watch.request_progress(last);
+        Ok(Replay {
+            client: client.clone(),
+            watch,
+            last,
+        })
+    }
+
+    /// The next changes, or None at the end. A large revision has several updates.
+    pub(super) async fn next(&mut self) -> Result<Option<Update>, WatchError> {
+        while self.watch.seen() < self.last {
+            let Ok(update) = timeout(CHECK_INTERVAL, self.watch.next_or_progress()).await else {
+                // A node may search its history for long, but a watch would also wait forever for a
+                // cluster that is down.
+                self.client.confirm_quorum().await?;
+                self.watch.request_progress(self.last);
+                continue;
+            };
+
+            let update = update?;
+            if update.revision > self.last {
+                break;
+            }
+            if !update.events.is_empty() {
+                return Ok(Some(update));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,236 @@
+//! `import --sync`: makes a prefix equal to a file or a directory.
+//!
+//! It works like `revert`, but takes its target from the input, and writes only one transaction.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use raft_kv_api::bytes_text;
+use raft_kv_client::api::{KeyRange, Revision, Step};
+use raft_kv_command_line::quoting::quote;
+
+use super::differences::{Comparison, KeyStream, ValueFormat};
+use super::guarded_writer::GuardedWriter;
+use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
+use super::sorted_input::SortedInput;
+use super::undo_capacity::{UndoCapacity, revert_command};
+use super::write_plan::{PlanCounts, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, WritePlan};
+use super::{check_revision_exists, newest_revision};
+use crate::arg_parsers::{check_prefix_ends_with_separator, prefix_option};
+use crate::batching::nest_in_transactions;
+use crate::confirm::require_yes;
+use crate::context::Context;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::{DisplayKey, print_note};
+
+const NO_RENAMING_HINT: &str =
+    "--prefix selects among the keys of a file, and does not rename them";
+
+/// The arguments of `import` that matter for a sync.
+pub(crate) struct SyncRequest<'a> {
+    pub(crate) input: &'a Path,
+    pub(crate) prefix: Bytes,
+    pub(crate) is_confirmed: bool,
+    pub(crate) is_dry_run: bool,
+    pub(crate) hides_values: bool,
+    pub(crate) if_unchanged_since: Option<Revision>,
+}
+
+pub(crate) async fn sync(context: &mut Context, request: SyncRequest<'_>) -> Outcome {
+    let keys = KeyRange::Prefix(request.prefix.clone());
+    let outcome = sync_keys(context, &request, keys.clone()).await;
+    if request.is_dry_run {
+        return outcome;
+    }
+    outcome.map_err(|failure| failure.with_read_write_grant_hint(&keys))
+}
+
+async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRange) -> Outcome {
+    // The input comes first, because a pipe may be slow, and the preview should be recent.
+    let target = read_target(context, request, &keys)?;
+
+    let client = context.client_without_deadline();
+    let preview_revision = newest_revision(&client, &keys).await?;
+    let approved = request.if_unchanged_since.unwrap_or(preview_revision);
+    check_revision_exists(approved, preview_revision)?;
+    let mut writer = GuardedWriter::new(client.clone(), keys.clone(), approved);
+    writer
+        .check_unchanged_until(preview_revision)
+        .await
+        .map_err(nothing_changed_failure)?;
+
+    let comparison = Comparison::new(KeyStream::at(&client, &keys, preview_revision), target);
+    // A closed output counts as success, which a pipeline would take for "no drift".
+    let plan = preview(context, request, comparison)
+        .await
+        .map_err(|failure| failure.broken_pipe_as_error("nothing was changed"))?;
+    let counts = plan.counts();
+    check_atomic(counts)?;
+
+    let mut summary = ChangeSummary {
+        action: "sync",
+        counts,
+        preview_revision,
+        is_dry_run: request.is_dry_run,
+        is_undoable: true,
+    };
+    if counts.written() == 0 {
+        return summary.print(&mut context.output, "nothing to change", None);
+    }
+
+    let capacity = UndoCapacity::read(context).await?;
+    summary.is_undoable = capacity.fits_or_warn(counts.history_bytes);
+    if request.is_dry_run {
+        return report_drift(context, request, &summary);
+    }
+    if !request.is_confirmed {
+        let prefix = DisplayKey(&request.prefix);
+        require_yes(context, &format!("Sync {prefix}: {counts}?"))?;
+    }
+
+    write_plan_atomically(context, &mut writer, plan).await?;
+    let undo = revert_command(context, &keys, preview_revision);
+    summary.print_written(&mut context.output, writer.revision(), &undo)
+}
+
+/// Reads the input. Fails if a sync with it would delete keys by mistake.
+fn read_target(
+    context: &Context,
+    request: &SyncRequest<'_>,
+    keys: &KeyRange,
+) -> Result<KeyStream, Failure> {
+    check_prefix_ends_with_separator(&request.prefix)?;
+    let input = SortedInput::read(context, request.input, keys)?;
+    let prefix = DisplayKey(&request.prefix);
+
+    if input.coverage.has_list_of_unknown_range {
+        let failure = Failure::usage("the input is a list of keys that may be incomplete");
+        return Err(failure.hint("use the output of `export`, or a directory"));
+    }
+    if let Some(exported) = input.narrower_prefix(keys) {
+        let message = format!(
+            "the export has only keys that start with {}, so all other keys under {prefix} would be deleted",
+            DisplayKey(exported)
+        );
+        // Advising an unrelated prefix would overwrite keys that the user has not named.
+        let hint = if keys.contains(exported) {
+            format!("use {}", prefix_option(exported))
+        } else {
+            NO_RENAMING_HINT.to_owned()
+        };
+        return Err(Failure::usage(message).hint(hint));
+    }
+    if input.unleased_count == 0 {
+        let message = format!("the input has no key under {prefix}, so nothing was changed");
+        if input.unselected_count > 0 {
+            return Err(Failure::usage(message).hint(NO_RENAMING_HINT));
+        }
+        let option = prefix_option(&request.prefix);
+        return Err(Failure::usage(message).hint(format!(
+            "to delete all keys there, also those with a lease, run `raft-cli delete {option}`"
+        )));
+    }
+
+    if input.unselected_count > 0 {
+        let count = input.unselected_count;
+        print_note(format_args!(
+            "keys of the input that do not start with {prefix} are ignored: {count}"
+        ));
+    }
+    Ok(KeyStream::Spooled(input.records))
+}
+
+/// Prints what would change, and returns it as a plan.
+async fn preview(
+    context: &mut Context,
+    request: &SyncRequest<'_>,
+    mut comparison: Comparison,
+) -> Result<WritePlan, Failure> {
+    // Print diffs even without a terminal, because people read the logs of a CI pipeline.
+    let values = if request.hides_values {
+        ValueFormat::Omitted
+    } else {
+        ValueFormat::Reviewable
+    };
+    let mut preview = Preview::new(&mut context.output, request.is_dry_run, values);
+    while let Some(difference) = comparison.next().await? {
+        // A sync that skipped this key would report success without the value of the input.
+        if difference.old_has_lease && difference.new.is_some() && !difference.new_has_lease {
+            let key = DisplayKey(&difference.key);
+            let message =
+                format!("nothing was changed: key {key} of the input exists with a lease");
+            return Err(Failure::new(Exit::Rejected, message)
+                .hint("delete that key, or remove it from the input"));
+        }
+        preview.add(&difference)?;
+    }
+
+    let plan = preview.finish()?;
+    if plan.counts().skipped > 0 {
+        print_note("skipped keys have a lease, here or in the input; they stay as they are");
+    }
+    Ok(plan)
+}
+
+/// Fails if the changes do not fit into one revision.
+fn check_atomic(counts: PlanCounts) -> Outcome {
+    if counts.transactions <= 1 {
+        return Ok(());
+    }
+
+    let bytes = bytes_text(TRANSACTION_BYTES_MAX as u64);
+    let message = format!(
+        "nothing was changed: one revision takes at most {TRANSACTION_KEYS_MAX} changed keys with {bytes}, and this would {counts}"
+    );
+    Err(Failure::new(Exit::Rejected, message).hint("sync a part at a time: a subdirectory with its own prefix, or a file with a longer --prefix"))
+}
+
+/// Prints the summary of a dry run that has found differences, and fails with exit status 4.
+fn report_drift(
+    context: &mut Context,
+    request: &SyncRequest<'_>,
+    summary: &ChangeSummary,
+) -> Outcome {
+    let mut options = format!(
+        "--sync --yes --if-unchanged-since {}",
+        summary.preview_revision
+    );
+    if request.hides_values {
+        options += " --keys-only";
+    }
+    let command = context.suggested_command(
+        "import",
+        &KeyRange::Prefix(request.prefix.clone()),
+        &options,
+    );
+    let hint = format!(
+        "to apply the same input, unless the keys change first: {command} -- {}",
+        quote(request.input)
+    );
+
+    // A closed output must not hide the drift.
+    let _ = summary.print(
+        &mut context.output,
+        &format!("would {}", summary.counts),
+        None,
+    );
+    let failure = Failure::new(Exit::ConditionFailed, "the keys differ from the input");
+    Err(failure.hint(hint).without_json_error())
+}
+
+async fn write_plan_atomically(
+    context: &Context,
+    writer: &mut GuardedWriter,
+    plan: WritePlan,
+) -> Outcome {
+    let steps = plan.into_transactions()?.read()?.unwrap_or_default();
+    let groups: Vec<Step> = nest_in_transactions(&steps).collect();
+
+    let write = async { writer.write(&groups).await.map(drop) };
+    match context.interrupt.run_writes_until_interrupted(write).await {
+        Ok(()) => Ok(()),
+        Err(failure) if failure.exit == Exit::Unknown => Err(failure
+            .hint("all changes were made, or none; run it again without --if-unchanged-since")),
+        Err(failure) => Err(nothing_changed_failure(failure)),
+    }
+}

@@ -1,0 +1,292 @@
+//! Clients of a cluster whose members move to other addresses, one after the other.
+
+use super::*;
+use raft_kv_api::wire::UNSOLICITED_REQUEST_ID;
+use raft_kv_api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, WatchReply};
+
+/// The shortest time that an operator needs for each step of a move.
+const STEP_MS: u64 = 500;
+
+impl Script {
+    fn announce_addresses(
+        &mut self,
+        connection: ConnectionId,
+        cluster: [u8; 16],
+        at: u64,
+        to: &[String],
+    ) {
+        let header = Header {
+            cluster,
+            ..Header::default()
+        };
+        let addresses = to.to_vec();
+        let body = Ok(Reply::Addresses(MemberAddresses { at, addresses }));
+        let response = Response { header, body };
+        self.machine
+            .on_response(self.now, connection, UNSOLICITED_REQUEST_ID, response);
+        self.collect_outputs();
+    }
+
+    fn known_addresses(&self) -> Vec<String> {
+        let endpoints = self.machine.endpoints();
+        endpoints.into_iter().map(|known| known.address).collect()
+    }
+}
+
+/// Nodes that accept connections only at their current addresses, and serve writes and watches.
+struct FakeCluster {
+    addresses: Vec<String>,
+    /// The log index of the membership with these addresses.
+    membership_index: u64,
+    leader: usize,
+    term: u64,
+    moves: usize,
+    open_connections: Vec<(ConnectionId, String)>,
+    connect_attempts: usize,
+}
+
+impl FakeCluster {
+    fn new() -> FakeCluster {
+        FakeCluster {
+            addresses: ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec(),
+            membership_index: 1,
+            leader: 0,
+            term: 1,
+            moves: 0,
+            open_connections: Vec::new(),
+            connect_attempts: 0,
+        }
+    }
+
+    /// Advances the time. The nodes respond at once.
+    fn advance(&mut self, script: &mut Script, millis: u64) {
+        for _ in 0..millis / 10 {
+            while !(script.connects.is_empty() && script.sent.is_empty()) {
+                self.connect(script);
+                self.serve_requests(script);
+            }
+            script.advance(10);
+        }
+    }
+
+    fn connect(&mut self, script: &mut Script) {
+        for (connection, address) in std::mem::take(&mut script.connects) {
+            self.connect_attempts += 1;
+            if self.addresses.contains(&address) {
+                script.machine.connected(script.now, connection, CLUSTER);
+                script.collect_outputs();
+                self.open_connections.push((connection, address));
+                script.announce_addresses(
+                    connection,
+                    CLUSTER,
+                    self.membership_index,
+                    &self.addresses,
+                );
+            } else {
+                script.break_connection(connection);
+            }
+        }
+        let closed = std::mem::take(&mut script.disconnects);
+        self.open_connections
+            .retain(|(open, _)| !closed.contains(open));
+    }
+
+    fn serve_requests(&mut self, script: &mut Script) {
+        for (connection, id, request) in std::mem::take(&mut script.sent) {
+            let Some((_, address)) = self
+                .open_connections
+                .iter()
+                .find(|(open, _)| *open == connection)
+            else {
+                continue;
+            };
+            let leads = *address == self.addresses[self.leader];
+            let body = match request {
+                Request::Status => {
+                    let mut status = NodeStatus::default();
+                    status.role = if leads {
+                        NodeRole::Leader
+                    } else {
+                        NodeRole::Follower
+                    };
+                    status.term = self.term;
+                    Ok(Reply::Status(Box::new(status)))
+                }
+                Request::Write(_) if !leads => not_leader(None),
+                Request::Write(command) => match command.operation {
+                    None => Ok(Reply::Session(SessionReply::Registered { session: 7 })),
+                    Some(_) => put_reply(1),
+                },
+                Request::App(KvRequest::Watch(watch)) => {
+                    Ok(Reply::App(KvReply::Watch(WatchReply::Progress {
+                        revision: watch.from,
+                    })))
+                }
+                _ => continue,
+            };
+            script.respond(connection, id, body);
+        }
+    }
+
+    /// Moves a node as described in `docs/operations/members.md`: stop it, change the membership,
+    /// start it again.
+    fn relocate(&mut self, script: &mut Script, node: usize) {
+        let left = std::mem::take(&mut self.addresses[node]);
+        if self.leader == node {
+            self.leader = (node + 1) % self.addresses.len();
+            self.term += 1;
+        }
+        let (lost, kept) = std::mem::take(&mut self.open_connections)
+            .into_iter()
+            .partition(|(_, address)| *address == left);
+        self.open_connections = kept;
+        for (connection, _) in lost {
+            script.break_connection(connection);
+        }
+        self.advance(script, STEP_MS);
+        self.moves += 1;
+        self.membership_index += 2;
+        self.addresses[node] = format!("moved-{}:1", self.moves);
+        for (connection, _) in self.open_connections.clone() {
+            script.announce_addresses(connection, CLUSTER, self.membership_index, &self.addresses);
+        }
+        self.advance(script, STEP_MS);
+    }
+
+    fn assert_served(&mut self, script: &mut Script) {
+        let key = script.put(2000);
+        self.advance(script, 2000);
+        let end = script.outcome(key);
+        assert!(
+            matches!(end, RequestOutcome::Replied { .. }),
+            "after {} moves",
+            self.moves
+        );
+    }
+}
+
+/// Known fault F-C15.
+#[test]
+fn an_idle_client_follows_members_that_move_repeatedly() {
+    for first in 0..3 {
+        let mut nodes = FakeCluster::new();
+        let mut script = Script::new(&["a:1", "b:1", "c:1"]);
+        nodes.assert_served(&mut script);
+        for node in 0..9 {
+            nodes.relocate(&mut script, (first + node) % 3);
+        }
+        nodes.assert_served(&mut script);
+    }
+}
+
+/// Known fault F-C15.
+#[test]
+fn a_watch_continues_at_members_that_the_client_discovered() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["a:1"]);
+    let watch = Watch {
+        keys: KeyRange::Prefix(Bytes::new()),
+        from: 1,
+        want_previous: false,
+    };
+    script.machine.open_stream(script.now, watch);
+    script.collect_outputs();
+    nodes.advance(&mut script, 100);
+    script.messages.clear();
+    nodes.relocate(&mut script, 0);
+    assert!(!script.messages.is_empty(), "it went silent");
+}
+
+/// Known fault F-C15.
+#[test]
+fn a_busy_client_follows_members_and_forgets_old_addresses() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["a:1"]);
+    nodes.assert_served(&mut script);
+    for _ in 0..200 {
+        nodes.relocate(&mut script, nodes.leader);
+        nodes.assert_served(&mut script);
+    }
+    let mut known = script.known_addresses();
+    known.retain(|address| !nodes.addresses.contains(address));
+    assert_eq!(known, ["a:1"], "beside the members, what it was given");
+}
+
+#[test]
+fn addresses_of_another_cluster_are_ignored() {
+    let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
+    script.announce_addresses(a, [8; 16], 9, &["x:1".to_owned()]);
+    assert_eq!(script.disconnects, [a]);
+    assert_eq!(script.known_addresses(), ["a:1"]);
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn an_idle_client_connects_rarely() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["a:1"]);
+    nodes.assert_served(&mut script);
+    nodes.connect_attempts = 0;
+    nodes.advance(&mut script, 3_600_000);
+    assert!(
+        (60..=120).contains(&nodes.connect_attempts),
+        "{} attempts in an hour",
+        nodes.connect_attempts
+    );
+    assert!(
+        nodes.open_connections.len() <= 2,
+        "{:?}",
+        nodes.open_connections
+    );
+
+    // The whole cluster is down for an hour.
+    nodes.addresses.clear();
+    for (connection, _) in std::mem::take(&mut nodes.open_connections) {
+        script.break_connection(connection);
+    }
+    nodes.connect_attempts = 0;
+    nodes.advance(&mut script, 3_600_000);
+    let rounds = nodes.connect_attempts / 3;
+    assert!((360..=740).contains(&rounds), "{rounds} rounds in an hour");
+}
+
+#[test]
+fn leader_hint_address_is_kept_until_a_node_announces_the_members() {
+    let mut script = Script::new(&["a:1"]);
+    script.get(5000);
+    let a = script.accept_connection("a:1");
+    script.respond_to_status(a, NodeRole::Follower, 3, Some("c:3"));
+    let c = script.accept_connection("c:3");
+
+    script.break_connection(a);
+    script.break_connection(c);
+    script.advance(2000);
+
+    let c = script.accept_connection("c:3");
+    script.announce_addresses(c, CLUSTER, 5, &["d:4".to_owned()]);
+    script.break_connection(c);
+    assert_eq!(script.known_addresses(), ["a:1", "d:4"]);
+}
+
+#[test]
+fn address_announcement_ends_the_backoff_of_leader_discovery() {
+    let mut script = Script::new(&["a:1"]);
+    script.put(5000);
+    let a = script.accept_connection("a:1");
+    script.respond_to_status(a, NodeRole::Candidate, 2, None);
+    assert!(script.sent.is_empty());
+
+    for _ in 0..2 {
+        script.announce_addresses(a, CLUSTER, 5, &["a:1".to_owned()]);
+    }
+    assert_eq!(script.sent.len(), 1, "one status request at a time");
+    script.respond_to_status(a, NodeRole::Leader, 2, None);
+    script.register_session(a, 7);
+}
+
+#[test]
+fn idle_client_sends_nothing_after_an_address_announcement() {
+    let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
+    script.announce_addresses(a, CLUSTER, 5, &["a:1".to_owned()]);
+    assert!(script.sent.is_empty());
+}

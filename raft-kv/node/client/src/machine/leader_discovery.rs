@@ -1,0 +1,371 @@
+//! Leader discovery and failover, and the opening and closing of connections.
+
+use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
+
+use super::endpoint::{Endpoint, EndpointIndex, LinkState, Route};
+use super::session::Session;
+use super::{
+    Attempt, AttemptPurpose, ConnectionId, Extension, KnownLeader, Machine, Output, RequestKey,
+    Submission, Time,
+};
+use crate::failure::{Cause, EndpointState};
+
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
+    /// Whether the client must ask the endpoints who leads: a request is pending, and the leader is
+    /// unknown or does not respond.
+    pub(super) fn needs_leader_discovery(&self, now: Time) -> bool {
+        let has_pending = self.has_requests_queued_for_leader() || self.in_flight > 0;
+        let is_leader_suspect = self.leader_suspect_at().is_some_and(|at| now >= at);
+        (has_pending && (self.leader.is_none() || is_leader_suspect))
+            // Stale reads and streams can use any node.
+            || ((!self.stale_reads.is_empty() || self.streams.has_streams_to_start())
+                && !self.endpoints.is_any_connected())
+    }
+
+    /// The time at which a silent leader becomes suspect, so that the other endpoints are asked
+    /// too.
+    pub(super) fn leader_suspect_at(&self) -> Option<Time> {
+        let since = self.leader_silent_since.filter(|_| self.in_flight > 0)?;
+        Some(since + self.config.suspect_after)
+    }
+
+    pub(super) fn discover_leader_if_due(&mut self, now: Time) {
+        if self.needs_leader_discovery(now) && now >= self.next_discovery_at {
+            self.run_discovery_round(now);
+        }
+    }
+
+    /// Asks all connected endpoints who leads, and connects to the others. The interval between
+    /// rounds increases.
+    pub(super) fn run_discovery_round(&mut self, now: Time) {
+        self.next_discovery_at = now + self.discovery_backoff.next_delay(&mut self.rng);
+        for index in 0..self.endpoints.slot_count() {
+            match self.endpoints.get(index).map(|endpoint| endpoint.link) {
+                Some(LinkState::Down) => self.connect(index),
+                Some(LinkState::Up(_)) => self.probe_status(now, index),
+                Some(LinkState::Connecting(_)) | None => {}
+            }
+        }
+    }
+
+    pub(super) fn connect(&mut self, index: EndpointIndex) {
+        let connection = ConnectionId(self.next_id());
+        let cluster = self.cluster_id;
+        let Some(endpoint) = self.endpoints.get_mut(index) else {
+            return;
+        };
+        if endpoint.link != LinkState::Down {
+            return;
+        }
+
+        endpoint.link = LinkState::Connecting(connection);
+        endpoint.route = Route::Unknown;
+        // Keep an earlier state, which is more informative than "connecting".
+        if matches!(endpoint.state, EndpointState::NotAsked) {
+            endpoint.state = EndpointState::Connecting;
+        }
+
+        let address = endpoint.address.clone();
+        self.outputs.push_back(Output::Connect {
+            connection,
+            address,
+            cluster,
+        });
+    }
+
+    /// Asks a connected endpoint for its status, unless such a request is open.
+    pub(super) fn probe_status(&mut self, now: Time, index: EndpointIndex) {
+        let Some(endpoint) = self.endpoints.get(index) else {
+            return;
+        };
+        // Only one status request at a time, so that a slow node is not flooded.
+        let (Some(connection), None) = (endpoint.connection(), endpoint.probe_id) else {
+            return;
+        };
+
+        let attempt = Attempt {
+            endpoint: index,
+            connection,
+            purpose: AttemptPurpose::Probe,
+            bytes: 0,
+            to_leader: false,
+        };
+        let id = self.start_attempt(now, attempt, Request::Status);
+        if let Some(endpoint) = self.endpoints.get_mut(index) {
+            endpoint.probe_id = Some(id);
+        }
+    }
+
+    /// Sends a request that is for one endpoint only. Connects first if needed.
+    pub(super) fn send_to_endpoint(&mut self, now: Time, index: EndpointIndex, key: RequestKey) {
+        let Some(endpoint) = self.endpoints.get_mut(index) else {
+            return;
+        };
+        let Some(connection) = endpoint.connection() else {
+            // `connected` sends the request when the connection is open.
+            endpoint.requests_awaiting_connection.push(key);
+            self.connect(index);
+            self.connect_with_forwarding(index, None);
+            return;
+        };
+
+        let Some(open) = self.requests.get(&key) else {
+            return;
+        };
+
+        let request = match &open.submission {
+            Submission::Admin { admin, .. } => Request::Admin(admin.clone()),
+            Submission::Backup {
+                id,
+                offset,
+                allow_follower,
+                ..
+            } => Request::Backup {
+                id: *id,
+                offset: *offset,
+                on_this_node: *allow_follower,
+            },
+            // Only reads and the status are left among the requests for one endpoint.
+            submission => self
+                .build_stale_request(submission)
+                .unwrap_or(Request::Status),
+        };
+
+        let attempt = Attempt {
+            endpoint: index,
+            connection,
+            purpose: AttemptPurpose::Request(key),
+            bytes: 0,
+            // False even if this node leads, because the request must not move to a new leader.
+            to_leader: false,
+        };
+        self.start_attempt(now, attempt, request);
+    }
+
+    /// Handles the status of a node, whether the machine or a caller has requested it.
+    pub(super) fn on_status(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        connection: ConnectionId,
+        status: &NodeStatus,
+    ) {
+        // A status reply shows that the node accepts this user.
+        self.denied_probes = 0;
+
+        let is_leader = status.is_leader();
+        if let Some(endpoint) = self.endpoints.get_mut(index) {
+            let knows_leader = is_leader || status.leader.is_some();
+            // A partitioned node either does not know a leader or does not apply new entries.
+            if knows_leader && status.applied >= endpoint.required_applied {
+                endpoint.cluster_contact_at = now;
+            }
+            endpoint.state = status.into();
+        }
+
+        // A term has only one leader, but a node may be known under several addresses. Keep the
+        // current connection to the leader, or all requests on it would have to be sent again.
+        let is_leader_known = self.leader.is_some_and(|leader| leader.term == status.term);
+        // A former leader may not know yet that it was replaced.
+        if is_leader && status.term >= self.leader_term && !is_leader_known {
+            self.set_leader(KnownLeader {
+                endpoint: index,
+                connection,
+                term: status.term,
+            });
+        } else if !is_leader {
+            self.unset_leader(index);
+        }
+
+        if self.needs_leader_discovery(now) {
+            self.follow_leader_hint(index, status.leader.as_ref());
+            // A restarted node that cannot reach the others does not know which membership is
+            // committed. But the newest one in its log is in its status.
+            for member in &status.members {
+                self.connect_if_new(&member.address);
+            }
+        }
+    }
+
+    /// Connects to the leader that the node at `from` has named.
+    pub(super) fn follow_leader_hint(&mut self, from: EndpointIndex, leader: Option<&LeaderHint>) {
+        let Some(leader) = leader else { return };
+        self.connect_if_new(&leader.address);
+
+        // A leader names itself too, perhaps by another address.
+        let is_leader = self.leader.is_some_and(|leader| leader.endpoint == from);
+        if !is_leader && let Some(index) = self.endpoints.find(&leader.address) {
+            self.connect_with_forwarding(index, Some(from));
+        }
+    }
+
+    /// Connects to an address that a node has named, unless it is known.
+    fn connect_if_new(&mut self, address: &str) {
+        if self.endpoints.is_new_address(address) {
+            let index = self.endpoints.find_or_insert(address);
+            self.connect(index);
+        }
+    }
+
+    /// Sets the new leader. The requests in flight to the previous leader are sent again, with the
+    /// same sequence numbers.
+    fn set_leader(&mut self, leader: KnownLeader) {
+        let stranded_attempts: Vec<u64> = self
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| attempt.to_leader)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in stranded_attempts {
+            self.on_attempt_lost(id);
+        }
+
+        self.leader = Some(leader);
+        // The term is kept when the leader is lost, so that the client never follows an older
+        // leader.
+        self.leader_term = leader.term;
+        self.leader_silent_since = None;
+    }
+
+    /// Records that the node at this position is not the leader.
+    pub(super) fn unset_leader(&mut self, index: EndpointIndex) {
+        if self.leader.is_some_and(|leader| leader.endpoint == index) {
+            self.leader = None;
+        }
+    }
+
+    /// Resets the backoff of leader discovery, because the leader has served a request.
+    pub(super) fn reset_discovery_backoff(&mut self) {
+        self.next_discovery_at = Time::ZERO;
+        self.discovery_backoff.reset();
+    }
+
+    /// Closes a connection, and retries or fails the requests in flight on it.
+    pub(super) fn disconnect(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        connection: ConnectionId,
+        state: EndpointState<P::Error>,
+    ) {
+        self.outputs.push_back(Output::Disconnect { connection });
+        self.drop_connection(now, index, connection, state);
+    }
+
+    /// Forgets a closed connection, and retries or fails the requests in flight on it.
+    pub(super) fn drop_connection(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        connection: ConnectionId,
+        state: EndpointState<P::Error>,
+    ) {
+        let mut waiting = Vec::new();
+        let mut was_up = false;
+        if let Some(endpoint) = self.endpoints.get_mut(index) {
+            was_up = endpoint.connection().is_some();
+            endpoint.link = LinkState::Down;
+            endpoint.state = state.clone();
+            endpoint.last_used_at = now;
+            endpoint.silent_since = None;
+            endpoint.cut_off_since = None;
+            waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
+        }
+
+        // The same node can lead on a connection to another of its addresses.
+        if self
+            .leader
+            .is_some_and(|leader| leader.connection == connection)
+        {
+            self.leader = None;
+        }
+
+        let lost_attempts: Vec<u64> = self
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| attempt.connection == connection)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in lost_attempts {
+            if let Some(key) = self.on_attempt_lost(id) {
+                waiting.push(key);
+            }
+        }
+
+        // These requests were only for this endpoint. All others are sent again.
+        for key in waiting {
+            self.fail(key, Cause::Endpoint(state.clone()));
+        }
+
+        self.fail_pending_if_permanent(now, &state);
+        if was_up {
+            self.endpoints.presume_member(index);
+        }
+        self.endpoints.remove_unused(index);
+        // If the connection was never open, `keep_connected` has scheduled the next attempt.
+        if was_up {
+            self.schedule_reconnect(now);
+        }
+    }
+
+    /// Handles an attempt that will get no response. Returns its request if that is for one
+    /// endpoint only. Other requests are queued again.
+    fn on_attempt_lost(&mut self, id: u64) -> Option<RequestKey> {
+        let attempt = self.drop_attempt(id)?;
+        match attempt.purpose {
+            AttemptPurpose::Probe | AttemptPurpose::CloseStream => None,
+            AttemptPurpose::Stream(key) => {
+                self.restart_stream(key);
+                None
+            }
+            AttemptPurpose::RegisterSession => {
+                // If the session was opened nevertheless, it expires without use.
+                self.session = Session::None;
+                None
+            }
+            AttemptPurpose::Request(key) => {
+                if self.is_for_one_endpoint(key) {
+                    // An admin request may have been applied.
+                    self.mark_maybe_applied(key, true);
+                    return Some(key);
+                }
+                self.requeue(key, true);
+                None
+            }
+        }
+    }
+
+    pub(super) fn may_close_when_idle(&self, now: Time, endpoint: &Endpoint<P::Error>) -> bool {
+        let Some(connection) = endpoint.connection() else {
+            return false;
+        };
+
+        let is_leader = self
+            .leader
+            .is_some_and(|leader| leader.connection == connection);
+        let is_busy = endpoint.in_flight > 0 || !endpoint.requests_awaiting_connection.is_empty();
+        // During leader discovery, every connection can help.
+        !is_leader
+            && !is_busy
+            && !self.needs_leader_discovery(now)
+            && !self.is_only_connection(connection)
+    }
+
+    pub(super) fn close_idle_connections(&mut self, now: Time) {
+        for index in 0..self.endpoints.slot_count() {
+            let Some(endpoint) = self.endpoints.get(index) else {
+                continue;
+            };
+            let Some(connection) = endpoint.connection() else {
+                continue;
+            };
+
+            if self.may_close_when_idle(now, endpoint)
+                && now >= endpoint.last_used_at + self.config.idle_close
+            {
+                let state = endpoint.state.clone();
+                self.disconnect(now, index, connection, state);
+            }
+        }
+    }
+}

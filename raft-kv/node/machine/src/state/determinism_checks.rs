@@ -1,0 +1,220 @@
+//! Assertions with which applications test that a [`State`] is deterministic, and survives an
+//! upgrade.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::State;
+use super::encoding::{ValueKind, decode, encode};
+use super::machine::OldState;
+use crate::hash::{TypeShape, hash_value};
+
+/// Checks that two nodes would have the same state after these commands. Call it in a test, with
+/// commands that reach all code in [`State::apply_log`].
+///
+/// It applies the commands to two copies of the state, and compares their outputs and their
+/// states after each command. One copy is encoded and decoded each time, like a node that restarts.
+/// So this finds clocks, random numbers, uses of the order of a `HashMap`, and fields with
+/// `#[serde(skip)]`.
+///
+/// ```
+/// # use raft_node_machine::{State, assert_deterministic};
+/// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter(u64);
+/// # impl State for Counter {
+/// #     type Command = u64;
+/// #     type Output = u64;
+/// #     fn apply(&mut self, add: u64) -> u64 { self.0 += add; self.0 }
+/// # }
+/// assert_deterministic::<Counter>([1, 2, 3]);
+/// ```
+///
+/// # Panics
+/// Panics if the two copies diverge. The message names the command by its position, counted from 1.
+#[track_caller]
+pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
+    let mut running = T::default();
+    let mut restarted = T::default();
+    let hash_state = hasher(ValueKind::State);
+    let hash_output = hasher(ValueKind::Output);
+
+    for (command, number) in commands.into_iter().zip(1..) {
+        // Each copy gets its own decoded command, as each node does.
+        let command = to_bytes(ValueKind::Command, &command);
+        let apply = |state: &mut T| {
+            let output = state.apply(from_bytes(ValueKind::Command, &command));
+            hash_output(&output)
+        };
+
+        let outputs = [apply(&mut running), apply(&mut restarted)];
+        assert!(
+            outputs[0] == outputs[1],
+            "command {number} has different outputs on two nodes: `apply` must use only the state and the command, and the state must \
+             not skip fields"
+        );
+
+        let state = to_bytes(ValueKind::State, &running);
+        assert!(
+            hash_state(&running) == hash_state(&restarted),
+            "two nodes have different states after command {number}: `apply` must not use the order of a HashMap, a clock or random numbers"
+        );
+
+        // Only this copy passes through its encoding, so a field that the encoding loses makes the
+        // copies differ.
+        restarted = from_bytes(ValueKind::State, &state);
+    }
+}
+
+/// Checks that nodes can convert the state of version `Old` to that of version `New` at any time.
+/// Call it in a test, with commands that reach all code of the old [`State::apply_log`]. Keep the old
+/// state in a module of the test.
+///
+/// It applies the commands to both versions. After each command, [`State::convert`] must turn the
+/// old state into the new state. The old version must also be able to decode each command as the
+/// new version encodes it, unless [`State::needs`] says that the command requires the new version.
+///
+/// # Panics
+/// Panics if the outputs or the states differ. The message names the command by its position,
+/// counted from 1.
+#[track_caller]
+pub fn assert_convertible<Old: State, New: State>(
+    commands: impl IntoIterator<Item = Old::Command>,
+) {
+    let mut old = Old::default();
+    let mut new = New::default();
+    let hash_state = hasher(ValueKind::State);
+    let hash_old_output = hasher(ValueKind::Output);
+    let hash_new_output = hasher(ValueKind::Output);
+
+    let check = |old: &Old, new: &New, number: u64| {
+        let old = OldState {
+            version: Old::VERSION,
+            encoded: &to_bytes(ValueKind::State, old),
+        };
+        let converted = New::convert(&old).unwrap_or_else(|error| panic!("{error}"));
+        assert!(
+            hash_state(&converted) == hash_state(new),
+            "after {number} commands, `convert` returns another state than the new program has"
+        );
+    };
+
+    // A node may be upgraded before the first command, too.
+    check(&old, &new, 0);
+    for (command, number) in commands.into_iter().zip(1..) {
+        let command = to_bytes(ValueKind::Command, &command);
+        assert_old_version_decodes::<Old, New>(&from_bytes(ValueKind::Command, &command), number);
+
+        let before = hash_old_output(&old.apply(from_bytes(ValueKind::Command, &command)));
+        let after = hash_new_output(&new.apply(from_bytes(ValueKind::Command, &command)));
+        assert!(
+            before == after,
+            "command {number} has another output in the new version: keep what old commands do, and give a new rule a new command"
+        );
+        check(&old, &new, number);
+    }
+}
+
+/// Asserts that the old version can decode a command that an upgraded node may propose during the
+/// upgrade.
+fn assert_old_version_decodes<Old: State, New: State>(command: &New::Command, number: u64) {
+    if New::needs(command) > Old::VERSION {
+        return;
+    }
+
+    let sent = to_bytes(ValueKind::Command, command);
+    if let Err(error) = decode::<Old::Command>(ValueKind::Command, &sent) {
+        panic!("`needs` lets command {number} reach the old version, where {error}");
+    }
+}
+
+fn to_bytes<V: Serialize>(kind: ValueKind, value: &V) -> Vec<u8> {
+    encode(kind, value).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Returns a function that hashes a value as the divergence check does. It also encodes the value,
+/// as a node would.
+fn hasher<V: Serialize + DeserializeOwned + 'static>(kind: ValueKind) -> impl Fn(&V) -> u64 {
+    let shape = TypeShape::of::<V>();
+    move |value| {
+        to_bytes(kind, value);
+        hash_value(value, &shape).expect("the value could be encoded")
+    }
+}
+
+fn from_bytes<V: Serialize + DeserializeOwned>(kind: ValueKind, bytes: &[u8]) -> V {
+    decode(kind, bytes).unwrap_or_else(|error| panic!("{error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, HashMap};
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    /// Counts words in a map of type `M`.
+    macro_rules! words {
+        ($name:ident, $map:ty, $($skip:tt)*) => {
+            #[derive(Default, Serialize, Deserialize)]
+            struct $name {
+                words: $map,
+                $($skip)*
+                total: u64,
+            }
+
+            impl State for $name {
+                type Command = String;
+                type Output = u64;
+
+                fn apply(&mut self, word: String) -> u64 {
+                    *self.words.entry(word).or_default() += 1;
+                    self.total += 1;
+                    self.total
+                }
+            }
+        };
+    }
+    words!(Ordered, BTreeMap<String, u64>,);
+    words!(Unordered, HashMap<String, u64>,);
+    words!(Forgetful, BTreeMap<String, u64>, #[serde(skip)]);
+
+    fn words() -> impl Iterator<Item = String> {
+        (0..100).map(|number| format!("word {number}"))
+    }
+
+    #[test]
+    fn assert_deterministic_accepts_a_deterministic_state() {
+        assert_deterministic::<Ordered>(words());
+    }
+
+    #[test]
+    fn assert_deterministic_accepts_a_hash_map_whose_order_is_unused() {
+        assert_deterministic::<Unordered>(words());
+    }
+
+    #[test]
+    #[should_panic(expected = "must not use the order of a HashMap")]
+    fn assert_deterministic_detects_use_of_hash_map_order() {
+        #[derive(Default, Serialize, Deserialize)]
+        struct Listed(HashMap<String, u64>, Vec<String>);
+
+        impl State for Listed {
+            type Command = String;
+            type Output = ();
+
+            fn apply(&mut self, word: String) {
+                self.0.insert(word, 1);
+                self.1 = self.0.keys().cloned().collect();
+            }
+        }
+
+        assert_deterministic::<Listed>(words());
+    }
+
+    #[test]
+    #[should_panic(expected = "command 2 has different outputs")]
+    fn assert_deterministic_detects_a_serde_skip_field() {
+        assert_deterministic::<Forgetful>(words());
+    }
+}

@@ -1,0 +1,188 @@
+//! Formats and escapes bytes, sizes and addresses for messages, logs and shell commands.
+
+use std::borrow::Cow;
+use std::fmt::{self, Write};
+
+use bytes::Bytes;
+
+/// Formats bytes on one line. Control characters and invalid UTF-8 become `\xNN`, one for each
+/// byte. So does the backslash of a `\xNN` in the bytes, so different bytes have different texts.
+pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
+    let is_plain = |text: &&str| !text.contains(char::is_control) && !text.contains("\\x");
+    if let Some(text) = str::from_utf8(bytes).ok().filter(is_plain) {
+        return text.into();
+    }
+
+    let mut escaped = String::with_capacity(bytes.len() + 8);
+    for chunk in bytes.utf8_chunks() {
+        let mut text = chunk.valid();
+        while let Some(c) = text.chars().next() {
+            let (first, rest) = text.split_at(c.len_utf8());
+            // A text such as `\x41` must not be taken for an escaped byte.
+            if c.is_control() || escaped_byte(text.as_bytes()).is_some() {
+                push_escaped(&mut escaped, first.as_bytes());
+            } else {
+                escaped.push(c);
+            }
+            text = rest;
+        }
+        push_escaped(&mut escaped, chunk.invalid());
+    }
+    escaped.into()
+}
+
+/// Escapes the control characters that JSON allows in strings. The value stays the same.
+#[must_use]
+pub fn escape_json(text: String) -> String {
+    if !text.contains(char::is_control) {
+        return text;
+    }
+
+    let escape = |c: char| {
+        if c.is_control() {
+            format!("\\u{:04x}", u32::from(c))
+        } else {
+            c.to_string()
+        }
+    };
+    text.chars().map(escape).collect()
+}
+
+/// Formats a count with a singular or plural noun, such as `1 key` or `2 entries`.
+pub fn counted(number: impl TryInto<u64> + fmt::Display, noun: &str) -> String {
+    let text = format!("{number} {noun}");
+    if matches!(number.try_into(), Ok(1)) {
+        return text;
+    }
+    match text.strip_suffix("ry") {
+        Some(start) => format!("{start}ries"),
+        None => text + "s",
+    }
+}
+
+/// Formats a size, such as `3.0 MiB`.
+#[must_use]
+pub fn bytes_text(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+    let mut size = bytes as f64;
+    let mut unit = UNITS[0];
+    for next in &UNITS[1..] {
+        if size < 1024.0 {
+            break;
+        }
+        size /= 1024.0;
+        unit = next;
+    }
+
+    if unit == "B" {
+        format!("{bytes} B")
+    } else {
+        format!("{size:.1} {unit}")
+    }
+}
+
+/// The host in `host` or `host:port`, without the brackets of an IPv6 address.
+#[must_use]
+pub fn host_of(address: &str) -> &str {
+    let host = match address.rsplit_once(':') {
+        Some((host, _port)) if !address.ends_with(']') => host,
+        _ => address,
+    };
+    host.trim_matches(['[', ']'])
+}
+
+fn push_escaped(text: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "\\x{byte:02x}");
+    }
+}
+
+/// Decodes the `\xNN` escape at the start of `text`, if there is one.
+fn escaped_byte(text: &[u8]) -> Option<u8> {
+    let [b'\\', b'x', digits @ ..] = text else {
+        return None;
+    };
+    let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
+    u8::try_from(digit(0)? * 16 + digit(1)?).ok()
+}
+
+/// Replaces each `\xNN` by its byte.
+pub fn unescape(mut text: &[u8]) -> Bytes {
+    let mut bytes = Vec::with_capacity(text.len());
+    while let [first, rest @ ..] = text {
+        let escaped = escaped_byte(text);
+        // A backslash that starts no valid escape is an ordinary byte.
+        bytes.push(escaped.unwrap_or(*first));
+        text = match escaped {
+            Some(_) => text.get(4..).unwrap_or_default(),
+            None => rest,
+        };
+    }
+    bytes.into()
+}
+
+/// Formats errors with `{:?}` as with `{}`. An error that leaves `main` is printed with `{:?}`, and
+/// people need its message.
+#[macro_export]
+macro_rules! debug_like_display {
+    ($($error:ty),+) => {$(
+        impl std::fmt::Debug for $error {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
+            }
+        }
+    )+};
+}
+
+/// Quotes an address as one word of a shell command, because it may come from an untrusted node.
+#[must_use]
+pub fn shell_quote(address: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
+    if address.chars().all(is_plain) {
+        address.to_owned()
+    } else {
+        // To embed a quote, close the quoted string, add an escaped quote, and reopen the string.
+        format!("'{}'", address.replace('\'', r"'\''"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bytes_that_cannot_be_printed_are_escaped() {
+        for plain in ["/app/ü 1", r"C:\new", r"\n \x \xg0", "[a]*"] {
+            assert_eq!(escape(plain.as_bytes()), plain);
+        }
+        assert_eq!(escape(b"a\n\x1b[2J\xff\tb"), r"a\x0a\x1b[2J\xff\x09b");
+        assert_eq!(escape("\u{9b}".as_bytes()), r"\xc2\x9b");
+        assert_eq!(escape(br"\x0a"), r"\x5cx0a");
+        assert_eq!(escape_json("\"\u{9b}2J\"".to_owned()), r#""\u009b2J""#);
+    }
+
+    #[test]
+    fn counted_uses_the_plural_unless_the_count_is_one() {
+        let texts = [
+            counted(1_u64, "entry"),
+            counted(2, "entry"),
+            counted(0, "key"),
+        ];
+        assert_eq!(texts, ["1 entry", "2 entries", "0 keys"]);
+    }
+
+    #[test]
+    fn sizes_are_shown_with_units() {
+        let sizes = [0, 1023, 1024, 1536, 5 << 30].map(bytes_text);
+        assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB"]);
+    }
+
+    #[test]
+    fn an_address_is_quoted_as_one_shell_word() {
+        assert_eq!(shell_quote("node-1.example:7101"), "node-1.example:7101");
+        assert_eq!(shell_quote("[::1]:7101"), "'[::1]:7101'");
+        assert_eq!(shell_quote("a;b '$(c)':1"), r"'a;b '\''$(c)'\'':1'");
+    }
+}

@@ -1,0 +1,164 @@
+//! Compares this node's output and state hashes with those of one other member.
+//!
+//! The two members began their sums of output hashes at different entries. While their outputs are
+//! equal, the *offset* between their sums stays the same. So any two entries for which both have a
+//! sum compare all outputs between them, however many reports were lost.
+
+use crate::wire::{Difference, HashReport};
+
+/// The result of comparing this node's hashes with one peer's.
+#[derive(Debug, Default)]
+pub(super) struct PeerComparison {
+    /// The XOR of both members' run ids. The next three fields are reset when it changes.
+    run_ids_xor: u64,
+    output_offset: Option<SumOffset>,
+    /// The highest index at which the two members' states were compared.
+    pub(super) states_compared_at: u64,
+    /// The highest index at which the two members' states were equal.
+    pub(super) states_equal_at: u64,
+    pub(super) difference: Option<Difference>,
+    /// The index at which the peer copied its database from a member. See
+    /// [`HashReport::copied_at`].
+    pub(super) copied_at: u64,
+    /// The highest index at which the states were equal, kept across restarts of the peer.
+    last_equal_at: u64,
+}
+
+/// The offset between two members' sums of output hashes.
+#[derive(Clone, Copy, Debug)]
+struct SumOffset {
+    /// The index after which the outputs have been compared, up to `index`.
+    since: u64,
+    index: u64,
+    value: u64,
+}
+
+impl PeerComparison {
+    pub(super) fn compare(&mut self, own: &HashReport, other: &HashReport) {
+        let run_ids_xor = own.run_id ^ other.run_id;
+        if run_ids_xor != self.run_ids_xor {
+            *self = Self {
+                run_ids_xor,
+                difference: self.difference,
+                copied_at: self.copied_at,
+                last_equal_at: self.last_equal_at,
+                ..Self::default()
+            };
+        }
+        if other.copied_at != self.copied_at {
+            self.copied_at = other.copied_at;
+            self.last_equal_at = 0;
+        }
+
+        if own.format == other.format {
+            self.compare_outputs(&own.output_sums, &other.output_sums);
+            self.compare_states(&own.state_hashes, &other.state_hashes);
+        }
+        if let Some(reported) = other.difference {
+            self.merge_difference(reported);
+        }
+
+        if self
+            .difference
+            .is_some_and(|difference| self.is_resolved(difference))
+        {
+            self.difference = None;
+        }
+    }
+
+    fn compare_outputs(&mut self, own: &[(u64, u64)], other: &[(u64, u64)]) {
+        for (index, value) in hash_offsets(own, other) {
+            match self.output_offset {
+                Some(known) if index <= known.index => continue,
+                Some(known) if value != known.value => {
+                    self.record_difference(known.index, index, Some(self.run_ids_xor));
+                }
+                _ => {}
+            }
+            let since = self.output_offset.map_or(index, |known| known.since);
+            self.output_offset = Some(SumOffset {
+                since,
+                index,
+                value,
+            });
+        }
+    }
+
+    fn compare_states(&mut self, own: &[(u64, u64)], other: &[(u64, u64)]) {
+        for (index, offset) in hash_offsets(own, other) {
+            if index <= self.states_compared_at {
+                continue;
+            }
+
+            self.states_compared_at = index;
+            if offset == 0 {
+                self.states_equal_at = index;
+                self.last_equal_at = index;
+            } else {
+                self.record_difference(self.states_equal_at, index, None);
+            }
+        }
+    }
+
+    fn record_difference(&mut self, began_after: u64, at: u64, output_runs_xor: Option<u64>) {
+        self.merge_difference(Difference {
+            began_after,
+            first_seen: at,
+            last_seen: at,
+            output_runs_xor,
+            outvoted_node: None,
+        });
+    }
+
+    fn merge_difference(&mut self, new: Difference) {
+        let recorded = self.difference.get_or_insert(new);
+        if new.first_seen < recorded.first_seen {
+            recorded.began_after = new.began_after;
+            recorded.first_seen = new.first_seen;
+        } else if recorded.output_runs_xor == Some(self.run_ids_xor)
+            && new.output_runs_xor.is_none()
+        {
+            // The states may have differed before any output did.
+            recorded.began_after = recorded.began_after.min(new.began_after);
+        }
+        recorded.last_seen = recorded.last_seen.max(new.last_seen);
+        recorded.outvoted_node = recorded.outvoted_node.or(new.outvoted_node);
+
+        if recorded.output_runs_xor != Some(self.run_ids_xor) {
+            recorded.output_runs_xor = new.output_runs_xor.or(recorded.output_runs_xor);
+        }
+    }
+
+    /// Whether a difference is resolved, which takes equal states. Equal states do not explain
+    /// different outputs, whose cause remains until one of the two members begins another run.
+    fn is_resolved(&self, difference: Difference) -> bool {
+        self.states_equal_at >= difference.last_seen
+            && difference.output_runs_xor != Some(self.run_ids_xor)
+    }
+
+    /// Whether a state that was copied at index `copied_at` may have inherited its difference from
+    /// this peer. That is ruled out if the difference began after the copy.
+    pub(super) fn may_have_inherited_difference(&self, copied_at: u64) -> bool {
+        copied_at > 0 && copied_at >= self.last_equal_at
+    }
+
+    /// Whether this peer agrees with this node at the index where a third member differs.
+    pub(super) fn is_witness_against(&self, third: Difference) -> bool {
+        let has_compared = match (third.output_runs_xor, self.output_offset) {
+            (Some(_), Some(outputs)) => {
+                outputs.since < third.first_seen && outputs.index >= third.first_seen
+            }
+            _ => self.states_equal_at >= third.first_seen,
+        };
+        self.difference.is_none() && has_compared
+    }
+}
+
+/// The indexes that are in both lists, each with the offset between its two hashes.
+fn hash_offsets(own: &[(u64, u64)], other: &[(u64, u64)]) -> impl Iterator<Item = (u64, u64)> {
+    own.iter().filter_map(|&(index, hash)| {
+        let position = other.binary_search_by_key(&index, |&(at, _)| at).ok()?;
+        let (_, other_hash) = other.get(position)?;
+        Some((index, other_hash.wrapping_sub(hash)))
+    })
+}

@@ -1,0 +1,204 @@
+//! Detects a log replay whose outputs differ from those that this node computed before its restart.
+//!
+//! After a restart, a node applies the entries after its snapshot again. If `apply` has changed,
+//! that rewrites acknowledged results, on all members alike. So the node records the sums of its
+//! [output hashes](super::hashes), and compares the replay with them as it would with a member.
+//!
+//! The record is never synced. After a crash, the last entries are therefore not compared.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use raft_core::{Index, LogId, Raft};
+use raft_node_machine::hash::BuildInfo;
+use raft_node_protocol::ProblemKind;
+
+use super::Divergence;
+use crate::components::{LocalNode, Outbox};
+use crate::ticks::ticks_in;
+use crate::wire::RecordedOutputHashes;
+use crate::{Notice, RecoveredDisk, WorkerJob};
+
+/// The shortest interval between two writes of the output sums to disk.
+const RECORD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Records output sums on disk, and compares the log replay after a restart with them.
+#[derive(Debug, Default)]
+pub(crate) struct ReplayCheck {
+    build_change: BuildChange,
+    /// The recorded sums that the replay has not reached yet.
+    expected_sums: VecDeque<(u64, u64)>,
+    /// The term of the last recorded entry.
+    last_term: u64,
+    last_equal: Option<MatchPoint>,
+    divergence: Option<Divergence>,
+    /// The highest index whose output sum this process has recorded.
+    recorded_index: Index,
+    record_at_ticks: u64,
+}
+
+/// How the binary has changed since the outputs were recorded. This decides what a difference in
+/// the replay means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum BuildChange {
+    /// The build is the same, so a difference means that `apply` is not deterministic. The node
+    /// raises an alarm and continues, because there is no other build to return to.
+    #[default]
+    SameBuild,
+    /// The build is new, so a difference means that the logic of `apply` has changed. The node does
+    /// not start. For entries that its own log lacks, it is too late for that, and it raises the
+    /// alarm.
+    NewBuild,
+    /// The output type has changed, so equal results may have other hashes now. The node only logs
+    /// a warning.
+    NewOutputShape,
+}
+
+/// An entry up to which the replayed outputs matched the recorded ones. The two sums began at
+/// different entries, so equal outputs keep the offset between them constant.
+#[derive(Clone, Copy, Debug)]
+struct MatchPoint {
+    run: u64,
+    index: u64,
+    offset: u64,
+}
+
+impl ReplayCheck {
+    /// Takes the recorded outputs from `disk`, and advances its commit index to the last recorded
+    /// entry, so that the replay needs no leader.
+    pub(crate) fn new(build: &BuildInfo, disk: &mut RecoveredDisk) -> Self {
+        let recorded = match disk.recorded_outputs.take() {
+            Some(recorded) if recorded.cluster == disk.cluster.0 => recorded,
+            _ => return Self::default(),
+        };
+
+        // Only committed entries are applied, but perhaps before they are in this node's log.
+        let expected_sums = VecDeque::from(recorded.sums);
+        if let Some(&(index, _)) = expected_sums.back()
+            && disk.has_entry(LogId::new(index, recorded.last_term))
+        {
+            disk.hard_state.commit = disk.hard_state.commit.max(Index(index));
+        }
+
+        let build_change = if build.id == recorded.build.id {
+            BuildChange::SameBuild
+        } else if build.has_output_shape_of(&recorded.build) {
+            BuildChange::NewBuild
+        } else {
+            BuildChange::NewOutputShape
+        };
+        Self {
+            build_change,
+            expected_sums,
+            last_term: recorded.last_term,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the replay must continue before the node may connect to its peers.
+    pub(crate) fn delays_start(&self) -> bool {
+        self.build_change == BuildChange::NewBuild && !self.expected_sums.is_empty()
+    }
+
+    pub(crate) fn divergence(&self) -> Option<&Divergence> {
+        self.divergence.as_ref()
+    }
+
+    /// Compares the outputs up to the last applied entry, if the record has a sum for it.
+    #[inline]
+    pub(crate) fn compare(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        // The remaining sums are for lost entries: a sole voter can lose its last write.
+        if local.applied_term.0 > self.last_term {
+            self.expected_sums.clear();
+        }
+
+        let applied = local.applied.0;
+        while let Some((index, sum)) = self
+            .expected_sums
+            .pop_front_if(|(index, _)| *index <= applied)
+        {
+            // A snapshot may have skipped the entry.
+            if index == applied {
+                self.compare_sum(sum, local, out);
+            }
+        }
+    }
+
+    fn compare_sum(&mut self, recorded: u64, local: &LocalNode, out: &mut impl Outbox) {
+        let now = MatchPoint {
+            run: local.hashes.run_number(),
+            index: local.applied.0,
+            offset: recorded.wrapping_sub(local.hashes.output_sum()),
+        };
+
+        match self.last_equal {
+            Some(before) if before.run == now.run && before.offset != now.offset => {
+                self.on_difference(before.index + 1..=now.index, out);
+            }
+            _ => self.last_equal = Some(now),
+        }
+    }
+
+    fn on_difference(&mut self, entries: RangeInclusive<u64>, out: &mut impl Outbox) {
+        self.expected_sums.clear();
+        let divergence = Divergence {
+            members: Vec::new(),
+            entries,
+            has_different_outputs: true,
+            is_outvoted: false,
+            copied_at: None,
+        };
+
+        if self.build_change == BuildChange::NewOutputShape {
+            let text = format!(
+                "{divergence}. Their type was edited, so this node cannot tell whether the results have changed too"
+            );
+            out.notify(Notice::Warning(Box::new(
+                ProblemKind::DivergenceCheckImpossible.with_text(text),
+            )));
+        } else {
+            self.divergence = Some(divergence);
+        }
+    }
+
+    pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        self.compare(local, out);
+        if local.now_ticks >= self.record_at_ticks {
+            self.record_outputs(local, out);
+        }
+    }
+
+    /// Writes the current output sums to disk, unless the replay still needs the old record.
+    pub(crate) fn record_outputs(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let Some(build) = &local.config.build else {
+            return;
+        };
+        if local.raft().is_none()
+            || local.applied <= self.recorded_index
+            || !self.expected_sums.is_empty()
+        {
+            return;
+        }
+
+        self.recorded_index = local.applied;
+        self.record_at_ticks = local.now_ticks + ticks_in(RECORD_INTERVAL);
+        out.start_job(WorkerJob::RecordOutputHashes(Box::new(
+            RecordedOutputHashes {
+                cluster: local.identity.cluster.0,
+                build: build.clone(),
+                last_term: local.applied_term.0,
+                sums: local.hashes.output_sums_for_replay(),
+            },
+        )));
+    }
+}
+
+/// Whether a stopping node should wait briefly, until all members have applied the whole log. If
+/// all stop at once, only the leader would otherwise record the last acknowledged outputs, and the
+/// followers could form a quorum with a new build.
+pub(crate) fn should_await_final_apply(local: &LocalNode) -> bool {
+    let is_unfinished =
+        |core: &Raft| local.applied < core.last().index || core.needs_commit_broadcast();
+    local.config.build.is_some() && local.raft().is_some_and(is_unfinished)
+}

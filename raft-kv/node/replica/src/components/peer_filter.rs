@@ -1,0 +1,149 @@
+//! Filters peer messages: decides which nodes this node listens to, and ignores the other nodes.
+//!
+//! A certificate proves which node sends a message, but not that it is a member. A removed node
+//! still has its certificate, and its messages must change nothing. But a node that was away may
+//! not know the present members, and the leader may be one of them (thesis §4.2.3). So a node
+//! listens to:
+//!
+//! - its leader, the members in its log, and those that one of them has announced
+//!   (`membership_announcer.rs`)
+//! - every node, after it was removed itself: it waits to be added again, like a node that joins
+//! - every node, after some time without a leader. All members that it knows may be gone, and a
+//!   node that it knows as removed may have been added again. So no node is ignored for good, and
+//!   a cluster is live wherever Raft is.
+//!
+//! A leader that was removed leads until it has transferred its leadership. Until then, the others
+//! do not learn that its removal is committed, so they still listen to it.
+//!
+//! An ignored node can cause only these effects:
+//!
+//! | it sends | effect |
+//! |---|---|
+//! | `PreVote`, `RequestVote` | a response that promises nothing, and says if it was removed |
+//! | the requests of a leader | a sole voter stops if they prove a fork, unless it has removed the sender |
+//! | all other messages of the core | none |
+//! | messages about snapshot files | none |
+//! | `BootstrapMessage::Hello` | a response with the addresses of the members |
+//! | `BootstrapMessage::Formed` | none |
+//! | a handshake as a node | members connect to its former address for a while, to respond |
+//! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
+
+use raft_core::{Envelope, MemberId, Message, NodeId, Raft};
+
+use super::LocalNode;
+use super::local_node::ClusterPhase;
+use super::peer_addresses::PeerAddresses;
+use crate::bootstrap::Formed;
+use crate::convert;
+
+/// The number of election timeouts without a leader after which a node listens to all nodes.
+/// Members that know the leader would have announced it by then.
+const LEADERLESS_TIMEOUTS: u32 = 5;
+
+/// Whether this node accepts messages from `node`.
+pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalNode) -> bool {
+    let Some(raft) = local.raft() else {
+        return true;
+    };
+
+    // A leader's log may show that it was removed, before it shows that it was added again.
+    if raft.leader() == Some(node) || local.is_leaderless_for(LEADERLESS_TIMEOUTS) {
+        return true;
+    }
+
+    // After corruption, the log may be empty, or may end before the removal.
+    let learned = addresses.learned();
+    let is_announced = learned.addresses.contains_key(&node);
+    if let Some(removal) = local.lost_removal_index(node) {
+        return is_announced && learned.membership_at.index > removal;
+    }
+    if raft.may_know_as_member(node) {
+        return true;
+    }
+
+    let status = raft.status();
+    if status.member_role.is_none() && status.leader.is_none() {
+        return true;
+    }
+
+    // Only a later membership can have added a removed node again.
+    let was_removed = status.membership.removed().contains(&node);
+    is_announced && (!was_removed || learned.membership_at > status.membership_at)
+}
+
+/// Whether to accept announced addresses from an unverified process, which may run on a copy of a
+/// member's data. Otherwise, a node could never find members that were added while it was offline.
+pub(crate) fn accepts_unverified_announcement(
+    from: MemberId,
+    announced: &Formed,
+    local: &LocalNode,
+) -> bool {
+    // A forgotten copy of a node must not end the bootstrap of a cluster that reuses the original
+    // addresses.
+    if let ClusterPhase::Bootstrapping(bootstrap) = &local.phase
+        && bootstrap.initial_members().contains_key(&from.node)
+    {
+        return announced.current_membership.contains(local.me());
+    }
+
+    let membership = match local.known_membership() {
+        Some(membership) if membership.contains(local.me()) => membership,
+        // A node that is being added knows no addresses, or only those of old memberships.
+        _ => return local.raft().and_then(Raft::leader).is_none(),
+    };
+
+    // Copies of nodes that have formed their own cluster announce known members at new addresses.
+    let moves_known_member = membership.members().any(|(member, context)| {
+        announced
+            .current_membership
+            .members()
+            .any(|(other, other_context)| {
+                other == member
+                    && convert::member_address(other_context) != convert::member_address(context)
+            })
+    });
+    local.is_leaderless_for(LEADERLESS_TIMEOUTS)
+        && !membership.contains(from)
+        && !moves_known_member
+}
+
+/// Returns whether to pass a Raft message to the core. From an ignored node, which may not know
+/// that it was removed, only `PreVote` passes, and a `RequestVote` is rewritten into one.
+pub(crate) fn filter_raft_message(
+    envelope: &mut Envelope,
+    addresses: &PeerAddresses,
+    local: &LocalNode,
+) -> bool {
+    if listens_to(envelope.from.member.node, addresses, local) {
+        return true;
+    }
+
+    match envelope.message {
+        Message::PreVote { .. } => true,
+        // A pre-vote changes no state on this node, and gets the same response.
+        Message::RequestVote { id, last, .. } => {
+            envelope.message = Message::PreVote { id, last };
+            true
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::components::testing::{ELECTION_TIMEOUT_TICKS, advance_ticks, node};
+
+    #[test]
+    fn node_listens_to_non_members_only_after_a_long_time_without_a_leader() {
+        let mut local = node(1);
+        let addresses = PeerAddresses::default();
+
+        advance_ticks(&mut local, LEADERLESS_TIMEOUTS * ELECTION_TIMEOUT_TICKS - 1);
+        assert!(listens_to(NodeId(2), &addresses, &local));
+        assert!(!listens_to(NodeId(9), &addresses, &local));
+
+        advance_ticks(&mut local, 1);
+        assert!(listens_to(NodeId(9), &addresses, &local));
+    }
+}

@@ -1,0 +1,285 @@
+//! Pings between members, which show which members each voter can reach. The results are used for
+//! [`standby`](super::standby) replacement, for leadership transfers, and for the survey after a
+//! restart.
+//!
+//! In Raft, followers talk only to the leader. So each voter pings the other voters, and the
+//! learners that may replace one. A pong says how long each of these members has been silent for
+//! the pong's sender. The leader therefore knows what the other voters see, and neither a new
+//! leader nor a restarted node has to start counting again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{Incarnation, Index, MemberId, Membership, NodeId};
+
+use super::peer_addresses::PeerAddresses;
+use super::peer_filter::listens_to;
+use super::{LocalNode, Outbox};
+use crate::ticks::{ticks_in, ticks_to_millis};
+use crate::wire::{PeerMessage, PingMessage};
+
+/// The reachability of the other members, as this node has learned it from pings.
+#[derive(Debug, Default)]
+pub(crate) struct Pings {
+    /// The time since the start, without the time in which the process was suspended. A node that
+    /// could not receive must not count its peers as silent.
+    pub(crate) awake_ms: u64,
+    next_ping_at_ms: u64,
+    peers: BTreeMap<MemberId, PingedPeer>,
+    /// The last index of the log at the previous ping.
+    last_index: Option<Index>,
+    /// When this node last received entries or a chunk of a snapshot.
+    progress_at_ms: Option<u64>,
+}
+
+/// A member that this node pings.
+#[derive(Debug, Default)]
+struct PingedPeer {
+    /// When the member last responded, or when this node began to ping it.
+    responded_at_ms: u64,
+    /// The send time of the newest ping that the member has responded to. Unlike `awake_ms`, this
+    /// time includes suspensions.
+    acked_ping_sent_ms: Option<u64>,
+    /// The silences in the member's newest pong, as `(node, incarnation, silent_ms)`.
+    silences: Vec<(u64, u64, u64)>,
+}
+
+impl Pings {
+    /// Records that this node has received entries or snapshot data, so its repair makes progress.
+    pub(crate) fn record_repair_progress(&mut self) {
+        self.progress_at_ms = Some(self.awake_ms);
+    }
+
+    /// How long `member` has not responded to pings. `None` if this node does not ping it.
+    pub(crate) fn silent_ms(&self, member: MemberId) -> Option<u64> {
+        Some(self.awake_ms - self.peers.get(&member)?.responded_at_ms)
+    }
+
+    /// Advances the clock, and returns whether the next pings are due.
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode) -> bool {
+        // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
+        // longer gap is a suspension.
+        self.awake_ms += ticks_to_millis(elapsed_ticks.min(2 * local.sleep_ticks_max()).into());
+
+        let is_due = self.awake_ms >= self.next_ping_at_ms;
+        if is_due {
+            self.next_ping_at_ms = self.awake_ms + ping_interval_ms(local);
+        }
+        is_due
+    }
+
+    /// Pings `members`, and forgets all other members. `last_index` is the last index of the log.
+    pub(crate) fn send(
+        &mut self,
+        members: &[MemberId],
+        last_index: Index,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
+        if (self.last_index.replace(last_index)).is_some_and(|before| before < last_index) {
+            self.record_repair_progress();
+        }
+
+        self.peers.retain(|member, _| members.contains(member));
+
+        for &member in members {
+            self.peers.entry(member).or_insert(PingedPeer {
+                responded_at_ms: self.awake_ms,
+                ..PingedPeer::default()
+            });
+
+            let boot = local.identity.boot.0;
+            let sent_ms = ticks_to_millis(local.now_ticks);
+            let message = PingMessage::Ping { boot, sent_ms };
+            out.send(member.node, PeerMessage::Ping(message));
+        }
+    }
+
+    /// Handles a ping or a pong. `from` is the node that the connection's handshake named.
+    pub(crate) fn receive(
+        &mut self,
+        from: MemberId,
+        message: PingMessage,
+        addresses: &PeerAddresses,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
+        match message {
+            PingMessage::Ping { boot, sent_ms } => {
+                self.respond_to_ping(from, boot, sent_ms, addresses, local, out);
+            }
+            PingMessage::Pong {
+                boot,
+                sent_ms,
+                silences,
+            } => {
+                // Ignore a pong from another incarnation: a node with a new data directory does not
+                // speak for the member with its id.
+                let Some(peer) = self.peers.get_mut(&from) else {
+                    return;
+                };
+                peer.responded_at_ms = self.awake_ms;
+
+                // A delayed pong shows that the member is alive, but its silences are outdated.
+                if boot == local.identity.boot.0
+                    && peer.acked_ping_sent_ms.is_none_or(|at_ms| sent_ms > at_ms)
+                {
+                    peer.acked_ping_sent_ms = Some(sent_ms.min(ticks_to_millis(local.now_ticks)));
+                    peer.silences = silences;
+                }
+            }
+        }
+    }
+
+    fn respond_to_ping(
+        &self,
+        from: MemberId,
+        boot: u64,
+        sent_ms: u64,
+        addresses: &PeerAddresses,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
+        let Some(raft) = local.raft() else {
+            return;
+        };
+
+        // A corrupt node whose repair makes no progress is as useless as a dead one, so it sends no
+        // pong.
+        let is_recent = |at_ms| self.awake_ms - at_ms < silence_threshold_ms(local);
+        let is_stuck = raft.claim().is_some() && !self.progress_at_ms.is_some_and(is_recent);
+        if is_stuck || local.is_stopped || !listens_to(from.node, addresses, local) {
+            return;
+        }
+
+        let silences = self.peers.iter().map(|(member, peer)| {
+            // Count silence from the next ping, because no response was expected before then.
+            let expected_at_ms = peer.responded_at_ms + ping_interval_ms(local);
+            let silent_ms = self.awake_ms.saturating_sub(expected_at_ms);
+            (member.node.0, member.incarnation.0, silent_ms)
+        });
+        let message = PingMessage::Pong {
+            boot,
+            sent_ms,
+            silences: silences.collect(),
+        };
+        out.send(from.node, PeerMessage::Ping(message));
+    }
+
+    /// Tells the core how long the other members have been silent for `reporter`.
+    pub(crate) fn report_silences(&self, reporter: MemberId, local: &mut LocalNode) {
+        let Some(peer) = self.peers.get(&reporter) else {
+            return;
+        };
+
+        let mut silences = Vec::new();
+        for &(node, incarnation, silent_ms) in &peer.silences {
+            let member = MemberId {
+                node: NodeId(node),
+                incarnation: Incarnation(incarnation),
+            };
+            silences.push((member, ticks_in(Duration::from_millis(silent_ms))));
+        }
+
+        if let Some(core) = local.raft_mut() {
+            core.report_silences(reporter, &silences);
+        }
+    }
+
+    /// Whether `member` has responded to a recent ping.
+    pub(crate) fn is_responsive(&self, member: MemberId, local: &LocalNode) -> bool {
+        let peer = self.peers.get(&member);
+        let asked_at_ms = peer.and_then(|peer| peer.acked_ping_sent_ms);
+        asked_at_ms.is_some_and(|at_ms| {
+            ticks_to_millis(local.now_ticks) - at_ms < silence_threshold_ms(local)
+        })
+    }
+
+    /// How long `member` has been silent in milliseconds, as seen by each responsive voter and by
+    /// this node.
+    pub(crate) fn silence_reports_ms(
+        &self,
+        member: MemberId,
+        membership: &Membership,
+        local: &LocalNode,
+    ) -> impl Iterator<Item = u64> {
+        let peers = self.peers.iter();
+        let voters = peers.filter(|(voter, _)| {
+            membership.is_voter(**voter) && self.is_responsive(**voter, local)
+        });
+        let id = (member.node.0, member.incarnation.0);
+        let reported = voters.filter_map(move |(_, peer)| {
+            let mut silences = peer.silences.iter();
+            let report = silences.find(|(node, incarnation, _)| (*node, *incarnation) == id);
+            report.map(|(.., silent_ms)| *silent_ms)
+        });
+        reported.chain(self.silent_ms(member))
+    }
+}
+
+/// The time without a pong after which a member counts as silent. It spans four pings.
+pub(crate) fn silence_threshold_ms(local: &LocalNode) -> u64 {
+    2 * ticks_to_millis(local.timeouts_to_ticks(1))
+}
+
+fn ping_interval_ms(local: &LocalNode) -> u64 {
+    silence_threshold_ms(local) / 4
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::components::testing::{
+        Actions, ELECTION_TIMEOUT_TICKS, corrupt_node, member, node, take_action_summaries, voters,
+    };
+
+    #[test]
+    fn process_suspension_does_not_count_as_peer_silence() {
+        let local = node(1);
+        let mut pings = Pings::default();
+        pings.send(&[member(2)], Index(1), &local, &mut Actions::new());
+
+        pings.tick(100 * ELECTION_TIMEOUT_TICKS, &local);
+        assert_eq!(pings.silent_ms(member(2)), Some(100));
+        assert_eq!(pings.silent_ms(member(3)), None);
+    }
+
+    #[test]
+    fn pong_for_an_earlier_boot_proves_liveness_but_its_silences_are_ignored() {
+        let local = node(1);
+        let membership = voters(&[1, 2, 3]);
+        let mut pings = Pings::default();
+        let mut out = Actions::new();
+        pings.send(&[member(2)], Index(1), &local, &mut out);
+        pings.tick(5, &local);
+
+        let mut receive_pong = |boot| {
+            let pong = PingMessage::Pong {
+                boot,
+                sent_ms: 0,
+                silences: vec![(3, 3, 700)],
+            };
+            pings.receive(member(2), pong, &PeerAddresses::default(), &local, &mut out);
+            assert_eq!(pings.silent_ms(member(2)), Some(0));
+            pings
+                .silence_reports_ms(member(3), &membership, &local)
+                .next()
+        };
+        assert_eq!(receive_pong(0), None);
+        assert_eq!(receive_pong(1), Some(700));
+    }
+
+    #[test]
+    fn corrupt_node_responds_to_pings_only_while_its_repair_makes_progress() {
+        let local = corrupt_node(raft_core::LogId::new(5, 2));
+        let mut pings = Pings::default();
+        let mut out = Actions::new();
+
+        pings.respond_to_ping(member(2), 1, 0, &PeerAddresses::default(), &local, &mut out);
+        assert!(out.is_empty());
+
+        pings.record_repair_progress();
+        pings.respond_to_ping(member(2), 1, 0, &PeerAddresses::default(), &local, &mut out);
+        assert_eq!(take_action_summaries(&mut out), ["send to 2"]);
+    }
+}

@@ -1,0 +1,165 @@
+//! Admits the writes and reads of clients, or rejects them if the node cannot serve them.
+
+use bytes::Bytes;
+use raft_core::{Raft, RoleName};
+use raft_node_protocol::{Problem, ProblemKind, ReadAvailability};
+
+use super::Replica;
+use crate::components::reads::{fail_reads, redirect_lagging_reads};
+use crate::components::writes::reject_writes;
+use crate::{Backend, Freshness, NotApplied, ReadRequest};
+
+impl<B: Backend, W, R> Replica<B, W, R> {
+    /// Whether the node accepts client requests in the next round. If not, leave them in their
+    /// queue.
+    ///
+    /// Messages of other nodes must be passed in any case. The core limits how much they can send
+    /// without a response, and a node that ignores its leader would start an election.
+    #[must_use]
+    pub fn accepts_requests(&self) -> bool {
+        !self.has_backlog()
+            // During a shutdown, requests are rejected, which needs no disk.
+            || self.is_shutting_down()
+            // A blocked backend or stalled disk may last, and operators need the status to learn
+            // why.
+            || self.backend.status().is_blocked
+            || self.backlog.is_stalled()
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        // Only a leader writes for clients. Other nodes redirect them, and should do so at once.
+        if self.local.role() != RoleName::Leader {
+            return false;
+        }
+
+        let backend = self.backend.status();
+        self.backlog.is_log_busy(&self.local)
+            || (!self.unapplied.is_empty() && !backend.is_applying)
+            || backend.has_write_backlog
+    }
+
+    /// Proposes the commands of clients in order, each with its waiter.
+    pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
+        if let Some(reason) = self.request_rejection() {
+            return reject_writes(batch, &reason, &mut self.actions);
+        }
+        if self.backend.status().is_blocked {
+            let reason = NotApplied::NotNow(Box::new(self.blocked_reason()));
+            return reject_writes(batch, &reason, &mut self.actions);
+        }
+        if self.backlog.is_stalled() {
+            let reason =
+                NotApplied::NotNow(Box::new(ProblemKind::DiskHangs.with_text("the disk hangs")));
+            return reject_writes(batch, &reason, &mut self.actions);
+        }
+
+        let is_rejected = |(command, _): &(Bytes, W)| self.backend.check_command(command).is_err();
+        if batch.iter().any(is_rejected) {
+            batch = self.reject_inapplicable(batch);
+        }
+
+        self.writes
+            .propose_or_reject(batch, &self.addresses, &mut self.local, &mut self.actions);
+    }
+
+    /// Why the backend is blocked, with keys hidden so that any client may see the message.
+    fn blocked_reason(&self) -> Problem {
+        // The backend shares its state with threads, which may have ended the fault just now.
+        let Some(mut problem) = self.backend.report().problems.into_iter().next() else {
+            return Problem::other("this node could not apply entries; try again");
+        };
+        problem.hide_keys();
+        problem
+    }
+
+    /// Rejects the commands that no node could apply, and returns the others.
+    fn reject_inapplicable(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
+        let mut others = Vec::new();
+        for write in batch {
+            match self.backend.check_command(&write.0) {
+                Err(reason) => {
+                    reject_writes(
+                        vec![write],
+                        &NotApplied::Rejected(reason),
+                        &mut self.actions,
+                    );
+                }
+                Ok(()) => others.push(write),
+            }
+        }
+        others
+    }
+
+    /// Admits the reads of clients, each with its waiter.
+    pub fn read(&mut self, batch: Vec<ReadRequest<R>>) {
+        if batch.is_empty() {
+            return;
+        }
+        if let Some(reason) = self.request_rejection() {
+            return fail_reads(batch, &reason, &mut self.actions);
+        }
+
+        // The node may have caught up earlier in this round.
+        self.catch_up.update(&self.local);
+        if self.readability() == ReadAvailability::Removed
+            && let Some(reason) = self.local_read_rejection()
+        {
+            return fail_reads(batch, &reason, &mut self.actions);
+        }
+        // A log repair takes too long to wait for, so redirect the reads to the leader.
+        if self.local.raft().is_some_and(|raft| raft.claim().is_some()) {
+            return fail_reads(batch, &self.not_leader_error(), &mut self.actions);
+        }
+
+        let (stale, mut linearizable): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .partition(|request| request.freshness == Freshness::Stale);
+        match self.local_read_rejection() {
+            Some(reason) => fail_reads(stale, &reason, &mut self.actions),
+            None => self
+                .reads
+                .serve_or_queue(stale, &self.local, &mut self.actions),
+        }
+
+        if self.is_follower_unfit_for_reads() {
+            redirect_lagging_reads(&mut linearizable, &mut self.actions);
+        }
+        self.reads.request_confirmation(
+            linearizable,
+            &self.addresses,
+            &mut self.local,
+            &mut self.actions,
+        );
+    }
+
+    /// Whether this node is a follower that is known to serve reads later than the leader would.
+    fn is_follower_unfit_for_reads(&self) -> bool {
+        self.local.role() != RoleName::Leader
+            && (self.readability() != ReadAvailability::Readable
+                || self.backend.status().is_blocked
+                || self.local.raft().is_some_and(Raft::is_disk_stalled))
+    }
+
+    /// Why the node does not serve reads from its local state now, if so. Clients then ask another
+    /// node.
+    pub fn local_read_rejection(&self) -> Option<NotApplied> {
+        let reason = match self.readability() {
+            ReadAvailability::Readable => return None,
+            ReadAvailability::CatchingUp => "this node has not caught up yet; try again soon",
+            ReadAvailability::Removed => "this node was removed from the cluster; ask a member",
+        };
+        let not_formed = self
+            .cluster_wait_reason()
+            .map(|what| NotApplied::NotFormed(Box::new(what)));
+        Some(not_formed.unwrap_or_else(|| NotApplied::NotNow(reason.into())))
+    }
+
+    /// The error for all requests while the node is stopping or has no cluster. None otherwise.
+    pub(super) fn request_rejection(&self) -> Option<NotApplied> {
+        if self.local.is_stopped || self.is_shutting_down() {
+            return Some(NotApplied::Stopping);
+        }
+        self.cluster_wait_reason()
+            .map(|what| NotApplied::NotFormed(Box::new(what)))
+    }
+}

@@ -1,0 +1,75 @@
+//! Members that were added before their nodes run.
+//!
+//! Such a member is a learner with the incarnation [`UNSTARTED`], which no data directory has. So
+//! no node responds for it, it never catches up, and it counts in no majority. The core needs no
+//! rule for it.
+//!
+//! When the leader reaches a node with the member's id at the member's address, it *binds* the
+//! member: one change replaces the incarnation by that of the node, and keeps everything else.
+//! Binding is irreversible, so only an operator can move the member to another data directory. If
+//! the entry is truncated, the node has never been a voter, and the next leader binds the member
+//! again.
+
+use std::collections::BTreeMap;
+
+use raft_core::{
+    ChangeStep, Incarnation, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId,
+};
+
+use crate::convert;
+
+/// The incarnation of a member whose node has not started yet.
+pub const UNSTARTED: Incarnation = Incarnation::ZERO;
+
+/// Whether a node is a member that is not bound to a data directory yet.
+pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
+    let member = membership.member(node);
+    member.is_some_and(|member| member.incarnation == UNSTARTED)
+}
+
+/// The members that are not bound to a data directory yet, with their addresses.
+pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
+    membership
+        .members()
+        .filter(|(member, _)| member.incarnation == UNSTARTED)
+        .filter_map(|(member, context)| Some((member.node, convert::member_address(context)?)))
+        .collect()
+}
+
+/// The members that are bound to a data directory.
+pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId> {
+    let members = membership.members().map(|(member, _)| member);
+    members.filter(|member| member.incarnation != UNSTARTED)
+}
+
+/// The membership change that binds an unstarted member to the incarnation of its started node.
+/// Returns `None` unless the member is unstarted.
+pub fn change_to_bind(membership: &Membership, started: MemberId) -> Option<MembershipChange> {
+    let member = membership.member(started.node)?;
+    if member.incarnation != UNSTARTED {
+        return None;
+    }
+
+    let unstarted = MemberId {
+        incarnation: UNSTARTED,
+        ..started
+    };
+    let steps = steps_to_rebind(unstarted, started, member);
+    Some(MembershipChange { steps })
+}
+
+/// The steps that give a learner another incarnation, and keep everything else.
+pub(crate) fn steps_to_rebind(old: MemberId, new: MemberId, member: &Member) -> Vec<ChangeStep> {
+    let role = if member.promote {
+        MemberRole::Promotable
+    } else {
+        MemberRole::Learner
+    };
+    let add = ChangeStep::Add {
+        member: new,
+        context: member.context.clone(),
+        role,
+        priority: member.priority,
+    };
+    vec![ChangeStep::Remove(old), add]
+}

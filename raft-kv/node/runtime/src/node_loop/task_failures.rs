@@ -1,0 +1,247 @@
+//! Tracks the failures of background tasks. No client waits for these tasks, so only the status,
+//! the health checks and the metrics can show that they fail.
+
+use std::collections::BTreeMap;
+
+use raft_core::{Index, Raft};
+use raft_node_protocol::{Problem, ProblemKind};
+use raft_node_replica::{Backend, BlockWriteResult, DiskEvent, Notice, WorkerResult};
+
+use super::corruption::CorruptFiles;
+use crate::monitoring::TaskMetrics;
+
+/// How long the status shows the failure of a task that may never run again.
+const FAILURE_EXPIRY_TICKS: u64 = 1_500;
+
+/// A kind of background task whose failures are reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum BackgroundTask {
+    /// Take a snapshot.
+    TakeSnapshot,
+    /// Read a snapshot for a follower.
+    ReadSnapshot,
+    /// Transfer a snapshot to a follower. A failure is often the follower's fault.
+    TransferSnapshot,
+    /// Store the snapshot of another node.
+    ReceiveSnapshot,
+    /// Save the files of the backend.
+    SaveBackend,
+    /// Scrub the files. Each corrupt file counts as a failure.
+    Scrub,
+    /// Write a small file or the audit log, or remove any file.
+    UpdateFiles,
+}
+
+/// All background tasks, with their names in the metrics.
+const TASK_METRIC_NAMES: [(BackgroundTask, &str); 7] = [
+    (BackgroundTask::TakeSnapshot, "snapshot"),
+    (BackgroundTask::ReadSnapshot, "send"),
+    (BackgroundTask::TransferSnapshot, "transfer"),
+    (BackgroundTask::ReceiveSnapshot, "receive"),
+    (BackgroundTask::SaveBackend, "state"),
+    (BackgroundTask::Scrub, "check"),
+    (BackgroundTask::UpdateFiles, "files"),
+];
+
+/// The condition that clears a task's failure, even if the task does not succeed again.
+#[derive(Clone, Copy, Debug)]
+enum FailureExpiry {
+    /// The failure expires at this tick.
+    AtTick(u64),
+    /// The failure is cleared once the node has a snapshot after this index.
+    SnapshotAfter(Index),
+    /// The failure is cleared once the commit index reaches this index, and no lost entries are
+    /// missing.
+    Committed(Index),
+}
+
+#[derive(Debug)]
+struct TaskFailure {
+    reason: String,
+    expiry: FailureExpiry,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TaskFailures {
+    active: BTreeMap<BackgroundTask, TaskFailure>,
+    counts: BTreeMap<BackgroundTask, u64>,
+}
+
+impl TaskFailures {
+    /// Records a task's failure, which expires unless it happens again.
+    pub(super) fn add(&mut self, task: BackgroundTask, reason: String, now: u64) {
+        self.add_until(
+            task,
+            reason,
+            FailureExpiry::AtTick(now + FAILURE_EXPIRY_TICKS),
+        );
+    }
+
+    fn add_until(&mut self, task: BackgroundTask, reason: String, expiry: FailureExpiry) {
+        *self.counts.entry(task).or_default() += 1;
+        // Keep the first reason, because later ones are often only its consequences.
+        self.active
+            .entry(task)
+            .or_insert(TaskFailure { reason, expiry })
+            .expiry = expiry;
+    }
+
+    fn record_success(&mut self, task: BackgroundTask) {
+        self.active.remove(&task);
+    }
+
+    /// Records the failure or the success that an event reports.
+    pub(super) fn observe_disk_event<S: Backend>(&mut self, event: &DiskEvent<S>, now: u64) {
+        if let DiskEvent::Worker(result) = event {
+            self.observe_worker_result(result, now);
+        }
+    }
+
+    fn observe_worker_result<S: Backend>(&mut self, result: &WorkerResult<S>, now: u64) {
+        match result {
+            WorkerResult::SnapshotTaken { last, finished } => match finished {
+                Ok(_) => self.record_success(BackgroundTask::TakeSnapshot),
+                Err(error) => {
+                    let reason = format!("cannot take a snapshot, so the log grows: {error}");
+                    self.add_until(
+                        BackgroundTask::TakeSnapshot,
+                        reason,
+                        FailureExpiry::SnapshotAfter(last.index),
+                    );
+                }
+            },
+            WorkerResult::BlocksRead {
+                error: Some(error), ..
+            } => {
+                let reason = format!("cannot read a snapshot for a follower: {error}");
+                self.add(BackgroundTask::ReadSnapshot, reason, now);
+            }
+            WorkerResult::BlockWriteResult { file, written, .. } => {
+                self.observe_snapshot_write(written, file.last.index);
+            }
+            WorkerResult::MembersNotRecorded { reason, .. } => {
+                let reason = format!("cannot write the file `members`: {reason}");
+                self.add(BackgroundTask::UpdateFiles, reason, now);
+            }
+            _ => {}
+        }
+    }
+
+    fn observe_snapshot_write(&mut self, written: &BlockWriteResult, last: Index) {
+        match written {
+            BlockWriteResult::Blocks(_) | BlockWriteResult::Complete { .. } => {}
+            BlockWriteResult::Durable(..) => self.record_success(BackgroundTask::ReceiveSnapshot),
+            BlockWriteResult::Failed { reason, .. } => self.add_snapshot_not_stored(reason, last),
+        }
+    }
+
+    fn add_snapshot_not_stored(&mut self, reason: &str, last: Index) {
+        let reason = format!("cannot store a snapshot, so this node stays behind: {reason}");
+        self.add_until(
+            BackgroundTask::ReceiveSnapshot,
+            reason,
+            FailureExpiry::Committed(last),
+        );
+    }
+
+    /// Records the failure or the success that a notice reports.
+    pub(super) fn observe_notice(&mut self, notice: &Notice, now: u64) {
+        match notice {
+            Notice::SnapshotNotSent { to, reason } => {
+                let reason = format!("cannot send a snapshot to node {}: {reason}", to.node);
+                self.add(BackgroundTask::TransferSnapshot, reason, now);
+            }
+            Notice::SnapshotNotStored { last, reason } => {
+                self.add_snapshot_not_stored(reason, last.index);
+            }
+            Notice::StateSaved => self.record_success(BackgroundTask::SaveBackend),
+            Notice::StateNotSaved { reason } => {
+                self.add(BackgroundTask::SaveBackend, reason.clone(), now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes the failures that have expired or are resolved.
+    pub(super) fn expire(&mut self, raft: Option<&Raft>, now: u64) {
+        self.active
+            .retain(|_, failure| match (failure.expiry, raft) {
+                (FailureExpiry::AtTick(expiry), _) => now < expiry,
+                (FailureExpiry::SnapshotAfter(last), Some(raft)) => {
+                    raft.status().snapshot.index <= last
+                }
+                (FailureExpiry::Committed(last), Some(raft)) => {
+                    raft.commit() < last || raft.claim().is_some()
+                }
+                (_, None) => true,
+            });
+    }
+
+    /// Describes the current failures as problems for the status.
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.active.iter().map(|(task, failure)| match task {
+            // A node must not count as unhealthy because of a faulty follower.
+            BackgroundTask::TransferSnapshot => Problem::other(&failure.reason),
+            // The state machine may be the cause, so do not blame the disk. A disk error has its
+            // own hint.
+            BackgroundTask::TakeSnapshot => ProblemKind::TaskFailed
+                .with_text(format!("a background task has failed: {}", failure.reason)),
+            _ => ProblemKind::TaskFailed.with_text(format!(
+                "a background task has failed: {}; check the disk",
+                failure.reason
+            )),
+        })
+    }
+
+    pub(super) fn metrics(&self, corrupt_files: &CorruptFiles) -> Vec<TaskMetrics> {
+        let task_metrics = |(task, name)| {
+            let mut is_failing = self.active.contains_key(&task);
+            let mut failures = self.counts.get(&task).copied().unwrap_or(0);
+            if task == BackgroundTask::Scrub {
+                is_failing |= corrupt_files.unrepaired_count() > 0;
+                failures += corrupt_files.found_count();
+            }
+            TaskMetrics {
+                name,
+                is_failing,
+                failures,
+            }
+        };
+        TASK_METRIC_NAMES.map(task_metrics).to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_node_protocol::NodeStatus;
+
+    fn status(failures: &TaskFailures) -> NodeStatus {
+        let mut status = NodeStatus::default();
+        status.problems = failures.problems().collect();
+        status
+    }
+
+    #[test]
+    fn repeated_task_failure_shows_the_first_reason_until_expiry() {
+        let mut failures = TaskFailures::default();
+        failures.add(BackgroundTask::UpdateFiles, "first".into(), 0);
+        failures.add(BackgroundTask::UpdateFiles, "second".into(), 10);
+        failures.expire(None, FAILURE_EXPIRY_TICKS);
+        assert!(status(&failures).problems_text().contains("first"));
+
+        failures.expire(None, FAILURE_EXPIRY_TICKS + 10);
+        assert_eq!(status(&failures).problems_text(), "");
+        let mut metrics = failures.metrics(&CorruptFiles::default());
+        let files = metrics.pop().unwrap();
+        assert_eq!((files.is_failing, files.failures), (false, 2));
+    }
+
+    #[test]
+    fn failed_snapshot_transfer_does_not_make_the_leader_unhealthy() {
+        let mut failures = TaskFailures::default();
+        failures.add(BackgroundTask::TransferSnapshot, "why".into(), 0);
+        assert_eq!(status(&failures).problems_text(), "why");
+        assert_eq!(status(&failures).disk_faults().count(), 0);
+    }
+}

@@ -1,0 +1,143 @@
+//! Peer verification: a process may act as a member only after this node has reached that process
+//! at the member's address.
+//!
+//! A copy of a data directory has the identity and the certificate of its original, so no message
+//! can tell the two apart. See `docs/addresses.md`.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft_core::{Boot, MemberId, NodeId};
+use raft_net_tcp::{Frame, Hello};
+use raft_node_protocol::wire::DecodeError;
+use raft_node_replica::{PeerEvent, PeerMessage, convert};
+use tokio::sync::watch;
+
+use super::incoming::decode_frame;
+
+/// How many messages an unverified connection buffers. Older ones are lost, which Raft tolerates.
+const BUFFERED_MESSAGES_MAX: usize = 32;
+/// The size of the largest message that an unverified connection buffers.
+const BUFFERED_MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Identifies one run of a node's process, from its start to its exit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NodeProcess {
+    member: MemberId,
+    /// The boot number, which distinguishes the runs of releases up to 0.2.0, because they send no
+    /// `id`.
+    boot: Boot,
+    id: Option<u64>,
+}
+
+impl NodeProcess {
+    pub(crate) fn new(member: MemberId, boot: Boot, id: Option<u64>) -> Self {
+        Self { member, boot, id }
+    }
+
+    /// Identifies the process that sent a handshake.
+    pub(crate) fn from_hello(hello: &Hello) -> Self {
+        Self {
+            member: convert::member_from_net(&hello.identity),
+            boot: Boot(hello.identity.boot),
+            id: convert::node_info(hello).process_id,
+        }
+    }
+}
+
+/// The verified process of each peer: the last one that this node has reached at the peer's
+/// address.
+#[derive(Debug, Default)]
+pub struct VerifiedPeers(watch::Sender<BTreeMap<NodeId, NodeProcess>>);
+
+impl VerifiedPeers {
+    /// Marks a process as verified, given the handshake that it returned when this node dialed the
+    /// peer's address.
+    pub fn record(&self, hello: &Hello) {
+        let process = NodeProcess::from_hello(hello);
+        self.0.send_if_modified(|processes| {
+            processes.insert(process.member.node, process) != Some(process)
+        });
+    }
+
+    /// Whether the process that sent `hello` is verified.
+    pub fn is_verified(&self, hello: &Hello) -> bool {
+        let process = NodeProcess::from_hello(hello);
+        self.0.borrow().get(&process.member.node) == Some(&process)
+    }
+
+    /// Forgets the nodes that are no longer peers.
+    pub(super) fn retain(&self, is_peer: impl Fn(&NodeId) -> bool) {
+        self.0
+            .send_modify(|processes| processes.retain(|node, _| is_peer(node)));
+    }
+
+    /// Waits until this node has reached `process` at its member's address.
+    pub(super) async fn until_verified(&self, process: NodeProcess) {
+        self.wait_until(process.member.node, |verified| *verified == process)
+            .await;
+    }
+
+    /// Waits until this node has reached a different process at the address of `process`'s member.
+    pub(super) async fn until_superseded(&self, process: NodeProcess) {
+        self.wait_until(process.member.node, |verified| *verified != process)
+            .await;
+    }
+
+    async fn wait_until(&self, node: NodeId, condition: impl Fn(&NodeProcess) -> bool) {
+        let mut changes = self.0.subscribe();
+        // Waiting cannot fail, because `self` owns the sender.
+        let _ = changes
+            .wait_for(|processes| processes.get(&node).is_some_and(&condition))
+            .await;
+    }
+}
+
+/// An accepted connection whose process is not verified yet. It buffers the newest messages, so
+/// that a restarted node need not send them again.
+#[derive(Debug)]
+pub struct UnverifiedConnection {
+    hello: Hello,
+    buffered: VecDeque<PeerMessage>,
+}
+
+impl UnverifiedConnection {
+    pub fn new(hello: Hello) -> Self {
+        Self {
+            hello,
+            buffered: VecDeque::new(),
+        }
+    }
+
+    /// Decodes a frame, buffers its message, and returns the message as [`PeerEvent::Unverified`].
+    ///
+    /// # Errors
+    /// See [`decode_frame`].
+    pub fn buffer_frame(&mut self, frame: Frame) -> Result<PeerEvent, DecodeError> {
+        let is_small = frame.body.len() <= BUFFERED_MESSAGE_BYTES_MAX;
+        let message = decode_frame(&self.hello.identity, frame)?;
+
+        if is_small {
+            if self.buffered.len() == BUFFERED_MESSAGES_MAX {
+                self.buffered.pop_front();
+            }
+            self.buffered.push_back(message.clone());
+        }
+
+        let from = convert::member_from_net(&self.hello.identity);
+        Ok(PeerEvent::Unverified { from, message })
+    }
+
+    /// The events to deliver once the process is verified.
+    pub fn into_events(self) -> Vec<PeerEvent> {
+        let from = convert::member_from_net(&self.hello.identity);
+        let mut events = vec![PeerEvent::Verified {
+            from,
+            boot: Boot(self.hello.identity.boot),
+            release: convert::node_info(&self.hello).release,
+        }];
+        for message in self.buffered {
+            events.push(PeerEvent::Message { from, message });
+        }
+        events
+    }
+}
