@@ -19,8 +19,8 @@ pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
     // Flush first, because the question may refer to the command's output.
     context.output.flush()?;
 
-    let answer = match read_answer(context, &format!("{question} [y/N] ")) {
-        Ok(answer) => answer,
+    let reply = match read_reply(context, &format!("{question} [y/N] ")) {
+        Ok(reply) => reply,
         // Ctrl-C and Ctrl-D mean no.
         Err(ReadlineError::Interrupted | ReadlineError::Eof) => String::new(),
         Err(error) => {
@@ -30,7 +30,7 @@ pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
     };
     context.restart_deadline();
 
-    check_answer(&answer)
+    check_reply(&reply)
 }
 
 /// Like [`confirm`], for a change that a script may only make with `--yes`.
@@ -43,25 +43,25 @@ pub(crate) fn require_yes(context: &mut Context, question: &str) -> Outcome {
 }
 
 /// Reads one line, and leaves the lines after it to the shell that has started the command.
-fn read_answer(context: &mut Context, prompt: &str) -> Result<String, ReadlineError> {
+fn read_reply(context: &mut Context, prompt: &str) -> Result<String, ReadlineError> {
     if let Some(editor) = &mut context.editor {
         return editor.readline(prompt);
     }
 
     // Without an editor, the terminal passes on only one line for each read.
     write!(io::stderr(), "{prompt}")?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(answer)
+    let mut reply = String::new();
+    io::stdin().read_line(&mut reply)?;
+    Ok(reply)
 }
 
-fn check_answer(answer: &str) -> Outcome {
-    let answer = answer.trim();
-    let message = match answer.to_lowercase().as_str() {
+fn check_reply(reply: &str) -> Outcome {
+    let reply = reply.trim();
+    let message = match reply.to_lowercase().as_str() {
         "y" | "yes" => return Ok(()),
         "" | "n" | "no" => "cancelled; nothing was changed".to_owned(),
         // The unexpected input may be a command that was typed ahead.
-        _ => format!("cancelled, because the answer was {answer:?}; nothing was changed"),
+        _ => format!("cancelled, because the answer was {reply:?}; nothing was changed"),
     };
     Err(Failure::new(Exit::Other, message))
 }
@@ -72,11 +72,11 @@ mod tests {
 
     #[test]
     fn confirmation_accepts_only_y_or_yes() {
-        for answer in ["y", "Y", "yes", " Yes "] {
-            assert!(check_answer(answer).is_ok(), "{answer}");
+        for reply in ["y", "Y", "yes", " Yes "] {
+            assert!(check_reply(reply).is_ok(), "{reply}");
         }
-        for answer in ["", "n", "no", "yesterday", "y n"] {
-            assert!(check_answer(answer).is_err(), "{answer}");
+        for reply in ["", "n", "no", "yesterday", "y n"] {
+            assert!(check_reply(reply).is_err(), "{reply}");
         }
     }
 }

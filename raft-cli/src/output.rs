@@ -204,7 +204,7 @@ pub(crate) fn truncate_value(value: &[u8]) -> Cow<'_, [u8]> {
     truncate_value_to(SHOWN_VALUE_BYTES_MAX, value)
 }
 
-/// Truncates a value to at most `max` bytes, and marks the cut with an ellipsis.
+/// Truncates a value to at most `bytes_max` bytes, and marks the cut with an ellipsis.
 pub(crate) fn truncate_value_to(bytes_max: usize, value: &[u8]) -> Cow<'_, [u8]> {
     if value.len() <= bytes_max {
         return value.into();

@@ -18,14 +18,14 @@ pub(crate) fn tunnels(command: String) -> Tunnels {
 /// ends when they close.
 fn open_tunnel(command: &str, address: &str) -> io::Result<Tunnel> {
     let words = shell_words::split(command).map_err(io::Error::other)?;
-    let Some((program, arguments)) = words.split_first() else {
+    let Some((executable, arguments)) = words.split_first() else {
         return Err(io::Error::other("--tunnel is empty"));
     };
 
-    let mut command = Command::new(program);
+    let mut command = Command::new(executable);
     command.args(arguments).arg(address);
     let stream = system::spawn_connected(command)
-        .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+        .map_err(|error| io::Error::other(format!("cannot run {executable}: {error}")))?;
 
     // The tunnel command is trusted to have authenticated the node.
     Ok(Tunnel::new(stream, Remote::AnyNode))

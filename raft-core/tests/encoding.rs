@@ -267,7 +267,9 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_envelope_bytes_cause_no_panic(changes in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
+    fn corrupt_envelope_bytes_cause_no_panic(
+        changes in prop::collection::vec(any::<(usize, u8)>(), 1..4),
+    ) {
         let mut bytes = to_stdvec(&append()).unwrap();
         for (at, byte) in changes {
             let at = at % bytes.len();

@@ -74,9 +74,10 @@
 //!
 //! ## Messages written by hand
 //!
-//! KIND is a name from `harness/injected_messages.rs`, such as `append`, `heartbeat`, `vote`, `prevote`,
-//! `read`, `snapshot`, `survey`, `timeout-now` and `not-a-member`. The names of responses end in
-//! `-response`. For `not-a-member`, `last` is the entry of the committed membership.
+//! KIND is a name from `harness/injected_messages.rs`, such as `append`, `heartbeat`, `vote`,
+//! `prevote`, `read`, `snapshot`, `survey`, `timeout-now` and `not-a-member`. The names of
+//! responses end in `-response`. For `not-a-member`, `last` is the entry of the committed
+//! membership.
 //!
 //! - `prev`, `last`, `hint`, `commit` and `match_index` default to 0, `boot` and `id` to 1.
 //! - `incarnation` is decimal and defaults to the number of the sender.

@@ -58,7 +58,9 @@ proptest! {
     /// the vote of the third one is enough (F-M7).
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn false_removal_notices_from_one_voter_are_ignored(lies in prop::collection::vec((log_id(), 0u32..4), 1..60)) {
+    fn false_removal_notices_from_one_voter_are_ignored(
+        lies in prop::collection::vec((log_id(), 0u32..4), 1..60),
+    ) {
         let id = request(1);
         let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
         for (at, ticks) in lies {

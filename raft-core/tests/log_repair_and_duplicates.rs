@@ -1,8 +1,8 @@
 //! Property tests: a leader repairs any follower log, and duplicates of old messages change
 //! nothing.
 //!
-//! Majorities and the search in a single log are tested next to their code. `tests/rule_tables` tests
-//! `RequestVote` and `AppendEntries` for all small logs.
+//! Majorities and the search in a single log are tested next to their code. `tests/rule_tables`
+//! tests `RequestVote` and `AppendEntries` for all small logs.
 
 use crate::harness::{Cluster, short_timeouts};
 use crate::rule_tables::{all_logs, terms_on_disk};
@@ -220,7 +220,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn leader_repairs_any_generated_follower_log(leader in log(), follower in log(), front in 0usize..20) {
+    fn leader_repairs_any_generated_follower_log(
+        leader in log(),
+        follower in log(),
+        front in 0usize..20,
+    ) {
         // Two logs with an equal start and random ends.
         let front: Vec<u64> = leader.iter().copied().take(front).collect();
         let highest = front.last().copied().unwrap_or(0);
@@ -250,7 +254,9 @@ proptest! {
             }
             cluster.in_flight.clear();
         }
-        prop_assert!(stable_state(&cluster, leader).commit < stable_state(&cluster, leader).last.index);
+        prop_assert!(
+            stable_state(&cluster, leader).commit < stable_state(&cluster, leader).last.index
+        );
         assert_duplicates_change_nothing(&mut cluster, &old, false)?;
     }
 }

@@ -1,5 +1,5 @@
-//! The mistakes of a driver that `Raft::recover` rejects. `storage_conformance.rs` has those that only the
-//! conformance suite can see.
+//! The mistakes of a driver that `Raft::recover` rejects. `storage_conformance.rs` has those that
+//! only the conformance suite can see.
 
 use raft_core::*;
 

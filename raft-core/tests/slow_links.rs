@@ -60,9 +60,10 @@ impl SlowNetwork {
 
     fn delay_new_messages(&mut self) {
         while let Some(envelope) = self.cluster.in_flight.pop_front() {
-            self.appends += u64::from(
-                matches!(&envelope.message, Message::AppendEntries { entries, .. } if !entries.is_empty()),
-            );
+            self.appends += u64::from(matches!(
+                &envelope.message,
+                Message::AppendEntries { entries, .. } if !entries.is_empty()
+            ));
             self.sent += 1;
             // Looks random, but is the same in every run.
             let late = self.sent.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;

@@ -225,6 +225,21 @@ fn read(keys: KeyRange, min_applied: u64) -> Request {
     })
 }
 
+async fn assert_refuses_plaintext_peer(address: &str) {
+    let claims = || {
+        Local::new(
+            raft_kv_api::wire::PROTOCOL_VERSIONS,
+            ProcessIdentity::default(),
+        )
+    };
+    let peer = Dial::new(network_with_long_timeouts(), Role::Peer, claims);
+    let error = with_timeout(peer.connect(address))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("TLS only"), "{error}");
+}
+
 /// The newest snapshot of a node may predate the enabling of authentication.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
@@ -263,13 +278,8 @@ async fn a_node_that_restarts_without_a_leader_does_not_trust_its_old_permission
     let dir = nodes.config(alone).node.data_dir;
     let crashed = dir.with_extension("crashed");
     let mut copy = hermetic_command("cp");
-    assert!(
-        copy.arg("-a")
-            .args([&dir, &crashed])
-            .status()
-            .unwrap()
-            .success()
-    );
+    copy.arg("-a").args([&dir, &crashed]);
+    assert!(copy.status().unwrap().success());
     let others = [1 + alone % 3, 1 + (alone + 1) % 3];
     for id in [alone, others[0], others[1]] {
         nodes.stop(id).await;
@@ -281,18 +291,7 @@ async fn a_node_that_restarts_without_a_leader_does_not_trust_its_old_permission
     let config =
         tls::with_short_election_timeout(tls::with_tls_migration(early(nodes.config(alone))));
     nodes.start_node_with(alone, config).await;
-    let claims = || {
-        Local::new(
-            raft_kv_api::wire::PROTOCOL_VERSIONS,
-            ProcessIdentity::default(),
-        )
-    };
-    let peer = Dial::new(network_with_long_timeouts(), Role::Peer, claims);
-    let error = with_timeout(peer.connect(&address))
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("TLS only"), "{error}");
+    assert_refuses_plaintext_peer(&address).await;
     // The node has the keys, and does not know that authentication is enabled.
     let started = status().await;
     assert_eq!((started.keys(), started.access), (Some(2), None));

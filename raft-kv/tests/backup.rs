@@ -389,6 +389,33 @@ async fn cluster_of_one(dir: &Path) -> (Server, Client) {
     (server, client)
 }
 
+/// Checks that the verdict of `raft-kv recover` mentions an older copy of the directory, which
+/// would look complete too.
+fn assert_verdict_warns_of_older_copy(dir: &Path) {
+    let mut binary_command = binary_harness::command();
+    binary_command.arg("recover").arg(dir).args(["--out", "-"]);
+    let text = String::from_utf8(binary_command.output().unwrap().stderr).unwrap();
+    let verdict = text
+        .lines()
+        .find(|line| line.contains("no acknowledged write"));
+    assert!(
+        verdict.is_some_and(|line| line.contains("older copy")),
+        "{text}"
+    );
+}
+
+/// Corrupts the last put of "b" in a log segment, and returns the new content of the segment.
+fn corrupt_last_put(segment: &Path) -> Vec<u8> {
+    let mut content = std::fs::read(segment).unwrap();
+    // The last entry is the put of "b". Its key and its value each follow their length.
+    let last_put = content
+        .windows(4)
+        .rposition(|window| window == b"\x01b\x012");
+    content[last_put.unwrap()] ^= 3;
+    std::fs::write(segment, &content).unwrap();
+    content
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     let home = tempfile::tempdir().unwrap();
@@ -440,17 +467,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     // In a cluster of one node, that node is a majority.
     assert!(recovered.is_complete() && recovered.report.missing().count() == 0);
 
-    // An older copy of the directory would look the same, so the verdict names that condition.
-    let mut binary_command = binary_harness::command();
-    binary_command.arg("recover").arg(&one).args(["--out", "-"]);
-    let text = String::from_utf8(binary_command.output().unwrap().stderr).unwrap();
-    let verdict = text
-        .lines()
-        .find(|line| line.contains("no acknowledged write"));
-    assert!(
-        verdict.is_some_and(|line| line.contains("older copy")),
-        "{text}"
-    );
+    assert_verdict_warns_of_older_copy(&one);
 
     let twice = [one.clone(), home.path().join("one/../one")];
     let twice = recover(&twice, &home.path().join("x.snap"), false);
@@ -467,13 +484,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     );
     // A corrupt log is not mistaken for a shorter one.
     let segment = one.join("00000000000000000001.seg");
-    let mut content = std::fs::read(&segment).unwrap();
-    // The last entry is the put of "b". Its key and its value each follow their length.
-    let last_put = content
-        .windows(4)
-        .rposition(|window| window == b"\x01b\x012");
-    content[last_put.unwrap()] ^= 3;
-    std::fs::write(&segment, &content).unwrap();
+    let content = corrupt_last_put(&segment);
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);
     assert_eq!(

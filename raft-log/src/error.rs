@@ -28,7 +28,13 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::salvage::Salvage).
-    #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = CorruptionLocation(what, *offset), at = FirstLostIndex(*index))]
+    #[error(
+        "{}: {location}{at}: {what}; repair the log, and do not use an older copy, which \
+         would lack acknowledged writes",
+        file.display(),
+        location = CorruptionLocation(what, *offset),
+        at = FirstLostIndex(*index)
+    )]
     Corrupt {
         /// The corrupt or missing file.
         file: PathBuf,

@@ -1,8 +1,8 @@
 //! The interface to the file system.
 //!
 //! [`OsFiles`] is the real file system. The package `raft-log-sim` has a simulated disk. Another
-//! implementation must keep the contract below. `raft-log/tests/files_trait_contract.rs` in the repository tests
-//! it.
+//! implementation must keep the contract below. `raft-log/tests/files_trait_contract.rs` in the
+//! repository tests it.
 
 mod os;
 

@@ -217,8 +217,8 @@ pub(crate) enum RecordType {
     Boot = 5,
     /// `index` and `term` are those of the last compacted entry.
     Compact = 6,
-    /// `index` and `term` are those of the last entry in the snapshot. `kind` is [`MARK_KEEPS_LOG`] or
-    /// [`MARK_REPLACES_LOG`].
+    /// `index` and `term` are those of the last entry in the snapshot. `kind` is [`MARK_KEEPS_LOG`]
+    /// or [`MARK_REPLACES_LOG`].
     Snapshot = 7,
 }
 
@@ -274,8 +274,12 @@ impl RecordHeader {
     /// quick test needs no salt, and has few false positives.
     pub(crate) fn looks_like_record(bytes: &[u8], segment: u64) -> bool {
         let fields = FieldReader(bytes);
-        let starts_term = matches!(fields.bytes(16, 4), Some(&[record_type, _, flags, 0])
-            if record_type == RecordType::Entry as u8 && flags & !FLAG_END_OF_BATCH == FLAG_NEW_TERM);
+        let starts_term = matches!(
+            fields.bytes(16, 4),
+            Some(&[record_type, _, flags, 0])
+                if record_type == RecordType::Entry as u8
+                    && flags & !FLAG_END_OF_BATCH == FLAG_NEW_TERM
+        );
         let Some(stored) = fields.u64(24) else {
             return false;
         };

@@ -81,7 +81,7 @@ impl LogIndex {
         }
     }
 
-    /// The position in `points` of the seek point that covers the entry `index`.
+    /// The position in `seek_points` of the seek point that covers the entry `index`.
     pub(crate) fn seek_point_position(&self, index: u64) -> Option<usize> {
         self.seek_points
             .partition_point(|point| point.index <= index)

@@ -14,8 +14,8 @@
 //! - [`Recovery`] describes what [`Log::open`] found. [`Log::open_with_incarnation`] also returns a
 //!   random number that identifies the directory.
 //! - [`Reader`] reads durable records from any thread.
-//! - [`writer::GuardedWriter`] is a thread that commits batches from a bounded queue. All waiting batches
-//!   share one sync (group commit), and a callback receives the highest durable job number.
+//! - [`writer::Writer`] is a thread that commits batches from a bounded queue. All waiting
+//!   batches share one sync (group commit), and a callback receives the highest durable job number.
 //! - [`inspect::Inspection`] verifies and reads a log that is not open, without changing it. So do
 //!   the commands `raft-kv log verify` and `raft-kv log dump`.
 //! - `storage::LogStorage` implements the `Storage` trait of raft-core. It needs the feature

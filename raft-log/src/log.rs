@@ -245,7 +245,7 @@ impl<F: Files> Log<F> {
     /// Each batch records the durability only of the batches before it. So corruption of the last
     /// batch alone looks like a torn write, and the next opening would remove it without an error.
     /// Call this when no more writes are expected for a while; the
-    /// [`Writer`](crate::writer::GuardedWriter) does.
+    /// [`Writer`](crate::writer::Writer) does.
     ///
     /// It costs a small write and a sync, and needs no free space. [`Log::close`] writes both
     /// copies of the superblock, this function only one.

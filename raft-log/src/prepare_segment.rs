@@ -159,7 +159,10 @@ impl<F: Files> SegmentPreparer<F> {
             recycle_or_create(&segment_dir, request, &stop)
         });
         if let Err(error) = &thread {
-            tracing::warn!(%error, "cannot start a thread to prepare the next segment; writes pause until it is ready");
+            tracing::warn!(
+                %error,
+                "cannot start a thread to prepare the next segment; writes pause until it is ready"
+            );
         }
         thread.ok()
     }

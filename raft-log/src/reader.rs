@@ -167,7 +167,7 @@ impl<F: Files> Reader<F> {
     ///
     /// To follow a growing log, read while `from` is not higher than [`Reader::last_index`], and
     /// then wait for the next commit. Records are readable before the
-    /// [`Writer`](crate::writer::GuardedWriter) reports them as
+    /// [`Writer`](crate::writer::Writer) reports them as
     /// [`Completion::Durable`](crate::writer::Completion::Durable).
     ///
     /// # Errors

@@ -417,7 +417,7 @@ impl<F: Files> RecoveryScan<F> {
         self.staged_records = 0;
     }
 
-    /// Examines what follows the last complete batch of the log. The chain ended at `stopped`.
+    /// Examines what follows the last complete batch of the log. The chain ended at `chain_end`.
     fn check_end(
         &mut self,
         segment: &Segment<F>,
@@ -486,8 +486,8 @@ pub(crate) fn read_checkpoint<F: Files>(
     Ok(Checkpoint::decode(&body).map(|checkpoint| (header, checkpoint)))
 }
 
-/// Looks for valid records and other remains of an incomplete write from `stopped` on. `end` is the
-/// end of the last complete batch.
+/// Looks for valid records and other remains of an incomplete write from `chain_end` on. `end` is
+/// the end of the last complete batch.
 ///
 /// In a new segment, every nonzero byte after `end` belongs to an incomplete write. In a recycled
 /// segment, this is true only for the area that the last complete write cleared. Further on are old

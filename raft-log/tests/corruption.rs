@@ -471,7 +471,8 @@ fn large() -> Vec<Step> {
 }
 
 /// Corrupts a large log at a random position: in its last batch, at the start of a file, or
-/// anywhere. `None` if that could make it look like a log that ends earlier: see `corruption_cases.rs`.
+/// anywhere. `None` if that could make it look like a log that ends earlier: see
+/// `corruption_cases.rs`.
 fn corrupt_at_random(test_log: &TestLog, seed: u64, tally: &mut VerdictCounts) -> Option<Verdict> {
     let mut rng = Rng::with_seed(seed);
     let mut file = rng.choice(&test_log.files)?;

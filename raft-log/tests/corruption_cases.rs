@@ -1,5 +1,5 @@
-//! Cases of corruption that need an explanation, and the limits of detection. `corruption.rs` tests all
-//! simple ones.
+//! Cases of corruption that need an explanation, and the limits of detection. `corruption.rs` tests
+//! all simple ones.
 
 use crate::common::{
     append, assert_matches, content, fix_header_crc, last_index_or_corruption, open, record,

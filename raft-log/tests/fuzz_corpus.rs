@@ -1,6 +1,6 @@
 //! Hostile files: the saved inputs of the fuzzer, seeds made by hand, and random bytes.
 //!
-//! `RAFT_LOG_CORPUS=write cargo test --test raft-log corpus::` writes the seeds again, after
+//! `RAFT_LOG_CORPUS=write cargo test --test raft-log fuzz_corpus::` writes the seeds again, after
 //! a change of the format.
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! Inspection of a log: it changes nothing, and `verify` agrees with opening. `corruption.rs` compares
-//! the two for every corruption.
+//! Inspection of a log: it changes nothing, and `verify` agrees with opening. `corruption.rs`
+//! compares the two for every corruption.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -179,9 +179,10 @@ fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     limits.update_watermark_after = Duration::from_millis(1);
     let (writer, completions) = spawn_writer(log, limits);
     (1..=3).for_each(|job| writer.submit(batch(job, 400_000)).unwrap());
-    while !matches!(completions.recv_timeout(Duration::from_secs(60)).unwrap(), Completion::Durable(commit) if commit.job == 3)
-    {
-    }
+    while !matches!(
+        completions.recv_timeout(Duration::from_secs(60)).unwrap(),
+        Completion::Durable(commit) if commit.job == 3
+    ) {}
     hold.wait();
     // The writer has updated the watermark, or will soon. Then it only waits for the segment.
     wait_for_watermark(&disk);

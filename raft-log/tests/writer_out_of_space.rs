@@ -202,16 +202,16 @@ fn an_idle_writer_reports_when_there_is_space() {
         limits.commit_bytes_max = 1;
         limits.update_watermark_after = Duration::from_millis(1);
         limits.retry_full_after = Duration::from_millis(1);
-        let (disk, writer, tell) = spawn_with(limits, background);
+        let (disk, writer, completions) = spawn_with(limits, background);
         // They partly fill the second segment. There is no space for a third.
         let jobs = 12;
         (1..=jobs).for_each(|job| writer.submit(entry(job)).unwrap());
         let mut durable = 0;
         let mut space = Space::Ready;
         while (durable, space) != (jobs, Space::Full) {
-            match tell.recv_timeout(Duration::from_secs(60)).unwrap() {
+            match completions.recv_timeout(Duration::from_secs(60)).unwrap() {
                 Completion::Durable(commit) => (durable, space) = (commit.job, commit.space),
-                Completion::Space(completions) => space = completions,
+                Completion::Space(reported) => space = reported,
                 other => panic!("{other:?}"),
             }
         }
@@ -220,16 +220,16 @@ fn an_idle_writer_reports_when_there_is_space() {
         while disk.operations() < before + 50 {
             std::thread::yield_now();
         }
-        let completions: Vec<_> = tell.try_iter().collect();
+        let unexpected: Vec<_> = completions.try_iter().collect();
         assert!(
-            completions.is_empty(),
-            "background {background}: {completions:?}"
+            unexpected.is_empty(),
+            "background {background}: {unexpected:?}"
         );
         disk.set_capacity(None);
-        let completions = tell.recv_timeout(Duration::from_secs(60)).unwrap();
+        let completion = completions.recv_timeout(Duration::from_secs(60)).unwrap();
         assert!(
-            matches!(completions, Completion::Space(Space::Ready)),
-            "background {background}: {completions:?}"
+            matches!(completion, Completion::Space(Space::Ready)),
+            "background {background}: {completion:?}"
         );
         writer.close().unwrap();
         assert_eq!(reopened_state(&disk).0, jobs);
@@ -335,14 +335,14 @@ fn vote_uses_the_reserve_unless_queued_behind_a_waiting_record() {
 fn io_error_during_a_retry_is_not_reported_as_free_space() {
     let mut limits = WriterOptions::default();
     limits.retry_full_after = Duration::from_millis(1);
-    let (disk, writer, tell) = spawn_with(limits, true);
+    let (disk, writer, completions) = spawn_with(limits, true);
     let jobs = 12;
     (1..=jobs).for_each(|job| writer.submit(entry(job)).unwrap());
     let mut space = Space::Ready;
     while space == Space::Ready {
-        match tell.recv().unwrap() {
+        match completions.recv().unwrap() {
             Completion::Durable(commit) => space = commit.space,
-            Completion::Space(completions) => space = completions,
+            Completion::Space(reported) => space = reported,
             // Batches take more space if the writer commits them one by one.
             Completion::Full { .. } => space = Space::Full,
             other => panic!("{other:?}"),
@@ -351,10 +351,10 @@ fn io_error_during_a_retry_is_not_reported_as_free_space() {
     let third = segment(3);
     disk.fail_next(Operation::SyncAll, &third, Fault::Io);
     disk.set_capacity(None);
-    let completions = tell
+    let completion = completions
         .iter()
         .find(|done| !matches!(done, Completion::Durable(_) | Completion::Full { .. }));
-    assert_matches!(completions, Some(Completion::Failed { .. }));
+    assert_matches!(completion, Some(Completion::Failed { .. }));
     drop(writer);
 }
 

@@ -32,17 +32,17 @@ fn assert_close_fails(writer: Writer<SimDisk>, message: &str) {
 fn a_panic_of_the_disk_is_a_failure_of_the_log() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    let (completions, tell) = channel();
+    let (sender, completions) = channel();
     // The owner keeps a sender, so the end of the thread alone does not end its wait.
-    let keep = completions.clone();
-    let writer = Writer::spawn(log, move |done| completions.send(done).unwrap()).unwrap();
+    let keep = sender.clone();
+    let writer = Writer::spawn(log, move |done| sender.send(done).unwrap()).unwrap();
     writer.submit(job(1, vec![7])).unwrap();
-    assert_matches!(tell.recv().unwrap(), Completion::Durable(_));
+    assert_matches!(completions.recv().unwrap(), Completion::Durable(_));
 
     let segment = segment(1);
     disk.fail_next(Operation::SyncData, &segment, Fault::Panic);
     writer.submit(job(2, vec![7])).unwrap();
-    assert_reports(&tell, "simulated panic");
+    assert_reports(&completions, "simulated panic");
     assert_matches!(writer.submit(job(3, vec![7])), Err(SubmitError::Closed(_)));
     assert_eq!(writer.reader().read(1, 0).unwrap().len(), 1);
     assert_close_fails(writer, "simulated panic");
@@ -64,16 +64,16 @@ fn a_panic_of_the_disk_while_closing_is_an_error() {
 fn a_panic_of_the_callback_is_a_failure_of_the_log() {
     for again in [false, true] {
         let log = open(&SimDisk::new());
-        let (completions, tell) = channel();
+        let (sender, completions) = channel();
         let writer = Writer::spawn(log, move |done| {
             let durable = matches!(done, Completion::Durable(_));
-            completions.send(done).unwrap();
+            sender.send(done).unwrap();
             assert!(!durable && !again, "no news today");
         })
         .unwrap();
         writer.submit(job(1, vec![7])).unwrap();
-        assert_matches!(tell.recv().unwrap(), Completion::Durable(_));
-        assert_reports(&tell, "no news today");
+        assert_matches!(completions.recv().unwrap(), Completion::Durable(_));
+        assert_reports(&completions, "no news today");
         assert_close_fails(writer, "no news today");
     }
 }

@@ -289,7 +289,11 @@ impl Reconnector {
     async fn run(mut self) {
         while let Some(address) = self.next_address().await {
             let attempt = tokio::select! {
-                attempt = connect_with_adaptive_timeout(&self.dial, &address, &mut self.connect_timeout) => attempt,
+                attempt = connect_with_adaptive_timeout(
+                    &self.dial,
+                    &address,
+                    &mut self.connect_timeout,
+                ) => attempt,
                 changed = self.address.changed() => match changed {
                     Ok(()) => {
                         // Earlier failures say nothing about a new address.
@@ -360,7 +364,10 @@ impl Reconnector {
         } else if should_log {
             info!(%remote, %role, who = %identity, version, "peer connected");
         } else {
-            debug!(%remote, %role, who = %identity, version, "peer connected, but the previous connections were unstable");
+            debug!(
+                %remote, %role, who = %identity, version,
+                "peer connected, but the previous connections were unstable"
+            );
         }
 
         // The process at the other end may have another frame size limit than the previous one.

@@ -92,7 +92,11 @@ proptest! {
     /// One flipped bit never yields a wrong frame. Either a checksum fails, or the receiver waits
     /// for more bytes and reports a truncated frame at the end of the stream. F-N11.
     #[test]
-    fn a_flipped_bit_never_yields_a_wrong_frame(frames in frames(), position in any::<prop::sample::Index>(), bit in 0..8u8) {
+    fn a_flipped_bit_never_yields_a_wrong_frame(
+        frames in frames(),
+        position in any::<prop::sample::Index>(),
+        bit in 0..8u8,
+    ) {
         let (mut sender, mut receiver) = open_pair();
         for &(kind, id, bytes) in &frames {
             sender.send(kind, id, &generate_body(id, bytes).into()).unwrap();
@@ -119,7 +123,10 @@ proptest! {
 
     /// A flipped bit in the hello is always noticed.
     #[test]
-    fn a_flipped_bit_in_the_hello_is_noticed(position in any::<prop::sample::Index>(), bit in 0..8u8) {
+    fn a_flipped_bit_in_the_hello_is_noticed(
+        position in any::<prop::sample::Index>(),
+        bit in 0..8u8,
+    ) {
         let mut stream = take_output(&mut dialer(), START);
         let position = position.index(stream.len());
         stream[position] ^= 1 << bit;

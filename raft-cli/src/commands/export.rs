@@ -1,4 +1,4 @@
-//! The `export` command: prints keys and values in the format of [`key_file`].
+//! The `export` command: prints keys and values in the format of [`export_format`].
 
 use std::ffi::OsString;
 

@@ -94,7 +94,12 @@ pub(crate) enum MemberCommand {
     /// learners and standbys stay, and no address changes.
     SetVoters {
         /// All voters, as in `raft-kv serve --cluster`
-        #[arg(value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true, value_parser = parse_voter)]
+        #[arg(
+            value_name = "ID=HOST:PORT,…",
+            value_delimiter = ',',
+            required = true,
+            value_parser = parse_voter
+        )]
         voters: Vec<(u64, String)>,
     },
     /// Pause automatic replacements, readmissions and leadership transfers by priority

@@ -168,7 +168,8 @@ fn overview_json(overview: &Overview) -> Value {
     })
 }
 
-/// Renders the table of members, with the problems below it. Unless `wide`, it fits [`NARROW_WIDTH`].
+/// Renders the table of members, with the problems below it. Unless `wide`, it fits
+/// [`NARROW_WIDTH`].
 fn render_status(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     let columns = if wide {
         &Column::ALL[..]
@@ -262,7 +263,8 @@ fn shorten_address(address: &str, width: usize) -> String {
     format!("{host}…{port}")
 }
 
-/// Wraps a line at [`NARROW_WIDTH`]. A command in backquotes stays on one line, so that it can be copied.
+/// Wraps a line at [`NARROW_WIDTH`]. A command in backquotes stays on one line, so that it can be
+/// copied.
 fn wrap_line(line: &str) -> String {
     let mut in_command = false;
     let words = line.split(|c| {

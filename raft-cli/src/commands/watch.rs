@@ -331,7 +331,7 @@ async fn deliver_event(
 }
 
 fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
-    let Some(program) = args.command.first() else {
+    let Some(executable) = args.command.first() else {
         if args_end_with_double_hyphen() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set"));
@@ -355,7 +355,7 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
         ));
     }
     // Check the executable now: the first change may come days later, when nobody sees the error.
-    watch_exec::check_executable_exists(program)
+    watch_exec::check_executable_exists(executable)
 }
 
 /// Fails if --prev would have no effect.

@@ -22,24 +22,24 @@ use crate::output::DisplayKey;
 use crate::system;
 
 /// Fails unless `program` is an executable file. A plain name is looked up in PATH.
-pub(super) fn check_executable_exists(program: &OsStr) -> Outcome {
-    let path = Path::new(program);
+pub(super) fn check_executable_exists(executable: &OsStr) -> Outcome {
+    let path = Path::new(executable);
     let is_executable = |path: &Path| {
         path.metadata()
             .is_ok_and(|metadata| system::is_executable(&metadata))
     };
-    let is_program = |path: PathBuf| {
+    let is_executable = |path: PathBuf| {
         is_executable(&path) || is_executable(&path.with_added_extension(EXE_EXTENSION))
     };
 
     let exists = match env::var_os("PATH") {
-        _ if path.components().count() > 1 => is_program(path.to_owned()),
-        Some(folders) => env::split_paths(&folders).any(|folder| is_program(folder.join(path))),
+        _ if path.components().count() > 1 => is_executable(path.to_owned()),
+        Some(folders) => env::split_paths(&folders).any(|folder| is_executable(folder.join(path))),
         // Without PATH, the system searches its own default folders.
         None => true,
     };
     if !exists {
-        let failure = Failure::usage(format!("there is no program {}", quote(program)));
+        let failure = Failure::usage(format!("there is no program {}", quote(executable)));
         return Err(failure.hint("give its path, such as ./reload, and make the file executable"));
     }
     Ok(())
@@ -101,8 +101,8 @@ impl ChangeBatch {
 }
 
 fn build_command(context: &Context, argv: &[OsString], revision: Revision) -> Command {
-    let (program, arguments) = argv.split_first().expect("a command has a program");
-    let mut command = Command::new(program);
+    let (executable, arguments) = argv.split_first().expect("a command has a program");
+    let mut command = Command::new(executable);
     command
         .args(arguments)
         .envs(context.cluster_env_vars())
@@ -114,13 +114,13 @@ fn build_command(context: &Context, argv: &[OsString], revision: Revision) -> Co
 /// killed, and the command would take the beginning of its input for all of it.
 async fn execute(mut command: Command, mut input: File, subject: &str) -> Outcome {
     input.rewind().map_err(input_buffer_failure)?;
-    let program = quote(command.get_program());
+    let executable = quote(command.get_program());
     let ended = spawn_blocking(move || command.stdin(input).status()).await;
 
     let message = match ended.map_err(io::Error::other).flatten() {
         Ok(status) if status.success() => return Ok(()),
-        Ok(status) => format!("{program} failed for {subject} ({status})"),
-        Err(error) => format!("cannot run {program}: {error}"),
+        Ok(status) => format!("{executable} failed for {subject} ({status})"),
+        Err(error) => format!("cannot run {executable}: {error}"),
     };
     Err(Failure::new(Exit::Other, message))
 }

@@ -171,7 +171,8 @@ pub(crate) fn rejected_write_failure(rejection: &WriteRejection) -> Failure {
             Failure::rejected(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
         WriteRejection::Store(error @ Rejection::TooManyDeleted) => {
-            Failure::new(Exit::Rejected, error.to_string()).hint("`delete --prefix` has no such limit without --prev and --if-lock")
+            Failure::new(Exit::Rejected, error.to_string())
+                .hint("`delete --prefix` has no such limit without --prev and --if-lock")
         }
         WriteRejection::Store(Rejection::Alarm(_)) => Failure {
             hint: advice::STORE.advice(&ProblemKind::AlarmRaised).map(Into::into),

@@ -99,7 +99,7 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     Ok(first_failure_status.unwrap_or(Exit::Done) as u8)
 }
 
-/// Reads the next line of input, whose `number` appears in errors. Returns false at the end of the
+/// Reads the next line of input. `line_number` appears in errors. Returns false at the end of the
 /// input.
 fn read_line(
     input: &mut impl BufRead,

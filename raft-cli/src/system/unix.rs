@@ -12,9 +12,9 @@ use std::{env, io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Runs `program` with a stack of 8 MiB. On Unix, the main thread already has that size.
-pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
-    program()
+/// Calls `run` with a stack of 8 MiB. On Unix, the main thread already has that size.
+pub(crate) fn with_large_stack<T>(run: fn() -> T) -> T {
+    run()
 }
 
 /// Converts bytes to a path, an argument or the value of a variable.

@@ -11,14 +11,14 @@ use tokio::io::Join;
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::signal::windows::{CtrlBreak, CtrlC, ctrl_break, ctrl_c};
 
-/// Runs `program` on a thread with a stack of 8 MiB. The main thread has only 1 MiB, and
+/// Calls `run` on a thread with a stack of 8 MiB. The main thread has only 1 MiB, and
 /// unoptimized code has large frames.
-pub(crate) fn with_large_stack<T: Send + 'static>(program: fn() -> T) -> T {
-    match thread::Builder::new().stack_size(8 << 20).spawn(program) {
+pub(crate) fn with_large_stack<T: Send + 'static>(run: fn() -> T) -> T {
+    match thread::Builder::new().stack_size(8 << 20).spawn(run) {
         Ok(thread) => thread
             .join()
             .unwrap_or_else(|payload| panic::resume_unwind(payload)),
-        Err(_) => program(),
+        Err(_) => run(),
     }
 }
 

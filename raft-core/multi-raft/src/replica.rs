@@ -157,7 +157,7 @@ impl Replica {
         let envelope = match message {
             GroupMessage::Raft(envelope) => envelope,
             GroupMessage::Snapshot(envelope, state) => {
-                if let Message::SnapshotRequest { snapshot, .. } = &envelope.message {
+                if let Message::InstallSnapshot { snapshot, .. } = &envelope.message {
                     self.storage.save_snapshot(snapshot, &state)?;
                 }
                 envelope
@@ -211,7 +211,7 @@ impl Replica {
                 self.raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {
-                if let Message::SnapshotRequest { id, .. } = envelope.message {
+                if let Message::InstallSnapshot { id, .. } = envelope.message {
                     // A snapshot on demand has the current state. If the message is lost, the core
                     // asks again.
                     let state = encode(&self.count);

@@ -16,8 +16,8 @@
 //! command or a membership change.
 //!
 //! The real core computes each step (`node.rs`). The same input on the same node has the same
-//! result, so each combination is computed once (`interning.rs`). The search is breadth-first, so the
-//! path to a violation is short (`explore.rs`).
+//! result, so each combination is computed once (`interning.rs`). The search is breadth-first, so
+//! the path to a violation is short (`explore.rs`).
 //!
 //! # Results
 //!
@@ -45,8 +45,8 @@
 //!   It never times out. A request and its response are one step, but anything can happen between
 //!   the responses of two voters. A response to a forgotten boot is always recognized.
 //! - **Numbers.** Requests and writes are renamed in their order, and ages are capped
-//!   (`raft-core/src/test_hooks/canonical_state.rs`). Responses to earlier boots, terms or campaigns have
-//!   no effect, and are lost at once.
+//!   (`raft-core/src/test_hooks/canonical_state.rs`). Responses to earlier boots, terms or
+//!   campaigns have no effect, and are lost at once.
 //! - **Duplicates.** Two copies of a message are the same as one that arrives twice.
 //! - **`AppendEntries`.** Each message has one entry, and only one is in flight to each follower.
 //!   Applying takes no time. Leadership transfers and snapshots are not included. The random tests
@@ -69,13 +69,13 @@
 //!   `RequestVote` deposes it, when it supports another candidate, or when its own entries are not
 //!   durable yet.
 //! - **Later terms.** A response with a later term tells only this term. So a node can learn any
-//!   term on another disk at any time (`Action::LearnTerm`), and messages without another effect are
-//!   lost at once. The core confirms that they have none (`obsolete_messages.rs`). Searches with rollbacks,
-//!   lost disks or membership changes use neither this reduction nor the next one.
+//!   term on another disk at any time (`Action::LearnTerm`), and messages without another effect
+//!   are lost at once. The core confirms that they have none (`obsolete_messages.rs`). Searches
+//!   with rollbacks, lost disks or membership changes use neither this reduction nor the next one.
 //! - **Rejected votes.** A candidate that was rejected does the same as one that still waits.
 //!
-//! `reduction_check.rs` compares this with a search that visits every state. `cargo xtask search --bound
-//! ci` runs it with small limits.
+//! `reduction_check.rs` compares this with a search that visits every state. `cargo xtask search
+//! --bound ci` runs it with small limits.
 //!
 //! Only a 64-bit fingerprint of each state is stored. With n states, the probability that two have
 //! the same one is about n² / 2^65. For 10^8 states, this is 1 in 3,700.

@@ -9,7 +9,7 @@
 //! #     }
 //! # }
 //! let dir = tempfile::tempdir().unwrap();
-//! raft_core::storage_conformance::check(|group| MyStorage::open(dir.path().join(group.to_string())));
+//! raft_core::conformance::check(|group| MyStorage::open(dir.path().join(group.to_string())));
 //! ```
 //!
 //! The suite stores votes, entries, conflicts, memberships and snapshots, and compacts the log.

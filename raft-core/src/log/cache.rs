@@ -153,7 +153,7 @@ impl LogCache {
         after.checked_sub(1)
     }
 
-    /// Returns the entries from `from` to `to`, as [`Log::slice`](crate::log::MergedLog::slice)
+    /// Returns the entries from `from` to `to`, as [`Log::slice`](crate::log::Log::slice)
     /// describes. If one chunk has all the entries, nothing is copied.
     #[inline]
     pub(crate) fn slice(
@@ -452,7 +452,8 @@ mod tests {
             1 => (1u64..60).prop_map(CacheOp::Truncate),
             1 => (0u64..60).prop_map(CacheOp::Compact),
             2 => (0u64..60, 0usize..2000).prop_map(|(up_to, bytes)| CacheOp::Evict(up_to, bytes)),
-            6 => (0u64..60, 0u64..60, 0usize..1000).prop_map(|(from, to, bytes)| CacheOp::Slice(from, to, bytes)),
+            6 => (0u64..60, 0u64..60, 0usize..1000)
+                .prop_map(|(from, to, bytes)| CacheOp::Slice(from, to, bytes)),
         ]
     }
 
@@ -489,7 +490,9 @@ mod tests {
                         cache.compact(Index(up_to));
                     }
                     CacheOp::Evict(up_to, bytes_max) => {
-                        while total_bytes(&list) > bytes_max && list.first().is_some_and(|first| first.id.index.0 <= up_to) {
+                        while total_bytes(&list) > bytes_max
+                            && list.first().is_some_and(|first| first.id.index.0 <= up_to)
+                        {
                             list.remove(0);
                         }
                         cache.evict(Index(up_to), bytes_max);

@@ -440,7 +440,11 @@ mod tests {
             let term_of = |i: u64| if i == 0 { 0 } else { terms[i as usize - 1] };
             prop_assert_eq!(view.base(), LogId::new(front, term_of(front)));
             let rebuilt = Log::from_runs(view.base(), view.term_runs.clone(), view.last.index);
-            prop_assert_eq!(rebuilt.map(|log| (log.term_runs, log.last)), Ok((view.term_runs.clone(), view.last)), "runs add up");
+            prop_assert_eq!(
+                rebuilt.map(|log| (log.term_runs, log.last)),
+                Ok((view.term_runs.clone(), view.last)),
+                "runs add up"
+            );
             let kept = terms.len() as u64 - front;
             prop_assert_eq!(view.slice(Index(front + 1), view.last.index, usize::MAX).map_or(0, |(kept, _)| kept.len()) as u64, kept);
             prop_assert_eq!(view.last(), LogId::new(terms.len() as u64, terms.last().copied().unwrap_or(0)));

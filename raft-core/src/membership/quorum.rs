@@ -196,9 +196,16 @@ mod tests {
             prop_assert_eq!(majority_value(&config, |node| values[of(node.0)]), best);
 
             let won = |open_counts: bool| halves.iter().all(|half| {
-                2 * half.iter().filter(|&&n| votes[of(n)].unwrap_or(open_counts)).count() > half.len()
+                let granted = half.iter().filter(|&&n| votes[of(n)].unwrap_or(open_counts));
+                2 * granted.count() > half.len()
             });
-            let expected = if won(false) { Tally::Won } else if won(true) { Tally::Undecided } else { Tally::Lost };
+            let expected = if won(false) {
+                Tally::Won
+            } else if won(true) {
+                Tally::Undecided
+            } else {
+                Tally::Lost
+            };
             prop_assert_eq!(tally(&config, |node| votes[of(node.0)]), expected);
         }
     }

@@ -363,7 +363,9 @@ mod tests {
     proptest! {
         /// Compares the cached index with a search through all writes.
         #[test]
-        fn cached_durable_index_matches_a_scan_of_all_writes(steps in prop::collection::vec((0u8..4, 1u64..12), 0..40)) {
+        fn cached_durable_index_matches_a_scan_of_all_writes(
+            steps in prop::collection::vec((0u8..4, 1u64..12), 0..40),
+        ) {
             let mut pending_writes = PendingWrites::new(Index(11), STATE);
             for (operation, number) in steps {
                 match operation {
@@ -377,7 +379,9 @@ mod tests {
                     }
                 }
                 let jobs = || pending_writes.issued_writes.iter();
-                let written = jobs().filter_map(|job| job.first_index).chain(pending_writes.open_first_index);
+                let written = jobs()
+                    .filter_map(|job| job.first_index)
+                    .chain(pending_writes.open_first_index);
                 let durable = written.min().map_or(Index(11), Index::previous);
                 prop_assert_eq!(pending_writes.durable_index(Index(11)), durable);
             }

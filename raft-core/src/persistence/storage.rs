@@ -15,8 +15,8 @@ use crate::types::{HardState, Identity, Index, LogId};
 ///
 /// [`Raft::open`](crate::Raft::open) starts a node from it. After that, the core never calls it:
 /// your driver does, when it handles an [`Effect`](crate::Effect). Test your implementation with
-/// `storage_conformance::check`, which needs the feature `conformance`. [`MemoryStorage`] is a short
-/// implementation to learn from.
+/// `conformance::check`, which needs the feature `conformance`. [`MemoryStorage`] is a
+/// short implementation to learn from.
 ///
 /// Exit the process after any error.
 pub trait Storage {

@@ -108,7 +108,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn small_map_behaves_like_a_btree_map(steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60)) {
+        fn small_map_behaves_like_a_btree_map(
+            steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60),
+        ) {
             let mut small = SmallMap::default();
             let mut map = BTreeMap::new();
             for (operation, key, value) in steps {

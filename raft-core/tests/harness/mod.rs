@@ -616,17 +616,7 @@ impl Cluster {
                         raft.persisted(job.id).unwrap();
                     }
                 }
-                Effect::Apply(job) => {
-                    let last = job.entries.last().unwrap().id.index;
-                    self.checker.check_apply(id, &job.entries);
-                    assert!(
-                        self.config.state_machine == raft_core::StateMachineKind::InMemory
-                            || job.entries.iter().all(|entry| node.disk.holds(entry.id)),
-                        "n{id} applies entries that are not on its disk"
-                    );
-                    node.applied.extend(job.entries);
-                    node.raft.as_mut().unwrap().applied(last).unwrap();
-                }
+                Effect::Apply(job) => self.apply_entries(id, job),
                 Effect::FetchLog(job) => node.fetch(job),
                 Effect::Outcome(proposal, outcome) => {
                     self.checker.check_outcome(id, proposal.number, outcome);
@@ -673,6 +663,19 @@ impl Cluster {
         if !self.checker.allows_forks {
             self.checker.check_node(id, &self.nodes);
         }
+    }
+
+    fn apply_entries(&mut self, id: u64, job: raft_core::ApplyJob) {
+        let node = self.nodes.get_mut(&id).unwrap();
+        let last = job.entries.last().unwrap().id.index;
+        self.checker.check_apply(id, &job.entries);
+        assert!(
+            self.config.state_machine == raft_core::StateMachineKind::InMemory
+                || job.entries.iter().all(|entry| node.disk.holds(entry.id)),
+            "n{id} applies entries that are not on its disk"
+        );
+        node.applied.extend(job.entries);
+        node.raft.as_mut().unwrap().applied(last).unwrap();
     }
 
     fn send_snapshot(&mut self, id: u64, envelope: Envelope) {

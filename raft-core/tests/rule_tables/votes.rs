@@ -146,7 +146,10 @@ fn node_votes_for_one_candidate_per_term() {
         deliver_from(&mut cluster, asks, 1, 2, request(2));
         let response = &cluster.in_flight[0].message;
         assert!(
-            matches!(response, Message::RequestVoteResponse { granted: said, .. } if *said == granted),
+            matches!(
+                response,
+                Message::RequestVoteResponse { granted: said, .. } if *said == granted
+            ),
             "voted for {before:?}, asked by {asks}: {response:?}"
         );
     }

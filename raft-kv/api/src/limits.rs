@@ -2,8 +2,8 @@
 //! query is served. They are not checked when a command is applied, because every replica must
 //! apply every entry of the log.
 //!
-//! Each command checks its own fields, in `DescribeCommand::validate`. For example, `Put` checks the size
-//! of its value.
+//! Each command checks its own fields, in `DescribeCommand::validate`. For example, `Put` checks
+//! the size of its value.
 
 use bytes::Bytes;
 

@@ -81,10 +81,10 @@ pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
 fn prefix_end(prefix: &[u8]) -> Option<ExclusiveEnd<'_>> {
     // Drop trailing 0xff bytes, which cannot be incremented, and increment the byte before them.
     let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
-    let (start, rest) = prefix.split_at_checked(last)?;
+    let (unchanged, rest) = prefix.split_at_checked(last)?;
     let last = rest.first()?.checked_add(1)?;
     Some(ExclusiveEnd {
-        prefix: start,
+        prefix: unchanged,
         last_byte: Some(last),
     })
 }

@@ -13,7 +13,7 @@ use xtask_process::usage;
 
 use crate::backend::Backend;
 use crate::cluster::{Cluster, Side};
-use crate::load::{Counts, Keys, Load, Op};
+use crate::load::{KeySpace, Load, Op, RequestCounts};
 use crate::machine_stalls::StallDetector;
 use crate::run::{BenchmarkPart, Run};
 use crate::table::{Sample, Table, quantiles};
@@ -48,9 +48,9 @@ impl Shape {
         self,
         run: &Run,
         side: Side,
-    ) -> Result<(Cluster<'_>, Arc<Keys>)> {
+    ) -> Result<(Cluster<'_>, Arc<KeySpace>)> {
         let mut cluster = Cluster::start(run, side, self.nodes, self.value_size).await?;
-        let keys = Arc::new(Keys::new(self.keys, self.value_size));
+        let keys = Arc::new(KeySpace::new(self.keys, self.value_size));
         let backends = cluster.connect(PRELOAD_CONNECTIONS).await?;
         let filled = keys.fill(&backends, PRELOAD_AT_ONCE, &Arc::default()).await;
         filled.map_err(|failure| anyhow!("cannot write the keys: {}", failure.message))?;
@@ -119,7 +119,7 @@ async fn compare(
 async fn cell(
     run: &Run,
     cluster: &mut Cluster<'_>,
-    keys: &Arc<Keys>,
+    keys: &Arc<KeySpace>,
     op: Op,
     clients: u32,
 ) -> Result<Sample> {
@@ -164,9 +164,9 @@ async fn costs(cluster: &Cluster<'_>) -> Result<Sample> {
 }
 
 /// Checks that one key in a hundred has its acknowledged value.
-async fn read_back(backend: &Backend, keys: &Keys) -> Result<()> {
+async fn read_back(backend: &Backend, keys: &KeySpace) -> Result<()> {
     for key in (fastrand::u64(0..keys.count().min(100))..keys.count()).step_by(100) {
-        let checked = keys.check(&mut backend.clone(), key).await;
+        let checked = keys.read_and_verify(&mut backend.clone(), key).await;
         let wrong = checked.map_err(|f| anyhow!("cannot read key {key}: {}", f.message))?;
         if let Some(wrong) = wrong {
             bail!("a wrong answer: {wrong}");
@@ -179,7 +179,7 @@ async fn read_back(backend: &Backend, keys: &Keys) -> Result<()> {
 ///
 /// # Errors
 /// If a reply was wrong, because the results of such a cluster are useless.
-pub(crate) fn errors(counts: &Counts) -> Result<(&'static str, f64)> {
+pub(crate) fn errors(counts: &RequestCounts) -> Result<(&'static str, f64)> {
     if let Some(wrong) = &counts.first_violation {
         bail!("a wrong answer: {wrong}");
     }
@@ -187,7 +187,7 @@ pub(crate) fn errors(counts: &Counts) -> Result<(&'static str, f64)> {
         // A median would hide the errors of a single turn.
         println!("A request failed: {error}");
     }
-    Ok(("errors", (counts.errors + counts.unknown) as f64))
+    Ok(("errors", (counts.errors + counts.unknown_outcomes) as f64))
 }
 
 pub(crate) async fn close(backends: &[Backend]) {

@@ -48,7 +48,7 @@ impl StallDetector {
         StallDetector { running, thread }
     }
 
-    /// Returns the columns for the stalls since [`watch`](Stops::watch).
+    /// Returns the columns for the stalls since [`watch`](StallDetector::watch).
     pub(crate) fn end(self) -> Sample {
         drop(self.running);
         self.thread.join().expect("the thread does not panic")

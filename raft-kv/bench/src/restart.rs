@@ -51,7 +51,7 @@ async fn time_until_first_read(cluster: &mut Cluster<'_>) -> Result<Duration> {
             if let Ok(mut backend) = cluster.connect_to(node, ATTEMPT_TIMEOUT).await {
                 attempts.spawn(async move {
                     let read = timeout(ATTEMPT_TIMEOUT, backend.get(7)).await;
-                    matches!(read, Ok(Ok(Some(found))) if found.write.is_some())
+                    matches!(read, Ok(Ok(Some(found))) if found.write_number.is_some())
                 });
             }
         }

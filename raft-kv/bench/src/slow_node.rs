@@ -8,7 +8,7 @@ use anyhow::Result;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::load::{Keys, Load, Op};
+use crate::load::{KeySpace, Load, Op};
 use crate::load_matrix::{Shape, close, connections, errors};
 use crate::processes;
 use crate::run::Run;
@@ -55,7 +55,7 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
 
 struct SlowNodeBenchmark<'a> {
     cluster: Cluster<'a>,
-    keys: Arc<Keys>,
+    keys: Arc<KeySpace>,
     clients: u32,
     /// The sample of the healthy cluster, which the next cases are compared with.
     healthy: Sample,

@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Side};
-use crate::load::{Keys, Load, Op};
+use crate::load::{KeySpace, Load, Op};
 use crate::load_matrix::{Shape, close, connections, errors};
 use crate::run::Run;
 use crate::table::{Sample, Table};
@@ -44,7 +44,7 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
     wait_until_applied(cluster, follower, cluster.applied(leader).await?).await?;
     cluster.kill(follower)?;
 
-    let changed = Arc::new(Keys::new(run.keys / 100, run.value_size));
+    let changed = Arc::new(KeySpace::new(run.keys / 100, run.value_size));
     let filled = changed.fill(&backends, 1, &Arc::default()).await;
     filled.map_err(|failure| anyhow!("cannot write the keys: {}", failure.message))?;
     close(&backends).await;
@@ -69,7 +69,7 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
     Ok(vec![("seconds", seconds), ("MiB received", received / MIB)])
 }
 
-async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result<Sample> {
+async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<KeySpace>) -> Result<Sample> {
     let backends = cluster.connect(connections(CLIENTS)).await?;
     let load = Load::start(&backends, keys, Op::Put, CLIENTS);
     sleep(run.warm_up).await;
@@ -77,11 +77,11 @@ async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Res
 
     let node = cluster.add_node()?;
     let begun = Instant::now();
-    let answered = load.answered();
+    let completed = load.completed_requests();
     // The node has applied nothing until it has installed the snapshot.
     wait_until_applied(cluster, node, 1).await?;
     let seconds = begun.elapsed().as_secs_f64();
-    let meanwhile = (load.answered() - answered) as f64 / seconds;
+    let meanwhile = (load.completed_requests() - completed) as f64 / seconds;
 
     let counts = load.finish().await.counts;
     close(&backends).await;
@@ -115,7 +115,7 @@ async fn wait_until_applied(cluster: &Cluster<'_>, node: usize, index: u64) -> R
 /// The operations per second during this time.
 async fn rate(load: &Load, time: Duration) -> f64 {
     let begun = Instant::now();
-    let answered = load.answered();
+    let completed = load.completed_requests();
     sleep(time).await;
-    (load.answered() - answered) as f64 / begun.elapsed().as_secs_f64()
+    (load.completed_requests() - completed) as f64 / begun.elapsed().as_secs_f64()
 }

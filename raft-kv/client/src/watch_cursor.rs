@@ -259,7 +259,8 @@ impl WatchCursor {
     }
 
     /// Removes the events that were received before, and updates the position of the watch. Returns
-    /// false if nothing new remains. `continued` is the revision that the next message continues.
+    /// false if nothing new remains. `unfinished_revision` is the revision that the next message
+    /// continues.
     fn deduplicate_and_advance(
         &mut self,
         change: &mut Change,

@@ -406,8 +406,8 @@ impl FrontEnd {
         if headers.contains_key(header::ORIGIN)
             || fetch_site.is_some_and(|fetch_site| fetch_site != "none")
         {
-            let why = "requests of web pages are refused";
-            return Err(text_response(StatusCode::FORBIDDEN, why));
+            let reason = "requests of web pages are refused";
+            return Err(text_response(StatusCode::FORBIDDEN, reason));
         }
 
         // As in etcd, everyone may ask for the version.
@@ -421,7 +421,7 @@ impl FrontEnd {
         // browsers cannot use gRPC.
         if !(is_grpc && head.version == Version::HTTP_2) {
             let knows_host = &self.clients.auth_callbacks().check_host;
-            let rejection = |why| text_response(StatusCode::MISDIRECTED_REQUEST, why);
+            let rejection = |reason| text_response(StatusCode::MISDIRECTED_REQUEST, reason);
             knows_host(&head.uri, headers).map_err(rejection)?;
         }
 
@@ -439,8 +439,8 @@ impl FrontEnd {
             }
         };
         if head.method != Method::POST {
-            let why = "only POST is allowed";
-            return Err(text_response(StatusCode::METHOD_NOT_ALLOWED, why));
+            let reason = "only POST is allowed";
+            return Err(text_response(StatusCode::METHOD_NOT_ALLOWED, reason));
         }
 
         match self.admit(method, headers, connection) {

@@ -176,7 +176,10 @@ pub(crate) mod tests {
         };
 
         tokio::select! {
-            stalled = timeout(10 * STALL_CHECK_INTERVAL, memory.unread.wait_until_stalled(&written)) => stalled.is_ok(),
+            stalled = timeout(
+                10 * STALL_CHECK_INTERVAL,
+                memory.unread.wait_until_stalled(&written),
+            ) => stalled.is_ok(),
             () = reading => unreachable!(),
         }
     }

@@ -3,8 +3,8 @@
 //! # Format
 //!
 //! The name of an object is a number and the field of a [`StoreObject`], encoded with postcard.
-//! Items have 3 and the history 4. The [node's objects](raft_node_replica::objects) have the lower
-//! numbers.
+//! Items have 3 and the history 4. The [node's objects](raft_node_replica::fetch_objects) have the
+//! lower numbers.
 //!
 //! Data files and history files differ between members, and so are no objects.
 

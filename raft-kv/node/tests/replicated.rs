@@ -659,10 +659,10 @@ fn example_in_the_guide() -> &'static str {
 
 #[test]
 fn the_code_in_the_guide_matches_the_bank_example_and_fits_in_30_lines() {
-    let program = example_in_the_guide();
-    assert!(program.lines().count() <= 30, "{program}");
+    let guide_code = example_in_the_guide();
+    assert!(guide_code.lines().count() <= 30, "{guide_code}");
     let example = include_str!("../examples/bank.rs").replace("pub(crate)", "");
-    assert!(strip_formatting(&example).contains(&strip_formatting(program)));
+    assert!(strip_formatting(&example).contains(&strip_formatting(guide_code)));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
     queues_by_user: BTreeMap<Bytes, UserQueue<T>>,
-    /// The users in `lines`, those with the least work first.
+    /// The users in `queues_by_user`, those with the least work first.
     users_by_work: BTreeSet<(u64, Bytes)>,
     /// The accumulated work of the user who was served last. New users start from it, so that they
     /// are not preferred for long.

@@ -244,7 +244,9 @@ mod tests {
             let sent = loop {
                 tokio::select! {
                     sent = client.responses.recv() => break sent.unwrap(),
-                    () = scheduler.woken() => reads.start_thread_if_idle(&store, &Archive::default(), view, &scheduler),
+                    () = scheduler.woken() => {
+                        reads.start_thread_if_idle(&store, &Archive::default(), view, &scheduler);
+                    }
                 }
             };
             let PreparedResponse::Response(response) = sent.response else {

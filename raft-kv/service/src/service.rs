@@ -266,7 +266,7 @@ where
                 version: rules.version(),
                 is_auth_enabled: rules.is_auth_enabled(),
             },
-            is_established_leader: store.is_leader(),
+            is_established_leader: store.is_established_leader(),
             has_work: has_more_changes || self.long_writes.can_admit_next(),
         };
 

@@ -584,7 +584,7 @@ impl<C: Ord + Copy> Watchers<C> {
 
         let Some(FoundChanges {
             changes,
-            next_revision: next,
+            next_revision: next_unscanned,
             revisions_with_evicted_values,
             ..
         }) = found.filter(|found| !found.revisions_with_evicted_values.contains(&first))
@@ -601,7 +601,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.synced_revision.min(revision - 1)
             });
         // Stop at the revision of the synced watchers, and receive later ones together with them.
-        let (changes, next_revision) = truncate_after(changes, next, last);
+        let (changes, next_revision) = truncate_after(changes, next_unscanned, last);
         watcher.next_revision = next_revision;
         self.push_changes(id, changes, false, notifications);
         self.sync_if_possible(id);

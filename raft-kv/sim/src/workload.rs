@@ -1,5 +1,5 @@
 //! Simulates other state machines than the key-value store. The clients are in the same process as
-//! a node, like users of `raft_node::Node`.
+//! a node, like users of `raft_node::NodeHandle`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -112,7 +112,9 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn every_message_is_decodable_during_random_membership_changes(steps in prop::collection::vec(step(), 1..30)) {
+    fn every_message_is_decodable_during_random_membership_changes(
+        steps in prop::collection::vec(step(), 1..30),
+    ) {
         run(&steps);
     }
 }

@@ -167,7 +167,7 @@ struct Node {
     membership: Membership,
     /// For each read that has ended, whether it was served.
     reads: Vec<bool>,
-    /// The actions that [`Node::handle_effect`] has not carried out.
+    /// The actions that [`Node::run`] has not carried out.
     ignored: Vec<Action<StoreBackend, (), ()>>,
 }
 

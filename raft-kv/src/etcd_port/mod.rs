@@ -374,7 +374,10 @@ async fn serve(
         () = wait_until_security_outdated(site.security(), &client.security) => {}
         () = client.wait_for_unauthenticated_requests(UNAUTHENTICATED_REQUESTS_MAX) => {}
         () = client.wait_until_stalled(&written) => {
-            return info!(remote = ?client.remote_ip, "an etcd client was disconnected, because it has stopped reading");
+            return info!(
+                remote = ?client.remote_ip,
+                "an etcd client was disconnected, because it has stopped reading"
+            );
         }
     }
 

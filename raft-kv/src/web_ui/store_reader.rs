@@ -43,7 +43,7 @@ pub(super) fn reader_factory(port: &HttpPort<KvService>) -> Box<ReaderFactory> {
         if visitor.user.is_empty() && rules.is_auth_enabled() {
             return Err(Error::Denied("it needs a certificate or a token".into()));
         }
-        let readable = readable_spans(&rules, &visitor.user);
+        let spans = readable_spans(&rules, &visitor.user);
 
         let mut options = Options::default();
         options.machine.user = visitor.user.clone().into();
@@ -55,7 +55,7 @@ pub(super) fn reader_factory(port: &HttpPort<KvService>) -> Box<ReaderFactory> {
         Ok(Reader {
             client: client.until(deadline),
             user: visitor.user,
-            readable_spans: readable,
+            readable_spans: spans,
         })
     })
 }

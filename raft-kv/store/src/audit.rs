@@ -1,9 +1,9 @@
 //! Writes the audit log of changes to users, permissions and keys. The node adds changes of
 //! membership and of leadership.
 //!
-//! Its records are `tracing` events with the target [`AUDIT_TARGET`]. Only the leader records a change,
-//! when it applies the command, so each change is recorded once. No record contains a value or a
-//! secret.
+//! Its records are `tracing` events with the target [`AUDIT_TARGET`]. Only the leader records a
+//! change, when it applies the command, so each change is recorded once. No record contains a value
+//! or a secret.
 
 use std::collections::BTreeSet;
 
@@ -46,8 +46,12 @@ impl Store {
 
         if let Some(earlier) = rules {
             let user = String::from_utf8_lossy(user);
-            for (action, name, rights) in access_changes(earlier.access(), self.rules.access()) {
-                info!(target: AUDIT_TARGET, %user, action, name, rights, index = index.0);
+            let changes = access_changes(earlier.access(), self.rules.access());
+            for (action, name, permissions) in changes {
+                info!(
+                    target: AUDIT_TARGET,
+                    %user, action, name, rights = permissions, index = index.0
+                );
             }
         }
 
@@ -81,7 +85,10 @@ impl Store {
         if changes.len() > AUDITED_KEYS_MAX {
             let keys = operation.keys().map(|keys| keys.to_string());
             let count = changes.len();
-            debug!(target: AUDIT_TARGET, %user, action = "change keys", keys, count, command, revision, index);
+            debug!(
+                target: AUDIT_TARGET,
+                %user, action = "change keys", keys, count, command, revision, index
+            );
             return;
         }
 
@@ -210,12 +217,12 @@ mod tests {
         let id = token.hash().id();
         let all = access_changes(&before, &after);
         let all: Vec<_> = all.iter().map(|(a, b, c)| (*a, *b, c.as_str())).collect();
-        let rights = format!("rw:app/* rw:log/* role:new token:{id}");
+        let permissions = format!("rw:app/* rw:log/* role:new token:{id}");
         assert_eq!(
             all,
             [
                 ("close access", "", ""),
-                ("set user", "web", &*rights),
+                ("set user", "web", &*permissions),
                 ("remove user", "admin", ""),
                 ("remove user", "gone", ""),
                 ("set role", "new", "rw:x* data:20%"),

@@ -43,7 +43,7 @@ impl Store {
 
     /// Whether this node leads and has applied an entry of its term. Its permissions are then up to
     /// date.
-    pub fn is_leader(&self) -> bool {
+    pub fn is_established_leader(&self) -> bool {
         self.lessor.leader_term().is_some()
     }
 
@@ -107,8 +107,8 @@ impl Store {
         })
     }
 
-    /// Checks that a user meets all requirements that `visit` lists for a request. While
-    /// authentication is disabled, most violations are only counted; see
+    /// Checks that a user meets all requirements that `visit_requirements` lists for a request.
+    /// While authentication is disabled, most violations are only counted; see
     /// [`AccessRules::authorize`].
     ///
     /// # Errors

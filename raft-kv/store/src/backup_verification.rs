@@ -11,7 +11,8 @@ use raft_node_machine::{HostedMachine, Sessions, StateMachine, StateSnapshot, re
 use crate::Store;
 use crate::snapshot::ItemSource;
 
-/// Like [`Sessions::backup_snapshot`], but writing it fails at the end if the store would not restore.
+/// Like [`Sessions::backup_snapshot`], but writing it fails at the end if the store would not
+/// restore.
 #[must_use]
 pub fn verified_backup(state: &Sessions<Store>) -> StateSnapshot {
     let no_sessions = state.table().without_sessions();

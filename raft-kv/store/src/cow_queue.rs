@@ -93,7 +93,9 @@ mod tests {
     proptest! {
         /// Compares the queue with a `VecDeque`. Clones must not change.
         #[test]
-        fn cow_queue_behaves_like_a_vec_deque(steps in prop::collection::vec((0..600usize, 0..600usize, any::<bool>()), 1..8)) {
+        fn cow_queue_behaves_like_a_vec_deque(
+            steps in prop::collection::vec((0..600usize, 0..600usize, any::<bool>()), 1..8),
+        ) {
             let mut queue = CowQueue::default();
             let mut plain = VecDeque::new();
             let mut next = 0;

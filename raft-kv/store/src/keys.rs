@@ -79,8 +79,8 @@ impl Keys {
         self.range(keys).len()
     }
 
-    /// Sets a key to the item that `next` returns for its current one. `next` must return an item
-    /// with the same key. Returns the previous and the new item.
+    /// Sets a key to the item that `make_item` returns for its current one. `make_item` must return
+    /// an item with the same key. Returns the previous and the new item.
     pub(super) fn put(
         &mut self,
         key: &[u8],
@@ -120,7 +120,7 @@ impl Keys {
         true
     }
 
-    /// Deletes a range, and passes the deleted items to `each` in ascending order.
+    /// Deletes a range, and passes the deleted items to `on_deleted` in ascending order.
     pub(super) fn delete(&mut self, keys: &KeyRange, mut on_deleted: impl FnMut(Item)) {
         if let Some((from, to)) = keys.bounds() {
             self.map.remove_range(&from, to.as_deref(), |item| {

@@ -51,8 +51,8 @@ pub(super) struct Lessor {
     /// The time of this node at the last tick, in milliseconds.
     now_ms: u64,
     /// The leases that were granted or renewed since the last tick, with their time to live in
-    /// milliseconds. That time starts at the next tick, because `now` may be long ago when a lease
-    /// is granted.
+    /// milliseconds. That time starts at the next tick, because `now_ms` may be long ago when a
+    /// lease is granted.
     renewed: BTreeMap<LeaseId, u64>,
     deadlines: CowMap<Deadline>,
     /// The timer of each lease that has a deadline, in the order in which the timers fire.

@@ -118,7 +118,12 @@ fn needs_older_history(store: &Store, command: &Bytes) -> bool {
 fn depends_on_history_up_to(transaction: &Transaction, revision: Revision) -> bool {
     let compares =
         |condition: &Condition| matches!(condition.field, Field::LastChange(at) if at <= revision);
-    let nests = |step: &Step| matches!(step, Step::Transaction(inner) if depends_on_history_up_to(inner, revision));
+    let nests = |step: &Step| {
+        matches!(
+            step,
+            Step::Transaction(inner) if depends_on_history_up_to(inner, revision)
+        )
+    };
     transaction.conditions.iter().any(compares) || transaction.steps().any(nests)
 }
 

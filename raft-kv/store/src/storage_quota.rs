@@ -190,8 +190,8 @@ impl Store {
         }
     }
 
-    /// Checks the write of one key against the user's quota. `left` is the free part of the limit
-    /// `max`, in bytes.
+    /// Checks the write of one key against the user's quota. `free_bytes` is the free part of the
+    /// limit `max`, in bytes.
     fn check_key_quota(
         &self,
         user: &[u8],

@@ -163,11 +163,19 @@ proptest! {
             panic!("{reply:?}");
         };
         for (step, reply) in steps.iter().zip(&replies) {
-            prop_assert_eq!(reply_without_revisions(reply), reply_without_revisions(&execute_step_alone(&mut one_by_one, step)), "{:?}", step);
+            prop_assert_eq!(
+                reply_without_revisions(reply),
+                reply_without_revisions(&execute_step_alone(&mut one_by_one, step)),
+                "{:?}",
+                step
+            );
         }
         assert_invariants(&together);
         let all = Step::Get(Query::new(KeyRange::Prefix(Bytes::new())));
-        prop_assert_eq!(reply_without_revisions(&execute_step_alone(&mut together, &all)), reply_without_revisions(&execute_step_alone(&mut one_by_one, &all)));
+        prop_assert_eq!(
+            reply_without_revisions(&execute_step_alone(&mut together, &all)),
+            reply_without_revisions(&execute_step_alone(&mut one_by_one, &all))
+        );
         let changes = together.history.iter_replicated().last().unwrap().1;
         let mut keys: Vec<_> = changes.iter().map(|change| change.key()).collect();
         keys.sort_unstable();

@@ -191,7 +191,9 @@ proptest! {
     /// the next. A snapshot restores all of them.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn reads_at_old_revisions_match_the_state_at_that_time(ops in prop::collection::vec(random_op(), 1..60)) {
+    fn reads_at_old_revisions_match_the_state_at_that_time(
+        ops in prop::collection::vec(random_op(), 1..60),
+    ) {
         let mut client = Client::new(Settings { history_revisions_max: 20, ..Settings::default() });
         let mut leases = Vec::new();
         let mut states: BTreeMap<Revision, KeyValuePairs> = BTreeMap::from([(1, vec![])]);

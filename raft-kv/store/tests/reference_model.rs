@@ -247,7 +247,11 @@ proptest! {
             let executed = machine.store.revision() - before;
             let seen_replies = seen_replies.entry((command.session, command.sequence)).or_default();
             if executed > 0 {
-                prop_assert_eq!(&seen_replies[..], [], "a command had a reply before it was executed");
+                prop_assert_eq!(
+                    &seen_replies[..],
+                    [],
+                    "a command had a reply before it was executed"
+                );
                 let Reply::Command(CommandReply::Put(PutReply { revision, .. })) = reply else {
                     panic!("{reply:?}");
                 };

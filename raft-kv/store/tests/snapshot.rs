@@ -252,7 +252,10 @@ fn truncated_and_extended_snapshots_are_rejected() {
     for length in 0..bytes.len() {
         let error = read(&bytes[..length]).expect_err("a part");
         assert!(
-            matches!(error, StoreSnapshotError::Truncated { position } if position.offset <= length as u64),
+            matches!(
+                error,
+                StoreSnapshotError::Truncated { position } if position.offset <= length as u64
+            ),
             "{length}: {error}"
         );
     }
@@ -280,7 +283,8 @@ fn with_u64_at(bytes: &[u8], at: usize, number: u64) -> Vec<u8> {
     changed
 }
 
-/// The offset of the lease of [`sample_store`], after the header, the access document and the alarm.
+/// The offset of the lease of [`sample_store`], after the header, the access document and the
+/// alarm.
 const LEASE_OFFSET: usize = 88 + 16 + 10;
 /// The offset of its keys.
 const KEYS_OFFSET: usize = LEASE_OFFSET + 41;

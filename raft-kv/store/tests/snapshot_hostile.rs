@@ -17,9 +17,10 @@ use harness::random_clients::settings;
 use harness::{Machine, command, put, put_if, write};
 use peak_alloc::PeakAlloc;
 use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
 use raft_core::{Index, LogId};
 use raft_kv_api::*;
-use raft_kv_store::{self as store, Settings};
+use raft_kv_store::{self as store, Settings, Store};
 use raft_node_machine::StateMachine;
 use xtask_fixtures::wire::corruption::{apply, corruption};
 
@@ -33,8 +34,14 @@ const MEMORY_PER_INPUT_BYTE: usize = 96;
 /// The read buffer, the allocation for an unverified length, and the memory of the test harness.
 const FIXED_MEMORY_BYTES: usize = (64 + 64 + 16) << 10;
 
-/// The size of an empty store in a snapshot: its header, one revision and the hash.
-const EMPTY_STORE_BYTES: usize = 72 + 8 + 8;
+// Offsets in the head of a store that has no release name; see `snapshot_format.rs`.
+const REVISION_OFFSET: usize = 48;
+const LEASE_COUNT_OFFSET: usize = 64;
+const KEY_COUNT_OFFSET: usize = 72;
+
+/// The size of what follows the alarms in an empty store: one revision without changes, and the
+/// hash.
+const EMPTY_HISTORY_AND_HASH_BYTES: usize = 8 + 8;
 
 fn extreme_number() -> impl Strategy<Value = (u64, usize)> {
     let extreme = prop_oneof![
@@ -74,7 +81,7 @@ fn sample_snapshot() -> (Vec<u8>, Index) {
     (write(&machine.store), machine.store.applied())
 }
 
-/// Restores a snapshot, and returns the most memory that this used.
+/// Restores a snapshot, and asserts that the memory in use stays within the limit.
 fn restore_within_memory_limit(bytes: &[u8], applied: Index) -> io::Result<()> {
     let mut store = store::with_sessions(Settings::default());
     MEMORY.reset_peak_usage();
@@ -93,47 +100,65 @@ fn restore_within_memory_limit(bytes: &[u8], applied: Index) -> io::Result<()> {
     result
 }
 
+fn runner(cases: u32) -> TestRunner {
+    TestRunner::new(ProptestConfig {
+        cases,
+        failure_persistence: None,
+        ..Default::default()
+    })
+}
+
+/// Restores snapshots whose valid head claims far more leases, keys or revisions than the random
+/// bytes after it can hold. Each must fail in the section with the wrong count.
+fn assert_wrong_counts_are_rejected() {
+    let empty = write(&store::with_sessions(Settings::default()));
+    let mut empty_store = Vec::new();
+    Store::new(Settings::default())
+        .write_to(&mut empty_store)
+        .unwrap();
+    let store_at = empty.strip_suffix(&empty_store[..]).unwrap().len();
+    let before_leases = &empty[..empty.len() - EMPTY_HISTORY_AND_HASH_BYTES];
+
+    let leases_max = Settings::default().leases_max as u64;
+    let wrong_counts = prop::sample::select(vec![
+        (LEASE_COUNT_OFFSET, leases_max, "lease"),
+        (KEY_COUNT_OFFSET, u64::MAX, "key"),
+        (REVISION_OFFSET, 1 << 60, "revision"),
+    ]);
+    let cases = (wrong_counts, prop::collection::vec(any::<u8>(), 0..400));
+    runner(1000)
+        .run(&cases, |((offset, count, section), rest)| {
+            let mut bytes = [before_leases, &rest[..]].concat();
+            bytes[store_at + offset..][..8].copy_from_slice(&count.to_le_bytes());
+            let error = restore_within_memory_limit(&bytes, Index::ZERO).unwrap_err();
+            let expected = format!("snapshot of the store, {section} ");
+            assert!(error.to_string().starts_with(&expected), "{error}");
+            Ok(())
+        })
+        .unwrap();
+}
+
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn malicious_snapshots_cause_no_panic_or_excessive_allocation() {
     let (sample, applied) = sample_snapshot();
-    let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
-        cases: 5000,
-        failure_persistence: None,
-        ..Default::default()
-    });
     let corruptions = prop::collection::vec(corruption(extreme_number()), 0..4);
     let corrupt = corruptions.prop_map(|corruptions| {
         let mut bytes = sample.clone();
         corruptions
             .iter()
-            .for_each(|damage| apply(damage, &mut bytes));
+            .for_each(|corruption| apply(corruption, &mut bytes));
         bytes
     });
     let arbitrary = prop::collection::vec(any::<u8>(), 0..400);
-    // Valid sessions and settings, followed by wrong counts of leases, keys or revisions.
-    let empty = write(&store::with_sessions(Settings::default()));
-    let counts_at = empty.len() - EMPTY_STORE_BYTES + 40;
-    let wrong_counts =
-        (prop::collection::vec(any::<u8>(), 0..400), 0..3_usize).prop_map(|(rest, part)| {
-            let mut head = [1 << 60, 1 << 60, 0, 0];
-            match part {
-                0 => head[2] = 100_000,
-                1 => head[3] = u64::MAX,
-                _ => head[1] = 1,
-            }
-            let head = head.map(u64::to_le_bytes).concat();
-            [&empty[..counts_at], &head, &rest].concat()
-        });
-    let cases = prop_oneof![
-        3 => corrupt.prop_map(|bytes| (bytes, applied)),
-        1 => arbitrary.prop_map(|bytes| (bytes, applied)),
-        1 => wrong_counts.prop_map(|bytes| (bytes, Index::ZERO)),
-    ];
-    runner
-        .run(&cases, |(bytes, applied)| {
+    let cases = prop_oneof![3 => corrupt, 1 => arbitrary];
+    runner(4000)
+        .run(&cases, |bytes| {
             let _ = restore_within_memory_limit(&bytes, applied);
             Ok(())
         })
         .unwrap();
+
+    // This is no test of its own, because parallel tests would disturb the measurement of memory.
+    assert_wrong_counts_are_rejected();
 }

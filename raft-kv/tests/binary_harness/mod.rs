@@ -86,7 +86,7 @@ impl Node {
         Self { process, lines }
     }
 
-    /// Waits for a log line that contains `what`, and returns it.
+    /// Waits for a log line that contains `text`, and returns it.
     pub(crate) fn wait_for_log_line(&self, text: &str) -> String {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut seen = String::new();

@@ -17,13 +17,13 @@ async fn linearizable_reads_on_every_node_see_the_last_write() {
     let reader = Client::connect(nodes.cluster.values().cloned(), options).unwrap();
 
     // The first reads go to the leader, until the client has all its connections.
-    let mut answering = BTreeSet::new();
+    let mut serving_nodes = BTreeSet::new();
     with_timeout(async {
-        while answering.len() < 3 {
+        while serving_nodes.len() < 3 {
             let written = writer.put("k", "w").await.unwrap();
             let found = reader.get("k").await.unwrap();
             assert_eq!(found.kv.unwrap().mod_revision, written.revision);
-            answering.insert(found.header.node);
+            serving_nodes.insert(found.header.node);
         }
     })
     .await;

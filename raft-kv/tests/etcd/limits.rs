@@ -237,7 +237,7 @@ async fn large_requests_wait_only_for_requests_of_the_same_connection() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_request_ends_at_its_own_time_limit() {
     let (mut nodes, grpc, mut bystander) = without_majority().await;
-    let patient = bystander.spawn_put(&MINUTE_TIMEOUT_HEADER, 1);
+    let put_with_long_timeout = bystander.spawn_put(&MINUTE_TIMEOUT_HEADER, 1);
 
     let assert_times_out = async |put: JoinHandle<Result<PutResponse, String>>| {
         // The error depends on whether node 1 still led when the put arrived.
@@ -263,7 +263,7 @@ async fn a_request_ends_at_its_own_time_limit() {
     }
 
     nodes.start_node(2).await;
-    patient.await.unwrap().unwrap();
+    put_with_long_timeout.await.unwrap().unwrap();
 }
 
 /// Both limits share a test, because it waits for a minute.

@@ -80,8 +80,8 @@ async fn only_a_serializable_transaction_works_without_a_majority() {
     block_in_place(|| {
         let etcd = Etcd { address };
         for revision in [0, 2] {
-            let answer = etcd.post_ok("kv/txn", json!({ "success": [get("k", revision, true)] }));
-            assert_eq!(value(&answer["responses"][0]), &b64("v"));
+            let response = etcd.post_ok("kv/txn", json!({ "success": [get("k", revision, true)] }));
+            assert_eq!(value(&response["responses"][0]), &b64("v"));
         }
 
         let mixed = json!({ "success": [get("k", 0, true)], "failure": [get("k", 0, false)] });

@@ -39,8 +39,8 @@ fn assert_unavailable(etcd: &Etcd) {
         ("cluster/member/list", json!({})),
         ("lease/leases", json!({})),
     ] {
-        let (status, answer) = etcd.post(path, &request.to_string());
-        assert_eq!((status, &answer["code"]), (503, &json!(14)), "{path}");
+        let (status, error) = etcd.post(path, &request.to_string());
+        assert_eq!((status, &error["code"]), (503, &json!(14)), "{path}");
     }
 
     for (path, expected) in [

@@ -126,7 +126,7 @@ fn open(arguments: &Arguments, ours: &Path, engine_dir: &Path) -> Result<()> {
         ("raft-engine", engine_dir, Box::new(open_peer)),
     ];
     println!(
-        "Opening a log of {} MiB, {SEEDS_PER_BATCH} entries in a batch:\n",
+        "Opening a log of {} MiB, {BATCH} entries in a batch:\n",
         arguments.open_mib
     );
     println!("| side | cache | seconds (min–max) | MB/s |");

@@ -283,7 +283,12 @@ impl State {
             Ok(((), PendingChange::Directory { dir: dir.into() }))
         })?;
 
-        let is_this_directory = |pending: &PendingChange| matches!(pending, PendingChange::Directory { dir: at } if **at == *dir);
+        let is_this_directory = |pending: &PendingChange| {
+            matches!(
+                pending,
+                PendingChange::Directory { dir: at } if **at == *dir
+            )
+        };
         self.pending.retain(|pending| !is_this_directory(pending));
         Ok(())
     }

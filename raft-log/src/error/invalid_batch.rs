@@ -46,7 +46,10 @@ pub enum InvalidBatch {
         found: u64,
     },
     /// A truncation outside the log.
-    #[error("index {index} is outside the range that can be truncated: {}", DisplayIndexRange { first: *first, last: *last, verb: "truncate" })]
+    #[error(
+        "index {index} is outside the range that can be truncated: {}",
+        DisplayIndexRange { first: *first, last: *last, verb: "truncate" }
+    )]
     TruncateRange {
         /// The given index.
         index: u64,
@@ -56,7 +59,10 @@ pub enum InvalidBatch {
         last: u64,
     },
     /// The index of a compaction is after the last record.
-    #[error("index {index} is outside the range that can be compacted: {}", DisplayIndexRange { first: *first, last: *last, verb: "compact" })]
+    #[error(
+        "index {index} is outside the range that can be compacted: {}",
+        DisplayIndexRange { first: *first, last: *last, verb: "compact" }
+    )]
     CompactRange {
         /// The given index.
         index: u64,

@@ -230,7 +230,8 @@ pub(super) fn read_summary_within<H: FileHandle>(
 }
 
 /// Opens a snapshot file whose length, header and footer must match `id`. This is fast, and detects
-/// missing, truncated and exchanged files. [`SnapshotVerifier::verify_next`] detects all other corruption.
+/// missing, truncated and exchanged files. [`SnapshotVerifier::verify_next`] detects all other
+/// corruption.
 pub(crate) fn open_checked<F: Files>(
     files: &F,
     path: &Path,

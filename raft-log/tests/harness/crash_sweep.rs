@@ -43,7 +43,7 @@ pub(crate) struct SweepCoverage {
     /// Cases in which the current segment is recycled, with old bytes after the end of the log.
     /// Without those with a power failure during recovery.
     pub(crate) stale_cases: u64,
-    /// The cases among `stale` that have an incomplete write.
+    /// The cases among `stale_cases` that have an incomplete write.
     pub(crate) stale_trims: u64,
     /// The tested disks and histories, by their hashes, and whether the power had failed during
     /// recovery. Other disks are also tested with such failures, so the two are kept apart.

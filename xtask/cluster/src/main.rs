@@ -7,13 +7,13 @@ use xtask_cluster::demo;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask cluster", bin_name = "cargo xtask cluster")]
-struct Program {
+struct CommandLine {
     #[command(flatten)]
     demo: demo::Arguments,
 }
 
 fn main() -> ExitCode {
-    match demo::run(&Program::parse().demo) {
+    match demo::run(&CommandLine::parse().demo) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");

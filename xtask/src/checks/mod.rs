@@ -180,9 +180,9 @@ fn run_to_its_end(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-fn in_background(program: &Path, log: File) -> Result<Command> {
+fn in_background(binary: &Path, log: File) -> Result<Command> {
     let mut command = Command::new("nice");
-    command.args(["-n", "15"]).arg(program);
+    command.args(["-n", "15"]).arg(binary);
     command.stdout(log.try_clone()?).stderr(log);
     Ok(command)
 }

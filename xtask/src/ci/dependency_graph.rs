@@ -215,9 +215,9 @@ fn benches_are_locked() -> Result<()> {
 /// Otherwise `cargo xtask cluster` would compile the binaries twice, because `xtask/start` builds
 /// them together with xtask.
 fn binaries_compile_once() -> Result<()> {
-    let programs = [&["--edges", "normal,build"], &cargo::BINARY_PACKAGES[..]].concat();
-    let alone = features(&programs)?;
-    let together = features(&[&programs[..], &["--package", "xtask"]].concat())?;
+    let tree_arguments = [&["--edges", "normal,build"], &cargo::BINARY_PACKAGES[..]].concat();
+    let alone = features(&tree_arguments)?;
+    let together = features(&[&tree_arguments[..], &["--package", "xtask"]].concat())?;
 
     let others: Vec<_> = alone.difference(&together).collect();
     ensure!(
@@ -279,14 +279,14 @@ fn libraries_are_light() -> Result<()> {
             .any(|line| line.split(' ').next() == Some(name))
     };
 
-    let program = tree(&["raft-kv"])?;
+    let binary = tree(&["raft-kv"])?;
     let library = tree(&["raft-kv", "--no-default-features"])?;
     let node = tree(&["raft-node", "--no-default-features"])?;
 
     for name in BINARY_DEPENDENCIES {
         // Otherwise, the second check would always pass.
         ensure!(
-            has(&program, name),
+            has(&binary, name),
             "raft-kv does not depend on {name} any more; adapt xtask/src/ci/dependency_graph.rs"
         );
         ensure!(

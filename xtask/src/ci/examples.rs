@@ -73,45 +73,45 @@ fn workspace(of: &str) -> Result<String> {
 #[derive(Debug, PartialEq)]
 struct Project {
     dependencies: String,
-    programs: Vec<String>,
+    examples: Vec<String>,
 }
 
 impl Project {
     fn of_readme(readme: &str, packages: &[Value]) -> Result<Project> {
         let dependencies = blocks(readme, |kind| kind == "toml");
-        let programs = blocks(readme, |kind| ["rust", "rust,no_run"].contains(&kind));
+        let examples = blocks(readme, |kind| ["rust", "rust,no_run"].contains(&kind));
         ensure!(
             dependencies.len() == 1,
             "it must list the dependencies of its examples once"
         );
-        ensure!(!programs.is_empty(), "it has no example");
+        ensure!(!examples.is_empty(), "it has no example");
         // Some examples have only types.
-        let with_main = |program: &&str| {
-            if program.contains("fn main()") {
-                (*program).to_owned()
+        let with_main = |example: &&str| {
+            if example.contains("fn main()") {
+                (*example).to_owned()
             } else {
-                format!("{program}\nfn main() {{}}\n")
+                format!("{example}\nfn main() {{}}\n")
             }
         };
         Ok(Project {
             dependencies: with_paths(dependencies.concat(), packages)?,
-            programs: programs.iter().map(with_main).collect(),
+            examples: examples.iter().map(with_main).collect(),
         })
     }
 
     /// Writes the project into its own folder in `folder`.
     fn write(&self, folder: &Path, package: &str) -> Result<()> {
         let folder = folder.join(package);
-        let programs = folder.join("src/bin");
-        fs::create_dir_all(&programs)
-            .with_context(|| format!("cannot make {}", programs.display()))?;
+        let bin_folder = folder.join("src/bin");
+        fs::create_dir_all(&bin_folder)
+            .with_context(|| format!("cannot make {}", bin_folder.display()))?;
         let dependencies = &self.dependencies;
         let manifest = format!(
             "[package]\nname = \"{package}\"\nedition = \"2024\"\n\n{LINTS}\n[dependencies]\n{dependencies}"
         );
         write(&folder.join("Cargo.toml"), &manifest)?;
-        for (number, program) in (1..).zip(&self.programs) {
-            write(&programs.join(format!("example-{number}.rs")), program)?;
+        for (number, example) in (1..).zip(&self.examples) {
+            write(&bin_folder.join(format!("example-{number}.rs")), example)?;
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ mod tests {
             Project::of_readme(readme, &packages).unwrap(),
             Project {
                 dependencies: "a = { path = \"/w/a\" }\n".into(),
-                programs: vec![
+                examples: vec![
                     "fn main() {}\n".into(),
                     "struct A;\n\nfn main() {}\n".into()
                 ],

@@ -299,7 +299,7 @@ fn has_no_warnings(arguments: &[&str]) -> Result<()> {
 fn install() -> Result<()> {
     ["raft-kv", "raft-cli"]
         .into_iter()
-        .try_for_each(|program| has_no_warnings(&["check", "--bins", "--package", program]))
+        .try_for_each(|package| has_no_warnings(&["check", "--bins", "--package", package]))
 }
 
 fn doc() -> Result<()> {

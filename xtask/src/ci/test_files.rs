@@ -42,11 +42,11 @@ pub(super) fn uncompiled_test_files(root: &Path, packages: &[&str]) -> Result<Ve
 
 /// Whether a file is a binary of its own, or a module of `tests/all.rs`.
 fn is_compiled(name: &str, manifest: &str, all: &str) -> bool {
-    let program = format!("name = \"{name}\"");
+    let name_line = format!("name = \"{name}\"");
     let path = format!("path = \"tests/{name}.rs\"");
     let module = format!("mod {name};");
     manifest.split("[[").any(|table| {
-        table.starts_with("test]]") && table.lines().any(|line| line == program || line == path)
+        table.starts_with("test]]") && table.lines().any(|line| line == name_line || line == path)
     }) || all.lines().any(|line| line == module)
 }
 

@@ -13,8 +13,8 @@ const RELEASE: &str = "37.2";
 /// Builds kube-apiserver, unless an earlier run has.
 pub(super) fn build_api_server() -> Result<PathBuf> {
     let folder = go::output_folder(&format!("kubernetes/1.{RELEASE}"))?;
-    let program = folder.join("kube-apiserver");
-    if !program.exists() {
+    let binary = folder.join("kube-apiserver");
+    if !binary.exists() {
         write_module(&folder).context("kube-apiserver is not on the PATH")?;
         println!("building kube-apiserver 1.{RELEASE}, once; this takes about 10 minutes");
         let version = format!("-X k8s.io/component-base/version.gitVersion=v1.{RELEASE}");
@@ -22,7 +22,7 @@ pub(super) fn build_api_server() -> Result<PathBuf> {
         let status = build.arg("k8s.io/kubernetes/cmd/kube-apiserver").status()?;
         ensure!(status.success(), "the build failed; see above");
     }
-    Ok(program)
+    Ok(binary)
 }
 
 /// Writes a module that depends on Kubernetes. Kubernetes takes its libraries from its own

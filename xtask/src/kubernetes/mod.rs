@@ -83,7 +83,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     let api_server = match arguments.api_server.clone().or_else(installed_api_server) {
-        Some(program) => program,
+        Some(binary) => binary,
         None => api_server_build::build_api_server()?,
     };
     let binaries = binaries()?;
@@ -108,8 +108,8 @@ pub(crate) fn storage_tests() -> Result<()> {
 
 fn installed_api_server() -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
-    let mut programs = env::split_paths(&path).map(|folder| folder.join("kube-apiserver"));
-    programs.find(|program| program.is_file())
+    let mut candidates = env::split_paths(&path).map(|folder| folder.join("kube-apiserver"));
+    candidates.find(|binary| binary.is_file())
 }
 
 /// Runs the load under faults, and checks the result.

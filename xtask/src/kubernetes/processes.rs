@@ -96,7 +96,7 @@ pub(super) struct ApiServer {
 
 impl ApiServer {
     /// Prepares a process that runs in the directory of the certificates. Its log is beside that.
-    pub(super) fn new(program: &Path, store: &Store, compaction_seconds: u32) -> Result<ApiServer> {
+    pub(super) fn new(binary: &Path, store: &Store, compaction_seconds: u32) -> Result<ApiServer> {
         let port = free_port()?;
         let url = |endpoint| format!("https://{endpoint}");
         let servers: Vec<String> = store.cluster.endpoints().into_iter().map(url).collect();
@@ -118,9 +118,9 @@ impl ApiServer {
             servers.join(",")
         );
 
-        let found = fs::canonicalize(program);
-        let program = found.with_context(|| format!("cannot find {}", program.display()))?;
-        let mut command = hermetic_command(program);
+        let found = fs::canonicalize(binary);
+        let binary = found.with_context(|| format!("cannot find {}", binary.display()))?;
+        let mut command = hermetic_command(binary);
         command
             .args(flags.split_whitespace())
             .current_dir(&store.certs);

@@ -39,16 +39,16 @@ pub(super) fn install() -> Result<()> {
     let target_dir = "--target-dir=target/install";
     let install = ["install", "--locked", "--debug", &root, target_dir];
 
-    all_pass(["raft-kv", "raft-cli"].map(|program| {
-        cargo_passes(&[&install[..], &["--path", program]].concat(), &[])?;
-        run_to_success(Command::new(folder.path().join("bin").join(program)).arg("--version"))
+    all_pass(["raft-kv", "raft-cli"].map(|binary| {
+        cargo_passes(&[&install[..], &["--path", binary]].concat(), &[])?;
+        run_to_success(Command::new(folder.path().join("bin").join(binary)).arg("--version"))
     }))
 }
 
 /// Runs a program other than cargo in the repository.
-fn tool_passes(program: &str, arguments: &str) -> Result<()> {
-    println!("   {program} {arguments}");
-    let mut command = Command::new(program);
+fn tool_passes(tool: &str, arguments: &str) -> Result<()> {
+    println!("   {tool} {arguments}");
+    let mut command = Command::new(tool);
     command.current_dir(cargo::workspace_root());
     run_to_success(command.args(arguments.split(' ')))
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask long`: the checks that take too long for each change, or that can fail without one.
 //!
-//! The parts run one after the other. Each result is saved at once (`saved_results.rs`), so the same
-//! command continues an interrupted run.
+//! The parts run one after the other. Each result is saved at once (`saved_results.rs`), so the
+//! same command continues an interrupted run.
 
 pub(crate) mod baseline;
 mod builds;

@@ -59,10 +59,10 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
 
 /// Adds the binaries, their manual pages and their completions.
 fn add_binaries(release: &Release, root: &Root) -> Result<()> {
-    let programs = &release.binaries;
-    for program in [&programs.server, &programs.client] {
-        let name = program.file_name().unwrap_or_default().to_string_lossy();
-        root.write_executable(&format!("usr/bin/{name}"), read(program)?)?;
+    let binaries = &release.binaries;
+    for binary in [&binaries.server, &binaries.client] {
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
+        root.write_executable(&format!("usr/bin/{name}"), read(binary)?)?;
         for (shell, before, after, folder) in COMPLETIONS {
             let file = format!("{before}{name}{after}");
             let script = read(release.folder.join("completions").join(shell).join(&file))?;
@@ -200,10 +200,10 @@ fn libraries(release: &Release) -> Result<String> {
     )?;
 
     let mut command = Command::new("dpkg-shlibdeps");
-    let programs: [&Path; 2] = [&release.binaries.server, &release.binaries.client];
+    let binaries: [&Path; 2] = [&release.binaries.server, &release.binaries.client];
     command
         .arg("-O")
-        .args(programs.map(|program| format!("-e{}", program.display())));
+        .args(binaries.map(|binary| format!("-e{}", binary.display())));
 
     let printed = output(command.current_dir(folder.path()))?;
     let depends = printed.trim_end().strip_prefix("shlibs:Depends=");

@@ -98,14 +98,14 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
 fn layer(release: &Release) -> Result<PathBuf> {
     let root = Root::new(release.folder.join("image-root"));
 
-    let programs = &release.binaries;
-    for program in [&programs.server, &programs.client] {
-        let name = program.file_name().unwrap_or_default().to_string_lossy();
-        root.write_executable(&format!("usr/bin/{name}"), read(program)?)?;
+    let binaries = &release.binaries;
+    for binary in [&binaries.server, &binaries.client] {
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
+        root.write_executable(&format!("usr/bin/{name}"), read(binary)?)?;
     }
 
-    let mut files = libraries(&programs.server)?;
-    files.extend(libraries(&programs.client)?);
+    let mut files = libraries(&binaries.server)?;
+    files.extend(libraries(&binaries.client)?);
     for library in files {
         root.write_executable(library.trim_start_matches('/'), read(&library)?)?;
     }
@@ -171,8 +171,8 @@ fn tar(
 }
 
 /// The files of the libraries that a binary loads, and of the loader.
-fn libraries(program: &Path) -> Result<BTreeSet<String>> {
-    let list = output(Command::new("ldd").arg(program))?;
+fn libraries(binary: &Path) -> Result<BTreeSet<String>> {
+    let list = output(Command::new("ldd").arg(binary))?;
     // A line is `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)` for the loader.
     let paths = list.split_whitespace().filter(|word| word.starts_with('/'));
     Ok(paths.map(str::to_owned).collect())

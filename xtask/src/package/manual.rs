@@ -26,16 +26,16 @@ pub(super) fn create(release: &Release) -> Result<()> {
     let pages = folder(release);
     fs::create_dir_all(&pages).with_context(|| format!("cannot make {}", pages.display()))?;
 
-    for program in [&release.binaries.server, &release.binaries.client] {
-        let name = program.file_name().unwrap_or_default().to_string_lossy();
-        let mut manual = Command::new(program);
+    for binary in [&release.binaries.server, &release.binaries.client] {
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
+        let mut manual = Command::new(binary);
         // Otherwise, the pages would show the user's variables.
         output(manual.env_clear().arg("manual").arg(&pages))
             .context("the programs need the feature `man`")?;
 
         for (shell, before, after, _) in COMPLETIONS {
             let script = output(
-                Command::new(program)
+                Command::new(binary)
                     .env_clear()
                     .args(["completions", shell]),
             )?;

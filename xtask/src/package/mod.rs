@@ -98,15 +98,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Creates the container image for a test, and returns the path of its archive.
-pub(crate) fn image_for_test(programs: &Path) -> Result<PathBuf> {
+pub(crate) fn image_for_test(binaries_folder: &Path) -> Result<PathBuf> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    image::create(&Release::prepare(Some(programs))?)
+    image::create(&Release::prepare(Some(binaries_folder))?)
 }
 
 impl Release {
-    fn prepare(programs: Option<&Path>) -> Result<Release> {
+    fn prepare(binaries_folder: Option<&Path>) -> Result<Release> {
         let epoch = epoch()?;
-        let (built, name) = match programs {
+        let (built, name) = match binaries_folder {
             Some(folder) => (Binaries::in_folder(folder)?, "target/package-test"),
             None => (Binaries::build_package(&epoch)?, "target/package"),
         };
@@ -123,7 +123,7 @@ impl Release {
             licences: licences::text()?,
             epoch,
             folder,
-            is_test: programs.is_some(),
+            is_test: binaries_folder.is_some(),
         })
     }
 

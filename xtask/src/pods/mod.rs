@@ -66,7 +66,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Some(folder) => Binaries::in_folder(folder)?,
         None => Binaries::build_shipped(true)?,
     };
-    let programs = binaries.client.parent().expect("a file is in a directory");
+    let binaries_folder = binaries.client.parent().expect("a file is in a directory");
 
     let mut command = Command::new("bash");
     if let (Some(kubeconfig), Some(image)) = (&arguments.kubeconfig, &arguments.image) {
@@ -79,7 +79,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         command.args([script("kubernetes.sh"), "bash".into()]);
         command.env("TOOLS", folder());
         command.env("OLD_IMAGE_ARCHIVE", create_old_image(arguments)?);
-        command.env("IMAGE_ARCHIVE", package::image_for_test(programs)?);
+        command.env("IMAGE_ARCHIVE", package::image_for_test(binaries_folder)?);
     }
 
     command.arg(script("scenarios.sh"));
@@ -91,7 +91,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "OLD_CHART",
         baseline::source().join("packaging/helm/raft-kv"),
     );
-    command.env("PROGRAMS", std::path::absolute(programs)?);
+    command.env("PROGRAMS", std::path::absolute(binaries_folder)?);
     let status = command.status().context("cannot run bash")?;
     ensure!(status.success(), "the test on pods failed ({status})");
     Ok(())
@@ -110,12 +110,12 @@ fn create_old_image(arguments: &Arguments) -> Result<PathBuf> {
                 .args(cargo::SHIPPED_FEATURES),
         )?
     };
-    let programs = binaries.client.parent().expect("a file is in a directory");
+    let binaries_folder = binaries.client.parent().expect("a file is in a directory");
 
     // Creating the next image empties the directory of this one.
     let archive = folder().join("old-image.tar");
     fs::create_dir_all(folder())?;
-    fs::copy(package::image_for_test(programs)?, &archive)?;
+    fs::copy(package::image_for_test(binaries_folder)?, &archive)?;
     Ok(archive)
 }
 

@@ -14,16 +14,17 @@ const LEAVES: [&str; 3] = [
 ];
 
 /// Tests that try thousands of cases, or need a fast machine. They are too slow under an emulator.
-const SLOW: [&str; 15] = [
+const SLOW: [&str; 16] = [
     "bulk_does_not_delay_heartbeats",
     "crash",
-    "corrupt",
+    "corruption",
     "faults::",
     "hostile::",
     "killed_then_power_lost",
     "lying_disk::",
     "many_idle_connections",
     "model::",
+    "parsing_a_corrupt_certificate",
     "partial_partitions::",
     "random",
     "salvage::",

@@ -119,11 +119,11 @@ pub(crate) fn all() -> Result<()> {
     ))
 }
 
-/// Whether the machine has a target of Rust, and a list of programs. Notes all that it lacks.
-fn is_installed(check: &str, target: &str, programs: &str) -> Result<bool> {
+/// Whether the machine has a target of Rust, and a list of tools. Notes all that it lacks.
+fn is_installed(check: &str, target: &str, tools: &str) -> Result<bool> {
     let has_target = needs::has_target(check, target);
-    let has_programs = needs::are_met(check, programs)?;
-    Ok(has_target && has_programs)
+    let has_tools = needs::are_met(check, tools)?;
+    Ok(has_target && has_tools)
 }
 
 fn target_dir() -> PathBuf {

@@ -62,11 +62,11 @@ impl Wine {
 
     /// Creates the command that runs a script of the demo, in `folder`.
     fn demo(&self, folder: &Path, port: u16, script: &str) -> Command {
-        let programs = target_dir().join(WINDOWS).join("debug");
+        let binaries_folder = target_dir().join(WINDOWS).join("debug");
 
         let mut demo = self.command("wine");
-        demo.arg(programs.join("xtask-cluster.exe"));
-        demo.args(["--programs", &windows_path(&programs)]);
+        demo.arg(binaries_folder.join("xtask-cluster.exe"));
+        demo.args(["--programs", &windows_path(&binaries_folder)]);
         demo.args(["--data-dir", &windows_path(&folder.join("cluster"))]);
         demo.args(["--base-port", &port.to_string()]);
         demo.args(["--script", &windows_path(&source(script))]);

@@ -97,9 +97,9 @@ fn build_driver(folder: &Path) -> Result<PathBuf> {
     let status = go::command(&go::module(), &["test", "./robustness"]).status()?;
     ensure!(status.success(), "a test of the driver failed; see above");
 
-    let program = folder.join("driver");
+    let driver = folder.join("driver");
     let mut build = go::command(&go::module(), &["build", "-o"]);
-    let status = build.arg(&program).arg("./robustness").status()?;
+    let status = build.arg(&driver).arg("./robustness").status()?;
     ensure!(status.success(), "the build failed; see above");
-    Ok(program)
+    Ok(driver)
 }

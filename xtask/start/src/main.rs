@@ -25,7 +25,7 @@ fn main() -> io::Result<()> {
     // Cargo puts all binaries into one folder.
     let folder = env::current_exe()?.with_file_name("");
     let mut arguments: Vec<_> = env::args_os().skip(1).collect();
-    let mut program = "xtask";
+    let mut binary = "xtask";
 
     let mut build = Command::new(env!("CARGO"));
     build.arg("build").args(BINARY_PACKAGES);
@@ -40,17 +40,17 @@ fn main() -> io::Result<()> {
 
     if arguments.first().is_some_and(|verb| verb == "cluster") {
         arguments.remove(0);
-        program = "xtask-cluster";
+        binary = "xtask-cluster";
         // With options, the binary checks them first and then builds the others. On Windows it
         // always does, because there its own dependencies change the features of theirs.
         if arguments.is_empty() && !cfg!(windows) {
             build.args(["--bin", "raft-kv", "--bin", "raft-cli"]);
         }
     }
-    build.args(["-p", program, "--bin", program]);
+    build.args(["-p", binary, "--bin", binary]);
 
-    let mut command = Command::new(folder.join(program));
-    let is_first_demo = program == "xtask-cluster" && !has_incremental_data(&folder);
+    let mut command = Command::new(folder.join(binary));
+    let is_first_demo = binary == "xtask-cluster" && !has_incremental_data(&folder);
     if is_first_demo && env::var_os(INCREMENTAL).is_none() {
         build.env(INCREMENTAL, "0");
         command.env(INCREMENTAL, "0");

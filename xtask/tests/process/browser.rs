@@ -62,9 +62,9 @@ impl Browser {
         let body = arguments.to_string();
         let response = self.http.send(method, &path, body.as_bytes()).unwrap();
 
-        let answer = response.text();
-        assert_eq!(response.status, 200, "{method} {path} {body}: {answer}");
-        serde_json::from_str::<Value>(&answer).unwrap()["value"].take()
+        let text = response.text();
+        assert_eq!(response.status, 200, "{method} {path} {body}: {text}");
+        serde_json::from_str::<Value>(&text).unwrap()["value"].take()
     }
 
     /// Sends a command of the Chrome DevTools Protocol.

@@ -91,8 +91,8 @@ fn a_rehearsal_from_a_backup_or_copied_disks_is_isolated_from_the_original() {
 fn run(script: &str) -> String {
     let commands: Vec<&str> = script.lines().filter(|line| !line.is_empty()).collect();
     let home = tempfile::tempdir().unwrap();
-    let programs = binaries();
-    let folder = programs.server.parent().unwrap();
+    let built = binaries();
+    let folder = built.server.parent().unwrap();
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
 
     // Add no waiting, because readers paste the blocks as they are. `wait` for a killed process is

@@ -7,11 +7,11 @@ use crate::harness::{binaries, lock_default_ports};
 #[ignore = "needs dpkg, mounts"]
 fn the_package_installs_and_upgrades_a_cluster_under_load() {
     let _ports = lock_default_ports();
-    let programs = binaries();
+    let built = binaries();
     let mut package = xtask();
     package.args(["package", "deb", "--test=short", "--programs"]);
     let output = package
-        .arg(programs.server.parent().unwrap())
+        .arg(built.server.parent().unwrap())
         .output()
         .unwrap();
     let shown = String::from_utf8_lossy(&output.stdout);

@@ -89,9 +89,8 @@ fn run(cluster: &TestCluster, script: &str) {
         &format!("{record}; exec sleep 600"),
     );
 
-    let programs = binaries();
-    let path =
-        [home.path(), programs.server.parent().unwrap()].map(|path| path.display().to_string());
+    let built = binaries();
+    let path = [home.path(), built.server.parent().unwrap()].map(|path| path.display().to_string());
     let script = format!("trap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT\n{script}");
     let mut bash = hermetic_command("bash");
     bash.args(["-eux", "-c", &script])
@@ -148,9 +147,9 @@ fn the_shell_recipes_work() {
 #[ignore = "needs python3"]
 fn the_python_recipe_waits_for_a_lock_of_raft_cli() {
     let cluster = one_node();
-    let program = blocks(&page(), "python")[0].replace("127.0.0.1:7101", &address(&cluster));
+    let python_code = blocks(&page(), "python")[0].replace("127.0.0.1:7101", &address(&cluster));
     let script = format!(
-        "cat > lock.py << 'END'\n{program}END
+        "cat > lock.py << 'END'\n{python_code}END
         lease=$(raft-cli lease grant 1h)
         raft-cli lock deploy --lease $lease
         no_proxy='*' python3 -u lock.py > output &

@@ -46,7 +46,12 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until it expires
-        #[arg(long, value_name = "N", default_value = CA_DAYS_DEFAULT, value_parser = days_parser())]
+        #[arg(
+            long,
+            value_name = "N",
+            default_value = CA_DAYS_DEFAULT,
+            value_parser = days_parser()
+        )]
         days: u32,
     },
     /// Create or renew the certificates of nodes
@@ -67,7 +72,12 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
+        #[arg(
+            long,
+            value_name = "N",
+            default_value = CERTIFICATE_DAYS_DEFAULT,
+            value_parser = days_parser()
+        )]
         days: u32,
     },
     /// Create or renew client certificates for users
@@ -78,7 +88,12 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = CERTIFICATE_DAYS_DEFAULT, value_parser = days_parser())]
+        #[arg(
+            long,
+            value_name = "N",
+            default_value = CERTIFICATE_DAYS_DEFAULT,
+            value_parser = days_parser()
+        )]
         days: u32,
     },
     /// List certificates with their owners and expiry dates

@@ -30,7 +30,7 @@ pub(crate) struct GuardedWriter {
 }
 
 impl GuardedWriter {
-    /// Creates a writer for keys that were previewed at the revision `previewed`. `client` needs a
+    /// Creates a writer for keys that were previewed at `preview_revision`. `client` needs a
     /// time limit for each request, and no deadline.
     pub(crate) fn new(client: Client, keys: KeyRange, preview_revision: Revision) -> GuardedWriter {
         GuardedWriter {

@@ -1,8 +1,8 @@
 //! The `revert` command: rolls keys back to an earlier revision.
 //!
 //! It compares the newest revision with the target, and prints the differences as a preview. They
-//! become a [`Plan`], which is all that is written later. The [`Writer`] writes the plan only while
-//! nobody else has changed the keys since the revision of the preview.
+//! become a [`WritePlan`], which is all that is written later. The [`GuardedWriter`] writes the
+//! plan only while nobody else has changed the keys since the revision of the preview.
 
 use clap::Args;
 use indicatif::ProgressBar;

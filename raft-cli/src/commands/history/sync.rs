@@ -182,7 +182,9 @@ fn check_atomic(counts: PlanCounts) -> Outcome {
     let message = format!(
         "nothing was changed: one revision takes at most {TRANSACTION_KEYS_MAX} changed keys with {bytes}, and this would {counts}"
     );
-    Err(Failure::new(Exit::Rejected, message).hint("sync a part at a time: a subdirectory with its own prefix, or a file with a longer --prefix"))
+    let hint = "sync a part at a time: a subdirectory with its own prefix, or a file with a \
+                longer --prefix";
+    Err(Failure::new(Exit::Rejected, message).hint(hint))
 }
 
 /// Prints the summary of a dry run that has found differences, and fails with exit status 4.

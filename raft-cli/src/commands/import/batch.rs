@@ -9,8 +9,8 @@ use raft_kv_client::{Client, ReadError};
 use crate::batching::nest_in_transactions;
 use crate::failure::{Exit, Failure};
 
-/// The maximum number of keys in a batch. With this many, [`compare_with_cluster`] stays within a node's limits
-/// on the parts of a transaction, and on the large values that it compares.
+/// The maximum number of keys in a batch. With this many, [`compare_with_cluster`] stays within a
+/// node's limits on the parts of a transaction, and on the large values that it compares.
 const BATCH_KEYS_MAX: usize = 6 * STEPS_MAX;
 /// The most bytes of keys and values in a request, unless it has only one key.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -23,7 +23,8 @@ pub(super) struct KeyValuePair {
 }
 
 impl KeyValuePair {
-    /// The most bytes that this pair adds to a request. [`compare_with_cluster`] names the key three times.
+    /// The most bytes that this pair adds to a request. [`compare_with_cluster`] names the key
+    /// three times.
     pub(super) fn request_bytes(&self) -> usize {
         3 * self.key.len() + self.value.len()
     }

@@ -88,7 +88,13 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
     keys_only: bool,
     /// With --sync: fail if the prefix has changed after this revision, such as that of a dry run
-    #[arg(long, value_name = "REVISION", value_parser = parse_revision, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
+    #[arg(
+        long,
+        value_name = "REVISION",
+        value_parser = parse_revision,
+        requires = "sync",
+        conflicts_with_all = ["overwrite", "skip_existing"]
+    )]
     if_unchanged_since: Option<Revision>,
 }
 

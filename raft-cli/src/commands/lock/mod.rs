@@ -98,7 +98,12 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = limit_parser())]
     limit: usize,
     /// Keep the lock after exiting, for as long as this lease from `lease grant` lives
-    #[arg(long, value_name = "ID", value_parser = parse_nonzero_lease_id, conflicts_with_all = ["ttl", "command"])]
+    #[arg(
+        long,
+        value_name = "ID",
+        value_parser = parse_nonzero_lease_id,
+        conflicts_with_all = ["ttl", "command"]
+    )]
     lease: Option<LeaseId>,
     /// Release the lock of --lease, if that holds it or waits for it; the lease lives on
     #[arg(long, requires = "lease", conflicts_with_all = ["ttl", "command", "try_once", "wait"])]

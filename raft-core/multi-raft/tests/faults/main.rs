@@ -114,7 +114,7 @@ async fn check_idle_costs(cluster: &Cluster, client: &Client) {
         let peak_memory_mib = cluster.process_status(host, "VmHWM").div_ceil(1024);
         let status = client.status(NodeId(host)).await.unwrap();
         println!(
-            "host {host}: {threads} threads, {peak_mib} MiB at most, {packets} idle packets a second, {status:?}"
+            "host {host}: {threads} threads, {peak_memory_mib} MiB at most, {packets} idle packets a second, {status:?}"
         );
 
         assert!(threads < 10 && peak_memory_mib < 32 && packets < 100);

@@ -108,8 +108,8 @@ impl World {
         let after = step.node;
         let sent = step.sent.clone();
         let facts = &self.nodes.facts(after).facts;
-        // A later term can be heard at any time (`hearsay`). So it is no effect of this message
-        // that the node takes over the term.
+        // A later term can be heard at any time (`can_learn_terms_anytime`). So it is no effect of
+        // this message that the node takes over the term.
         let same = if later {
             facts.status.term.0 == term
                 && facts.status.role == RoleName::Follower

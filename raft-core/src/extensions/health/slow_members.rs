@@ -8,7 +8,8 @@
 //!
 //! - Members are compared with each other. If all are equally slow, none counts as slow.
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
-//! - Leadership stops moving if that does not help. See [`crate::extensions::health::slow_leader_succession`].
+//! - Leadership stops moving if that does not help. See
+//!   [`crate::extensions::health::slow_leader_succession`].
 //!
 //! # Where it enters the protocol
 //!

@@ -187,7 +187,11 @@ proptest! {
     }
 
     #[test]
-    fn read_requests_survive_a_round_trip(query in query(), freshness in freshness(), min_applied in any::<u64>()) {
+    fn read_requests_survive_a_round_trip(
+        query in query(),
+        freshness in freshness(),
+        min_applied in any::<u64>(),
+    ) {
         let request = Request::App(KvRequest::Read { query, freshness, min_applied });
         let decoded = wire::decode_request(join(&wire::encode_request(&request, wire::ProtocolVersion::NEWEST)));
         prop_assert_eq!(decoded, Ok(request));

@@ -15,7 +15,7 @@ use self::etcd::proto::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
 pub(crate) use self::watches::Watch;
-use crate::load::{Connection, Found, RequestFailure, value};
+use crate::load::{Connection, ObservedValue, RequestFailure, value};
 
 /// A connection to raft-kv or etcd. Clones share it, and can send requests at the same time.
 #[derive(Clone)]
@@ -91,16 +91,16 @@ impl Connection for Backend {
         }
     }
 
-    async fn get(&mut self, number: u64) -> Result<Option<Found>, RequestFailure> {
+    async fn get(&mut self, number: u64) -> Result<Option<ObservedValue>, RequestFailure> {
         match self {
             Backend::RaftKv(client) => {
                 let reply = client
                     .get(key(number))
                     .await
                     .map_err(RequestFailure::not_applied)?;
-                Ok(reply.kv.map(|kv| Found {
+                Ok(reply.kv.map(|kv| ObservedValue {
                     revision: kv.mod_revision,
-                    write: value::decode(number, &kv.value),
+                    write_number: value::decode(number, &kv.value),
                 }))
             }
             Backend::Etcd(client) => {
@@ -110,9 +110,9 @@ impl Connection for Backend {
                 };
                 let response = client.call("KV/Range", request).await;
                 let response: RangeResponse = response.map_err(RequestFailure::not_applied)?;
-                Ok(response.kvs.first().map(|kv| Found {
+                Ok(response.kvs.first().map(|kv| ObservedValue {
                     revision: revision(kv.mod_revision),
-                    write: value::decode(number, &kv.value),
+                    write_number: value::decode(number, &kv.value),
                 }))
             }
         }

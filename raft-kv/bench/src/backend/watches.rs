@@ -5,7 +5,7 @@ use raft_kv_client::Client;
 use raft_kv_client::api::{Event, KeyRange};
 
 use super::key;
-use crate::load::{Found, value};
+use crate::load::{ObservedValue, value};
 
 /// A watch of one key.
 pub(crate) struct Watch {
@@ -25,12 +25,12 @@ impl Watch {
 
     /// Waits for the next writes of the key, in the order of their revisions. Returns none after
     /// any other event, or if the watch has ended.
-    pub(crate) async fn next(&mut self) -> Option<Vec<Found>> {
+    pub(crate) async fn next(&mut self) -> Option<Vec<ObservedValue>> {
         let update = self.updates.next().await.ok()?;
         let found = |event: &Event| match event {
-            Event::Put { kv, .. } if kv.mod_revision == update.revision => Some(Found {
+            Event::Put { kv, .. } if kv.mod_revision == update.revision => Some(ObservedValue {
                 revision: kv.mod_revision,
-                write: value::decode(self.key, &kv.value),
+                write_number: value::decode(self.key, &kv.value),
             }),
             _ => None,
         };

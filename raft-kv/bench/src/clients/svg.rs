@@ -86,7 +86,7 @@ impl Chart {
   {STYLE}
 </style>
 <rect class='card' width='{WIDTH}' height='{height}' rx='10'/>
-<g transform='translate({CLOCK_DRIFT_DIVISOR} 0)'>
+<g transform='translate({MARGIN} 0)'>
 <text y='34' font-weight='650' font-size='16'>{title}</text>
 {body}<g transform='translate(0 {y})'>
 <text class='soft' y='22'>{note}</text>

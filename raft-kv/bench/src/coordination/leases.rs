@@ -12,7 +12,7 @@ use tokio::time::{interval, sleep};
 
 use super::{CpuMeter, LEASE_OR_WATCH_COUNT, Measured};
 use crate::cluster::Cluster;
-use crate::load::{Counts, RequestFailure};
+use crate::load::{RequestCounts, RequestFailure};
 use crate::load_matrix::connections;
 use crate::run::Run;
 
@@ -49,7 +49,7 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
     let before = counters.renewed.load(Ordering::Relaxed);
     sleep(run.time).await;
     let mut sample = meter.end(cluster, counters.renewed.load(Ordering::Relaxed) - before)?;
-    let mut counts = Counts::default();
+    let mut counts = RequestCounts::default();
     let listed_count = clients[0]
         .leases()
         .await

@@ -14,7 +14,7 @@ use xtask_process::usage;
 
 use self::watches::Watched;
 use crate::cluster::{Cluster, Side};
-use crate::load::Counts;
+use crate::load::RequestCounts;
 use crate::load_matrix::errors;
 use crate::run::Run;
 use crate::table::{Sample, Table};
@@ -47,7 +47,7 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
 }
 
 /// The columns of a measurement, and its failures.
-type Measured = (Sample, Counts);
+type Measured = (Sample, RequestCounts);
 
 /// The CPU time that the servers and the load generator had used at the start of a
 /// measurement.

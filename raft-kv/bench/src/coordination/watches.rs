@@ -15,7 +15,9 @@ use tokio::time::{interval, sleep};
 use super::{CpuMeter, LEASE_OR_WATCH_COUNT, Measured};
 use crate::backend::{Backend, Watch};
 use crate::cluster::Cluster;
-use crate::load::{Connection, Counts, Found, RequestFailure, latency_histogram, value};
+use crate::load::{
+    Connection, ObservedValue, RequestCounts, RequestFailure, latency_histogram, value,
+};
 use crate::load_matrix::connections;
 use crate::run::Run;
 use crate::table::quantiles;
@@ -100,7 +102,7 @@ pub(super) async fn measure(
         let key = (number as u64 / 2 * 7919) % watched.keys();
         puts.spawn(put(putter.clone(), shared.clone(), number, key));
     }
-    let mut counts = Counts::default();
+    let mut counts = RequestCounts::default();
     let mut acknowledged = Vec::new();
     while let Some(ended) = puts.join_next().await {
         match ended.context("a put ended")? {
@@ -182,7 +184,7 @@ impl Shared {
     }
 
     /// Records an event of a watcher. Returns an error message if the event is wrong.
-    fn check_event(&self, last_revision: &mut u64, event: &Found) -> Option<String> {
+    fn check_event(&self, last_revision: &mut u64, event: &ObservedValue) -> Option<String> {
         let revision = event.revision;
         let before = std::mem::replace(last_revision, revision);
         if revision <= before {
@@ -190,7 +192,9 @@ impl Shared {
                 "revision {revision} was reported after revision {before}"
             ));
         }
-        let number = event.write.and_then(|write| usize::try_from(write).ok());
+        let number = event
+            .write_number
+            .and_then(|write| usize::try_from(write).ok());
         let put = number.and_then(|number| self.puts.get(number));
         let Some(put) = put.filter(|put| put.matches_revision(revision)) else {
             return Some(format!(
@@ -257,7 +261,10 @@ mod tests {
 
     #[tokio::test]
     async fn missing_repeated_and_reordered_events_are_detected() {
-        let event = |write, revision| Found { revision, write };
+        let event = |write, revision| ObservedValue {
+            revision,
+            write_number: write,
+        };
         let shared = shared();
         let mut last = 0;
         assert_eq!(shared.check_event(&mut last, &event(Some(0), 5)), None);

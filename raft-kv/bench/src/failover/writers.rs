@@ -14,7 +14,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{ETCD_API, LONG_PAUSES, OWN_PROTOCOL};
 use crate::backend::{Backend, Etcd};
 use crate::cluster::{Cluster, Side};
-use crate::load::Keys;
+use crate::load::KeySpace;
 use crate::table::Sample;
 
 /// The interval between two writes of a client.
@@ -37,7 +37,7 @@ pub(super) struct Writers {
 
 /// Clients whose acknowledgements count together.
 struct Group {
-    keys: Arc<Keys>,
+    keys: Arc<KeySpace>,
     pauses: Mutex<Pauses>,
     stop: AtomicBool,
 }
@@ -78,7 +78,7 @@ impl Pauses {
 }
 
 impl Group {
-    fn new(keys: &Arc<Keys>) -> Arc<Self> {
+    fn new(keys: &Arc<KeySpace>) -> Arc<Self> {
         Arc::new(Self {
             keys: keys.clone(),
             pauses: Mutex::new(Pauses::new(Instant::now())),
@@ -100,7 +100,7 @@ impl Writers {
     pub(super) async fn start(
         cluster: &Cluster<'_>,
         nodes: &[usize],
-        keys: &Arc<Keys>,
+        keys: &Arc<KeySpace>,
     ) -> Result<Self> {
         let mut tasks = JoinSet::new();
         let etcd_api = Group::new(keys);

@@ -177,7 +177,7 @@ impl Acquire {
         self.acquire_unless(pending()).await
     }
 
-    /// Acquires the lock, unless `given_up_at` is ready first. In that case, the error is
+    /// Acquires the lock, unless `given_up` is ready first. In that case, the error is
     /// [`LockError::GivenUp`], and the client has left the queue when this returns. Use this in a
     /// process that is about to exit, where cleanup in the background would not finish.
     ///
@@ -438,16 +438,18 @@ impl AcquireAttempt<'_> {
         mut given_up: Pin<&mut impl Future<Output = ()>>,
     ) -> Result<Lock, AttemptError> {
         let lease = tokio::select! {
-            granted = self.grant_lease() => granted.map_err(|error| match (self.previous_lease, error) {
-                // The outage continues, so the client keeps trying.
-                (Some(lease), LockError::Unavailable(failure))
-                    if failure.cause == Cause::Deadline =>
-                {
-                    let last_timeout = Some(failure);
-                    AttemptError::Outage { lease, last_timeout }
-                }
-                (_, error) => AttemptError::Failed(error),
-            })?,
+            granted = self.grant_lease() => {
+                granted.map_err(|error| match (self.previous_lease, error) {
+                    // The outage continues, so the client keeps trying.
+                    (Some(lease), LockError::Unavailable(failure))
+                        if failure.cause == Cause::Deadline =>
+                    {
+                        let last_timeout = Some(failure);
+                        AttemptError::Outage { lease, last_timeout }
+                    }
+                    (_, error) => AttemptError::Failed(error),
+                })?
+            }
             () = &mut given_up => {
                 // The key of the previous attempt may still be in the queue.
                 if let Some(previous_lease) = self.previous_lease {

@@ -72,7 +72,7 @@ impl AcquireDetached {
         self.acquire_unless(pending()).await
     }
 
-    /// Acquires the lock, unless `given_up_at` is ready first. In that case, the client leaves the
+    /// Acquires the lock, unless `given_up` is ready first. In that case, the client leaves the
     /// queue, and the error is [`LockError::GivenUp`].
     ///
     /// # Errors
@@ -89,7 +89,9 @@ impl AcquireDetached {
         let ttl = tokio::select! {
             renewed = client.keep_alive(self.lease) => renewed?,
             // No node has responded, so it is unknown whether the lock is free.
-            () = sleep_until_deadline(deadline) => return Err(LockError::Unavailable(client.inner.deadline_failure())),
+            () = sleep_until_deadline(deadline) => {
+                return Err(LockError::Unavailable(client.inner.deadline_failure()));
+            }
             () = &mut given_up => return Err(LockError::GivenUp),
         };
         // Do not interrupt entering the queue, because only its reply tells which write to undo.

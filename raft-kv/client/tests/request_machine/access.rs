@@ -19,7 +19,14 @@ fn denied_stale_read_is_retried_on_the_leader() {
         stale: true,
     };
     let key = script.submit(submission, 5000);
-    let is_read = |freshness| move |r: &Request| matches!(r, Request::App(KvRequest::Read { freshness: f, .. }) if *f == freshness);
+    let is_read = |freshness| {
+        move |request: &Request| {
+            matches!(
+                request,
+                Request::App(KvRequest::Read { freshness: f, .. }) if *f == freshness
+            )
+        }
+    };
     let (id, _) = script
         .take_request(leader, is_read(Freshness::Stale))
         .unwrap();
@@ -93,7 +100,10 @@ fn watch_ends_after_three_consecutive_denials() {
     }
     let (_, end) = script.messages.pop().unwrap();
     assert!(
-        matches!(&end, WatchMessage::Ended(failure) if failure.cause == Cause::Rejected(forbidden())),
+        matches!(
+            &end,
+            WatchMessage::Ended(failure) if failure.cause == Cause::Rejected(forbidden())
+        ),
         "{end:?}"
     );
 }

@@ -598,9 +598,10 @@ fn a_lease_request_is_repeated_at_the_next_leader() {
     assert_eq!(asked, Request::App(KvRequest::Lease(lease_request.clone())));
     let kept = LeaseReply::KeptAlive { ttl_ms: 9 };
     script.respond(b, id, Ok(Reply::App(KvReply::Lease(kept.clone()))));
-    assert!(
-        matches!(script.outcome(key), RequestOutcome::Replied { reply: Reply::App(KvReply::Lease(reply)), .. } if *reply == kept)
-    );
+    assert!(matches!(
+        script.outcome(key),
+        RequestOutcome::Replied { reply: Reply::App(KvReply::Lease(reply)), .. } if *reply == kept
+    ));
 
     let key = script.submit(
         Submission::Read {
@@ -658,6 +659,36 @@ fn next_message(
         .then_some(Reply::App(KvReply::Watch(reply)))
 }
 
+/// Starts and ends watches at the simulated nodes, for the requests that the client has sent.
+fn deliver_watch_requests(
+    script: &mut Script,
+    node_watches: &mut BTreeMap<u64, NodeWatchState>,
+    draw: &mut impl FnMut(u64) -> u64,
+) {
+    for (connection, id, request) in std::mem::take(&mut script.sent) {
+        match request {
+            Request::App(KvRequest::Watch(watch)) => {
+                let node_watch = NodeWatchState {
+                    connection,
+                    revision: watch.from,
+                    sent_events: 0,
+                };
+                node_watches.insert(id, node_watch);
+            }
+            // The response comes late, or is lost with the connection.
+            Request::App(KvRequest::Unwatch { request }) if draw(2) == 0 => {
+                node_watches.remove(&request);
+                script.respond(
+                    connection,
+                    id,
+                    Ok(Reply::App(KvReply::Watch(WatchReply::Ended))),
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
 fn run_with_random_faults(seed: u64) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut draw = move |bound: u64| rng.u64(0..bound);
@@ -683,28 +714,7 @@ fn run_with_random_faults(seed: u64) {
         while let Some((_, address)) = script.connects.first().cloned() {
             script.accept_connection(&address);
         }
-        for (connection, id, request) in std::mem::take(&mut script.sent) {
-            match request {
-                Request::App(KvRequest::Watch(watch)) => {
-                    let node_watch = NodeWatchState {
-                        connection,
-                        revision: watch.from,
-                        sent_events: 0,
-                    };
-                    node_watches.insert(id, node_watch);
-                }
-                // The response comes late, or is lost with the connection.
-                Request::App(KvRequest::Unwatch { request }) if draw(2) == 0 => {
-                    node_watches.remove(&request);
-                    script.respond(
-                        connection,
-                        id,
-                        Ok(Reply::App(KvReply::Watch(WatchReply::Ended))),
-                    );
-                }
-                _ => {}
-            }
-        }
+        deliver_watch_requests(&mut script, &mut node_watches, &mut draw);
 
         let ids: Vec<u64> = node_watches.keys().copied().collect();
         for id in ids {

@@ -167,8 +167,8 @@ impl<F: Files> DataFiles<F> {
         }))
     }
 
-    /// Executes a plan: makes all items of the checkpoint at index `at` durable, and then calls
-    /// `finish`, which makes the checkpoint itself durable.
+    /// Executes a plan: makes all items of the checkpoint at index `retired_at` durable, and then
+    /// calls `finish`, which makes the checkpoint itself durable.
     ///
     /// # Errors
     /// [`LostValues`](super::LostValues), or an error of the file system.

@@ -11,7 +11,10 @@ use super::{DataFiles, galloping_partition_point, take_from_budget};
 
 /// The data files lack items of a checkpoint.
 #[derive(Debug, thiserror::Error)]
-#[error("the data files lack {count} of the snapshot's keys: {}", .corruption.as_deref().unwrap_or("a file `data-…` is missing"))]
+#[error(
+    "the data files lack {count} of the snapshot's keys: {}",
+    .corruption.as_deref().unwrap_or("a file `data-…` is missing")
+)]
 pub struct MissingItems {
     count: usize,
     /// A description of the corruption. None if no file is corrupt.

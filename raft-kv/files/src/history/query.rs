@@ -29,8 +29,8 @@ const SORTED_BYTES_MAX: usize = 64 << 20;
 type FileSpan<'a> = (&'a HistoryFile, RevisionSpan);
 
 impl Archive {
-    /// Serves a query like [`Store::query_with_fetch`], but also at a revision that is only in files.
-    /// Such a query blocks on disk I/O.
+    /// Serves a query like [`Store::query_with_fetch`], but also at a revision that is only in
+    /// files. Such a query blocks on disk I/O.
     ///
     /// # Errors
     /// The revision is not available, a file cannot be read, or the query sorts too much.

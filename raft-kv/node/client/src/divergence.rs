@@ -214,7 +214,10 @@ impl<E: AppError> Overview<E> {
                 .leader()
                 .is_some_and(|leader| leader.hash_format != status.hash_format)
             {
-                gaps.push(format!("node {id} is not compared with the leader, whose program has another version, other types or another build"));
+                gaps.push(format!(
+                    "node {id} is not compared with the leader, whose program has another \
+                     version, other types or another build"
+                ));
             }
         }
         gaps

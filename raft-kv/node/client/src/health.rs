@@ -375,7 +375,11 @@ impl<E: AppError> Overview<E> {
                 "node {} at {} does not answer, but is the leader according to node {id}",
                 leader.node, leader.address
             ),
-            None if self.is_election_delayed_by_survey() => "there is no leader yet, because a restarted node waits for the other voters until its survey times out".to_owned(),
+            None if self.is_election_delayed_by_survey() => {
+                "there is no leader yet, because a restarted node waits for the other voters \
+                 until its survey times out"
+                    .to_owned()
+            }
             None => "there is no leader".to_owned(),
         }
     }
@@ -825,9 +829,12 @@ mod tests {
             overview.health()
         };
         assert!(full(&[2]).is_healthy(), "the others take writes");
-        let refused = "writes are refused: the disk is full on";
-        assert_eq!(full(&[1]).summary(), format!("{refused} node 1"));
-        assert_eq!(full(&[2, 3]).summary(), format!("{refused} nodes 2, 3"));
+        let disk_full_text = "writes are refused: the disk is full on";
+        assert_eq!(full(&[1]).summary(), format!("{disk_full_text} node 1"));
+        assert_eq!(
+            full(&[2, 3]).summary(),
+            format!("{disk_full_text} nodes 2, 3")
+        );
 
         let mut overview = healthy_overview();
         let leader = status_mut(&mut overview, 1);

@@ -851,9 +851,10 @@ mod tests {
         let open = io.submit_with(submit_write("first"), later).ok().unwrap();
         drop(runtime);
         let outcome = open.blocking_recv();
-        assert!(
-            matches!(outcome, Ok(RequestOutcome::NotApplied(failure)) if failure.cause == Cause::Closed)
-        );
+        assert!(matches!(
+            outcome,
+            Ok(RequestOutcome::NotApplied(failure)) if failure.cause == Cause::Closed
+        ));
         assert!(io.submit_with(submit_write("second"), later).is_err());
     }
 

@@ -12,8 +12,8 @@
 //!
 //! # Format
 //!
-//! The name of an object is the byte 3, followed by a [`ObjectName`] in postcard. The second number in
-//! the id of a block is always 0.
+//! The name of an object is the byte 3, followed by a [`ObjectName`] in postcard. The second number
+//! in the id of a block is always 0.
 
 use bytes::Bytes;
 use raft_node_replica::wire::BlockId;
@@ -31,8 +31,8 @@ pub(crate) const MANIFEST_CHUNK_BYTES: u64 = 64 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ObjectName {
     /// A request for an image that has applied at least the given index. The only block of this
-    /// object is an [`OfferResponse`] in postcard. A member that cannot create an image does not have the
-    /// object.
+    /// object is an [`OfferResponse`] in postcard. A member that cannot create an image does not
+    /// have the object.
     Offer { needed_index: u64 },
     /// The [manifest](crate::manifest) with this hash. Its blocks are numbered from 0.
     Manifest(Hash),

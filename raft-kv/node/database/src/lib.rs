@@ -19,7 +19,7 @@
 //! | `database_host`, `corruption`, `records`, `revocable`, `read_access` | on threads | use the open database |
 //! | `files` | on threads | run the jobs, and replace the files of the database |
 //! | `offline` | without a node | convert between an engine's files and a backup's state |
-//! | `manifest`, `image_transfer`, `backup` | | formats |
+//! | `manifest`, `image_transfer`, `backup_format` | | formats |
 
 mod backend;
 mod backup_format;

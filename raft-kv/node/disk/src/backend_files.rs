@@ -81,7 +81,8 @@ pub trait BackendWorker<B: Backend, F: Files>: Send + 'static {
     /// snapshots replace them.
     fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>);
 
-    /// Reads the blocks that a member asks for, with [`pack`](raft_node_replica::fetch::pack).
+    /// Reads the blocks that a member asks for, with
+    /// [`pack_blocks`](raft_node_replica::fetch::pack_blocks).
     fn read_blocks(&self, request: &FetchRequest, object: B::Object) -> Bytes;
 }
 

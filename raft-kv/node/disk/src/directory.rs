@@ -206,7 +206,7 @@ pub(crate) fn decode_identity(
             DirectoryError::OtherVersion { dir, source }
         } else {
             // Another application may use the same log format.
-            DirectoryError::OtherProgram { dir, source }
+            DirectoryError::OtherApplication { dir, source }
         }
     })?;
 

@@ -61,7 +61,7 @@ pub enum DirectoryError {
     },
     /// The directory contains the log of another application.
     #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]
-    OtherProgram {
+    OtherApplication {
         /// The data directory.
         dir: PathBuf,
         /// The cause.

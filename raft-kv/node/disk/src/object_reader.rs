@@ -1,5 +1,6 @@
-//! Reads blocks of [objects](raft_node_replica::objects) from the files of this node, for another
-//! member or for this one. It may wait for the disk, so a [`Worker`](crate::Worker) runs it.
+//! Reads blocks of [objects](raft_node_replica::fetch_objects) from the files of this node, for
+//! another member or for this one. It may wait for the disk, so a [`Worker`](crate::Worker) runs
+//! it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -171,7 +171,10 @@ pub(crate) fn repair<F: Files>(
         None if !has_lost_last_write => "no entry is lost, and the node has repaired them",
         _ => "the node will ask the others for the entries that it has lost",
     };
-    warn!(dir = %dir.display(), %kept, "found corrupt files; {outcome}. Check the disk. The first error: {description}");
+    warn!(
+        dir = %dir.display(), %kept,
+        "found corrupt files; {outcome}. Check the disk. The first error: {description}"
+    );
     Ok(())
 }
 

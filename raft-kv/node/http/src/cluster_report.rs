@@ -247,7 +247,7 @@ impl MemberPoller {
     fn bootstrap_problems(&self, overview: &Overview) -> Vec<Problem> {
         let initial_members = self.initial_members.iter();
         let list: Vec<String> = initial_members
-            .map(|(id, at)| format!("{id}={at}"))
+            .map(|(id, address)| format!("{id}={address}"))
             .collect();
 
         let problem = |member: &Member| {

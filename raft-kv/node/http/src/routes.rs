@@ -633,8 +633,7 @@ pub fn is_health_check_path(path: &str) -> bool {
     Probe::from_path(path).is_some()
 }
 
-/// Whether a connection begins with a health check. `start` has the first bytes that arrived, and
-/// may end anywhere.
+/// Whether a connection begins with a health check. `first_bytes` may end anywhere.
 pub(super) fn starts_with_health_check(first_bytes: &[u8]) -> bool {
     let mut words = first_bytes.split(|&byte| matches!(byte, b' ' | b'?' | b'\r' | b'\n'));
     let method = words.next();

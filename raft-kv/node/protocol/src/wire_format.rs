@@ -62,7 +62,8 @@
 //!   handshake since its last start (node information), that it supports a newer version. Every
 //!   member has responded recently. The membership is committed and not joint.
 //!   A node that does not support the current cluster version is not added. The comment at the top
-//!   of `raft-kv/node/replica/src/components/version_upgrade.rs` explains why these rules are sufficient.
+//!   of `raft-kv/node/replica/src/components/version_upgrade.rs` explains why these rules are
+//!   sufficient.
 //! - **The toolkit version follows the same rules.** The cluster version belongs to the state
 //!   machine, and the toolkit version to what these crates add to it. The toolkit version in force
 //!   is the first byte of the sessions in a snapshot. The first byte of a command is the toolkit

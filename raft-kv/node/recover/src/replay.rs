@@ -35,7 +35,7 @@ pub struct ReplayResult {
 }
 
 impl Replay {
-    /// Creates a replay that starts after the snapshot at `last`, whose head may be lost.
+    /// Creates a replay that starts after the snapshot at `last_applied`, whose head may be lost.
     /// [`Replay::default`] starts at entry 1.
     #[must_use]
     pub fn after_snapshot(last_applied: LogId, head: Option<SnapshotHead>) -> Self {

@@ -39,7 +39,12 @@ const RETIREMENT_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn read_predecessors(config: &NodeConfig, security: &NodeSecurity) -> Predecessors {
     let predecessors = Predecessors::read(&config.data_dir).unwrap_or_else(|error| {
         let file = Predecessors::path(&config.data_dir);
-        error!(%error, "cannot read {}, so this node retires no cluster; copy the file from another member, and restart this node", file.display());
+        error!(
+            %error,
+            "cannot read {}, so this node retires no cluster; copy the file from another member, \
+             and restart this node",
+            file.display()
+        );
         Predecessors::default()
     });
 

@@ -150,7 +150,7 @@ impl<'a, S: Service> Context<'a, S> {
         }
     }
 
-    /// Returns the backend, which has applied all entries up to [`View::applied`].
+    /// Returns the backend, which has applied all entries up to [`NodeView::applied`].
     pub fn backend(&self) -> &S::Backend {
         self.replica.backend()
     }
@@ -212,7 +212,7 @@ pub struct PollOutcome<A> {
     pub rules: A,
     pub access: AccessControlState,
     /// Whether the node is the leader, and has applied an entry of its term. See
-    /// [`Observed::is_established_leader`].
+    /// [`ObservedState::is_established_leader`].
     pub is_established_leader: bool,
     /// Whether the next round should follow soon, even if nothing happens.
     pub has_work: bool,
@@ -232,7 +232,7 @@ pub struct AccessControlState {
 #[derive(Clone, Copy, Debug)]
 pub struct StatusViewer<'a> {
     pub user: &'a [u8],
-    /// Whether the node has caught up since its start. See [`Observed::has_caught_up`].
+    /// Whether the node has caught up since its start. See [`ObservedState::has_caught_up`].
     pub has_caught_up: bool,
 }
 

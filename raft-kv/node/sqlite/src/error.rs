@@ -99,7 +99,7 @@ pub enum Constraint {
     NotNull,
     /// A `CHECK` constraint.
     Check,
-    /// A trigger has called `TAG_UPGRADE`.
+    /// A trigger has called `RAISE`.
     Trigger,
     /// Any other constraint, such as the type of a column in a `STRICT` table.
     Other,

@@ -196,7 +196,10 @@ mod tests {
             let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
             let execution_error = ExecutionError::from_user_sql(error);
             assert!(
-                matches!(&execution_error, ExecutionError::Failed(failure) if failure.fault == fault),
+                matches!(
+                    &execution_error,
+                    ExecutionError::Failed(failure) if failure.fault == fault
+                ),
                 "{execution_error:?}"
             );
         }

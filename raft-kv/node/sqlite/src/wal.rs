@@ -226,7 +226,7 @@ impl DatabaseFiles {
     ) -> Result<CheckpointResult, Failure> {
         let before = checkpoint(writer, "NOOP")?;
         if before.copied_frames < before.total_frames {
-            // `APPEND_DISK_FULL` copies the frames without resetting the WAL, which must stay until the marker
+            // `FULL` copies the frames without resetting the WAL, which must stay until the marker
             // is complete.
             let target =
                 self.marker_file

@@ -192,9 +192,9 @@ async fn read_is_rejected_if_its_token_is_revoked_while_it_waits() {
     );
     assert!(waiting.is_none());
 
-    let answer = client.responses.recv().await.unwrap();
-    let PreparedResponse::Response(response) = answer.response else {
-        panic!("{answer:?}");
+    let queued = client.responses.recv().await.unwrap();
+    let PreparedResponse::Response(response) = queued.response else {
+        panic!("{queued:?}");
     };
     assert_eq!(response.body, Err(RequestError::Unauthenticated));
 }

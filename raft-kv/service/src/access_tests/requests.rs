@@ -28,7 +28,7 @@ fn transaction_with_else_step(step: Step) -> Transaction {
     }
 }
 
-fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPermission)> {
+fn read_and_watch_requests() -> Vec<(&'static str, Request, RequiredPermission)> {
     let read = |keys, freshness| {
         Request::App(KvRequest::Read {
             query: Query::new(keys),
@@ -45,7 +45,6 @@ fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPe
     };
     let key = || KeyRange::Key("/s".into());
     let rest = || KeyRange::Range("/s".into(), None);
-    let session = Request::Write(Command::register_session());
     let compares = Transaction {
         conditions: vec![Condition::exists("/s")],
         ..Transaction::default()
@@ -53,7 +52,7 @@ fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPe
     let nested = transaction_with_else_step(Step::Transaction(transaction_with_else_step(
         Step::Get(Query::new(key())),
     )));
-    let mut all = vec![
+    vec![
         (
             "read",
             read(key(), Freshness::Linearizable),
@@ -95,6 +94,13 @@ fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPe
             watch(rest(), 0),
             RequiredPermission::Read("r:*"),
         ),
+    ]
+}
+
+fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPermission)> {
+    let session = Request::Write(Command::register_session());
+    let mut all = read_and_watch_requests();
+    all.extend([
         ("open a session", session, RequiredPermission::KnownUser),
         (
             "stale confirmation",
@@ -114,7 +120,7 @@ fn requests_with_required_permission() -> Vec<(&'static str, Request, RequiredPe
         ),
         ("backup", backup_request(0), RequiredPermission::Admin),
         ("next chunk", backup_request(7), RequiredPermission::Admin),
-    ];
+    ]);
     all.extend(admin_requests());
     all
 }

@@ -40,7 +40,7 @@ pub enum Fault {
     BlackHole,
     /// A foreign process connects: a node of another cluster, a non-member, an impostor, or one
     /// that sends random bytes. Or it has the key of a removed member, and sends forged messages.
-    Stranger,
+    ForeignProcess,
     /// Processes are killed.
     Kill,
     /// Machines lose power, also during a write. Any part of the unsynced data may survive.
@@ -95,7 +95,7 @@ impl Fault {
         Self::Partition,
         Self::Reset,
         Self::BlackHole,
-        Self::Stranger,
+        Self::ForeignProcess,
         Self::Kill,
         Self::Power,
         Self::Pause,
@@ -127,7 +127,7 @@ impl Fault {
             Self::Partition => "partition",
             Self::Reset => "reset",
             Self::BlackHole => "black-hole",
-            Self::Stranger => "stranger",
+            Self::ForeignProcess => "stranger",
             Self::Kill => "kill",
             Self::Power => "power",
             Self::Pause => "pause",

@@ -29,7 +29,7 @@ fn mean_interval(fault: Fault) -> Option<Duration> {
         Fault::Partition => ms(7000),
         Fault::Reset => ms(3000),
         Fault::BlackHole => ms(5000),
-        Fault::Stranger => ms(4000),
+        Fault::ForeignProcess => ms(4000),
         Fault::Garble => ms(3000),
         Fault::Kill => ms(8000),
         Fault::Power => ms(7000),
@@ -108,7 +108,7 @@ impl<A: App> World<A> {
             Fault::Partition => self.partition(time, &mut rng),
             Fault::Reset => self.reset_random_connection(amount)?,
             Fault::BlackHole => self.black_hole_random_connection(amount),
-            Fault::Stranger if running => self.connect_foreign_process(host, amount)?,
+            Fault::ForeignProcess if running => self.connect_foreign_process(host, amount)?,
             Fault::Garble => self.garble_random_connection(amount),
             Fault::Kill if running => {
                 self.kill_process(host, "killed");

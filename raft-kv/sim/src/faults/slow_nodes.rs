@@ -178,8 +178,9 @@ impl<A: App> World<A> {
         (voters.len() > membership.voters().len() / 2 + 1).then_some((leader, voters))
     }
 
-    /// Runs until each voter has made [`SYNCS_TO_MEASURE`] syncs, and for at least this many election
-    /// timeouts. Calls `each_step` regularly. Returns false if the clients write too little.
+    /// Runs until each voter has made [`SYNCS_TO_MEASURE`] syncs, and for at least this many
+    /// election timeouts. Calls `each_step` regularly. Returns false if the clients write too
+    /// little.
     fn run_under_load(
         &mut self,
         voters: &[usize],

@@ -75,11 +75,11 @@ impl Client {
         let mut rng = rng_stream(setup.seed, Purpose::Clients, 100 + number as u64);
         // The first client stays direct, so that both kinds are mixed.
         let is_balanced = setup.is_orchestrated && number > 0;
-        let given = given_addresses(setup, if is_balanced { 0 } else { number });
+        let node_addresses = given_addresses(setup, if is_balanced { 0 } else { number });
         let endpoints = if is_balanced {
             vec![BALANCER.to_owned()]
         } else {
-            given.clone()
+            node_addresses.clone()
         };
 
         let machine_seed = rng.u64(..);
@@ -102,7 +102,7 @@ impl Client {
             links: BTreeMap::new(),
             connections_by_link: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            given_addresses: given,
+            given_addresses: node_addresses,
             reached_addresses: BTreeSet::new(),
             knows_members: false,
             is_stranded: false,

@@ -370,8 +370,8 @@ impl Oracle {
     }
 }
 
-/// Returns the index of a revision in `made` and `changes`. The revision of the empty store has
-/// none.
+/// Returns the index of a revision in `revision_entries` and `changes`. The revision of the empty
+/// store has none.
 fn revision_position(revision: Revision) -> Option<usize> {
     usize::try_from(revision.checked_sub(2)?).ok()
 }

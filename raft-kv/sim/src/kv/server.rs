@@ -206,8 +206,10 @@ impl Server {
         sim: &mut SimContext<'_, Kv>,
     ) {
         let rules = replica.backend().store().rules();
-        if matches!(&waiter, ReadWaiter::Client(read) if rules.check_credentials(&read.caller).is_err())
-        {
+        if matches!(
+            &waiter,
+            ReadWaiter::Client(read) if rules.check_credentials(&read.caller).is_err()
+        ) {
             seen.marks.hit(Mark::RevokedWhileReading);
         }
 

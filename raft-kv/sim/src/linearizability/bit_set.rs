@@ -98,7 +98,10 @@ mod tests {
 
         #[test]
         #[ignore = "slow; use cargo xtask test"]
-        fn insert_and_remove_behave_like_a_btree_set(steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900), dense in 0..300_usize) {
+        fn insert_and_remove_behave_like_a_btree_set(
+            steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900),
+            dense in 0..300_usize,
+        ) {
             let mut set: BTreeSet<usize> = (0..dense).collect();
             let mut ours = bits(&set);
 

@@ -18,7 +18,7 @@ use raft_node_replica::{
 };
 use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
-use crate::app::App;
+use crate::app::{App, AppReplica};
 use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
@@ -263,13 +263,7 @@ impl<A: App> World<A> {
             Err(why) => return self.disk_failed(host, &why),
         };
 
-        if let DataState::Corrupt { .. } = self.hosts[host].data_state {
-            if let Some(kept) = self.rollbacks.last_required_entry(host) {
-                self.checks.on_lost_write(host, member, &held, kept)?;
-            } else {
-                self.checks.on_repair(host, member, &held)?;
-            }
-        }
+        self.check_log_after_corruption(host, member, &held)?;
         self.checks.on_start(host, member, boot, &held)?;
 
         let before = self.hosts[host].data_state;
@@ -316,34 +310,53 @@ impl<A: App> World<A> {
             self.checks.on_started(host, &status)?;
         }
 
+        let handshake = self.new_handshake_policy(host, &replica);
+        let now = self.now();
+        let started = self.hosts[host].clock.local_time(now);
+        let disk = self.hosts[host].disk.clone();
+        self.hosts[host].process = Some(Process::new(
+            replica,
+            log,
+            backend_files,
+            disk,
+            reader,
+            handshake,
+            started,
+        ));
+
+        let event = TraceEvent::Started {
+            boot: boot.0,
+            log: held_log,
+        };
+        self.record(Some(host), event);
+        self.carry_out_actions(host)
+    }
+
+    /// If the data of the host was corrupt, checks the log with which its node starts.
+    fn check_log_after_corruption(
+        &mut self,
+        host: usize,
+        member: MemberId,
+        held: &StoredLog,
+    ) -> Checked {
+        if let DataState::Corrupt { .. } = self.hosts[host].data_state {
+            if let Some(kept) = self.rollbacks.last_required_entry(host) {
+                self.checks.on_lost_write(host, member, held, kept)?;
+            } else {
+                self.checks.on_repair(host, member, held)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn new_handshake_policy(&self, host: usize, replica: &AppReplica<A>) -> SharedHandshakePolicy {
         let handshake = SharedHandshakePolicy(Arc::new(HandshakePolicy::new(
             replica.identity(),
             replica.release().clone(),
             self.hosts[host].epoch,
         )));
         handshake.0.set_advertised_address(address(host));
-
-        let now = self.now();
-        let started = self.hosts[host].clock.local_time(now);
-        let raft_state = self.hosts[host].disk.clone();
-        self.hosts[host].process = Some(Process::new(
-            replica,
-            log,
-            backend_files,
-            raft_state,
-            reader,
-            handshake,
-            started,
-        ));
-
-        self.record(
-            Some(host),
-            TraceEvent::Started {
-                boot: boot.0,
-                log: held_log,
-            },
-        );
-        self.carry_out_actions(host)
+        handshake
     }
 
     /// Only a log that was not closed may end with an incomplete write.

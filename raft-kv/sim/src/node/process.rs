@@ -70,7 +70,7 @@ pub(crate) struct Process<A: App> {
     /// Set while the log is being closed. There are no more rounds then.
     pub(crate) is_closing: bool,
     wakes_at: Option<Time>,
-    /// The writes for the disk, in order. The first `writing` of them are in progress.
+    /// The writes for the disk, in order. `writes_in_progress` counts those that have begun.
     pub(crate) jobs: VecDeque<OwnedBatch>,
     pub(crate) writes_in_progress: usize,
     pub(crate) write_began: Time,

@@ -71,7 +71,7 @@
 //! |---|---|
 //! | `pre_vote_request` | `last` |
 //! | `pre_vote_response` | `granted` |
-//! | `newest_vote_request_id` | `last`, `transfer`: the leader has requested this election |
+//! | `vote_request` | `last`, `transfer`: the leader has requested this election |
 //! | `vote_response` | `granted` |
 //! | `append_request` | `prev`, `entries`, `commit` |
 //! | `append_response` | `result`: `matched` (with `match_index`), `full` (the same, but the disk is full), or `conflict` (with `prev`, and `hint`, the last entry that could match) |

@@ -259,23 +259,23 @@ mod tests {
     /// Serves one connection as a fake etcd member whose tokens last for two requests.
     async fn serve_fake_member(listener: UnixListener) {
         let token_uses = AtomicU32::new(0);
-        let answer = service_fn(|request: Request<Incoming>| {
-            let mut answer = Response::builder();
+        let service = service_fn(|request: Request<Incoming>| {
+            let mut response = Response::builder();
             if request.uri().path().ends_with("Authenticate") {
                 token_uses.store(0, Ordering::Relaxed);
-                answer = answer.header("grpc-status", "0");
+                response = response.header("grpc-status", "0");
             } else if token_uses.fetch_add(1, Ordering::Relaxed) < 2 {
-                answer = answer.header("grpc-status", "0");
+                response = response.header("grpc-status", "0");
             } else {
-                answer = answer.header("grpc-message", "etcdserver: invalid auth token");
+                response = response.header("grpc-message", "etcdserver: invalid auth token");
             }
-            let answer = answer.body(Full::new(encode_grpc_message(&()))).unwrap();
-            std::future::ready(Ok::<_, Infallible>(answer))
+            let response = response.body(Full::new(encode_grpc_message(&()))).unwrap();
+            std::future::ready(Ok::<_, Infallible>(response))
         });
 
         let stream = TokioIo::new(listener.accept().await.unwrap().0);
         let server = http2::Builder::new(TokioExecutor::new());
-        let _ = server.serve_connection(stream, answer).await;
+        let _ = server.serve_connection(stream, service).await;
     }
 
     #[tokio::test]

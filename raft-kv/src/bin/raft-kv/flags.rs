@@ -243,10 +243,20 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
     pub(crate) http_hosts: Option<String>,
     /// Minimum time without a leader before a follower starts an election
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = DurationFlag(default_config().node.election_timeout))]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "RAFT_KV_ELECTION_TIMEOUT",
+        default_value_t = DurationFlag(default_config().node.election_timeout)
+    )]
     pub(crate) election_timeout: DurationFlag,
     /// Interval between heartbeats, at most a third of --election-timeout
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = DurationFlag(default_config().node.heartbeat))]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "RAFT_KV_HEARTBEAT",
+        default_value_t = DurationFlag(default_config().node.heartbeat)
+    )]
     pub(crate) heartbeat: DurationFlag,
     /// How long a restarted node waits for unreachable voters, which may have writes that its disk
     /// lost in a rollback. The time counts from when the other voters last heard them; 0s disables
@@ -255,7 +265,12 @@ pub(crate) struct ServeFlags {
     pub(crate) survey_timeout: Option<DurationFlag>,
     /// How long a voter must be unreachable before a standby replaces it. The next replacement
     /// waits four times as long. Use less than 5m only in tests
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = DurationFlag(default_config().node.replace_after))]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "RAFT_KV_REPLACE_AFTER",
+        default_value_t = DurationFlag(default_config().node.replace_after)
+    )]
     pub(crate) replace_after: DurationFlag,
     /// Readmit a node that returns with an empty data directory, once the member that it replaces
     /// has been unreachable for this long. Set it on all nodes [default: wait for
@@ -263,28 +278,63 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "TIME", env = "RAFT_KV_READMIT_AFTER")]
     pub(crate) readmit_after: Option<DurationFlag>,
     /// Take a snapshot after this number of log entries
-    #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = default_config().node.snapshot_every)]
+    #[arg(
+        long,
+        value_name = "ENTRIES",
+        env = "RAFT_KV_SNAPSHOT_EVERY",
+        default_value_t = default_config().node.snapshot_every
+    )]
     pub(crate) snapshot_every: u64,
     /// Take a snapshot after about this many bytes of log entries
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = ByteSize(default_config().node.snapshot_bytes as u64))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "RAFT_KV_SNAPSHOT_BYTES",
+        default_value_t = ByteSize(default_config().node.snapshot_bytes as u64)
+    )]
     pub(crate) snapshot_bytes: ByteSize,
     /// Storage quota for all keys and values. Above it, puts are rejected, but deletes still work.
     /// 0 for no limit
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_STATE_MAX", default_value_t = ByteSize(default_config().state_max))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "RAFT_KV_STATE_MAX",
+        default_value_t = ByteSize(default_config().state_max)
+    )]
     pub(crate) state_max: ByteSize,
     /// Memory limit for values of 512 bytes or more. Above it, the least recently written values
     /// are evicted, and read from disk
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_VALUE_MEMORY", default_value_t = ByteSize(default_config().value_memory))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "RAFT_KV_VALUE_MEMORY",
+        default_value_t = ByteSize(default_config().value_memory)
+    )]
     pub(crate) value_memory: ByteSize,
     /// Limit for the disk space of old revisions. Above it, the oldest are discarded even if they
     /// were not compacted. 0 to keep none on disk
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_HISTORY_MAX", default_value_t = ByteSize(default_config().history_max))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "RAFT_KV_HISTORY_MAX",
+        default_value_t = ByteSize(default_config().history_max)
+    )]
     pub(crate) history_max: ByteSize,
     /// Interval between progress notifications on an idle watch, at most 10s
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = DurationFlag(default_config().watch_progress_notify_interval))]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL",
+        default_value_t = DurationFlag(default_config().watch_progress_notify_interval)
+    )]
     pub(crate) watch_progress_notify_interval: DurationFlag,
     /// Size of each segment of the write-ahead log; the first segments are smaller
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = ByteSize(default_config().node.segment_bytes))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "RAFT_KV_SEGMENT_BYTES",
+        default_value_t = ByteSize(default_config().node.segment_bytes)
+    )]
     pub(crate) segment_bytes: ByteSize,
     /// Format of log lines on standard error; RUST_LOG sets the level
     #[arg(

@@ -91,7 +91,7 @@ impl Supervisor {
     }
 }
 
-/// How long the supervisor waits for a `WATCHDOG_ARG=1` before it restarts the process.
+/// How long the supervisor waits for a `WATCHDOG=1` before it restarts the process.
 fn watchdog_timeout() -> Option<Duration> {
     let env_number = |name| env::var(name).ok()?.parse::<u64>().ok();
     // A parent process may have its own watchdog, and pass its variables on.

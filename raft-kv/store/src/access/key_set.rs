@@ -99,7 +99,8 @@ pub(super) fn cover_lease_keys<'a>(
     true
 }
 
-/// The furthest end of the intervals that contain a key, like [`KeySet::end_of_interval_containing`].
+/// The furthest end of the intervals that contain a key, like
+/// [`KeySet::end_of_interval_containing`].
 fn furthest_end<'a>(
     sets: impl Iterator<Item = &'a KeySet>,
     key: &[u8],
@@ -175,7 +176,8 @@ mod tests {
             let all = grants.iter().flatten();
             let allowed = |key: &Vec<u8>| all.clone().any(|grant| grant.contains(key));
             let model = all_short_keys().iter().filter(|key| asked.contains(key)).all(allowed);
-            let sets: Vec<KeySet> = grants.iter().map(|grants| KeySet::from_ranges(grants.iter())).collect();
+            let sets: Vec<KeySet> =
+                grants.iter().map(|grants| KeySet::from_ranges(grants.iter())).collect();
             prop_assert_eq!(cover_range(sets.iter(), range_ends(&asked)), model);
             let mut leases = Leases::default();
             leases.add(Lease::new(1, raft_core::Index(1), 1000, Bytes::new()));

@@ -11,9 +11,10 @@
 //!
 //! `AccessRules::authorize` compares the two. These functions call it:
 //!
-//! - `Store::execute_as_user`, when a replica applies a command. So the document as of that log entry
-//!   counts, and all replicas decide the same.
-//! - On a node, `read_store` and `Watchers::start_watch`, against the state that serves the request.
+//! - `Store::execute_as_user`, when a replica applies a command. So the document as of that log
+//!   entry counts, and all replicas decide the same.
+//! - On a node, `read_store` and `Watchers::start_watch`, against the state that serves the
+//!   request.
 //! - On a node, `Admission::authorize`, when a request arrives. It rejects early a request that
 //!   would fail later.
 

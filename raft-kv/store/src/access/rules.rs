@@ -259,9 +259,9 @@ impl AccessRules {
         }
     }
 
-    /// Checks that a user meets all requirements that `visit` lists for a request. While
-    /// authentication is disabled, a violation is only counted, unless the user was removed or
-    /// changes the access document.
+    /// Checks that a user meets all requirements that `visit_requirements` lists for a request.
+    /// While authentication is disabled, a violation is only counted, unless the user was removed
+    /// or changes the access document.
     ///
     /// # Errors
     /// The first action for which the user lacks the permission.

@@ -95,7 +95,10 @@ impl Store {
 /// a different length.
 fn reads_value_of(condition: &Condition, item: &Item) -> bool {
     let compares_order = matches!(condition.relation, Relation::Less | Relation::Greater);
-    matches!(&condition.field, Field::Value(value) if compares_order || value.len() == item.value_len())
+    matches!(
+        &condition.field,
+        Field::Value(value) if compares_order || value.len() == item.value_len()
+    )
 }
 
 fn condition_holds_for_item(

@@ -87,7 +87,7 @@ impl Store {
         })
     }
 
-    /// Whether a read-only transaction may visit more than about `json_keys_max` keys. The estimate
+    /// Whether a read-only transaction may visit more than about `keys_max` keys. The estimate
     /// takes no longer than visiting them.
     #[must_use]
     pub fn may_visit_more_than(&self, transaction: &Transaction, keys_max: usize) -> bool {

@@ -94,7 +94,7 @@ impl<T: Keyed + Clone> CowMap<T> {
     }
 
     /// Replaces the item of an existing key and returns the old one. Returns none if the key does
-    /// not exist. `next` must return an item with the same key.
+    /// not exist. `make_item` must return an item with the same key.
     pub(super) fn replace(&mut self, key: &[u8], make_item: impl FnOnce(&T) -> T) -> Option<T> {
         let item = self.root.get_mut(key)?;
         let make_item = make_item(item);
@@ -129,8 +129,8 @@ impl<T: Keyed + Clone> CowMap<T> {
         removed
     }
 
-    /// Removes the items with keys in `from..to`, and passes them to `each` in ascending order.
-    /// Without `to`, up to the last key.
+    /// Removes the items with keys in `from..to`, and passes them to `on_removed` in ascending
+    /// order. Without `to`, up to the last key.
     pub(super) fn remove_range(
         &mut self,
         from: &[u8],

@@ -168,7 +168,7 @@ impl<T: Keyed + Clone> Node<T> {
         Some(Child::from_node(split_off))
     }
 
-    /// Removes the items at these positions, and passes them to `each` in ascending order.
+    /// Removes the items at these positions, and passes them to `on_removed` in ascending order.
     pub(super) fn remove_positions(
         &mut self,
         positions: Range<usize>,

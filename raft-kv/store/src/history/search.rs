@@ -1,8 +1,9 @@
 //! Finds the changes of some keys in the history, without visiting all other changes.
 //!
-//! Consecutive revisions form a [`RevisionRun`], and consecutive short runs form a long run. A search that
-//! arrives at the start of a run looks its keys up there, and skips the run if it has none of them,
-//! as in a skip list. The first search sorts the keys of a run, so writes pay almost nothing.
+//! Consecutive revisions form a [`RevisionRun`], and consecutive short runs form a long run. A
+//! search that arrives at the start of a run looks its keys up there, and skips the run if it has
+//! none of them, as in a skip list. The first search sorts the keys of a run, so writes pay almost
+//! nothing.
 
 use std::sync::{Arc, OnceLock};
 

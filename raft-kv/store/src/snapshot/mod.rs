@@ -322,7 +322,8 @@ fn read_common_header(
     let upgraded_by_release = String::from_utf8(from.bytes(name_bytes)?.to_vec())
         .map_err(|_| from.malformed("a release's name is no text"))?;
 
-    // The version is checked after reading `upgraded_by_release`, because the error names that release.
+    // The version is checked after reading `upgraded_by_release`, because the error names that
+    // release.
     if version > STORE_SNAPSHOT_VERSION {
         return Err(StoreSnapshotError::UnknownVersion {
             version,

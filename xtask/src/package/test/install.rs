@@ -30,8 +30,8 @@ pub(super) fn installs(machine: &Machine, package: &Path) -> Result<()> {
     let shown = machine.install(package)?;
     ensure!(shown.contains("Edit /etc/raft-kv/config.toml"), "{shown}");
 
-    for program in ["raft-kv", "raft-cli"] {
-        output(machine.command_of("raft-kv", program).arg("--version"))?;
+    for binary in ["raft-kv", "raft-cli"] {
+        output(machine.command_of("raft-kv", binary).arg("--version"))?;
     }
 
     let data = fs::metadata(machine.path("/var/lib/raft-kv"))?;

@@ -163,12 +163,12 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
 /// Checks whether the binary of each process is still installed.
 fn check_binaries_installed(processes: &[u32], installed: bool) -> Result<()> {
     for process in processes {
-        let program = fs::read_link(format!("/proc/{process}/exe"))?;
-        let deleted = program.to_string_lossy().ends_with(" (deleted)");
+        let binary = fs::read_link(format!("/proc/{process}/exe"))?;
+        let deleted = binary.to_string_lossy().ends_with(" (deleted)");
         ensure!(
             deleted != installed,
             "process {process} runs {}",
-            program.display()
+            binary.display()
         );
     }
     Ok(())

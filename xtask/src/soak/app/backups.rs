@@ -49,9 +49,9 @@ impl Backup {
         };
 
         let mut node = Node::new(Journal::with_file(1, &data_dir.with_extension("log"))?);
-        let program = &cluster.binaries.server;
+        let binary = &cluster.binaries.server;
         node.start(
-            program,
+            binary,
             &arguments(["restore", &self.file.to_string_lossy()]),
         )?;
         let status = node.wait(WAIT_TIMEOUT)?;
@@ -61,7 +61,7 @@ impl Backup {
             node.journal.lines().join("\n")
         );
 
-        node.start(program, &arguments(["serve", "--exit-with-stdin"]))?;
+        node.start(binary, &arguments(["serve", "--exit-with-stdin"]))?;
         writers
             .check(&endpoint, &self.seen)
             .context("the restored backup")?;

@@ -62,7 +62,7 @@ pub(super) fn execute(parent: &OsStr, argv: &[OsString]) -> ExitCode {
         .to_str()
         .and_then(|text| text.parse().ok())
         .and_then(Pid::from_raw);
-    let (Some((program, arguments)), Some(parent)) = (argv.split_first(), parent) else {
+    let (Some((executable, arguments)), Some(parent)) = (argv.split_first(), parent) else {
         return ExitCode::from(EXIT_FAILED);
     };
 
@@ -70,24 +70,24 @@ pub(super) fn execute(parent: &OsStr, argv: &[OsString]) -> ExitCode {
     if let Err(error) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
     {
-        return report_exec_failure(EXIT_FAILED, program, &error.into());
+        return report_exec_failure(EXIT_FAILED, executable, &error.into());
     }
     // The watchdog may have ended before the parent death signal was set.
     if getppid() != Some(parent) {
         return ExitCode::from(EXIT_FAILED);
     }
 
-    let error = Command::new(program).args(arguments).exec();
+    let error = Command::new(executable).args(arguments).exec();
     let code = match error.kind() {
         io::ErrorKind::NotFound => EXIT_NOT_FOUND,
         _ => EXIT_CANNOT_RUN,
     };
-    report_exec_failure(code, program, &error)
+    report_exec_failure(code, executable, &error)
 }
 
-fn report_exec_failure(code: u8, program: &OsStr, error: &io::Error) -> ExitCode {
-    let program = program.display();
+fn report_exec_failure(code: u8, executable: &OsStr, error: &io::Error) -> ExitCode {
+    let executable = executable.display();
     // If standard error cannot be written, there is no other place to report that.
-    let _ = writeln!(io::stderr(), "error: cannot run {program}: {error}");
+    let _ = writeln!(io::stderr(), "error: cannot run {executable}: {error}");
     ExitCode::from(code)
 }

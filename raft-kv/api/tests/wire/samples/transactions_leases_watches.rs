@@ -242,13 +242,8 @@ pub(super) fn lease_requests() -> Vec<Sample> {
             golden,
         )
     };
-    let answer = |name, answer, golden| {
-        (
-            name,
-            respond(Ok(Reply::App(KvReply::Lease(answer)))),
-            golden,
-        )
-    };
+    let lease_sample =
+        |name, reply, golden| (name, respond(Ok(Reply::App(KvReply::Lease(reply)))), golden);
     let mut info = LeaseInfo::default();
     info.lease = 300;
     info.ttl_ms = 10_000;
@@ -277,17 +272,17 @@ pub(super) fn lease_requests() -> Vec<Sample> {
             LeaseRequest::KeepAlive { lease: 300 },
             "010201 01 02ac02",
         ),
-        answer(
+        lease_sample(
             "a lease",
             LeaseReply::Info(Some(info)),
             "0101 636c75737465722d6964656e7469747901020304 000601 0001ac02904e01f40301016b00",
         ),
-        answer(
+        lease_sample(
             "no lease",
             LeaseReply::Info(None),
             "0101 636c75737465722d6964656e7469747901020304 000601 0000",
         ),
-        answer(
+        lease_sample(
             "leases",
             LeaseReply::List {
                 leases: vec![(1, 10_000), (300, 5)],
@@ -295,7 +290,7 @@ pub(super) fn lease_requests() -> Vec<Sample> {
             },
             "0101 636c75737465722d6964656e7469747901020304 000601 010201904eac020501",
         ),
-        answer(
+        lease_sample(
             "kept alive",
             LeaseReply::KeptAlive { ttl_ms: 10_000 },
             "0101 636c75737465722d6964656e7469747901020304 000601 02904e",

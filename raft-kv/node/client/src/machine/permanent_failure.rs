@@ -45,7 +45,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         !self.was_connected
             // Without a TLS mismatch, the nodes may just not be running yet.
             && states().any(|state| matches!(state, TlsMismatch(_)))
-            && states().all(|state| matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_)))
+            && states().all(|state| {
+                matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_))
+            })
     }
 
     /// Whether the client has no connection, and a node has rejected its credentials since the last

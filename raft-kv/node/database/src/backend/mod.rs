@@ -3,7 +3,7 @@
 //!
 //! [`DatabaseState`] says what the database can do, and [`Task`] what is being done to it. After a
 //! failure, `backoff` delays the next task. Threads record corruption at any time, so the
-//! [`Fitness`] is computed once for each round and job result, and all decisions in between agree.
+//! [`Health`] is computed once for each round and job result, and all decisions in between agree.
 
 mod applier;
 mod image_offers;

@@ -98,8 +98,8 @@ impl Replacement {
 
     /// Advances the attempt with the blocks that have arrived. `may_close` says that no batch is
     /// running. `progress_counter` increases while the attempt waits for a member or a thread that
-    /// is at work. `unhealthy_members` has the members that have responded with [`Answer::Unhealthy`],
-    /// and have offered no image since.
+    /// is at work. `unhealthy_members` has the members that have responded with
+    /// [`OfferResponse::Unhealthy`], and have offered no image since.
     pub(super) fn poll(
         &mut self,
         may_close: bool,

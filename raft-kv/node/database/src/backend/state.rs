@@ -19,7 +19,7 @@ pub(super) enum DatabaseState {
 /// What an open database can do. Each level can do everything that the levels before it can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
-    /// The database is behind the replica's applied index, or its [corruption](crate::damage)
+    /// The database is behind the replica's applied index, or its [corruption](crate::corruption)
     /// allows no reads.
     Unreadable,
     /// The database is corrupt, and serves only reads.

@@ -37,8 +37,8 @@ pub(super) struct TrialRestores {
     permit: Mutex<()>,
     /// A counter that increases while a trial restore makes progress.
     progress_counter: AtomicU64,
-    /// The directory for [`CopyLocation::Temporary`]. Its name is the same after a crash, so the next
-    /// start finds it.
+    /// The directory for [`CopyLocation::Temporary`]. Its name is the same after a crash, so the
+    /// next start finds it.
     temp_dir: PathBuf,
 }
 
@@ -233,7 +233,10 @@ impl<F: Files> DatabaseFiles<F> {
     pub(super) fn remove_trial_copy(&self) {
         let report = |dir: &Path, removed: io::Result<()>| {
             if let Err(error) = removed {
-                warn!(%error, dir = %dir.display(), "cannot remove files that are no longer needed");
+                warn!(
+                    %error, dir = %dir.display(),
+                    "cannot remove files that are no longer needed"
+                );
             }
         };
 

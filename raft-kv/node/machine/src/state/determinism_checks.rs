@@ -10,7 +10,7 @@ use super::machine::OldState;
 use crate::hash::{TypeShape, hash_value};
 
 /// Checks that two nodes would have the same state after these commands. Call it in a test, with
-/// commands that reach all code in [`State::apply_log`].
+/// commands that reach all code in [`State::apply`].
 ///
 /// It applies the commands to two copies of the state, and compares their outputs and their
 /// states after each command. One copy is encoded and decoded each time, like a node that restarts.
@@ -66,8 +66,8 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 }
 
 /// Checks that nodes can convert the state of version `Old` to that of version `New` at any time.
-/// Call it in a test, with commands that reach all code of the old [`State::apply_log`]. Keep the old
-/// state in a module of the test.
+/// Call it in a test, with commands that reach all code of the old [`State::apply`]. Keep the
+/// old state in a module of the test.
 ///
 /// It applies the commands to both versions. After each command, [`State::convert`] must turn the
 /// old state into the new state. The old version must also be able to decode each command as the

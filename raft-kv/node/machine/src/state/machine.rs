@@ -16,7 +16,7 @@ use super::encoding::{ValueKind, decode, encode, skipped_field_bytes, verify_rou
 use crate::hash::{HashItemKind, ItemHash, TypeShape, component_hashes, hash_value};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
-/// The last byte of an application's command, which goes to [`State::apply_log`].
+/// The last byte of an application's command, which goes to [`State::apply`].
 const TAG_COMMAND: u8 = 0;
 /// The last byte of a command that upgrades the cluster version.
 const TAG_UPGRADE: u8 = 1;

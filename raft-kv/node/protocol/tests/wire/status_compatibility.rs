@@ -54,3 +54,22 @@ fn unknown_fields_of_a_members_reply_are_skipped() {
     };
     assert_eq!(decode(3, &newer), Reply::Admin(expected));
 }
+
+/// `ProblemKind` is missing here, because a status encodes its variants by position.
+#[test]
+fn encoded_names_of_the_enum_variants_in_a_status_do_not_change() {
+    use NodeRole::{Candidate, Follower, Forming, Leader, Learner};
+
+    assert_eq!(
+        json!([Forming, Learner, Follower, Candidate, Leader]),
+        json!(["forming", "learner", "follower", "candidate", "leader"])
+    );
+    assert_eq!(
+        json!([AccessMode::AuthDisabled, AccessMode::AuthEnabled]),
+        json!(["Open", "Closed"])
+    );
+    assert_eq!(
+        json!([AlarmKind::NoSpace, AlarmKind::Corrupt]),
+        json!(["NoSpace", "Corrupt"])
+    );
+}

@@ -2,11 +2,11 @@
 //! members, up to the node's claim (the old end of its log).
 //!
 //! An attempt fetches the inventories of all nodes, and then follows the best
-//! [route](crate::route). If that route does not reach the claim, the node still takes the entries
-//! that are available.
+//! [route](crate::repair_route). If that route does not reach the claim, the node still takes the
+//! entries that are available.
 //!
-//! Entries and blocks of snapshots are [objects](crate::objects). So a node can take each block
-//! from whichever node can still read it, even from that node's corrupt files.
+//! Entries and blocks of snapshots are [objects](crate::fetch_objects). So a node can take each
+//! block from whichever node can still read it, even from that node's corrupt files.
 
 use std::collections::BTreeMap;
 
@@ -257,7 +257,7 @@ impl LogRepair {
             Ok(()) => self.end_attempt(attempt, local),
             // Try another route: an older snapshot, or a shorter log, may be enough.
             Err(SnapshotReceiveError {
-                reason: why,
+                reason: cause,
                 silent_sources,
                 ..
             }) => {
@@ -265,7 +265,7 @@ impl LogRepair {
                 attempt.inventories.exclude_snapshot(file);
 
                 // The first obstacle concerns the best route, so it is the one to report.
-                let reason = format!("the snapshot at {} cannot be completed: {why}", file.last);
+                let reason = format!("the snapshot at {} cannot be completed: {cause}", file.last);
                 attempt.failure_reason.get_or_insert(reason);
                 self.follow_best_route(attempt, local, receiver, out);
             }

@@ -157,7 +157,7 @@ pub(crate) fn respond_to_outdated_announcement(
 }
 
 /// Publishes the addresses of a committed membership to the clients, and writes the membership to
-/// the file `members` for repairs. `at` is its log index.
+/// the file `members` for repairs.
 pub(crate) fn publish_committed_membership(
     membership_index: Index,
     membership: &Membership,

@@ -17,7 +17,8 @@ use super::LocalNode;
 /// That is enough for an election, and for a removed node to learn of its removal.
 const LEADER_WAIT_TIMEOUTS: u32 = 2;
 
-/// Tracks whether the node has caught up since its start, which determines its [`ReadAvailability`].
+/// Tracks whether the node has caught up since its start, which determines its
+/// [`ReadAvailability`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CatchUpState {
     /// The commit index of the first leader that this node has heard from. The node must apply up

@@ -20,9 +20,9 @@
 //! conditions are the same, except that the nodes may run different releases. A rolling upgrade
 //! waits for that very node, so it would never end.
 //!
-//! The pause and the cooldown after a replacement are a [`ReplacementCountdown`] in the membership. The leader
-//! records what is left of them after each *T*. So a new leader never shortens them, and extends
-//! them by at most *T*.
+//! The pause and the cooldown after a replacement are a [`ReplacementCountdown`] in the membership.
+//! The leader records what is left of them after each *T*. So a new leader never shortens them, and
+//! extends them by at most *T*.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};

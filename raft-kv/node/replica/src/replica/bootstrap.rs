@@ -122,8 +122,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// connection, because it belongs to a cluster without this node.
     pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
-        if matches!(&self.local.phase, ClusterPhase::Bootstrapping(bootstrap) if bootstrap.restored().is_none())
-        {
+        if matches!(
+            &self.local.phase,
+            ClusterPhase::Bootstrapping(bootstrap) if bootstrap.restored().is_none()
+        ) {
             self.local.phase = ClusterPhase::Joining;
         }
     }

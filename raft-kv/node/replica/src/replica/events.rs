@@ -54,7 +54,7 @@ pub enum PeerEvent {
 
 /// An event from the threads that use the disk.
 pub enum DiskEvent<B: Backend> {
-    /// All persist jobs up to `job` are durable in the log. `took` is the duration of the last
+    /// All persist jobs up to `job` are durable in the log. `duration` is that of the last
     /// write and its sync.
     Durable {
         job: JobId,
@@ -304,10 +304,9 @@ impl<B: Backend> WorkerResult<B> {
                 replica.on_backend_result(cause);
             }
             Self::PartsLost(reason) => return Err(Exit::PartsLost(reason)),
-            Self::SnapshotVerified {
-                file,
-                result: sound,
-            } => replica.snapshot_verified(file, sound.is_ok()),
+            Self::SnapshotVerified { file, result } => {
+                replica.snapshot_verified(file, result.is_ok());
+            }
             Self::BlockWriteResult {
                 transfer_id,
                 written,

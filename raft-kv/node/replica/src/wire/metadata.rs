@@ -155,7 +155,7 @@ pub fn encode_node_info(info: &NodeInfo) -> Bytes {
     let mut out = Vec::with_capacity(15 + name.len() + address.len());
     out.put_u8(VERSION);
     out.put_u16_le(release.version_max);
-    // `clip` has limited the name to 64 bytes.
+    // `truncate_release_name` has limited the name to 64 bytes.
     out.put_u8(u8::try_from(name.len()).unwrap_or(0));
     out.put_slice(name.as_bytes());
 

@@ -140,7 +140,11 @@ proptest! {
     fn bootstrap_messages_round_trip(
         from in member(),
         initial_members in btree_map(any::<u64>().prop_map(NodeId), ".{0,20}", 0..8),
-        known_incarnations in btree_map(any::<u64>().prop_map(NodeId), any::<u64>().prop_map(Incarnation), 0..8),
+        known_incarnations in btree_map(
+            any::<u64>().prop_map(NodeId),
+            any::<u64>().prop_map(Incarnation),
+            0..8,
+        ),
         membership in membership(),
         current_membership in membership(),
     ) {

@@ -153,7 +153,10 @@ impl Backups {
             id = self.start_backup(inbox, caller, on_complete).await?;
 
             // A backup discloses all data, even if the client does not fetch it to its end.
-            info!(target: AUDIT_TARGET, user = %String::from_utf8_lossy(&user), action = "save backup");
+            info!(
+                target: AUDIT_TARGET,
+                user = %String::from_utf8_lossy(&user), action = "save backup"
+            );
         }
 
         let backup_ended_error =

@@ -710,9 +710,10 @@ mod tests {
         let current = membership(MemberRole::Voter, 0);
         let is_reachable = |node: NodeId| node.0 == 3;
         let rejected = plan_add(&current, id(3, 9), "h:1", Voter, is_reachable);
-        assert!(
-            matches!(rejected, Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce)
-        );
+        assert!(matches!(
+            rejected,
+            Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce
+        ));
         // The reachable member's role may still change, and other nodes can be added.
         assert_eq!(
             plan_add(&current, id(3, 3), NODE_3_ADDRESS, Voter, is_reachable),
@@ -731,9 +732,10 @@ mod tests {
         assert_eq!(plan_remove(&current, 3, false, |_| true), removal);
         let only_node_1 = |voter: NodeId| voter.0 == 1;
         let rejected = plan_remove(&current, 3, false, only_node_1);
-        assert!(
-            matches!(rejected, Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce)
-        );
+        assert!(matches!(
+            rejected,
+            Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce
+        ));
         assert_eq!(plan_remove(&current, 3, true, only_node_1), removal);
         // The removal of a learner leaves all voters.
         let learner = membership(MemberRole::Learner, 0);

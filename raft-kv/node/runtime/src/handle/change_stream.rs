@@ -37,7 +37,9 @@ impl CommandSource {
         let command = tokio::select! {
             biased;
             command = self.commands.recv() => command.ok()?,
-            Ok(_) = self.readability.wait_for(|now| *now == ReadAvailability::Removed) => return None,
+            Ok(_) = self.readability.wait_for(|now| *now == ReadAvailability::Removed) => {
+                return None;
+            }
         };
         Some((command, self))
     }

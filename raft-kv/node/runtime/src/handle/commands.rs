@@ -85,15 +85,15 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         }
 
         // The wait has timed out. Find out which member blocks the version upgrade.
-        let mut why = format!("the command needs version {version}");
+        let mut message = format!("the command needs version {version}");
         let overview = self.control.client().overview().await;
         if let Some(leader) = overview.leader() {
-            why += &format!(", and {} is in force", leader.cluster_version);
+            message += &format!(", and {} is in force", leader.cluster_version);
         }
         if let Some((_, reason)) = overview.blocked_upgrade() {
-            why += &format!(": {reason}");
+            message += &format!(": {reason}");
         }
-        Err(NodeError::NotApplied(why))
+        Err(NodeError::NotApplied(message))
     }
 
     /// Proposes a command that is tied to `term`, and retries while the node loop is busy.

@@ -1,4 +1,4 @@
-//! Halts a node whose cluster is [retired](crate::retirement).
+//! Halts a node whose cluster is [retired](crate::cluster_retirement).
 
 use raft_core::NodeId;
 use raft_node_replica::{Exit, Fatal};

@@ -10,9 +10,11 @@ use crate::monitoring::SeenLeader;
 
 /// Limit on the length of the history of recent leaders.
 const RECENT_LEADERS_MAX: usize = 4;
-/// Commit indexes that arrive within this many ticks share one entry of [`HealthTracker::unapplied`].
+/// Commit indexes that arrive within this many ticks share one entry of
+/// [`HealthTracker::unapplied`].
 const SAMPLE_TICKS: u64 = 10;
-/// Limit on the entries of [`HealthTracker::unapplied`]. The newest entry then covers all later indexes.
+/// Limit on the entries of [`HealthTracker::unapplied`]. The newest entry then covers all later
+/// indexes.
 const SAMPLES_MAX: usize = 32;
 /// A node counts as making progress for this long after it has applied an entry.
 const PROGRESS_PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -21,7 +21,8 @@ pub(crate) struct DiskWorkers<T: Backend> {
     cancel_on_drop: CancelOnDrop,
 }
 
-/// Cancels all jobs when it is dropped, even if the node ends without calling [`DiskWorkers::stop`].
+/// Cancels all jobs when it is dropped, even if the node ends without calling
+/// [`DiskWorkers::stop`].
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {

@@ -67,7 +67,7 @@ fn fill(cluster: &mut Cluster) -> Result<()> {
         let request = format!(
             "execute WITH RECURSIVE ids(id) AS \
              (SELECT {first} UNION ALL SELECT id + 1 FROM ids WHERE id < {last}) \
-             INSERT INTO large SELECT id, randomblob({ENTRY_ROW_BYTES}) FROM ids"
+             INSERT INTO large SELECT id, randomblob({ROW_BYTES}) FROM ids"
         );
         cluster.ask(leader, &request)?;
     }
@@ -136,7 +136,7 @@ fn catch_up(cluster: &mut Cluster, name: &str, rows: &[u64]) -> Result<()> {
             .collect::<Vec<_>>()
             .join(",");
         let update =
-            format!("UPDATE large SET payload = randomblob({ENTRY_ROW_BYTES}) WHERE id IN ({ids})");
+            format!("UPDATE large SET payload = randomblob({ROW_BYTES}) WHERE id IN ({ids})");
         cluster.ask(leader, &format!("execute {update}"))?;
     }
 

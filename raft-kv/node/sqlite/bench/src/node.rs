@@ -11,7 +11,7 @@
 //! | `compare` | empty, if all three nodes have the same content |
 //! | `export FILE` | empty |
 //! | `insert CLIENTS MILLISECONDS` | see [`clients::run`] |
-//! | `load FIRST_ID ENTRY_ROW_BYTES` | none; inserts rows in the background, and prints a line for each |
+//! | `load FIRST_ID ROW_BYTES` | none; inserts rows in the background, and prints a line for each |
 //! | `rest` | empty, once the load has ended |
 
 use std::path::Path;

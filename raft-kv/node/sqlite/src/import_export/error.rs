@@ -13,7 +13,11 @@ use crate::failure::Failure;
 #[non_exhaustive]
 pub enum FileError {
     /// The database contains something that a cluster cannot replicate.
-    #[error("{} cannot be replicated; change the following in a copy of it, and restore that:{}", path.display(), bullet_list(objects))]
+    #[error(
+        "{} cannot be replicated; change the following in a copy of it, and restore that:{}",
+        path.display(),
+        bullet_list(objects)
+    )]
     Rejected {
         /// The path of the source database.
         path: PathBuf,

@@ -59,7 +59,7 @@ impl Writer {
         loop {
             let output = self.try_command(&command, &mut attempt, succeeded)?;
 
-            // An interrupt, `OR ROLLBACK` and `TAG_UPGRADE(ROLLBACK)` roll back the whole transaction.
+            // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole transaction.
             if self.connection.is_autocommit() {
                 self.replay_transaction(succeeded)?;
             }

@@ -55,19 +55,19 @@ struct Build {
 
 impl Build {
     /// Runs cargo, and keeps the binaries in a folder with this name.
-    fn run(command: &mut Command, app: &str, name: &str) -> Result<Build> {
-        command.args(["--bin", app]);
-        let [server, client, built_notes] =
-            cargo::executables(command, ["raft-kv", "raft-cli", app])?;
+    fn run(command: &mut Command, app_name: &str, name: &str) -> Result<Build> {
+        command.args(["--bin", app_name]);
+        let [server, client, built_app] =
+            cargo::executables(command, ["raft-kv", "raft-cli", app_name])?;
 
         let folder = crate::long::folder().join("programs").join(name);
         let store = Binaries { server, client }.kept_in(&folder)?;
-        let notes = Binaries {
+        let app = Binaries {
             server: folder.join(APP),
             client: store.client.clone(),
         };
-        cargo::keep_binary(&built_notes, &notes.server)?;
-        Ok(Build { store, app: notes })
+        cargo::keep_binary(&built_app, &app.server)?;
+        Ok(Build { store, app })
     }
 }
 

@@ -40,7 +40,7 @@ impl Encoder {
         }
     }
 
-    /// Writes [`SKIPPED`] for the fields that `skip_serializing_if` leaves out.
+    /// Writes [`SKIPPED_FIELD_MARKER`] for the fields that `skip_serializing_if` leaves out.
     pub(super) fn marking_skipped(mut self) -> Self {
         self.marks_skipped_fields = true;
         self
@@ -79,7 +79,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Begins a [`LIST`] or a [`MAP`].
+    /// Begins a list or a map, with [`LIST_START`] or [`MAP_START`].
     #[inline]
     fn open_container(&mut self, start: u8) -> Result<&mut Self> {
         self.depth.enter()?;
