@@ -118,7 +118,7 @@ pub(crate) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     if time.is_zero() {
         return Err("must be longer than zero".to_owned());
     }
-    // Any duration may become the TTL of a lease, so the maximum TTL applies.
+    // Reject durations above the maximum lease TTL, because any duration may become a TTL.
     if time > Duration::from_millis(TTL_MS_MAX) {
         return Err(format!("must be at most {}d", TTL_MS_MAX / 86_400_000));
     }

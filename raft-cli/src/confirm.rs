@@ -48,7 +48,8 @@ fn read_reply(context: &mut Context, prompt: &str) -> Result<String, ReadlineErr
         return editor.readline(prompt);
     }
 
-    // Without an editor, the terminal passes on only one line for each read.
+    // Read directly from standard input. The terminal delivers one line per read, so later lines
+    // stay.
     write!(io::stderr(), "{prompt}")?;
     let mut reply = String::new();
     io::stdin().read_line(&mut reply)?;
@@ -60,7 +61,7 @@ fn check_reply(reply: &str) -> Outcome {
     let message = match reply.to_lowercase().as_str() {
         "y" | "yes" => return Ok(()),
         "" | "n" | "no" => "cancelled; nothing was changed".to_owned(),
-        // The unexpected input may be a command that was typed ahead.
+        // Quote an unexpected reply, because it may be a command that was typed ahead.
         _ => format!("cancelled, because the answer was {reply:?}; nothing was changed"),
     };
     Err(Failure::new(Exit::Other, message))

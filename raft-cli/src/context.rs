@@ -171,7 +171,7 @@ pub(crate) fn connect(global: &GlobalOptions) -> Result<Client, Failure> {
 /// Builds the options of the client from the global command-line options.
 pub(crate) fn client_options(global: &GlobalOptions) -> Result<Options, Failure> {
     let token = global.token_file.as_ref().map(|path| read_token(path));
-    // With a token, `ca.crt` is enough.
+    // Require a client certificate only without a token. With a token, `ca.crt` is enough.
     if token.is_none()
         && let Some(dir) = &global.tls_dir
         && !dir.join("tls.crt").exists()
@@ -269,7 +269,8 @@ impl Context {
 
     /// The environment variables with which another `raft-cli` uses the same cluster.
     pub(crate) fn cluster_env_vars(&self) -> Vec<(&'static str, OsString)> {
-        // The members may have changed since this process started.
+        // Add the discovered addresses, because the members may have changed since this process
+        // started.
         let mut endpoints = self.global.endpoints.clone();
         let mut discovered = self.client.known_addresses();
         discovered.retain(|address| !endpoints.contains(address));

@@ -374,7 +374,8 @@ impl<'de> Visitor<'de> for ObjectVisitor<'_, '_> {
                 "lease" => fields.lease = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,
-                // In etcd's JSON, keys and values look like text, but are base64.
+                // Reject etcd's JSON, which has a `header`: its keys and values look like text, but
+                // are base64.
                 "header" => {
                     let message = "this is the JSON of etcd; use `raft-kv from-etcd` instead";
                     return Err(de::Error::custom(message));

@@ -10,7 +10,7 @@
 //! - `import_source` opens the input of `import` and `diff`.
 //! - `export_format` reads and writes export files; `import_directory` reads one file per key.
 //! - `context` is the state that all commands share: client, deadline, output and Ctrl-C.
-//! - `batching` splits long reads into pages, and large transactions into nested ones.
+//! - `paging_and_batching` splits long reads into pages, and large transactions into nested ones.
 //! - `spool` keeps a list that may not fit into memory.
 //! - `arg_parsers` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
@@ -117,7 +117,7 @@ fn execute(
         command => command,
     };
 
-    // One thread may wait for a prompt or a pipe while the other keeps the connections alive.
+    // Use two threads, so that one keeps the connections alive while the other waits for input.
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -130,7 +130,7 @@ fn execute(
         }
     };
 
-    // The client starts its tasks in the current runtime.
+    // Enter the runtime, because creating the client spawns tasks.
     let guard = runtime.enter();
     let client = match client_for(&command, &mut global) {
         Ok(client) => client,
@@ -148,7 +148,7 @@ fn execute(
     let result = run_command(&runtime, &mut context, command);
     runtime.block_on(context.close_session());
     let status = report_result(result, &mut context.output);
-    // Dropping the runtime would wait for blocked tasks.
+    // Shut down without waiting for blocked tasks, as dropping the runtime would.
     runtime.shutdown_background();
     status
 }
@@ -194,7 +194,8 @@ fn handles_interrupts(command: &Command) -> bool {
         // `lock` and `elect` install their own signal handlers.
         Command::Lock(args) if !args.release => false,
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => false,
-        // The kernel does not end process 1 of a container by a signal that has no handler.
+        // Handle signals as process 1 of a container, which the kernel does not end without a
+        // handler.
         _ => std::process::id() == 1,
     }
 }

@@ -137,9 +137,9 @@ pub enum ConfigError {
     /// The election timeout is shorter than three heartbeat intervals. A single lost message could
     /// then depose a leader.
     ElectionTooShort {
-        /// See [`Config::election_timeout_ticks`].
+        /// The configured [`Config::election_timeout_ticks`].
         election_timeout_ticks: u32,
-        /// See [`Config::heartbeat_ticks`].
+        /// The configured [`Config::heartbeat_ticks`].
         heartbeat_ticks: u32,
     },
 }

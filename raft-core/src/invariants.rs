@@ -231,7 +231,8 @@ fn check_snapshots(raft: &Raft) {
         .map_or(Index::ZERO, |snapshot| snapshot.last.index);
 
     assert!(
-        // Until a received snapshot is recorded, the log already starts after it.
+        // Allow a gap while a received snapshot is not recorded yet, because the log already starts
+        // after it.
         base <= covered || raft.durable_index() < base,
         "the log begins behind {base}, the snapshot ends at {covered}"
     );
@@ -313,7 +314,8 @@ fn check_leader(before: &CheckedState, raft: &Raft, leadership: &Leadership, sam
         "a leader must name itself as the leader"
     );
 
-    // Before it was elected, this node was allowed to truncate its log.
+    // Check Leader Append-Only only if this node already led in this term at the last check. Before
+    // its election, it was allowed to truncate its log.
     if before.leader_peer_count.is_some() && before.term == raft.term && !same_log {
         check_append_only(before, raft);
     }
@@ -346,7 +348,8 @@ fn check_leader(before: &CheckedState, raft: &Raft, leadership: &Leadership, sam
 #[inline(always)]
 fn check_leader_vote_durable(raft: &Raft) {
     assert!(
-        // After a crash, the node could vote again in the term that it led.
+        // A leader's term and vote must be on disk, or it could vote again in that term after a
+        // crash.
         raft.pending_writes.durable_term_and_vote == (raft.term, raft.voted_for),
         "a leader's term and vote must be durable"
     );
@@ -389,7 +392,8 @@ pub(crate) fn check_may_append_membership(raft: &Raft) {
 pub(crate) fn check_durable_before_send(raft: &Raft, envelope: &Envelope) {
     let (term, vote) = raft.pending_writes.durable_term_and_vote;
     assert!(
-        // After a crash, the sender must not return to a term before one that others know.
+        // The sent term must be on disk, or a crash would return the sender to a term before one
+        // that others have seen.
         envelope.term <= term,
         "an envelope of term {} leaves, only {term} is durable",
         envelope.term
@@ -404,14 +408,14 @@ pub(crate) fn check_durable_before_send(raft: &Raft, envelope: &Envelope) {
                 "a snapshot is sent before it is durable"
             );
         }
-        // A forgotten vote could be given a second time in the same term.
+        // A granted vote must be on disk, or the node could vote twice in a term after a crash.
         Message::RequestVoteResponse { granted: true, .. } => {
             assert!(
                 (term, vote) == (envelope.term, Some(envelope.to)),
                 "a vote leaves before it is durable"
             );
         }
-        // The leader counts acknowledged entries as being on this disk.
+        // Acknowledged entries must be on disk, because the leader counts them towards a commit.
         Message::AppendEntriesResponse {
             result: AppendResult::Matched(index) | AppendResult::Full(index),
             ..

@@ -237,7 +237,8 @@ impl Raft {
             return Err(ProposeError::NotLeader { leader });
         };
 
-        // The log must not grow until the target has all of it (thesis §3.10).
+        // Reject proposals during a leadership transfer, so that the log does not grow while the
+        // target catches up (thesis §3.10).
         if leadership.transfer.is_some() {
             return Err(ProposeError::Transferring);
         }
@@ -272,7 +273,7 @@ impl Raft {
 
         let first = self.last_sequence_number + 1;
         let count = batch.len() as u64;
-        // Ids are never used again, so an outcome cannot belong to two proposals.
+        // Reserve a new id for each command, so that an outcome cannot belong to two proposals.
         self.last_sequence_number += count;
         self.pending_writes
             .log_changed(self.log.last().index.next());
@@ -330,7 +331,8 @@ impl Raft {
                 Role::Leader(leadership) if leadership.reads.count() < max => {
                     leadership.reads.push(ReadOrigin::Local(number), deadline);
                 }
-                // While a majority is unreachable, reads would otherwise fill the memory.
+                // Reject reads beyond the limit, or they would fill the memory while a majority is
+                // unreachable.
                 Role::Leader(_) => return Err(ReadError::Busy),
                 // Without a leader, no node can provide a read index.
                 _ if leader.is_none() => return Err(ReadError::NotLeader { leader }),
@@ -354,8 +356,8 @@ impl Raft {
     /// # Errors
     /// If this job is not pending. This is a bug in the driver, and nothing has changed.
     pub fn persisted(&mut self, job: JobId) -> Result<(), CompletionError> {
-        // Continuing would be dangerous: the driver may also have reported writes that are not
-        // durable.
+        // Reject a job that is not pending, because such a driver may also have reported writes
+        // that are not durable.
         if !self.pending_writes.complete(job, self.now) {
             return Err(CompletionError::UnknownJob(job));
         }
@@ -662,7 +664,8 @@ impl Raft {
         }
         self.reported_role = current;
 
-        // The node that was asked for a read index may not be the leader any more.
+        // Fail the follower reads that wait for a read index, because the node that was asked may
+        // no longer lead.
         self.fail_unconfirmed_reads();
 
         let ReportedRole { term, role, leader } = current;

@@ -125,7 +125,8 @@ impl Raft {
     fn member_role(&self) -> Option<MemberRole> {
         let me = self.me();
         let membership = self.membership();
-        // Another member may have told this node that it was removed, before its own log shows it.
+        // Report no role after a removal, even if only other members have reported it and this log
+        // does not show it yet.
         if !self.may_be_member() || !membership.contains(me) {
             return None;
         }

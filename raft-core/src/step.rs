@@ -59,8 +59,8 @@ impl Raft {
         envelope: &Envelope,
         why: Rejected,
     ) -> Result<(), Rejected> {
-        // Only the connection's owner cares about malformed envelopes. The other errors are
-        // contradictions between nodes, which an operator should see.
+        // Emit an event for contradictions between nodes, which an operator should see. A malformed
+        // envelope is only returned as an error.
         if why != Rejected::Malformed {
             let member = envelope.from.member;
             self.outbox
@@ -90,7 +90,7 @@ impl Raft {
         let term = envelope.term;
         match &mut envelope.message {
             &mut Message::PreVote { id, last } => {
-                // The candidate may have missed its removal.
+                // Tell the candidate if it was removed from the cluster, which it may have missed.
                 self.notify_if_removed(from, id);
                 self.on_pre_vote(from, term, id, last);
             }
@@ -140,7 +140,8 @@ impl Raft {
                     self.on_heartbeat(from, id, commit);
                 }
             }
-            // A `NotAMember` for an earlier boot may be stale: this node may be a member again.
+            // Accept `NotAMember` only from a member and for this boot. An older one may be stale:
+            // this node may be a member again.
             &mut Message::NotAMember { id, at } if self.is_response_valid(sender, id) => {
                 self.on_not_a_member(from, at);
             }
@@ -267,7 +268,8 @@ impl Raft {
             return;
         };
 
-        // The request may come from an earlier boot, or the sender may have been removed since.
+        // Ignore a response to a request of an earlier boot, or from a node that is no longer a
+        // member.
         if !self.is_response_valid(sender, id) {
             return;
         }
@@ -320,8 +322,8 @@ impl Raft {
     /// Follows the leader of `term`, which is at least this node's term. Returns false if the node
     /// must not follow it, or not yet.
     fn accept_leader(&mut self, from: MemberId, term: Term, id: RequestId) -> bool {
-        // Until the survey has its responses, a forgotten vote of this node may have deposed the
-        // sender.
+        // Follow no leader until the other voters have responded after a restart. A vote that this
+        // node's disk has forgotten may have deposed the sender.
         if self.survey.is_awaiting_responses() {
             return false;
         }
@@ -348,7 +350,8 @@ impl Raft {
         // §4.2.3).
         self.election_timer.leader_heard_at = self.now;
         self.election_timer.is_leader_disconnected = false;
-        // An older `TimeoutNow` does not count any more. See `on_timeout_now`.
+        // Remember the leader's newest request number, so that `on_timeout_now` ignores an older
+        // `TimeoutNow`.
         self.leader_request_number = self.leader_request_number.max(id.number);
         self.draw_election_timeout();
         true
@@ -371,7 +374,7 @@ impl Raft {
             return Err(Rejected::OtherCluster(envelope.cluster));
         }
 
-        // An operator may have given two nodes the same address.
+        // Reject an envelope for another node, as happens if two nodes were given the same address.
         if envelope.to.node != self.me().node {
             return Err(Rejected::OtherNode(envelope.to.node));
         }
@@ -415,7 +418,7 @@ impl Raft {
     }
 }
 
-/// How a sender relates to the membership in force.
+/// How the sender of a message relates to the current membership.
 #[derive(Clone, Copy)]
 enum SenderKind {
     Member,
@@ -448,7 +451,7 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
 
     let valid = match &envelope.message {
         Message::PreVote { last, .. } | Message::RequestVote { last, .. } => valid_id(*last),
-        // Nobody forwards a `TimeoutNow`, so its id is always the sender's.
+        // Require the sender's own boot in the id, because a `TimeoutNow` is never forwarded.
         Message::TimeoutNow { id, .. } => id.boot == envelope.from.boot,
         Message::AppendEntries {
             prev,
@@ -456,7 +459,7 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
             commit,
             ..
         } => valid_id(*prev) && are_contiguous(*prev, entries, valid_id) && valid_index(*commit),
-        // A snapshot without entries would be useless, and one without voters harmful.
+        // Require that a snapshot covers at least one entry, and that its membership has voters.
         Message::InstallSnapshot { snapshot, .. } => {
             let Snapshot {
                 last,

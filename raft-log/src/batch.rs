@@ -26,13 +26,13 @@ pub struct Record<'a> {
 /// A record that owns its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedRecord {
-    /// See [`Record::index`].
+    /// The index of the record: one more than that of the previous record.
     pub index: u64,
-    /// See [`Record::term`].
+    /// The [term](Record::term) of the record, at least 1.
     pub term: u64,
-    /// See [`Record::kind`].
+    /// A [record type](Record::kind) that the caller defines.
     pub kind: u8,
-    /// See [`Record::payload`].
+    /// The [content](Record::payload) of the record.
     pub payload: Bytes,
 }
 

@@ -118,7 +118,8 @@ impl OpenError {
 impl From<SnapshotReadError> for OpenError {
     fn from(error: SnapshotReadError) -> Self {
         match error {
-            // Only a marked snapshot is opened here, and the log cannot do without it.
+            // A missing snapshot is corruption here, because opening reads only the snapshot that
+            // the log refers to.
             SnapshotReadError::Missing { file } => {
                 OpenError::corrupt(&file, 0, None, Corruption::SnapshotMissing)
             }
@@ -324,8 +325,8 @@ impl Failure {
         if self.is_permanent() {
             return self;
         }
-        // An error counts as temporary by its kind or its number. The new error has neither such a
-        // kind nor a number.
+        // Keep only the error's message, because its kind and its OS error number are what make it
+        // count as temporary.
         Failure {
             source: io::Error::other(self.source.to_string()),
             ..self

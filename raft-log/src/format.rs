@@ -43,7 +43,7 @@ pub(crate) fn record_bytes(payload: usize) -> u64 {
 /// from old bytes. Ending at a page boundary spares the kernel from reading the page first.
 pub(crate) fn terminator_end(end: u32, size: u32) -> u32 {
     let zeros = (u64::from(end) + TERMINATOR_BYTES_MIN).next_multiple_of(PAGE_BYTES);
-    // At most `size`, so it fits into 32 bits.
+    // The cast is lossless, because the result is at most `size`.
     zeros.min(size.into()) as u32
 }
 
@@ -161,7 +161,7 @@ impl SegmentHeader {
 }
 
 pub(crate) fn identity_crc(identity: &[u8]) -> u32 {
-    // An identity has at most 256 bytes, so its length fits.
+    // The cast of the length is lossless, because an identity has at most 256 bytes.
     crc32c::crc32c_append(
         crc32c::crc32c(&(identity.len() as u32).to_le_bytes()),
         identity,
@@ -461,7 +461,7 @@ impl Checkpoint {
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.boot.to_le_bytes());
 
-        // Empty metadata is not the same as none.
+        // Store a presence flag, to distinguish empty metadata from no metadata.
         bytes.extend_from_slice(&u32::from(self.metadata.is_some()).to_le_bytes());
         bytes.extend_from_slice(&(metadata.len() as u32).to_le_bytes());
         bytes.extend_from_slice(metadata);

@@ -48,7 +48,7 @@ impl Log {
 }
 
 fn random_incarnation() -> u64 {
-    // The keys of a `RandomState` come from the operating system.
+    // Use a `RandomState` as the source of randomness, because the operating system seeds it.
     RandomState::new().build_hasher().finish().max(1)
 }
 

@@ -122,12 +122,13 @@ impl LogIndex {
                 .seek_points
                 .back()
                 .filter(|last| last.segment == segment);
-            // Each batch comes with a seek point for its first entry, needed or not.
+            // Decide whether to keep the seek point that each batch stages for its first entry.
             if nth == 0
                 && staged.is_contiguous
                 && let Some(previous) = previous
             {
-                // Small batches share a seek point.
+                // Drop the point if the previous one is near, so that small batches share a seek
+                // point.
                 if point.offset - previous.offset < SEEK_POINT_BYTES {
                     continue;
                 }
@@ -162,7 +163,8 @@ impl LogIndex {
     }
 
     pub(crate) fn compact(&mut self, base: RecordId) {
-        // Recovery also reads old compaction records, of entries whose segments are released.
+        // Ignore a compaction before the base. Recovery also reads old compaction records, of
+        // entries whose segments are released.
         if base.index < self.base.index {
             return;
         }
@@ -177,7 +179,8 @@ impl LogIndex {
             .map(|&(_, term)| term);
         self.term_starts
             .retain(|&(first, _)| first > base.index + 1);
-        // The term of the new first entry may have started before it.
+        // Add a term start for the new first entry, because its term may have started at a
+        // compacted entry.
         if let Some(term) = term
             && base.index < self.last
         {
@@ -212,7 +215,7 @@ pub(crate) struct StagedChanges {
     term_starts: Vec<(u64, u64)>,
     seek_points: Vec<SeekPoint>,
     kinds: Vec<(u64, u8)>,
-    /// See [`LogIndex::after_truncation`].
+    /// Whether the last change was a truncation, so that the next entry needs a new seek point.
     after_truncation: bool,
     snapshot: Option<SnapshotId>,
     /// The offsets of the snapshot marks that replace the log.
@@ -301,8 +304,8 @@ impl StagedChanges {
         offset: usize,
     ) -> RecordContent<'a> {
         let mut content = *content;
-        // The caller only allows a replacement. `mark_snapshot` has decided whether it is
-        // necessary.
+        // Store whether the snapshot really replaces the log. The caller only allows that, and
+        // `mark_snapshot` has decided whether it is necessary.
         if content.record_type == RecordType::Snapshot {
             content.kind = if self.replaces_log_at(offset as u32) {
                 MARK_REPLACES_LOG
@@ -379,7 +382,7 @@ impl StagedChanges {
 
     fn truncate(&mut self, index: &LogIndex, from: u64) -> Result<(), InvalidBatch> {
         let lowest = if self.in_recovery { 0 } else { self.base.index };
-        // The records of a snapshot are final: without them, the log would contradict it.
+        // Forbid truncating the records that the snapshot covers, or the log would contradict it.
         let lowest = lowest.max(self.snapshot.map_or(0, |id| id.index)) + 1;
         let highest = self.last.saturating_add(1);
         if !(lowest..=highest).contains(&from) {
@@ -435,7 +438,7 @@ impl StagedChanges {
             });
         }
 
-        // The records after the snapshot exist only in the log.
+        // Reject a compaction beyond the snapshot, because the later records exist only in the log.
         if let Some(snapshot) = self.snapshot
             && base.index > snapshot.index
         {
@@ -477,7 +480,8 @@ impl StagedChanges {
                 });
             }
             Some(newest) => newest.last(),
-            // The base is that of the first segment in use. An old mark may be before it.
+            // Accept any snapshot mark in recovery: the base comes from the first segment in use,
+            // and an old mark may be before it.
             None if self.in_recovery => RecordId::default(),
             None => self.base,
         };
@@ -518,7 +522,8 @@ impl StagedChanges {
         } else if content.kind == MARK_REPLACES_LOG {
             true
         } else {
-            // The caller expects its own records. Replacing the log would lose them.
+            // Reject a local snapshot whose last record the log lacks: replacing the log would lose
+            // records that the caller expects to keep.
             return Err(InvalidBatch::SnapshotNotHeld {
                 index: snapshot_index,
                 term,

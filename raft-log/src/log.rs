@@ -154,7 +154,7 @@ impl<F: Files> Log<F> {
 
         match &committed {
             Ok(()) => self.remove_old_snapshots(),
-            // Nothing was written, so the snapshots are not marked.
+            // Nothing was written, so the log does not refer to the snapshots. Unpin their files.
             Err(WriteError::Invalid(_) | WriteError::Full { .. }) => {
                 for finished in batch.snapshots() {
                     self.snapshot_registry.unpin(&finished.id());
@@ -194,7 +194,7 @@ impl<F: Files> Log<F> {
             view.end = self.end;
         }
 
-        // One large batch should not take memory forever.
+        // Free an oversized write buffer, so that one large batch does not take memory forever.
         if self.buf.capacity() > BUFFER_KEPT_BYTES_MAX {
             self.buf = Vec::new();
         }
@@ -279,7 +279,7 @@ impl<F: Files> Log<F> {
         let first = view.index.first();
         let last = view.index.last;
         let term = view.index.term(up_to);
-        // `commit` locks the view too.
+        // Release the lock on the view, because `commit` takes it too.
         drop(view);
 
         if up_to < first {
@@ -309,8 +309,8 @@ impl<F: Files> Log<F> {
     pub fn retire_segments(&mut self) -> Result<u64, WriteError> {
         self.check_poison()?;
 
-        // If the newer copy of the superblock is the corrupt one, the next write would risk the
-        // only valid copy.
+        // Rewrite the valid copy of the superblock first. If the newer copy on the disk is corrupt,
+        // the next write would otherwise risk the only valid one.
         let confirmed = self.superblock.rewrite_current_copy();
         self.poison_on_error(confirmed)?;
         self.write_watermark(WatermarkReason::Idle)?;
@@ -518,7 +518,8 @@ impl<F: Files> Log<F> {
         let checkpoint_bytes = record_bytes(CHECKPOINT_FIXED_BYTES + metadata_bytes);
         let needed_bytes = u64::from(SEGMENT_HEADER_BYTES) + checkpoint_bytes + batch_bytes;
 
-        // The boot record may cause a rotation while the compacted segments must still be kept.
+        // Do not recycle a compacted segment while cleanup is deferred. The boot record may cause a
+        // rotation during that time.
         if self.options.defers_cleanup {
             self.preparer.prefer_new_file(number);
         }

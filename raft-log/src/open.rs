@@ -232,7 +232,8 @@ impl<F: Files> Log<F> {
     pub fn clean_up(&mut self) -> Result<(), OpenError> {
         let next = self.active.header.number + 1;
         if self.options.defers_cleanup {
-            // The caller may not have read all of its files yet.
+            // Avoid overwriting a compacted segment, because the caller may not have checked all of
+            // its own files yet.
             self.preparer.prefer_new_file(next);
             self.options.defers_cleanup = false;
         }
@@ -241,7 +242,8 @@ impl<F: Files> Log<F> {
         let snapshots = std::mem::take(&mut self.obsolete_files.snapshots);
         if !snapshots.is_empty() {
             snapshot::remove(&self.files, &self.dir, &snapshots)?;
-            // If a removed snapshot came back, a later opening could mark it.
+            // Make the removal durable. If a crash brought a snapshot back, a later opening could
+            // adopt it.
             sync_dir(&self.files, &self.dir)?;
         }
         Ok(())
@@ -253,7 +255,8 @@ impl<F: Files> Log<F> {
     /// # Errors
     /// [`OpenError::Io`].
     pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
-        // The size of an obsolete segment may differ from that of new segments.
+        // Add up the real file sizes, because an obsolete segment may differ in size from new
+        // segments.
         let mut obsolete_bytes = 0;
         for &number in &self.obsolete_files.segments {
             let file = self.files.open_read(&self.dir.join(segment_name(number)));
@@ -379,7 +382,8 @@ pub(crate) fn recover_and_check<F: Files>(
     };
 
     check_compaction_point(segment_dir, &superblock.content, &recovered.index, base)?;
-    // Both ids agree, but a truncation may have made the term in the index unknown.
+    // Take the base as the records state it, because a truncation may have made its term in the
+    // index unknown.
     recovered.index.base = base;
     Ok(Some(recovered))
 }
@@ -541,7 +545,7 @@ fn check_superblock_is_current<F: Files>(
         .iter()
         .filter(|&&number| number > content.segment_last)
     {
-        // A file that does not open was never in use.
+        // Skip a file that does not open as a segment, because it was never in use.
         let Ok(segment) = segment_dir.open(number) else {
             continue;
         };
@@ -599,7 +603,7 @@ pub(crate) fn create_first_segment<F: Files>(
     superblock: &mut Superblock<F>,
 ) -> Result<RecoveredLog<F>, Failure> {
     let number = superblock.content.segment_first;
-    // Any size is enough for the first checkpoint.
+    // Request no minimum size, because the first checkpoint fits into any segment.
     let segment = preparer.take_segment(number, 0)?;
 
     let checkpoint = Checkpoint {

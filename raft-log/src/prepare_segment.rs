@@ -182,7 +182,8 @@ impl<F: Files> SegmentPreparer<F> {
         self.segment_dir.remove(removed)
     }
 
-    /// See [`Log::return_space`](crate::Log::return_space).
+    /// Removes the surplus spare files, if they occupy more than `free_bytes`, the free space of
+    /// the disk.
     pub(crate) fn return_space(&mut self, free_bytes: u64) -> Result<(), Failure> {
         let surplus = self.spares.take_surplus(self.sizes.max, free_bytes);
         self.segment_dir.remove(surplus)
@@ -221,7 +222,7 @@ impl<F: Files> SegmentPreparer<F> {
         match &self.next {
             NextSegment::Done(Ok(_)) => self.is_disk_full = false,
             NextSegment::Done(Err(failure)) if failure.is_full() => self.is_disk_full = true,
-            // Nothing new is known about the space.
+            // Keep the disk-full flag, because these states say nothing about the free space.
             NextSegment::None | NextSegment::InProgress(..) | NextSegment::Done(Err(_)) => {}
         }
     }
@@ -240,7 +241,8 @@ impl<F: Files> SegmentPreparer<F> {
 
         let mut prepared = self.prepare_and_wait(number);
         if failed_for_full_disk(&prepared) && !self.spares.is_empty() {
-            // A compaction has freed files since the preparation began.
+            // Try again with a spare file, which a compaction has freed since the preparation
+            // began.
             prepared = self.prepare_and_wait(number);
         }
 
@@ -256,7 +258,7 @@ impl<F: Files> SegmentPreparer<F> {
         if self.is_disk_full
             && let Err(failure) = &prepared
         {
-            // `space` must continue to report a full disk after the failure was taken.
+            // Keep a copy of the failure, so that `space` continues to report a full disk.
             let source = std::io::Error::from(failure.source.kind());
             let failure_copy = failure.with_source(source);
             self.next = NextSegment::Done(Err(failure_copy));
@@ -298,7 +300,8 @@ impl<F: Files> SegmentPreparer<F> {
             .map_err(Failure::into_permanent)?;
 
         let mut larger = self.segment_dir.create(number, size, &self.stop);
-        // The larger segment is needed now, the spare files only later.
+        // On a full disk, remove the spare files and retry: the larger segment is needed now, the
+        // spares only later.
         if failed_for_full_disk(&larger) && !self.spares.is_empty() {
             self.segment_dir
                 .remove(self.spares.take_all())
@@ -306,7 +309,8 @@ impl<F: Files> SegmentPreparer<F> {
             larger = self.segment_dir.create(number, size, &self.stop);
         }
 
-        // Smaller batches still fit into the prepared segment.
+        // Without space for the larger segment, restore the prepared one, because smaller batches
+        // still fit into it.
         if failed_for_full_disk(&larger) {
             self.segment_dir
                 .rename(spare_number, number)

@@ -227,7 +227,7 @@ impl<F: Files> Reader<F> {
 
     fn try_read(&self, collected: &mut CollectedRecords) -> Result<ReadAttempt, ReadError> {
         let extents = self.locate_extents(collected.next_index, collected.bytes_max)?;
-        // Extents in one segment share a buffer.
+        // Group the extents by segment, so that those in one segment share a read buffer.
         for same_segment in extents.chunk_by(|one, other| Arc::ptr_eq(&one.segment, &other.segment))
         {
             let Extent { segment, .. } = same_segment
@@ -255,7 +255,7 @@ impl<F: Files> Reader<F> {
                         return Ok(ReadAttempt::Done);
                     }
 
-                    // The buffer may contain a part of the record that failed.
+                    // Clear the buffer, because it may contain a part of the record that failed.
                     collected.payloads.clear();
                     return match self.compacted_error(segment, collected.next_index) {
                         Some(error) => Err(error),
@@ -309,7 +309,7 @@ impl<F: Files> Reader<F> {
 fn to_read_error(error: OpenError, index: u64) -> ReadError {
     match error {
         OpenError::Io(failure) => failure.into(),
-        // There is no corrupt byte to report, only a missing file.
+        // Report a missing segment as an I/O error, because there is no corrupt byte to point to.
         OpenError::Corrupt {
             file,
             what: Corruption::SegmentMissing,
@@ -320,7 +320,8 @@ fn to_read_error(error: OpenError, index: u64) -> ReadError {
             offset,
             index,
         },
-        // The log was opened with this build, so the version was known then.
+        // An unknown version is corruption here, because it was known when this build opened the
+        // log.
         OpenError::UnknownVersion { file, .. } => ReadError::Corrupt {
             file,
             offset: 0,

@@ -171,7 +171,8 @@ pub(crate) fn recover<F: Files>(
         scan.apply_checkpoint(&segment, &mut window, number == superblock.segment_first)?;
         let chain_end = scan.follow_chain(&segment, &mut window)?;
 
-        // In earlier segments, the checkpoint of the next one verifies the end.
+        // Check the tail only in the last segment. The end of each earlier one is verified by the
+        // next segment's checkpoint.
         if number == superblock.segment_last {
             scan.check_end(&segment, &mut window, chain_end)?;
         }
@@ -256,8 +257,8 @@ impl<F: Files> RecoveryScan<F> {
             self.state.metadata = checkpoint.metadata;
             self.base = checkpoint.base;
         } else if header.watermark > self.state.end {
-            // When this segment was started, more of the previous one was durable than is valid
-            // now.
+            // The previous segment is corrupt: the checkpoint's watermark shows that more of it was
+            // durable than is valid now.
             let corruption = Corruption::Record {
                 durable: header.watermark,
             };
@@ -305,8 +306,8 @@ impl<F: Files> RecoveryScan<F> {
         let mut offset = self.state.end.offset;
         let mut chain = self.state.last_crc;
 
-        // The checkpoint may have changed the state. An incomplete batch at the end of the previous
-        // segment does not count.
+        // Start with an empty staged batch: the checkpoint may have changed the state, and an
+        // incomplete batch at the end of the previous segment does not count.
         self.reset_staged_batch();
 
         while let Some(header) = window.record(offset).map_err(read_error)? {

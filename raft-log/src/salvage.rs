@@ -154,7 +154,8 @@ impl<F: Files> Salvage<F> {
             snapshots,
         } = LogFileNames::from_listing(&names);
 
-        // The segments of an interrupted repair are only a part of a copy.
+        // Choose the first segment number of the repaired log. Reuse that of an interrupted repair,
+        // whose segments are only a partial copy.
         let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
             let in_use = superblock.as_ref().map(|found| found.content.segment_last);
             let highest = in_use

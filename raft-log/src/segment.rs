@@ -51,7 +51,7 @@ pub(crate) struct Segment<F: Files> {
     pub(crate) file: F::Handle,
     pub(crate) path: PathBuf,
     pub(crate) header: SegmentHeader,
-    /// See [`SegmentHeader::salt`].
+    /// The [seed](SegmentHeader::salt) of all record checksums in this segment.
     pub(crate) salt: u32,
 }
 
@@ -287,7 +287,8 @@ impl<F: Files> SegmentDir<F> {
             Err(BlockError::Corrupt) => None,
             Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
         };
-        // All logs name their segments alike, so a file can come from another directory.
+        // Reject a segment of another log. Its name does not reveal it, because all logs name their
+        // segments alike.
         if stored
             .as_ref()
             .is_some_and(|header| !self.belongs_to_log(header))
@@ -308,7 +309,7 @@ impl<F: Files> SegmentDir<F> {
 
         let expected = u64::from(header.size);
         let found = file.len().map_err(read_error)?;
-        // The header of an incomplete copy is valid, but the end of the file is missing.
+        // Check the length too, because an incompletely copied file has a valid header.
         if expected != found && self.salvage_boot.is_none() {
             let corruption = Corruption::SegmentLength { expected, found };
             return Err(OpenError::corrupt(
@@ -380,7 +381,8 @@ impl<F: Files> SegmentDir<F> {
             return Ok(None);
         };
 
-        // A shortened file may end before the padding of its last record.
+        // Round the size up to 8 bytes, because a shortened file may end before the padding of its
+        // last record.
         let size = length.saturating_add(7) & !7;
         let template = self.new_header(number, size, true);
         let guess = |epoch| SegmentHeader {
@@ -389,7 +391,8 @@ impl<F: Files> SegmentDir<F> {
             ..template
         };
 
-        // The boot number may come from an old segment, or from an outdated superblock.
+        // Try epochs on both sides of the boot number, which may come from an old segment or an
+        // outdated superblock.
         let earlier = (boot.saturating_sub(EPOCH_DISTANCE_MAX)..=boot).rev();
         let later = boot + 1..=NUMBER_MAX.min(boot + EPOCH_DISTANCE_MAX);
         let guesses = earlier.chain(later).map(guess);
@@ -441,7 +444,8 @@ pub(crate) fn unknown_version(file: PathBuf, found: u32) -> OpenError {
 impl<F: Files> Segment<F> {
     /// Whether the file is long enough for all the zeros that follow a write up to `end`.
     pub(crate) fn has_complete_terminator(&self, end: u32) -> io::Result<bool> {
-        // The size in a rebuilt header is only what is left of the file.
+        // Use the header's size only if the header is the stored one. A rebuilt header has only the
+        // size that is left of the file.
         let is_stored = read_header(&self.file)?.is_ok_and(|stored| stored == self.header);
         let size = if is_stored {
             self.header.size

@@ -132,12 +132,13 @@ pub(crate) fn choose_spares<F: Files>(
     // Visit the highest number first, to keep the file that was prepared as the next segment, and
     // then the files that were compacted last.
     for &number in numbers.iter().rev() {
-        // The files of a corrupt log may have the only copy of a record.
+        // Keep the segments in use, and the files of a corrupt log, which may have the only copy of
+        // a record.
         if in_use.contains(&number) || number < superblock.corrupt_below {
             continue;
         }
 
-        // A higher number is needed for a later segment, so no spare file may have it.
+        // Do not reuse a file with a number above `next`, because a later segment needs that name.
         let size = if number <= next {
             reusable_size(segment_dir, number)
         } else {

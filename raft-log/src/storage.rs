@@ -161,7 +161,7 @@ impl Storage for LogStorage {
     type Error = StorageError;
 
     fn load(&mut self) -> Result<Option<Recovered>> {
-        // The first job always has a hard state.
+        // Without a hard state the storage is empty, because the first persist job always has one.
         let Some(hard_state) = self.hard_state else {
             return Ok(None);
         };
@@ -239,7 +239,8 @@ impl Storage for LogStorage {
         let LogId { index, term } = snapshot.last;
         let metadata = to_stdvec(snapshot).expect(ALWAYS_ENCODABLE);
         match self.log.snapshots().save(index.0, term.0, &metadata, state) {
-            // A snapshot of the leader may arrive after a newer one.
+            // Ignore a superseded snapshot, because one from the leader may arrive after a newer
+            // one.
             Ok(_) | Err(SnapshotWriteError::Superseded { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }

@@ -46,7 +46,8 @@ pub(crate) struct SuperblockContent {
     pub(crate) identity: Vec<u8>,
     /// The first segment after the last repair. Files with lower numbers belong to the corrupt log.
     pub(crate) corrupt_below: u64,
-    /// See [`Batch::fallback`](crate::Batch::fallback). Empty if there is none.
+    /// The caller's [fallback](crate::Batch::fallback), a small value that survives the loss of all
+    /// segments. Empty if there is none.
     pub(crate) fallback: Vec<u8>,
 }
 
@@ -103,7 +104,7 @@ impl SuperblockContent {
                 segment: number(48)?,
                 offset: fields.u32(56)?,
             };
-            // A valid checksum does not make impossible numbers valid.
+            // Reject an impossible segment range or watermark, even though the checksum is valid.
             if !(1..=last.max(1)).contains(&first) || watermark.segment > last {
                 return None;
             }
@@ -120,7 +121,8 @@ impl SuperblockContent {
                 },
                 is_closed: fields.u32(460)? == 1,
                 identity: fields.bytes(64, identity_bytes)?.to_vec(),
-                // With a higher number, segments in use would be removed as corrupt.
+                // Reject a number above the first segment, or segments in use would be removed as
+                // corrupt.
                 corrupt_below: number(320).filter(|&below| below <= first)?,
                 fallback: fields.bytes(332, fallback_bytes)?.to_vec(),
             })

@@ -33,7 +33,8 @@ pub(crate) fn repair_tail<F: Files>(
     let from = if recovered.durable.segment == segment.header.number {
         u64::from(recovered.durable.offset)
     } else {
-        // Only earlier segments are known to be durable.
+        // Rewrite this segment from its first record, because only earlier segments are known to be
+        // durable.
         u64::from(SEGMENT_HEADER_BYTES)
     };
 

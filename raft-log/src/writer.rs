@@ -44,23 +44,26 @@ use queue::{BatchQueue, Rejected, WriterTask};
 pub struct OwnedBatch {
     /// A number chosen by the caller, which [`Completion`] repeats. It must rise with each batch.
     pub job: u64,
-    /// See [`Batch::fallback`].
+    /// Replaces the [fallback](Batch::fallback), a small value that survives the loss of all
+    /// segments.
     pub fallback: Option<Box<[u8]>>,
-    /// See [`Batch::metadata`].
+    /// Replaces the log's [metadata](Batch::metadata).
     pub metadata: Option<Bytes>,
-    /// The snapshot to mark.
+    /// The snapshot to record as the log's current one.
     pub snapshot: Option<SnapshotMark>,
-    /// See [`Batch::truncate_from`].
+    /// [Removes](Batch::truncate_from) all records from this index on.
     pub truncate_from: Option<u64>,
-    /// See [`Batch::append`].
+    /// The records to [append](Batch::append).
     pub records: Vec<OwnedRecord>,
-    /// See [`Batch::use_reserve`]. Batches before this one in the queue must fit as well.
+    /// Whether the records may use the space that is [reserved](Batch::use_reserve) for a full
+    /// disk. Batches before this one in the queue must fit as well.
     pub use_reserve: bool,
-    /// See [`Batch::remove_corrupt_files`].
+    /// Whether to [remove the corrupt files](Batch::remove_corrupt_files) that a repair has kept,
+    /// after this batch is durable.
     pub remove_corrupt_files: bool,
 }
 
-/// How to mark a snapshot.
+/// A snapshot to record as the log's current one, and whether it was taken here or received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotMark {
     /// The snapshot covers records of this log. See [`Batch::snapshot`].
@@ -142,7 +145,8 @@ pub enum Completion {
     Space(Space),
     /// [`Writer::retire_segments`] is done.
     Retired {
-        /// See [`Log::retire_segments`].
+        /// The last index of the log. Compacting up to it removes all [retired
+        /// segments](Log::retire_segments).
         last: u64,
     },
     /// The thread has ended and nothing more is written. A write failed, a batch was invalid
@@ -548,12 +552,12 @@ impl<F: Files> WriterThread<F> {
     fn compact(&mut self, up_to: u64) -> Result<(), WriteError> {
         match self.log.compact(up_to) {
             Err(WriteError::Invalid(error)) => tracing::warn!(%error, "compaction skipped"),
-            // Compaction is optional. The caller repeats it after the next snapshot.
+            // Skip the compaction on a full disk. The caller repeats it after the next snapshot.
             Err(WriteError::Full { .. }) | Ok(()) => {}
             Err(error) => return Err(error),
         }
 
-        // The compaction may have freed space for the next segment.
+        // Try again to prepare the next segment, because the compaction may have freed space.
         self.log.retry_space();
         Ok(())
     }
@@ -602,7 +606,8 @@ impl<F: Files> WriterThread<F> {
     fn commit(&mut self, batches: &[OwnedBatch]) -> Result<(), WriteError> {
         self.job_in_progress = batches.first().map(|batch| batch.job);
 
-        // Each batch can also have metadata and a truncation. Snapshots are rare.
+        // Reserve two more operations for each batch, for its metadata and its truncation.
+        // Snapshots are rare.
         let operation_count = batches.iter().map(|batch| batch.records.len() + 2).sum();
         let mut combined = Batch::with_capacity(operation_count);
         for batch in batches {

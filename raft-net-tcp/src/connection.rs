@@ -628,7 +628,7 @@ fn check_hello(theirs: &Hello, ours: &Hello, is_acceptor: bool) -> Result<u16, R
     } else {
         (ours, theirs)
     };
-    // An address may belong to another node by now.
+    // Check that the acceptor is the expected node, because its address may have been reused.
     match dialer.expected_node {
         Some(expected) if expected != acceptor.identity.node => Err(Refusal::WrongNode {
             expected,

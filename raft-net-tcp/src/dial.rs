@@ -184,7 +184,8 @@ impl Dial {
                 biased;
                 opened = &mut first => return opened,
                 Some(outcome) = retries.join_next() => {
-                    // An error is returned too, because the caller then retries sooner.
+                    // Return the first retry that finishes, even with an error, because the caller
+                    // then retries sooner.
                     if let Ok(Ok(opened)) = outcome {
                         return opened;
                     }

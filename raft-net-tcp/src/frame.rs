@@ -32,7 +32,7 @@ pub struct Frame {
 }
 
 impl fmt::Debug for Frame {
-    // Bodies may be secret and long, so logs must not contain them.
+    // Omits the body, which may be secret or long, and so does not belong in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Frame")
             .field("kind", &self.kind)

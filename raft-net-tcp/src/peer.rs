@@ -296,7 +296,8 @@ impl Reconnector {
                 ) => attempt,
                 changed = self.address.changed() => match changed {
                     Ok(()) => {
-                        // Earlier failures say nothing about a new address.
+                        // Reset the log's rate limit and the connect timeout, because earlier
+                        // failures were for the old address.
                         self.log.reset();
                         self.connect_timeout = self.dial.config.connect_timeout;
                         continue;
@@ -475,7 +476,7 @@ impl Reconnector {
             // The result is an error if the `Peer` was dropped during the delay.
             () = sleep(self.retry_delay.next()) => self.address.has_changed().map(drop),
             changed = self.address.changed() => {
-                // The backoff applied to the old address.
+                // Reset the backoff, because the failures were for the old address.
                 self.retry_delay.reset();
                 self.log.reset();
                 changed

@@ -134,7 +134,8 @@ fn find_equivalent_tip(
     let has_word = |wanted: &str| wanted == unknown || words.iter().any(|word| word == wanted);
 
     for (spelling, tip) in ETCDCTL_EQUIVALENTS {
-        // A single word may also be a misplaced key, as in `export auth`.
+        // Match a one-word spelling only against a command or an option. Elsewhere the word may be
+        // a misplaced key, as in `export auth`.
         let may_match = is_command || is_option || spelling.contains(' ');
         let mut spelling = spelling.split(' ');
         if may_match && spelling.clone().any(|word| word == unknown) && spelling.all(has_word) {
@@ -142,7 +143,7 @@ fn find_equivalent_tip(
         }
     }
 
-    // `etcdctl lock NAME COMMAND` needs no separator.
+    // Suggest `--` before the command of `lock`, because `etcdctl lock NAME COMMAND` needs none.
     let is_lock_command = !is_option && unknown != "lock" && has_word("lock");
     is_lock_command.then_some("`lock` takes one name; to run a command, put -- before it")
 }

@@ -40,7 +40,7 @@ pub(super) fn is_help(error: &Error) -> bool {
 /// Renders the help page that `words` ask for, as a clap error. Rendering builds all subcommands,
 /// which is too slow to do on every run.
 pub(super) fn render_help_page(mut root_command: Command, words: &[OsString]) -> Option<Error> {
-    // Building copies the global options to each subcommand.
+    // Build the clap command, which copies the global options to each subcommand.
     root_command.build();
 
     let commands = command_list(&root_command);

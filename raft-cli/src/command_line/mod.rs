@@ -203,7 +203,7 @@ fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
     let mut words = words.to_vec();
     let option = words.remove(words.iter().position(|word| word == "--prefix")?);
 
-    // Parsed without the option, the line shows which word was meant as the prefix.
+    // Parse the line without `--prefix`, to find the key argument that was meant as the prefix.
     let key = match try_parse::<L>(&words).ok()?.shell_command()? {
         ShellCommand::Get(get) => get.range.key,
         ShellCommand::Range(range) => range.key,
@@ -217,7 +217,8 @@ fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
         _ => None,
     }?;
 
-    // Other words may have the same text, as in `get get --prefix`.
+    // Try `--prefix` before each word that equals the key, because there may be several, as in `get
+    // get --prefix`.
     let before_command = words.iter().take_while(|word| *word != "--");
     let mut positions = before_command.enumerate().filter(|(_, word)| **word == key);
     positions.find_map(|(position, _)| {
@@ -235,7 +236,7 @@ fn full_usage(error: &clap::Error) -> Option<ContextValue> {
     };
 
     let mut command = Cli::command();
-    // Building copies the global options to each subcommand.
+    // Build the clap command, which copies the global options to each subcommand.
     command.build();
     // The first two words are `Usage:` and the name of the binary.
     for word in usage.to_string().split_whitespace().skip(2) {

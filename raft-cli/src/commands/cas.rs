@@ -58,7 +58,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         Err(error) => error,
     };
 
-    // In JSON, the error object has the current value.
+    // Print the key's current value in text mode only. In JSON, the error object has the value.
     if let WriteError::ConditionFailed {
         current: Some(current),
         ..
@@ -67,7 +67,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         && current.key == key
         && !context.output.is_json()
     {
-        // A closed output must not hide that the condition is false.
+        // Ignore a write error, so that the exit status still reports the failed condition.
         let _ = context.output.write_value(&current.value);
     }
     Err(conditions.failure(&key, error))

@@ -130,7 +130,7 @@ fn print_divergence_check(context: &mut Context, compared: &DivergenceReport) ->
             "not_compared": not_compared,
             "reported": Vec::from_iter(reported.iter().map(|problem| &problem.text)),
         }))?;
-        // The JSON object already says what is wrong.
+        // Print no separate JSON error, because the report above already describes the failure.
         return failure.map_or(Ok(()), |failure| Err(failure.without_json_error()));
     }
 
@@ -139,7 +139,7 @@ fn print_divergence_check(context: &mut Context, compared: &DivergenceReport) ->
     }
 
     match hashes.as_slice() {
-        // One hash is always equal to itself, which must not sound like a successful check.
+        // With a single member, say that nothing was compared, instead of reporting equal hashes.
         [(id, _)] => output.write_line(format_args!(
             "node {id} is the only member; there is nothing to compare"
         ))?,

@@ -91,7 +91,8 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
         let next = async {
             loop {
                 match observer.next().await {
-                    // The first response has proven the endpoints right, so wait out the outage.
+                    // Keep observing during an outage, because the first response has proven the
+                    // endpoints right.
                     Err(WatchError::Unavailable(failure))
                         if failure.cause != Cause::OtherCluster => {}
                     Err(WatchError::Compacted { .. }) => {

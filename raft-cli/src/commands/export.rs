@@ -56,7 +56,7 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     let header = export_format::header_line(revision, &prefix);
     context.output.write_raw(header.as_bytes())?;
 
-    // A bar between the lines of the export would garble both.
+    // Hide the progress bar if the export goes to the terminal, where they would garble each other.
     let bar = if context.output.is_terminal() {
         ProgressBar::hidden()
     } else {

@@ -61,7 +61,8 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
         let message = format!("there is no key {}", DisplayKey(&key));
         let mut failure = Failure::new(Exit::NotFound, message);
         failure.hint = no_match_hint(&KeyRange::Key(key)).map(Into::into);
-        // In JSON, the printed object already says that there is no such key.
+        // Print no separate JSON error, because the printed object already says that the key is
+        // missing.
         return Err(failure.without_json_error());
     };
 

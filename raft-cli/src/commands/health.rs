@@ -87,8 +87,9 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
         }
         sleep(RETRY_INTERVAL).await;
 
-        // A client stays with its first cluster, which may be about to halt. The shell keeps its
-        // client, so that later commands do not write to another cluster unnoticed.
+        // Reconnect if another cluster has appeared, because a client stays with its first cluster,
+        // which may be about to halt. The shell keeps its client, so that later commands do not
+        // write to another cluster unnoticed.
         if report.has_other_cluster && !context.is_shell {
             context.reconnect()?;
             committed = None;
@@ -112,7 +113,7 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
     };
 
     let mut warnings = Vec::new();
-    // Without a leader or a majority, a read would only wait until it fails.
+    // Try a linearizable read only with a leader and a majority. Otherwise it would just time out.
     if health.is_healthy() {
         if let Err(error) = context.client().confirm_quorum().await {
             health.add_read_failure(error);
@@ -241,7 +242,7 @@ fn print_health(context: &mut Context, report: HealthReport) -> Outcome {
         return Ok(());
     }
     let message = format!("unhealthy: {}", reasons.join("; "));
-    // In JSON, the object above already has the reasons.
+    // Print no separate JSON error, because the health report above already has the reasons.
     let failure = Failure::new(Exit::Unhealthy, message).without_json_error();
     Err(failure.hint(hint))
 }

@@ -74,7 +74,7 @@ fn print_leader(context: &mut Context, overview: &Overview) -> Outcome {
     let id = leader.id;
     let term = leader.term;
     let in_membership = leader.members.iter().find(|member| member.id == id);
-    // A leader that was just removed is not in its own membership.
+    // Fall back to the queried address, because a just removed leader is not in its own membership.
     let queried = overview.members.iter().find(|member| member.id == Some(id));
     let address = in_membership
         .map(|member| &member.address)
@@ -103,7 +103,7 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
         }
 
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
-        // If the cluster rejects this client, waiting longer does not help.
+        // Give up at the deadline, or at once if the cluster has rejected this client permanently.
         if is_late || context.client().permanent_failure().is_some() {
             return Err(no_leader_failure(&overview));
         }

@@ -73,7 +73,7 @@ pub(super) async fn lease(context: &mut Context, command: LeaseCommand) -> Outco
 async fn grant(context: &mut Context, ttl: Duration) -> Outcome {
     let lease = context.client().grant(ttl).await?;
     let ttl = lease.ttl();
-    // Dropping the lease would revoke it, but it has to outlive this command.
+    // Keep only the id, because dropping the `Lease` would revoke it when this command ends.
     let id = lease.into_id();
     let json = lease_json(id, ttl);
     Ok(context.output.write_result(format_lease_id(id), &json)?)
@@ -103,7 +103,7 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
         print_renewal(context, id, ttl)?;
     }
 
-    // The task ends only with a failure.
+    // Return the failure of the renewal task, which never ends for another reason.
     match task.join_next().await {
         Some(Ok(failure)) => Err(failure),
         _ => Err(Failure::new(Exit::Other, "the lease is no longer renewed")),
@@ -130,7 +130,7 @@ async fn renew_until_ended(
         // not outlive its cluster.
         let _ = tokio::time::timeout(ttl / 3, client.wait_for_permanent_failure()).await;
 
-        // A request that hangs must leave time for another one before the lease expires.
+        // Limit each renewal to a third of the TTL, so that a hanging one leaves time for a retry.
         let client = client.timeout(timeout.min(ttl / 3));
         let ttl = loop {
             match client.keep_alive(id).await {
@@ -228,7 +228,7 @@ pub(super) async fn clean_up_after_failed_write(
     error: &WriteError,
 ) {
     match lease {
-        // The write may still be applied, and then it needs its lease.
+        // Keep the lease if the write's outcome is unknown, because the write may still be applied.
         Some(lease) if error.maybe_applied() => {
             let _ = lease.into_id();
         }

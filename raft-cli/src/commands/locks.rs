@@ -143,7 +143,8 @@ async fn find_lock_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Byte
             .keys_only()
             .first_page()
             .await?;
-        // The keys of the lock `jobs` start with `jobs/`, but its name does not.
+        // Filter the lock names by the prefix again: `jobs/` matches the keys of the lock `jobs`,
+        // but not its name.
         let page_names = page
             .kvs
             .iter()
@@ -160,7 +161,7 @@ async fn find_lock_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Byte
 
 /// Reads the clients of a lock. None if it is free.
 async fn read_queue(context: &Context, name: Bytes) -> Result<Option<LockQueue>, Failure> {
-    // One reply is enough, because it counts the clients that it leaves out.
+    // Read only the front of the queue. The reply still counts the clients that it leaves out.
     let query = lock_queue::front_query(&name, QUEUE_SHOWN_MAX);
     let (_, listed) = raw::read(&context.client_without_deadline(), query, false).await?;
     let Some(oldest) = listed.kvs.first() else {

@@ -157,7 +157,7 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
                 return print_notes(context, [format!("node {id}: {advice}")]);
             }
 
-            // A voter that lost its disk becomes a voter again, also without --voter.
+            // Wait for promotion also without --voter if the member is a voter that lost its disk.
             let promotable =
                 |member: &MemberInfo| member.id == id && member.kind == MemberKind::Promotable;
             if voter || members.iter().any(promotable) {
@@ -204,9 +204,9 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
     }
 }
 
-/// Prints the members, and what keeps standbys from replacing voters.
+/// Prints the members, and any reasons why standbys cannot replace dead voters.
 async fn list_members(context: &mut Context, changed: Option<bool>) -> Outcome {
-    // Only the leader is sure to know the newest membership.
+    // Take the members from the leader, because other nodes may have an outdated membership.
     let overview = wait_for_leader(context).await?;
     let members = overview.leader().map_or(&[][..], |leader| &leader.members);
     let members = member_infos(members);
@@ -389,7 +389,8 @@ async fn wait_for_promotion(
         let overview = fetch_overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
-            // Only the member and the leader can know why it does not catch up.
+            // Collect the problems that the member and the leader report, to explain a failed
+            // catch-up.
             errors = format_node_problems(&overview, [id, leader.id]);
         }
     }

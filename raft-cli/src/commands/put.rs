@@ -123,7 +123,7 @@ pub(super) fn print_written(
     with_previous: bool,
     lease: Option<Lease>,
 ) -> Outcome {
-    // The lease must outlive this command, so it is not revoked here.
+    // Keep only the lease's TTL and id, because dropping the `Lease` would revoke it.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
     let output = &mut context.output;
 

@@ -106,7 +106,8 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
         RoleCommand::Remove { name } => {
             let change = |access: &mut Access| {
                 find_role(access, &name)?;
-                // The store rejects a document in which a user has a missing role.
+                // Fail with a hint if a user still has the role, because the store would reject the
+                // removal.
                 let mut users = access.users.iter();
                 if let Some((user, _)) = users.find(|(_, user)| user.roles.contains(&name)) {
                     let message = format!("user {user} has the role {name}");

@@ -89,7 +89,7 @@ async fn scrub_node(
 ) -> Result<ScrubReport, NotScrubbed> {
     let id = node.status.map_err(NotScrubbed::Failed)?.id;
     let request_report = async |start| {
-        // A load balancer may choose another node if the connection was lost.
+        // Check the node's id each time, because a load balancer may reconnect to another node.
         let status = raw::status(&client, &node.address).await;
         if status.map_err(NotScrubbed::Failed)?.id != id {
             let reason = "another node answers at its address now".to_owned();
@@ -114,7 +114,7 @@ async fn scrub_node(
                 progress_at = Instant::now();
             }
             Ok(_) if is_overdue => break,
-            // An election may make a node reject requests for a moment.
+            // Keep polling after a failed request, because an election causes brief rejections.
             Ok(_) | Err(NotScrubbed::Failed(_)) if !is_overdue => {}
             failed => return failed,
         }

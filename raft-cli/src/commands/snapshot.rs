@@ -88,7 +88,7 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
             let directory = BackupDirectory::open(&file)?;
             let saved = save(context, &directory.new_file, false).await?;
             print_note(format_args!("saved {}", directory.new_file.display()));
-            // A backup that could not be verified must not replace verified ones.
+            // Delete old backups only if the new one could be verified.
             if !matches!(saved, Verified::Nothing) {
                 directory.keep_newest(keep)?;
             }
@@ -142,7 +142,8 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verifie
     let mut finished = pin!(run_blocking(move || writer.finish::<BackupState>()));
     let backup = tokio::select! {
         backup = &mut finished => backup?,
-        // Until the file has its final name, removing it is enough to stop the other thread.
+        // On a signal, cancel by removing the partial file, which the writing thread then cannot
+        // rename.
         () = caught.wait_for_signal() => match partial_file.map(std::fs::remove_file) {
             Some(Ok(())) => return Err(interrupted()),
             // The file has its final name already, or the backup is for a pipe. Finish that; a

@@ -79,7 +79,8 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         }
 
         if !args.watch {
-            // One member's status is enough, because it shows what is wrong with the others.
+            // Succeed if any member has responded, because its status shows what is wrong with the
+            // others.
             let any_responded = overview.members.iter().any(|member| member.status.is_ok());
             if !any_responded {
                 return Err(no_response_failure(&overview).without_json_error());
@@ -208,7 +209,7 @@ fn render_status(overview: &Overview, wide: bool, options: &ClusterOptions) -> S
 /// Formats how many keys there are, and how full the store is. None if the nodes have no keys to
 /// count, or do not tell this user the size.
 fn storage_usage_text(overview: &Overview) -> Option<String> {
-    // Prefer the leader's status, because the leader's storage quota is the one in force.
+    // Prefer the leader's status, because only the leader's storage quota is enforced.
     let members = overview.members.iter();
     let statuses = members.filter_map(|member| member.status.as_ref().ok());
     let newest = statuses.max_by_key(|status| status.applied);

@@ -117,7 +117,8 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
                     }
                 }
 
-                // A role or another grant may still cover the same keys.
+                // List the user's remaining grants and roles, because they may still cover the
+                // revoked keys.
                 let roles = user.roles.iter().map(|role| format!("role {role}"));
                 let grants = user.grants.iter().map(KeyGrant::to_string);
                 let remaining: Vec<String> = grants.chain(roles).collect();
@@ -136,7 +137,7 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
                     _ => failure,
                 })?;
                 access.users.remove(&name);
-                // The certificate of the user stays valid, so the name must stay known.
+                // Record the name as removed, because the user's certificate stays valid.
                 access.removed.insert(name.clone());
                 Ok(format!("removed user {name}"))
             };
@@ -217,7 +218,8 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
 
     let change = |access: &mut Access| {
         let user = match name {
-            // The user `admin` has no entry before its first token.
+            // Create the entry of `admin` if needed, because that user has none before its first
+            // token.
             ADMIN => access.users.entry(name.to_owned()).or_default(),
             name => find_user(access, name)?,
         };
@@ -237,7 +239,8 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
 
 async fn revoke_token(context: &mut Context, name: &str, id: &str) -> Outcome {
     let change = |access: &mut Access| {
-        // `find_user` would reject `admin`, which can have tokens too.
+        // Look up the user directly, because `find_user` would reject `admin`, which can have
+        // tokens.
         let missing = || not_found(format!("user {name} has no token {id}"));
         let tokens = &mut access.users.get_mut(name).ok_or_else(missing)?.tokens;
         let at = tokens.iter().position(|token| token.hash.id() == id);
@@ -249,7 +252,7 @@ async fn revoke_token(context: &mut Context, name: &str, id: &str) -> Outcome {
 
 async fn list_users(context: &mut Context) -> Outcome {
     let (reply, mut access) = read_access(context).await?;
-    // Without tokens, `admin` has no entry, but it always exists.
+    // Always list `admin`, which has no entry in the document unless it has tokens.
     access.users.entry(ADMIN.to_owned()).or_default();
     let mut data: BTreeMap<String, u64> = reply.data_bytes.into_iter().collect();
 

@@ -164,7 +164,8 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     check_command(context, &args)?;
     check_prev_option(context, args.prev)?;
 
-    // A watch of the wrong keys is silent, so the user would wait in vain.
+    // Warn now about a key that looks like a prefix, because a watch of the wrong keys stays
+    // silent.
     print_no_match_hint(&keys);
     if let KeyRange::Range(from, Some(to)) = &keys
         && args.command.is_empty()
@@ -183,7 +184,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     if args.initial {
         let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
         while let Some(page) = pages.next().await? {
-            // All pages show the revision of the first.
+            // Start the watch right after the revision of this listing, which all pages share.
             args.rev.get_or_insert(page.header.revision + 1);
 
             for kv in page.kvs {
@@ -254,7 +255,7 @@ async fn follow_batches(
         let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
         let mut revision = 0;
         while let Some(page) = pages.next().await? {
-            // All pages show the revision of the first.
+            // Start the watch right after the revision of this listing, which all pages share.
             revision = *args.rev.get_or_insert(page.header.revision + 1) - 1;
             for kv in page.kvs {
                 batch.add(&event_json(
@@ -342,8 +343,7 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
         return Ok(());
     };
 
-    // The lines of the shell may come from another process, which must not be able to run commands
-    // here.
+    // Reject COMMAND in the shell, whose input may come from a process that must not run programs.
     if context.is_shell {
         return Err(Failure::usage(
             "the shell cannot run a command; run `raft-cli watch`",
@@ -408,7 +408,7 @@ pub(super) fn text_change(event: &Event) -> Option<TextChange<'_>> {
 fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
     let (kind, mut object, previous) = match event {
         Event::Put { kv, previous } => ("put", kv_json(kv), previous.as_ref()),
-        // The other fields are those of the deleted key, and belong to `previous`.
+        // Print only the key of a deletion. The deleted value and revisions go into `previous`.
         Event::Deleted { previous } => (
             "delete",
             json!({ "key": bytes_json(&previous.key) }),
@@ -459,8 +459,8 @@ impl OutageReporter {
                 self.client.confirm_quorum().await
             };
             let (output, outage) = tokio::select! {
-                // A change proves that the cluster responds, even if a check has failed at the same
-                // time.
+                // Prefer a change to a simultaneous failed check, because a change proves that the
+                // cluster responds.
                 biased;
                 next = &mut next => (Some(next), None),
                 read = check => match read {

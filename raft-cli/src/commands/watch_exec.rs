@@ -21,7 +21,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::DisplayKey;
 use crate::system;
 
-/// Fails unless `program` is an executable file. A plain name is looked up in PATH.
+/// Fails unless `executable` is an executable file. A plain name is looked up in PATH.
 pub(super) fn check_executable_exists(executable: &OsStr) -> Outcome {
     let path = Path::new(executable);
     let is_executable = |path: &Path| {

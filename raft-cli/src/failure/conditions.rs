@@ -48,7 +48,8 @@ impl WriteConditions {
         let current = current.filter(|current| current.key == key);
         let key = DisplayKey(key);
         let Some(current) = current else {
-            // Revision 0 asks for a missing key, so that condition holds.
+            // Report a missing key only if a condition needs the key. Revision 0 expects it to be
+            // missing.
             let needs_key =
                 self.revision.is_some_and(|revision| revision != 0) || self.value.is_some();
             let no_key = needs_key.then(|| format!("there is no key {key}"));

@@ -111,7 +111,8 @@ impl Failure {
     /// Records how many keys the earlier transactions of a command have written.
     pub(crate) fn with_keys_written(mut self, keys: u64) -> Failure {
         self.keys_written = keys;
-        // A script takes "unavailable" to mean that nothing was changed.
+        // After a partial write, exit as "unknown", because "unavailable" promises that nothing
+        // changed.
         if keys > 0 && self.exit == Exit::Unavailable {
             self.exit = Exit::Unknown;
         }

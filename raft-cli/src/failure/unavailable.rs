@@ -37,18 +37,17 @@ impl Failure {
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
         } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
-            // For other causes, the states of the endpoints do not explain the failure.
+            // Give no hint for other causes, which the states of the endpoints do not explain.
             None
         } else if any_endpoint(is_disk_full) {
-            // Waiting does not help against a full disk, whatever the other nodes report.
+            // Report a full disk before other problems, because waiting does not help against it.
             Some(
                 "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
             )
         } else if advice.is_some() {
             advice.as_deref()
         } else if any_endpoint(is_bootstrapping) && !any_endpoint(knows_leader) {
-            // If another node knew a leader, the cluster would exist, and only this node would be
-            // missing.
+            // No node knows a leader, so the whole cluster awaits its bootstrap, not only one node.
             Some(BOOTSTRAP_HINT)
         } else if any_endpoint(knows_leader) && any_endpoint(has_tls_mismatch) {
             Some(TLS_HINT)
@@ -59,7 +58,8 @@ impl Failure {
         } else if any_endpoint(rejects_temporarily)
             && any_endpoint(|state| *state == EndpointState::NotAsked)
         {
-            // A stale read asks only one node, so nothing is known about a majority.
+            // Suggest another member, not recovery: a stale read asks only one node, so the quorum
+            // may be intact.
             Some("name another member first in --endpoints; `raft-cli status` lists them")
         } else if any_endpoint(has_responded) {
             Some(
@@ -157,7 +157,7 @@ pub(crate) fn no_response_hint<'a>(
         }
     }
 
-    // From the most specific reason to the most general one.
+    // Choose the hint for the most specific reason that any endpoint has shown.
     if is_other_cluster {
         OTHER_CLUSTER_HINT
     } else if is_unauthenticated {

@@ -74,7 +74,7 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
     let start = line.len() - word.len();
 
     let mut shell = ShellLine::command();
-    // Building adds the command `help`, and determines which options take a value.
+    // Build the clap command, which adds `help` and determines which options take a value.
     shell.build();
     let (command, arguments) = find_command(&shell, &previous_words);
 

@@ -67,7 +67,8 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
 
         let text = str::from_utf8(&line).map(|line| line.trim_end_matches(['\r', '\n']));
         if text.is_ok_and(word_splitting::is_unfinished) {
-            // The next lines may be the rest of a value, and must not run as commands.
+            // Stop at an unfinished line, because the next lines may be the rest of a value, not
+            // commands.
             let message = "unclosed quotation mark or final backslash; no later line was run";
             let failure = Failure::new(first_failure_status.unwrap_or(Exit::Usage), message);
             return Err(failure
@@ -147,7 +148,8 @@ fn run_interactive(runtime: &Runtime, context: &mut Context) -> Outcome {
         }));
         match editor.readline(PROMPT) {
             Ok(line) => {
-                // The shell also works without a history.
+                // Ignore a failure to record the line, because the shell also works without a
+                // history.
                 let _ = editor.add_history_entry(&line);
 
                 // Disable completion while the command may ask for a confirmation.
@@ -217,7 +219,7 @@ fn report_line_result(
 
 fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<ShellFlow, Failure> {
     let mut words = word_splitting::split(line)?;
-    // Hints name whole commands, which the user may paste.
+    // Drop a leading `raft-cli`, so that the user can paste the commands that hints suggest.
     if words.first().is_some_and(|word| word == "raft-cli") {
         words.remove(0);
     }
@@ -225,7 +227,7 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Shel
     match words.first().map(|word| word.to_string_lossy()).as_deref() {
         None => return Ok(ShellFlow::Continue),
         Some("exit" | "quit") if words.len() == 1 => return Ok(ShellFlow::Exit),
-        // The parser would only say that there is no such command.
+        // Explain why `lock` is unavailable. The parser would only report an unknown command.
         Some("lock") => {
             return Err(Failure::usage(
                 "the shell cannot hold a lock; run `raft-cli lock`",

@@ -39,7 +39,8 @@ impl StopSignals {
         tokio::select! {
             Some(()) = self.interrupt.recv() => SIGINT,
             Some(()) = self.terminate.recv() => SIGTERM,
-            // The runtime is shutting down.
+            // Wait forever if both signal streams have closed, because the runtime is shutting
+            // down.
             else => std::future::pending().await,
         }
     }
@@ -66,7 +67,7 @@ pub(crate) fn end_if_interrupted(status: u8) {
     let is_interrupted =
         caught.any(|signal| is_from_terminal(&signal) || status == SIGINT_EXIT_STATUS);
 
-    // The kernel does not end process 1 of a container by a signal that has no handler.
+    // Do not raise SIGINT as process 1 of a container, which the kernel would not end by it.
     if is_interrupted && std::process::id() != 1 {
         // If raising the signal fails, the caller exits with `status`.
         let _ = emulate_default_handler(SIGINT);

@@ -73,7 +73,7 @@ impl CallGenerator {
     /// with an entry, and even groups with a snapshot.
     pub(super) fn generate(group: u64, changes: usize) -> Vec<Step> {
         let mut history = Self::new(group);
-        // The first process ends before it has stored a job.
+        // Begin with a restart before any job is stored.
         history.restart();
         history.restart();
         history.vote();
@@ -202,11 +202,11 @@ impl CallGenerator {
         self.hard_state.commit = last.index;
         self.steps.push(Step::SaveSnapshot(snapshot.clone()));
 
-        // The node may crash before it records the snapshot.
+        // Sometimes simulate a crash after the snapshot is saved, but before a job records it.
         if self.rng.below(4) == 0 {
             return self.restart();
         }
-        // A later snapshot is complete before this one is recorded.
+        // Usually save a later snapshot too, before a job records the first one.
         let later = self.random_position();
         let has_later = later != snapshot;
         if has_later {
@@ -218,7 +218,7 @@ impl CallGenerator {
         if has_later && self.rng.below(2) == 0 {
             self.record_snapshot(later);
         }
-        // The same snapshot may also arrive from the leader late, or twice.
+        // Sometimes save the same snapshot again, as if it arrived from the leader late or twice.
         if self.rng.below(2) == 0 {
             self.steps.push(Step::SaveSnapshot(snapshot));
         }
@@ -262,7 +262,8 @@ impl CallGenerator {
         self.hard_state.commit = self.hard_state.commit.plus(distance);
         let snapshot = snapshot_of_membership(self.id_at(self.hard_state.commit));
         self.steps.push(Step::SaveSnapshot(snapshot.clone()));
-        // After a crash before the snapshot is recorded, the leader sends it again.
+        // Sometimes simulate a crash before the snapshot is recorded. The leader then sends it
+        // again.
         if self.rng.below(3) == 0 {
             self.restart();
             self.steps.push(Step::SaveSnapshot(snapshot.clone()));

@@ -200,7 +200,7 @@ impl Checker {
             let call = format!("`load_snapshot` at {}", snapshot.last);
             let found = self.expect_ok(&call, storage.load_snapshot(snapshot.last));
 
-            // Only the recorded snapshot has to be there.
+            // Accept a missing snapshot, unless it is the one that a job has recorded last.
             if found.is_some() || self.model.snapshot.as_ref() == Some(snapshot) {
                 let found = found.map(|state| String::from_utf8_lossy(&state).into_owned());
                 self.expect_eq(&call, found, Some(state_of(snapshot)));
@@ -210,7 +210,8 @@ impl Checker {
 
     fn compare_reads(&self, storage: &mut impl Storage) {
         self.compare_snapshots(storage);
-        // The suite applies no entry, so this finds a commit index in place of the applied one.
+        // Expect no applied entry, because the suite applies none. This catches a storage that
+        // returns its commit index instead.
         let applied = self.expect_ok("`applied`", storage.applied());
         self.expect_eq("`applied`", applied.unwrap_or(LogId::ZERO), LogId::ZERO);
 
@@ -223,7 +224,8 @@ impl Checker {
             self.expect_eq("the content of an entry from `fetch`", found, expected);
         }
 
-        // The log may have been compacted or truncated since the core has asked.
+        // Fetch outside of the log's range too, because a log may be compacted or truncated after
+        // the core has asked for entries.
         self.fetch(storage, Index(1), last.id.index, usize::MAX);
         let beyond = last.id.index.next();
         let found = self.fetch(storage, beyond, beyond, usize::MAX);

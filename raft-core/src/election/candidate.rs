@@ -123,13 +123,13 @@ impl Raft {
             && campaign.own_vote_job.is_some_and(|own| own <= job)
         {
             campaign.own_vote_job = None;
-            // A node that is being removed may still have to lead, but its vote does not count
-            // (thesis §4.2.2).
+            // Count this node's vote only if it is a member. A node that is being removed may still
+            // have to lead, but its vote does not count (thesis §4.2.2).
             if membership.contains(me) {
                 campaign.votes.insert(me.node, true);
             }
 
-            // The requests are sent only now, so the voters get a whole timeout from here on.
+            // Restart the election timeout, because the `RequestVote` messages are sent only now.
             self.draw_election_timeout();
             self.count_votes();
         }
@@ -147,7 +147,8 @@ impl Raft {
 
         let vote_of = |node| campaign.votes.get(&node).copied();
         match quorum::tally(self.membership(), vote_of) {
-            // This node's own vote follows the same rules as its vote for another candidate.
+            // Start no election if this node would deny a vote to its own log, because it has lost
+            // entries.
             Tally::Won if pre_vote && !self.is_up_to_date(self.log.last()) => {}
             // A majority would vote for this node, so a real election is worth the new term.
             Tally::Won if pre_vote => self.become_candidate(false),
@@ -186,9 +187,9 @@ impl Raft {
         {
             campaign.votes.insert(from.node, granted);
             if !granted {
-                // The vote is probably split, so this term gets no leader. The paper waits for a
-                // whole timeout (§5.2). The timeout's random part is enough to separate the next
-                // campaigns.
+                // Campaign again soon after a rejection, because the vote is probably split. The
+                // paper waits for a whole timeout (§5.2). The timeout's random part is enough to
+                // separate the next campaigns.
                 //
                 // If other votes are still on their way, a short delay may lose them. That is rare
                 // when the timeout is much longer than a round trip, and costs one more campaign.

@@ -83,7 +83,8 @@ impl Raft {
 
     /// How many election timeouts longer than a healthy voter this node waits before it campaigns.
     fn election_penalty_timeouts(&self) -> u32 {
-        // Each of these problems would keep this node from serving some requests as the leader.
+        // Add a penalty for each problem that would keep this node from serving some requests as
+        // the leader.
         let has_stalled = self.is_driver_stalled() || self.has_just_failed_to_replicate();
         let stall_penalty = STALL_PENALTY_TIMEOUTS * u32::from(has_stalled);
         stall_penalty
@@ -105,7 +106,8 @@ impl Raft {
     /// Shortens the election timeout to slightly more than `least_ticks`. `behind` is a voter with
     /// an older log, for whose campaign this node does not wait.
     pub(crate) fn campaign_soon(&mut self, least_ticks: u32, behind: Option<NodeId>) {
-        // A leader is not waiting for anyone, and a candidate's election is already running.
+        // Keep the timer of a leader, which waits for nobody, and of a candidate, whose election is
+        // already running.
         if matches!(self.role, Role::Leader(_) | Role::Candidate(_)) {
             return;
         }
@@ -121,7 +123,8 @@ impl Raft {
             self.draw_delay_by_priority(quarter)
         };
 
-        // An impaired voter must campaign later than the healthy voter in the next slot.
+        // Add a delay for an impaired voter, so that it campaigns after the next healthy voter in
+        // the order.
         let delay = quarter.max(2 * self.config.heartbeat_ticks);
         let impairment = u64::from(delay) * u64::from(self.election_penalty_timeouts());
         let wait = u64::from(least_ticks) + 1 + slot_ticks + impairment;
@@ -136,8 +139,9 @@ impl Raft {
 
     /// Handles the expiry of the election timeout: starts a campaign, if this node may.
     pub(crate) fn on_election_timeout(&mut self) {
-        // The last term and vote are not on disk yet. Requests of a new campaign would have to wait
-        // for them too. If this is a vote for another candidate, give it time to win afterwards.
+        // Postpone the election while the term and vote are not on disk, because new requests would
+        // have to wait for them too. If the vote is for another candidate, that gives it time to
+        // win.
         if self.pending_writes.hard_state_job().is_some() {
             self.draw_election_timeout();
             return;
@@ -165,7 +169,8 @@ impl Raft {
         self.draw_election_timeout();
         // Learners also stop sending clients and reads to a silent leader.
         self.leader = None;
-        // This node may have been removed while it was disconnected. Then no leader contacts it.
+        // Ask the voters whether this node was removed while it was disconnected, because no leader
+        // contacts a removed node.
         if self.may_be_member() {
             self.ask_whether_removed();
         }

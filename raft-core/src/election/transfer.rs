@@ -162,8 +162,8 @@ impl Raft {
             return Err(TransferError::UnknownNode(node));
         };
 
-        // In a joint configuration, a voter that is only in the old configuration is about to lose
-        // its vote.
+        // Reject a target that is not among the new voters. During joint consensus, a voter that is
+        // only in the old configuration is about to lose its vote.
         if !self.membership().voters().contains(&node) {
             return Err(TransferError::NotAVoter(node));
         }
@@ -216,18 +216,20 @@ impl Raft {
         let voters = self.membership().voters().iter();
         let peers = voters.filter_map(|node| leadership.peers.get(node));
         peers
-            // A silent target would only cost the time until the transfer is given up.
+            // Skip silent peers: a transfer to them would only block writes until it times out.
             .filter(|peer| {
                 peer.has_responded && self.now - peer.last_response_at < timeout && condition(peer)
             })
-            // A target that cannot win would only depose this leader.
+            // Skip peers that reach no quorum: they would depose this leader, and then lose the
+            // election.
             .filter(|peer| !peer.lacks_quorum)
             .max_by_key(|peer| {
                 let member = self.membership().member(peer.member.node);
                 (
                     peer.is_unusable != Some(true),
                     !peer.is_disk_full,
-                    // A priority must not select a target that first needs many entries.
+                    // Rank having all committed entries above the priority, so that the target need
+                    // not catch up first.
                     peer.match_index >= self.commit,
                     Reverse(peer.stalls.longest_ticks()),
                     // After a failed transfer to this peer, try each of the other voters first.
@@ -238,9 +240,11 @@ impl Raft {
                     ),
                     member.map_or(0, |member| member.priority),
                     !leadership.slow_members.contains(peer.member.node),
-                    // A former slow leader may seem fast only because a follower has less work.
+                    // Avoid the previous leader if it was slow. It may seem fast now only because a
+                    // follower has less work.
                     self.slow_predecessor() != Some(peer.member.node),
-                    // A disk that was not measured must not seem to be the fastest.
+                    // Prefer peers with a measured fsync latency, so that an unmeasured disk does
+                    // not rank as the fastest.
                     peer.delays.sync_micros.is_some(),
                     Reverse(peer.delays.sync_micros),
                     peer.match_index,
@@ -300,7 +304,7 @@ impl Raft {
         };
 
         let peer = leadership.peers.get(&transfer.to.node);
-        // Entries that were proposed before the transfer may still be in flight.
+        // Send `TimeoutNow` only once, and only when the target has acknowledged the whole log.
         if transfer.timeout_now_sent_at.is_some() || peer.is_none_or(|peer| peer.match_index < last)
         {
             return;
@@ -311,7 +315,8 @@ impl Raft {
         let must_step_down = transfer.must_step_down;
         self.send_timeout_now(to);
 
-        // A leader without a vote has nothing to wait for. Its followers will find the new leader.
+        // A leader that has lost its vote steps down at once. Its followers will find the new
+        // leader.
         if must_step_down {
             self.become_follower(self.term, None);
         }
@@ -328,7 +333,7 @@ impl Raft {
     /// leader that is about to step down. This avoids an election timeout without a leader.
     pub(crate) fn transfer_without_catch_up(&mut self, condition: impl Fn(&Progress) -> bool) {
         let last = self.log.last().index;
-        // There is no time to send missing entries.
+        // Consider only peers with the whole log, because there is no time to send missing entries.
         let is_ready = |peer: &Progress| peer.match_index >= last && condition(peer);
         if let Some(to) = self.best_transfer_target_where(is_ready) {
             self.send_timeout_now(to);
@@ -345,8 +350,8 @@ impl Raft {
             return;
         };
 
-        // The target ignores a `TimeoutNow` that arrives after a newer heartbeat. So each heartbeat
-        // makes another `TimeoutNow` necessary.
+        // Repeat `TimeoutNow` with each heartbeat, because the target ignores one that arrives
+        // after a newer heartbeat.
         let heartbeat_due = self.now >= leadership.next_heartbeat_at;
         // Read rounds postpone the regular heartbeat, so the `TimeoutNow` is also repeated by its
         // own age.
@@ -378,12 +383,12 @@ impl Raft {
         self.outbox
             .push(Effect::Event(Event::TransferAborted { to, why }));
 
-        // Without a vote, this node cannot continue as the leader.
+        // Step down despite the failed transfer if this node is no longer a voter.
         if transfer.must_step_down {
             self.become_follower(self.term, None);
         } else {
-            // During the transfer, a joint configuration may have been committed, but could not be
-            // left.
+            // Resume the membership change: a joint configuration that was committed during the
+            // transfer could not be left.
             self.continue_membership_change();
         }
     }
@@ -400,7 +405,7 @@ impl Raft {
         }
     }
 
-    // ---- the target ----
+    // ---- leadership transfer on the target node ----
 
     /// Handles `TimeoutNow`: starts an election without pre-votes. Its `RequestVote` is marked as a
     /// transfer, so that voters grant it although they still hear from the leader.
@@ -411,7 +416,8 @@ impl Raft {
         id: RequestId,
         slow: Option<SlowLeader>,
     ) {
-        // A later message of the leader shows that it may have given up the transfer.
+        // Accept `TimeoutNow` only if it is the current leader's newest request. After a later
+        // message, the leader may have given up the transfer.
         let is_current = term == self.term
             && self.leader == Some(from)
             && id.number > self.leader_request_number;
@@ -421,9 +427,10 @@ impl Raft {
 
         if is_current
             && is_voter
-            // The leader may not know yet that this node has lost entries.
+            // Do not campaign if this node has lost entries, which the leader may not know yet.
             && self.is_up_to_date(self.log.last())
-            // Without its state machine, a leader could not serve clients.
+            // Do not campaign while a snapshot is being installed, because this node could not
+            // serve clients.
             && !self.snapshots.is_replacing_state()
             && !self.is_driver_stalled()
             && matches!(self.role, Role::Follower)

@@ -37,9 +37,11 @@ impl Raft {
 
         self.election_timer.has_just_voted = false;
         let role = core::mem::replace(&mut self.role, Role::Follower);
-        // Clients of a former leader must not wait for outcomes that never come.
+        // If this node was the leader, end its pending requests, so that their clients do not wait
+        // forever.
         if let Role::Leader(leadership) = role {
-            // A leader has no election timeout, so the old one may have passed long ago.
+            // Restart the election timeout. It does not run on a leader, so its deadline may have
+            // passed long ago.
             self.draw_election_timeout();
             self.end_leadership(*leadership);
         }
@@ -85,13 +87,14 @@ impl Raft {
         self.leader_request_number = 0;
         self.disk_full.forget_rejected_append();
 
-        // Even committed entries have to be compared with the new leader's log. Leader Completeness
-        // (paper §5.4.3) holds only while no disk forgets.
+        // Forget how far this log matches the leader's. Even committed entries have to be compared
+        // with the new leader's log. Leader Completeness (paper §5.4.3) holds only while no disk
+        // forgets.
         self.verified_index = Index::ZERO;
 
         self.pending_writes.hard_state_changed();
-        // Messages that still wait for the disk belong to the old term. Like any message, they may
-        // be lost.
+        // Drop the messages that still wait for the disk, because they belong to the old term. Raft
+        // tolerates lost messages.
         self.outbox.drop_held();
     }
 
@@ -105,7 +108,7 @@ impl Raft {
         let me = self.me();
         self.leader = Some(me);
         self.election_timer.is_leader_disconnected = false;
-        // A majority has elected this node, so any reports of its removal are wrong.
+        // Forget any reports that this node was removed, because a majority has just elected it.
         self.removal_reports.clear();
 
         self.role = Role::Leader(Box::new(Leadership {
@@ -121,8 +124,7 @@ impl Raft {
             slow_members: SlowMembers::default(),
         }));
 
-        // The leader does not know yet how far the other logs match its own (nextIndex and
-        // matchIndex, paper fig. 2).
+        // Start each peer's `nextIndex` and `matchIndex` at their initial values (paper fig. 2).
         self.sync_peers_with_membership();
 
         // A leader can only commit entries of earlier terms together with one of its own term. The

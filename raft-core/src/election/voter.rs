@@ -75,8 +75,8 @@ impl Raft {
     /// candidates that both get pre-votes depose each other, again and again if writing a vote
     /// takes long.
     fn awaits_candidate_other_than(&self, candidate: MemberId) -> bool {
-        // An impaired node's own election deadline includes a penalty, which must not delay other
-        // candidates.
+        // Leave out an impaired node's penalty when checking its election deadline, so that the
+        // penalty does not delay other candidates.
         let is_recent = self.now + self.election_penalty_ticks() < self.election_timer.deadline;
         self.election_timer.has_just_voted
             && self.voted_for != Some(candidate)
@@ -95,7 +95,8 @@ impl Raft {
             return Err(VoteRejection::LogBehind);
         }
 
-        // This node may have helped to commit the entries that it has lost or forgotten.
+        // Reject a candidate that lacks entries which this node's disk has lost, because this node
+        // may have helped to commit them.
         if !self.claim.allows_vote_for(last) {
             return Err(VoteRejection::BehindLostEntries);
         }
@@ -146,7 +147,8 @@ impl Raft {
 
         let is_vote_free = match self.voted_for {
             Some(vote) => vote == from,
-            // Before its restart, this node may have cast a vote that it has forgotten.
+            // Treat the vote as used if this node may have voted in this term before a restart, and
+            // its disk has forgotten that.
             None => !self.survey.may_have_voted_in(term),
         };
         if !is_vote_free || matches!(self.role, Role::Candidate(_)) {
@@ -164,7 +166,8 @@ impl Raft {
     /// for any candidate, even if neither is a voter in its own membership. That membership may be
     /// outdated, and the candidate's decides whose votes count (thesis §4.2.2).
     fn may_vote(&self) -> bool {
-        // Corruption may have destroyed all memberships of a member.
+        // A node that has lost entries votes even without a membership, because the corruption may
+        // have destroyed all its membership entries.
         !self.membership().voters().is_empty() || self.claim.is_active()
     }
 
@@ -185,15 +188,16 @@ impl Raft {
         }
     }
 
-    /// Gives up the first campaign after a disconnect, if it overlaps with that of a `rival` whose
-    /// slot came first. With a long round trip, the two would otherwise split the vote.
+    /// Gives up the first campaign after the connection to the leader was lost, if `rival`
+    /// campaigns too and comes earlier in the order of candidates. With a long round trip, the two
+    /// would otherwise split the vote.
     fn yield_to_earlier_candidate(&mut self, rival: MemberId) {
         if self.election_timer.is_leader_disconnected
             && matches!(self.role, Role::PreCandidate(_))
             && self.membership().is_voter(rival)
             && self.campaigns_after(rival.node)
         {
-            // Only once, because the rival may be unable to win.
+            // Clear the flag, so that this node yields only once: the rival may be unable to win.
             self.election_timer.is_leader_disconnected = false;
             self.become_follower(self.term, None);
         }

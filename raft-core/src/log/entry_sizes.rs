@@ -45,7 +45,8 @@ impl LogSizes {
         }
     }
 
-    /// Adds the entries up to `last`. Stores a position after each `step_bytes`.
+    /// Adds the size of the entries up to `last`. Stores a sample of the total size after each
+    /// `step_bytes`.
     pub(crate) fn add(&mut self, last: Index, bytes: usize, step_bytes: usize) {
         self.end = Position {
             index: last,
@@ -58,7 +59,8 @@ impl LogSizes {
         }
     }
 
-    /// Stores the last measured entry as a position. Results for it will be exact.
+    /// Stores a sample of the total size at the last measured entry, so that sizes up to that entry
+    /// are exact.
     pub(crate) fn store_position(&mut self) {
         if self.positions.back() != Some(&self.end) {
             self.positions.push_back(self.end);
@@ -77,7 +79,7 @@ impl LogSizes {
         first.map_or(end, |first| first.index.min(end))
     }
 
-    /// Drops positions that are no longer needed, because the log starts at `index` now.
+    /// Drops the size samples that are no longer needed, because the log starts at `index` now.
     pub(crate) fn forget_before(&mut self, index: Index) {
         while self
             .positions

@@ -80,7 +80,7 @@ impl Log {
             before = LogId { index: first, term };
         }
 
-        // Entries without a run would have no known term.
+        // Reject a non-empty log without term runs, because its entries would have no known term.
         if term_runs.is_empty() && last != base.index {
             return Err((last, base.index));
         }
@@ -195,7 +195,8 @@ impl Log {
         );
         assert!(id.term >= last.term, "terms decrease from {last} to {id}");
 
-        // A leader usually appends many entries in its term. They need no further memory here.
+        // Start a new run only when the term changes, so that further entries of a term need no
+        // memory here.
         if id.term != last.term || self.term_runs.is_empty() {
             self.term_runs.push((id.index, id.term));
         }
@@ -237,7 +238,8 @@ impl Log {
         self.remember_compacted_terms(passed);
         self.term_runs.drain(..passed.saturating_sub(1));
 
-        // The run that contains `up_to` may continue after it.
+        // Find where the next run starts, because the run that contains `up_to` may continue after
+        // it.
         let next_run = self
             .term_runs
             .get(1)

@@ -45,11 +45,11 @@ pub enum ChangeStep {
     Add {
         /// The new member.
         member: MemberId,
-        /// See [`Member::context`].
+        /// Data for the driver, such as the member's address. See [`Member::context`].
         context: Bytes,
         /// The initial role of the new member.
         role: MemberRole,
-        /// See [`Member::priority`].
+        /// How much the member is preferred as the leader. See [`Member::priority`].
         priority: u8,
     },
     /// Removes this member. Has no effect if it is not a member.
@@ -133,7 +133,8 @@ impl MembershipParts {
                 priority,
             } => {
                 match self.members.iter().find(|(node, _)| *node == member.node) {
-                    // A client may repeat a request that was successful.
+                    // Adding an existing member succeeds without a change, because a client may
+                    // repeat its request.
                     Some((_, existing)) if existing.incarnation == member.incarnation => {
                         return Ok(());
                     }
@@ -153,7 +154,8 @@ impl MembershipParts {
                 self.set_role(member, role)?;
             }
             ChangeStep::Remove(member) => {
-                // Another incarnation with this node id must stay.
+                // Remove the node only if its incarnation matches, so that a replacement with the
+                // same id stays.
                 if self.member_mut(member).is_ok() {
                     self.members.retain(|(node, _)| *node != member.node);
                     self.voters.retain(|node| *node != member.node);
@@ -162,7 +164,8 @@ impl MembershipParts {
                 }
             }
             ChangeStep::Role(member, role) => self.set_role(member, role)?,
-            // Addresses do not affect majorities, but all nodes learn them from the log.
+            // A new context, such as an address, affects no quorum, but all nodes learn it from the
+            // log.
             ChangeStep::Context(member, context) => self.member_mut(member)?.context = context,
             ChangeStep::Priority(member, priority) => self.member_mut(member)?.priority = priority,
         }
@@ -172,7 +175,7 @@ impl MembershipParts {
     fn set_role(&mut self, id: MemberId, role: MemberRole) -> Result<(), ChangeError> {
         let votes = self.voters.contains(&id.node);
         let role = match role {
-            // A voter has caught up, so it keeps its vote.
+            // Keep a voter as a voter if it is made promotable, because it has already caught up.
             MemberRole::Promotable if votes => MemberRole::Voter,
             role => role,
         };
@@ -245,26 +248,28 @@ impl Raft {
             return Err(ChangeError::NotLeader { leader });
         };
 
-        // The log must not grow until the target has all of it (thesis §3.10).
+        // Reject changes during a leadership transfer, so that the log does not grow while the
+        // target catches up (thesis §3.10).
         if leadership.transfer.is_some() {
             return Err(ChangeError::Transferring);
         }
 
-        // An earlier leader may have appended a membership that this leader does not know. Once an
-        // entry of this term is committed, that membership never will be.
+        // Reject changes until an entry of this term is committed. An earlier leader may have
+        // appended a membership that this leader does not know, and only then can it never be
+        // committed.
         if self.commit < leadership.term_start {
             return Err(ChangeError::NotReady);
         }
 
         let actual = self.memberships.current_at();
         let in_progress = self.membership().is_joint() || actual.index > self.commit;
-        // The joint configuration of one change must not become the start of the next.
+        // Allow one change at a time, so that the next one never starts from a joint configuration.
         if in_progress {
             return Err(ChangeError::UnderWay { at: actual });
         }
 
-        // Two operators may have planned changes that are only safe alone, such as removing
-        // different voters.
+        // Reject a change that is based on an outdated membership. Two operators may have planned
+        // changes that are only safe alone, such as removing different voters.
         if expect != actual {
             return Err(ChangeError::Stale { actual });
         }
@@ -279,12 +284,13 @@ impl Raft {
         change: MembershipChange,
     ) -> Result<Membership, ChangeError> {
         let target = change.applied_to(self.membership())?;
-        // An entry without a change would only delay the next one.
+        // Reject a change without effect, because its entry would only delay the next change.
         if target == *self.membership() {
             return Err(ChangeError::NoChange);
         }
 
-        // Only a lost disk justifies a new incarnation, and this leader still has its disk.
+        // Reject replacing this leader by a new incarnation. That is only for a lost disk, and the
+        // leader still has its disk.
         if target.member(self.me().node).is_some() && !target.contains(self.me()) {
             return Err(ChangeError::ReplacesLeader);
         }
@@ -297,8 +303,9 @@ impl Raft {
             .joint_with(target)
             .map_err(ChangeError::Membership)?;
 
-        // Replaced voters never respond. If the others are no majority of the old voters, the joint
-        // configuration could never be committed.
+        // Reject a change that replaces too many voters with new incarnations. The old incarnations
+        // never respond, so without a majority of remaining old voters, the joint configuration
+        // could never be committed.
         let remaining = next.outgoing().len();
         let replaced = next.replaced().len();
         if remaining < quorum::majority(remaining + replaced) && replaced > 0 {
@@ -328,7 +335,8 @@ impl Raft {
         }
     }
 
-    /// Appends a membership on the leader. It is in force at once (thesis §4.1).
+    /// Appends a membership on the leader. It takes effect at once, before it is committed (thesis
+    /// §4.1).
     pub(crate) fn append_membership(&mut self, membership: Membership) -> LogId {
         invariants::check_may_append_membership(self);
 
@@ -383,7 +391,8 @@ impl Raft {
             if existing.is_none_or(|peer| peer.member != id) {
                 let progress = Progress::new(id, last, now);
                 leadership.peers.insert(id.node, progress);
-                // A new incarnation starts with an empty log.
+                // Restart the learner's catch-up, because a new incarnation starts with an empty
+                // log.
                 leadership.catch_up_rounds.remove(&id.node);
             }
         }
@@ -466,7 +475,8 @@ impl Raft {
             return;
         }
 
-        // One advance can commit both the addition and the removal of this node.
+        // Check every newly committed membership, because they may include both the addition and
+        // the removal of this node.
         let mut was_member = self.was_member_at(before);
         for at in committed {
             was_member |= self.was_member_at(at.index);

@@ -34,30 +34,30 @@ impl MembershipLog {
         };
     }
 
-    /// The membership in force.
+    /// The newest membership in the log, which applies even before it is committed.
     pub(crate) fn current(&self) -> &Membership {
         &self.current.1
     }
 
-    /// The log entry of the membership in force.
+    /// The id of the newest membership's log entry.
     pub(crate) fn current_at(&self) -> LogId {
         self.current.0
     }
 
-    /// Whether `id` votes in a membership that may be in force. A voter that is being removed may
-    /// still have to lead, so that its removal can be committed (thesis §4.2.2).
+    /// Whether `id` votes in the last committed membership or a later one. A voter that is being
+    /// removed may still have to lead, so that its removal can be committed (thesis §4.2.2).
     pub(crate) fn may_campaign(&self, id: MemberId, commit: Index) -> bool {
         self.may_be_in_force(commit)
             .any(|(_, membership)| membership.is_voter(id))
     }
 
-    /// Whether `id` belongs to a membership that may be in force.
+    /// Whether `id` belongs to the last committed membership or a later one.
     pub(crate) fn may_contain(&self, id: MemberId, commit: Index) -> bool {
         self.may_be_in_force(commit)
             .any(|(_, membership)| membership.contains(id))
     }
 
-    /// Whether a membership that may be in force has a member with this node id.
+    /// Whether the last committed membership or a later one has a member with this node id.
     pub(crate) fn may_have_node(&self, node: NodeId, commit: Index) -> bool {
         self.may_be_in_force(commit)
             .any(|(_, membership)| membership.member(node).is_some())
@@ -109,7 +109,7 @@ impl MembershipLog {
         self.update_current();
     }
 
-    /// The membership in force at `index`, with its log entry.
+    /// The newest membership at or before `index`, with the id of its log entry.
     pub(crate) fn in_force_at(&self, index: Index) -> Option<&(LogId, Membership)> {
         self.entries.iter().rev().find(|(at, _)| at.index <= index)
     }

@@ -94,15 +94,15 @@ struct MembershipData {
 pub struct MembershipParts {
     /// All members. Each node id may occur once.
     pub members: Vec<(NodeId, Member)>,
-    /// See [`Membership::voters`].
+    /// The voters, or the new voters during joint consensus. See [`Membership::voters`].
     pub voters: Vec<NodeId>,
-    /// See [`Membership::outgoing`].
+    /// The old voters during joint consensus. See [`Membership::outgoing`].
     pub outgoing: Vec<NodeId>,
-    /// See [`Membership::demoted`].
+    /// The old voters that become learners after joint consensus. See [`Membership::demoted`].
     pub demoted: Vec<NodeId>,
-    /// See [`Membership::replaced`].
+    /// The old voters whose node id belongs to a new incarnation. See [`Membership::replaced`].
     pub replaced: Vec<MemberId>,
-    /// See [`Membership::removed`].
+    /// The most recently removed nodes. See [`Membership::removed`].
     pub removed: Vec<NodeId>,
 }
 
@@ -192,7 +192,7 @@ impl Membership {
     /// # Errors
     /// If the parts are invalid, see [`MembershipError`].
     pub fn from_parts(parts: MembershipParts) -> Result<Self, MembershipError> {
-        // Counting majorities uses arrays of this size.
+        // Limit the number of members, because the quorum calculation uses arrays of a fixed size.
         if parts.members.len() > Self::MEMBERS_MAX {
             return Err(MembershipError::TooMany(parts.members.len()));
         }
@@ -202,7 +202,7 @@ impl Membership {
             if member.context.len() > Self::CONTEXT_BYTES_MAX {
                 return Err(MembershipError::ContextTooLong(node));
             }
-            // 0 means "no node" in several places.
+            // Reject duplicate node ids, and id 0, which stands for "no node" elsewhere.
             if node == NodeId::ZERO || members.insert(node, member).is_some() {
                 return Err(MembershipError::BadNode(node));
             }
@@ -290,7 +290,7 @@ impl Membership {
             }
         }
 
-        // A replaced voter's id must belong to another incarnation now.
+        // Check that the node id of each voter in `replaced` now belongs to another incarnation.
         for &id in &data.replaced {
             if self.contains(id) || data.outgoing.contains(&id.node) {
                 return Err(MembershipError::Contradiction(id.node));
@@ -440,8 +440,8 @@ impl Membership {
             };
 
             if member.incarnation != id.incarnation {
-                // The lost disk may have been part of earlier majorities. It still counts among the
-                // old voters.
+                // Keep counting the old incarnation among the old voters, because its lost disk may
+                // have been part of earlier majorities.
                 parts.replaced.push(id);
                 continue;
             }
@@ -453,7 +453,8 @@ impl Membership {
             }
         }
 
-        // The voters that leave are removed when the joint configuration ends.
+        // Do not list outgoing voters as removed yet. That happens when the joint configuration
+        // ends.
         let stays = |node: &&NodeId| !parts.outgoing.contains(*node);
         parts.removed = target.removed().iter().filter(stays).copied().collect();
         Self::from_parts(parts)

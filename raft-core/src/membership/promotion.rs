@@ -92,7 +92,8 @@ impl Raft {
             return;
         }
 
-        // A learner may lack the newest membership. The next flush tries again.
+        // Ignore an error, such as a learner that lacks the newest membership. The next flush tries
+        // again.
         if let Ok(next) = self.next_membership(MembershipChange { steps }) {
             self.append_membership(next);
         }

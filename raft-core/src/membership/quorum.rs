@@ -43,7 +43,8 @@ pub(crate) fn majority_value(membership: &Membership, value: impl Fn(NodeId) -> 
             large.get_mut(..count)?
         };
 
-        // Replaced voters keep the value 0: what was on their disks is lost.
+        // Leave the value 0 for old voters that were replaced by a new incarnation, because their
+        // disks are lost.
         for (slot, &node) in values.iter_mut().zip(voters) {
             *slot = value(node);
         }
@@ -75,7 +76,8 @@ fn median_of_three([a, b, c]: [u64; 3]) -> Option<u64> {
 /// Counts the votes of the voters. `vote_of` returns `None` for a node that has not responded yet.
 pub(crate) fn tally(membership: &Membership, vote_of: impl Fn(NodeId) -> Option<bool>) -> Tally {
     let half = |voters: &[NodeId], replaced: usize| {
-        // Replaced voters count, but never respond.
+        // Include the old voters that were replaced by a new incarnation. They count, but never
+        // respond.
         let all = voters.len() + replaced;
         let needed = majority(all);
         let count = |wanted: bool| {

@@ -43,7 +43,7 @@ impl RemovalReports {
         self.by_voter.clear();
     }
 
-    /// The reports by voter, in which the state space search exchanges node ids.
+    /// The removal reports by voter. Only the state space search uses this, to rename node ids.
     #[cfg(feature = "test-hooks")]
     pub(crate) fn by_voter_mut(&mut self) -> &mut BTreeMap<NodeId, LogId> {
         &mut self.by_voter
@@ -69,8 +69,8 @@ impl Raft {
         }
 
         self.removal_reports.by_voter.insert(from.node, at);
-        // The reports may come from too few voters, or the log may show that the node was added
-        // again.
+        // Emit the event only if the removal is certain. The reports may come from too few voters,
+        // or the log may show that the node was added again.
         if !self.may_be_member() {
             self.outbox.push(Effect::Event(Event::Removed { at }));
         }
@@ -93,11 +93,11 @@ impl Raft {
         });
     }
 
-    /// Whether this node may start an election: it has lost no entries, and votes in a membership
-    /// that may be in force.
+    /// Whether this node may start an election: it has lost no entries, and votes in the last
+    /// committed membership or a later one.
     pub(crate) fn may_campaign(&self) -> bool {
-        // With a claim, this node's own vote would count for a log that lacks entries which it may
-        // have helped to commit.
+        // Do not campaign after losing entries: this node would vote for its own log, which lacks
+        // entries that it may have helped to commit.
         if self.claim.is_active() {
             return false;
         }
@@ -105,8 +105,8 @@ impl Raft {
         commit.is_some_and(|commit| self.memberships.may_campaign(self.me(), commit))
     }
 
-    /// Whether a node with this id belongs to a membership that may be in force, as far as this
-    /// node knows.
+    /// Whether a node with this id belongs to the last committed membership or a later one, as far
+    /// as this node knows.
     #[must_use]
     pub fn may_know_as_member(&self, node: NodeId) -> bool {
         // Fast path: the newest membership usually has the sender of a message.
@@ -114,7 +114,7 @@ impl Raft {
             || self.memberships.may_have_node(node, self.commit)
     }
 
-    /// Whether this node belongs to a membership that may be in force.
+    /// Whether this node belongs to the last committed membership or a later one.
     pub(crate) fn may_be_member(&self) -> bool {
         let commit = self.known_commit_index();
         commit.is_some_and(|commit| self.memberships.may_contain(self.me(), commit))

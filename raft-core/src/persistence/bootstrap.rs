@@ -110,7 +110,8 @@ impl Raft {
 
         raft.term = last.term;
         raft.pending_writes.hard_state_changed();
-        // Nothing is durable until the snapshot is recorded, as for a received snapshot.
+        // Mark the whole log as not durable until the snapshot is recorded, as for a received
+        // snapshot.
         raft.pending_writes.log_changed(Index::ZERO.next());
         raft.snapshots.bootstrap(last.index);
         raft.pending_writes.record_snapshot(SnapshotRecord {

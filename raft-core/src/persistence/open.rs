@@ -73,7 +73,8 @@ impl Raft {
                 identity.boot = Boot(recovered.identity().boot.0.saturating_add(1));
                 Self::recover(config, identity, recovered, applied).map_err(OpenError::Recover)?
             }
-            // The log is gone, and the state machine would get its entries a second time.
+            // Fail if the log is gone but the state machine is not empty, because it would apply
+            // entries a second time.
             (None, _) if applied != LogId::ZERO => {
                 return Err(OpenError::Recover(RecoverError::AppliedOtherEntry(applied)));
             }

@@ -88,7 +88,7 @@ impl PendingWrites {
         self.open_has_hard_state = true;
     }
 
-    /// Opens a write for the commit index.
+    /// Makes the next write store the commit index, even if nothing else has changed.
     pub(crate) fn record_commit(&mut self) {
         self.open_has_commit = true;
     }
@@ -158,8 +158,8 @@ impl PendingWrites {
             issued_at: now,
         });
 
-        // A snapshot that replaces the log also removes the entries after it. The log on disk may
-        // contain the snapshot's last entry, and would keep them otherwise.
+        // Truncate at the new start of the log if a snapshot replaces it. The log on disk may
+        // contain the snapshot's last entry, and would otherwise keep the entries after it.
         let truncate_from =
             log_start.or(first_index.filter(|&first_index| first_index <= self.issued_last_index));
 
@@ -196,7 +196,8 @@ impl PendingWrites {
             return false;
         }
 
-        // Any progress shows that the disk works.
+        // Restart the measurement of a disk stall, because any completed write shows that the disk
+        // works.
         self.last_completed_at = now;
         while self
             .issued_writes

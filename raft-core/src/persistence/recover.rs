@@ -239,7 +239,8 @@ impl Raft {
             .map_err(|(at, before)| RecoverError::BadRuns { at, before })?;
         let last = log.last();
 
-        // The term is always stored before or with the first entry of that term.
+        // Reject a log with a later term than the stored one. The term is always stored before or
+        // with the first entry of that term.
         let claimed = last.max(disk.hard_state.claim.unwrap_or_default());
         if claimed.term > disk.hard_state.term {
             return Err(RecoverError::TermBehindLog {
@@ -268,7 +269,8 @@ impl Raft {
             disk.applied,
         );
 
-        // A snapshot of the empty state only carries the membership. It cannot be sent to others.
+        // Ignore a snapshot of the empty state. It only carries the membership, and cannot be sent
+        // to peers.
         raft.snapshots = Snapshots::new(
             disk.snapshot
                 .filter(|snapshot| snapshot.last != LogId::ZERO),
@@ -306,7 +308,8 @@ fn collect_memberships(
             continue;
         }
 
-        // A wrong membership would mean wrong majorities.
+        // Check that the memberships are in order and in the log, because a wrong one would mean
+        // wrong quorums.
         let in_order = memberships
             .last()
             .is_none_or(|(before, _)| before.index < at.index);

@@ -93,7 +93,7 @@ impl ForwardedReads {
             expired.extend(requested.reads);
         }
 
-        // The state machine of this node may hang, or lag far behind.
+        // Expire confirmed reads too, because this node's state machine may hang or lag far behind.
         while let Some(batch) = self.confirmed.dequeue_if(|batch| batch.deadline <= now) {
             expired.extend(batch.reads);
         }
@@ -105,9 +105,11 @@ impl Raft {
     /// Serves the reads whose index is applied, and requests a read index for new reads.
     pub(crate) fn flush_forwarded_reads(&mut self) {
         let applied = self.apply.applied;
-        // While a snapshot replaces the state machine, the driver may have nothing to read from.
+        // Serve no reads while a snapshot is being installed, because the driver may have no state
+        // to read from.
         let is_installing = self.snapshots.is_replacing_state();
-        // After a fork, this node may have applied other entries than the leader.
+        // Compare the term as well as the index: after a fork (split brain), this node may have
+        // applied other entries than the leader.
         let log = &self.log;
         let is_applied = |at: LogId| {
             let own_term = log.term_at(at.index).unwrap_or(log.base().term);
@@ -156,19 +158,22 @@ impl Raft {
 
     /// Fails expired reads, and repeats a `ReadIndex` request that may have been lost.
     pub(crate) fn on_forwarded_reads_tick(&mut self) {
-        // The leader may be unable to confirm reads, without a change of the role.
+        // Fail reads at their deadline, because a leader may be unable to confirm them and still
+        // keep its role.
         let expired = self.forwarded_reads.take_expired(self.now);
         self.fail_reads(expired);
 
         let now = self.now;
         let number = self.last_sequence_number + 1;
-        // The leader may need a round of heartbeats before it can respond.
+        // Retry only after two heartbeat intervals, because the leader may need a heartbeat round
+        // before it can respond.
         let retry_ticks = 2 * u64::from(self.config.heartbeat_ticks);
         if let Some(requested) = self.forwarded_reads.requested.back_mut()
             && now - requested.sent_at >= retry_ticks
             && let Some(leader) = self.leader
         {
-            // The first response still counts, because it may only be slow.
+            // Keep the batch's first request number, so that a slow response to the first request
+            // still counts.
             requested.sent_at = now;
             self.last_sequence_number = number;
             self.request_read_index(leader, number);
@@ -203,7 +208,8 @@ impl Raft {
             return;
         }
 
-        // A response to an earlier request has an index from before these reads.
+        // Confirm only the reads that arrived before the request was sent. For later reads, its
+        // index is too old.
         let is_covered = |requested: &mut RequestedReads| requested.request_number <= id.number;
         while let Some(requested) = self.forwarded_reads.requested.dequeue_if(is_covered) {
             // The leader has rejected the request. The client should not wait until the request

@@ -139,7 +139,8 @@ impl LeaderReads {
             }
         }
 
-        // A remote read is over when its member knows the index.
+        // Stop counting the reads of other members, which are complete once they get the read
+        // index.
         self.count -= remote.len();
         // Local reads still have to wait until this node's state machine has caught up.
         if !local.is_empty() {
@@ -183,7 +184,8 @@ impl LeaderReads {
             .filter_map(ReadOrigin::local_number)
             .collect();
 
-        // A slow state machine is no reason to fail reads, as long as it makes progress.
+        // Restart the timeout whenever the state machine makes progress, so that slowness alone
+        // fails no reads.
         if self.confirmed.is_empty() || applied > self.apply_progress.applied {
             self.apply_progress = ApplyProgress {
                 applied,

@@ -88,7 +88,8 @@ impl ApplyState {
 impl Raft {
     /// Hands out the committed entries that may be applied now.
     pub(crate) fn flush_apply(&mut self) {
-        // A snapshot that is being installed covers these entries, or comes before them.
+        // Apply nothing if no entry is newly committed, or while a snapshot is being installed,
+        // which covers the entries or precedes them.
         if self.apply.handed_out >= self.commit || self.snapshots.is_replacing_state() {
             return;
         }
@@ -134,7 +135,7 @@ impl Raft {
 
         let Some(last) = entries.last() else { return };
         self.apply.record_handed_out(last.id.index, bytes);
-        // The next snapshot depends on how much was applied since the last one.
+        // Count the applied bytes, which decide when the next snapshot is due.
         if let Some(policy) = &self.config.snapshots {
             self.snapshots
                 .count_applied_bytes(last.id.index, bytes, policy);
@@ -194,7 +195,8 @@ impl Raft {
 
     /// Hands out fetched entries, unless a snapshot has replaced the state machine in the meantime.
     fn hand_out_fetched(&mut self, entries: Vec<Entry>) {
-        // Some of the fetched entries may not be committed yet.
+        // Keep only the entries that may be applied now. Some of the fetched ones may not be
+        // committed yet.
         let to = self.applicable_index();
         let next = self.apply.handed_out.next();
         let entries: Vec<Entry> = entries
@@ -202,7 +204,8 @@ impl Raft {
             .filter(|entry| entry.id.index >= next && entry.id.index <= to)
             .collect();
 
-        // A gap would make the state machine skip entries.
+        // Apply the entries only if they start at the next index, so that the state machine skips
+        // none.
         if entries.first().is_some_and(|first| first.id.index == next) {
             let bytes = entries.iter().map(Entry::len_bytes).sum();
             self.hand_out_to_apply(entries.into(), bytes);

@@ -52,7 +52,7 @@ impl Raft {
         );
 
         let before = core::mem::replace(&mut self.commit, commit);
-        // A node only believes that it was removed when the change is committed.
+        // Report newly committed memberships. Only these tell a node that it was removed.
         self.report_committed_memberships(before);
     }
 
@@ -104,7 +104,7 @@ impl Raft {
     /// wait on followers, and after a short delay. Otherwise it costs an additional round of
     /// messages for each write.
     pub fn broadcast_commit(&mut self) {
-        // Otherwise the next `AppendEntries` or heartbeat is early enough, or already in flight.
+        // Send heartbeats only if a follower would not learn the commit index from another message.
         if self.needs_commit_broadcast() {
             self.step(Self::send_heartbeats);
         }

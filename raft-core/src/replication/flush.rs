@@ -75,7 +75,8 @@ impl Raft {
         // A received snapshot is installed before the entries after it are applied.
         self.flush_install_snapshot();
         self.flush_apply();
-        // A snapshot needs the membership at the last entry that was handed out, but no older one.
+        // Forget the memberships before the last entry that was handed out to apply, because no
+        // snapshot will need them.
         if self.memberships.has_older_memberships() {
             self.memberships.forget_before(self.apply.handed_out);
         }
@@ -144,7 +145,8 @@ impl Raft {
             (write.has_hard_state || self.commit > self.stored_commit).then(|| self.hard_state());
         self.stored_commit = self.commit;
 
-        // The log may only be compacted when the snapshot's record is durable.
+        // Remember which write records the snapshot, because the log may only be compacted after
+        // that write.
         if let Some(snapshot) = &write.snapshot {
             self.snapshots.track_record_job(write.id, snapshot.clone());
         }
@@ -155,7 +157,8 @@ impl Raft {
             snapshot: write.snapshot,
             replaces_log: write.replaces_log,
             truncate_from: write.truncate_from,
-            // The leader sends commands to a full disk only if the cluster needs them there.
+            // Write entries to a full disk's reserved space. The leader sends it commands only if
+            // the cluster needs them there.
             use_reserve: self.disk_full.is_full() && !entries.is_empty(),
             entries,
         };

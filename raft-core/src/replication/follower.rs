@@ -79,18 +79,18 @@ impl Raft {
         let new = self.skip_existing_entries(prev, entries);
         let (new, rejected_from) = self.reject_commands_if_full(id, new);
 
-        // Rejected entries do not count as part of this log.
+        // Do not acknowledge the entries that were rejected because the disk is full.
         let verified = rejected_from.map_or(verified, Index::previous);
         self.append_new_entries(new);
 
-        // A delayed request may verify less of the log than an earlier one.
+        // Never lower the verified index, although a delayed request may cover less of the log.
         self.verified_index = self.verified_index.max(verified);
         // Entries after the verified index may differ from the leader's, even if they have been
         // committed there.
         self.commit_to(commit.min(self.verified_index));
 
         let match_index = verified.max(self.commit.min(self.verified_index));
-        // The leader stops sending commands until this node reports free space.
+        // Report a full disk, so that the leader stops sending commands until there is free space.
         let result = if self.disk_full.is_full() {
             AppendResult::Full(match_index)
         } else {
@@ -181,7 +181,7 @@ impl Raft {
         // Acknowledgements of removed entries must not be sent any more.
         self.outbox.drop_acknowledgements(from);
         self.pending_writes.log_changed(from);
-        // The replaced entries came from another leader.
+        // Lower the verified index, because the truncated entries no longer match the leader's log.
         self.verified_index = self.verified_index.min(from.previous());
     }
 

@@ -67,7 +67,8 @@ impl Raft {
         let number = self.next_sequence_number();
         let heartbeat_at = self.now + u64::from(self.config.heartbeat_ticks);
         let sent_commit = self.commit_to_send();
-        // The read index must not be older than the reads that it confirms.
+        // Use the current commit index as the read index, so that it is not older than the waiting
+        // reads.
         let commit = self.commit;
         let starts_reads = self.wants_read_round();
         let reads_deadline = self.read_deadline();
@@ -128,8 +129,8 @@ impl Raft {
         peer.delays = delays;
 
         let advanced = peer.record_match(match_index, last, newest_request);
-        // The response to the snapshot may be lost. A heartbeat response also shows that the
-        // snapshot has arrived.
+        // Let a heartbeat response confirm that a snapshot has arrived, because the snapshot's own
+        // response may be lost.
         if matches!(peer.mode, Mode::Snapshot { .. }) {
             peer.replicate_if_matched(match_index, base);
         }
@@ -139,7 +140,8 @@ impl Raft {
         if is_overdue {
             self.check_for_lost_appends(from, sent);
         }
-        // The `AppendEntries` response that acknowledged these entries may have been lost.
+        // Commit on a heartbeat response too, because the `AppendEntries` response for these
+        // entries may have been lost.
         if advanced {
             self.advance_commit();
         }
@@ -188,7 +190,8 @@ impl Raft {
                 // An old response counts too: entries that match once in a term match until its
                 // end.
                 peer.replicate_if_matched(index, base);
-                // A heartbeat may have overtaken the entries. Then its commit index came too early.
+                // Send the commit index again if a heartbeat has overtaken these entries, because
+                // the peer could not commit them then.
                 if index > peer.match_index && peer.acknowledged_round > id.number {
                     peer.sent_commit = peer.sent_commit.min(peer.match_index);
                 }
@@ -271,7 +274,8 @@ impl Raft {
             return false;
         };
 
-        // A probe needs no new entries, because it only finds out where the logs match.
+        // Send a probe even if there are no new entries, because it only finds out where the logs
+        // match.
         let probing = peer.mode != Mode::Replicate;
         if !peer.may_send(&self.config) || peer.is_fetching || (!probing && peer.next_index > last)
         {
@@ -306,7 +310,8 @@ impl Raft {
             return false;
         }
 
-        // The entries of the first probe may still be on their way.
+        // Repeat a probe without entries, because those of the first probe may still be on their
+        // way.
         if probing && peer.probes_lost > 0 {
             self.send_append(node, prev, Entries::NONE, 0);
             return false;
@@ -393,7 +398,8 @@ impl Raft {
             let fits = !peer.is_disk_full || bytes <= RESERVE_COMMAND_BYTES_MAX;
             peer.is_fetching = false;
             peer.fetch_not_before = if fits { retry_at } else { later };
-            // The peer may have moved on while the driver was reading.
+            // Send the fetched entries only if the peer still needs them next. That may have
+            // changed during the read.
             fits && peer.mode == Mode::Replicate && peer.next_index == from
         });
 

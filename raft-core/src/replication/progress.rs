@@ -241,12 +241,14 @@ impl Progress {
             self.match_index = index;
             self.connection_losses = None;
         }
-        // The peer still has everything that it has acknowledged before.
+        // Record that the peer still has all entries that it has acknowledged, as of the newest
+        // request.
         if index == self.match_index {
             self.match_confirmed_at_request = newest;
         }
 
-        // A peer may acknowledge more than was sent in this mode, for example after a snapshot.
+        // Keep `next_index` above `match_index`. A peer may acknowledge more than was sent in this
+        // mode, for example after a snapshot.
         self.next_index = self.next_index.max(self.match_index.next());
         self.assert_invariants(last);
         advanced
@@ -274,14 +276,14 @@ impl Progress {
     /// lost entries since.
     pub(crate) fn on_stale_rejection(&mut self, number: u64) -> bool {
         let is_awaited = self.awaits_response_to(number);
-        // The rejected request was sent before the acknowledgement, so it has only overtaken an
-        // earlier request.
+        // Resend the entries if the rejected request was sent before the acknowledgement: it has
+        // then only overtaken an earlier request.
         if is_awaited && number <= self.match_confirmed_at_request {
             self.resend_unmatched();
         }
 
-        // A peer that has lost entries would reject every copy. So a heartbeat response has to show
-        // where the logs match now.
+        // Report lost entries if the rejected request was sent after the acknowledgement. The peer
+        // would reject every copy, so a heartbeat response has to show where the logs match now.
         is_awaited && number > self.match_confirmed_at_request
     }
 
@@ -332,7 +334,8 @@ impl Progress {
     /// Returns to probing after a snapshot transfer. `newest` is the number of the leader's newest
     /// request.
     pub(crate) fn end_snapshot(&mut self, sent: bool, newest: u64, now: u64) {
-        // The peer may have caught up by other means in the meantime.
+        // Do nothing if the peer has already left snapshot mode, because it has caught up by other
+        // means.
         if let Mode::Snapshot { last, .. } = self.mode {
             self.become_probing(if sent { last.next() } else { Index::ZERO });
             // The next `AppendEntries` waits for a heartbeat round. After a success, the response

@@ -41,7 +41,8 @@ impl Raft {
     pub(crate) fn on_request_compaction(&mut self, up_to: Index) {
         let requested = &mut self.snapshots.requested_compaction;
         *requested = up_to.max(*requested);
-        // The newest snapshot may already cover these entries.
+        // Try to compact at once, because the newest snapshot may already cover the requested
+        // entries.
         self.compact_log(Index::ZERO);
     }
 
@@ -106,7 +107,8 @@ impl Raft {
         // ones would make the next start lose the log.
         let up_to = up_to.max(self.snapshots.requested_compaction.min(end));
 
-        // The earlier snapshot may already have allowed more than this one.
+        // Compact only if the log's start advances. An earlier snapshot may already have allowed
+        // more.
         if up_to > self.log.base().index {
             self.log.compact(up_to);
             let up_to = self.log.base();

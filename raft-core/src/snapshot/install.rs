@@ -97,7 +97,8 @@ impl Raft {
             .reset(snapshot.membership_at, snapshot.membership.clone());
         self.commit = snapshot.last.index;
 
-        // The snapshot may skip the entry that added or removed this node.
+        // Report the snapshot's membership if it is newly committed, because it may have added or
+        // removed this node.
         if snapshot.membership_at.index > before {
             let at = snapshot.membership_at;
             self.outbox

@@ -23,7 +23,8 @@ use crate::log::entry_sizes::LogSizes;
 use crate::membership::Membership;
 use crate::types::{Index, JobId, LogId};
 
-/// The precision of [`SnapshotPolicy::retained_bytes`]: it is divided into this many steps.
+/// How many times the log's size is sampled per [`SnapshotPolicy::retained_bytes`], which sets the
+/// precision of that limit.
 const RETAINED_BYTES_STEPS: usize = 16;
 
 /// The metadata of a snapshot. The snapshot holds the state machine after the entry `last`, and

@@ -61,7 +61,8 @@ impl Raft {
             return;
         };
 
-        // The peer may have caught up by other means, and be replicating already.
+        // Find the peer that waits for this transfer. There is none if it has caught up by other
+        // means.
         let peer = leadership
             .peers
             .values_mut()

@@ -57,7 +57,8 @@ impl Raft {
             since += entry.len_bytes();
             let index = entry.id.index.0;
             let count = index.saturating_sub(self.snapshots.newest_index.0).max(1);
-            // The size of the entries between two indexes that are as round as this one.
+            // Estimate the size of 2^k entries, where 2^k is the largest power of two that divides
+            // this index.
             let period = (since as u64 / count).saturating_mul(1 << index.trailing_zeros());
             index.is_multiple_of(entries_max)
                 || (since >= bytes_max / 2 && period >= bytes_max as u64 / 3 * 2)
@@ -81,7 +82,8 @@ impl Raft {
             .handed_out
             .0
             .saturating_sub(snapshots.newest_index.0);
-        // Snapshot points have passed while the last snapshot was being taken.
+        // A snapshot is due if one was requested, or after twice the interval: a regular one was
+        // then skipped while the last was being taken.
         let due = entries / 2 >= entries_max
             || snapshots.bytes_since_snapshot / 2 >= bytes_max
             || snapshots.is_wanted
@@ -102,7 +104,7 @@ impl Raft {
         }
         let term = self.log.term_at(index)?;
 
-        // Not the newest membership: its entry may still be truncated.
+        // Use the membership at `index`, because the entry of a newer one may still be truncated.
         let (membership_at, membership) = self.memberships.in_force_at(index)?;
         Some(Snapshot {
             last: LogId { index, term },
@@ -123,7 +125,8 @@ impl Raft {
             return;
         };
 
-        // Compaction will measure from the end of this snapshot.
+        // Sample the log's size here, because compaction measures the retained bytes from the end
+        // of this snapshot.
         self.snapshots.log_sizes.store_position();
         self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since_snapshot));
         self.outbox.push(Effect::TakeSnapshot(snapshot));
@@ -185,7 +188,7 @@ impl Raft {
         let newest = self.snapshots.durable.as_ref();
         let is_newest = newest.is_some_and(|newest| newest.last == last)
             && last.index == self.snapshots.newest_index;
-        // An older file is about to be deleted.
+        // Ignore corruption of an older snapshot, whose file is about to be deleted.
         if is_newest {
             self.snapshots.is_newest_corrupt = true;
         }

@@ -1,6 +1,6 @@
 //! General-purpose data structures and a random number generator.
 //!
-//! - `queue.rs`: removes the first item of a queue if it meets a condition.
+//! - `dequeue_if.rs`: removes the first item of a queue if it meets a condition.
 //! - `rng.rs`: a seeded pseudo-random generator.
 //! - `small_map.rs`: a sorted map for a few keys.
 

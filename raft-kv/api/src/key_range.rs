@@ -82,7 +82,7 @@ impl KeyRange {
             return Self::Range(from, Some(Bytes::copy_from_slice(last)));
         }
 
-        // The next possible key has an additional zero byte.
+        // Continue at the smallest key after `last`, which is `last` plus a zero byte.
         let next = [last, &[0]].concat();
         Self::Range(next.into(), ends.to.map(ExclusiveEnd::to_bytes))
     }
@@ -103,7 +103,7 @@ impl KeyRange {
     #[must_use]
     pub fn parse(text: &[u8]) -> Self {
         let range = text.strip_prefix(b"[").and_then(|t| t.strip_suffix(b")"));
-        // Without a comma, the text is an ordinary key.
+        // Parse `[FROM,TO)` as a range only if it has a comma. Otherwise it is an ordinary key.
         if let Some(range) = range
             && let Some(comma) = range.iter().position(|&byte| byte == b',')
         {
@@ -125,7 +125,8 @@ impl fmt::Display for KeyRange {
         match self {
             Self::Key(key) => {
                 let text = escape(key);
-                // At the end, `*` would mean a prefix. Brackets would mean a range.
+                // Escape a trailing `*` or an opening bracket, so that the key does not parse as a
+                // prefix or a range.
                 match (text.strip_suffix('*'), text.strip_prefix('[')) {
                     (Some(start), _) => write!(f, "{start}\\x2a"),
                     (_, Some(rest)) if rest.ends_with(')') => write!(f, "\\x5b{rest}"),
@@ -133,7 +134,8 @@ impl fmt::Display for KeyRange {
                 }
             }
             Self::Prefix(prefix) => write!(f, "{}*", escape(prefix)),
-            // A range with an empty end key is empty, but the text `[FROM,)` would be unbounded.
+            // Print a range with an empty end key as an explicitly empty range, because `[FROM,)`
+            // would mean an unbounded one.
             Self::Range(_, Some(to)) if to.is_empty() => f.write_str("[\\x00,\\x00)"),
             Self::Range(from, to) => {
                 let from = escape(from).replace(',', "\\x2c");

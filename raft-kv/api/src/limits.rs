@@ -54,10 +54,11 @@ pub fn validate_query(query: &Query) -> Result<(), RequestError> {
 pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
     match range {
         KeyRange::Key(key) => validate_key(key),
-        // Unlike a key, a prefix or the end of a range may be empty.
+        // Check only the length of a prefix or a range bound: unlike a key, it may be empty.
         KeyRange::Prefix(prefix) => validate_size("the prefix", prefix.len(), KEY_BYTES_MAX),
         KeyRange::Range(from, to) => {
-            // The bound right after a key is that key with an additional zero byte.
+            // Do not count a trailing zero byte, so that a bound can lie right after the longest
+            // key.
             let length = |bound: &Bytes| bound.strip_suffix(&[0]).unwrap_or(bound).len();
             validate_size("the range's start", length(from), KEY_BYTES_MAX)?;
             validate_size(

@@ -255,7 +255,8 @@ impl From<RevisionError> for RequestError {
 }
 
 impl From<Denied> for RequestError {
-    /// Reports another user's lease as missing, and every other denial as forbidden.
+    /// Converts a permission denial to an error. Another user's lease is reported as missing, and
+    /// every other denial as forbidden.
     fn from(denied: Denied) -> Self {
         match denied.action {
             DeniedAction::UseLease(_) => Self::App(KvError::NoSuchLease),

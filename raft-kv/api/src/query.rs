@@ -116,7 +116,8 @@ impl Query {
             self.min_mod_revision,
             self.max_mod_revision,
         ];
-        // A query that only counts ignores the order and the bounds.
+        // Sorting by another field, or filtering by revision, needs a full scan, unless the query
+        // only counts.
         !self.count_only && (self.sort_by != SortBy::Key || bounds != [0; 4])
     }
 
@@ -137,7 +138,7 @@ impl Query {
     /// of the range in ascending order.
     pub fn sort_and_limit(&self, reply: &mut QueryReply) {
         let kvs = &mut reply.kvs;
-        // The sort is stable, so equal fields keep the order of the keys.
+        // Use a stable sort, so that keys with equal sort fields stay in key order.
         kvs.sort_by(|a, b| {
             if self.reverse {
                 compare_by_field(b, a, self.sort_by)
@@ -150,7 +151,7 @@ impl Query {
         if reply.more {
             kvs.truncate(usize::try_from(self.limit).unwrap_or(usize::MAX));
         }
-        // The values were only needed for sorting.
+        // Clear the values for a keys-only query, now that sorting no longer needs them.
         if self.keys_only {
             for kv in kvs {
                 kv.value = Bytes::new();

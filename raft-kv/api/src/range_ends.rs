@@ -32,7 +32,7 @@ impl ExclusiveEnd<'_> {
             Some((start, rest)) => {
                 (self.prefix.cmp(start)).then(self.last_byte.as_slice().cmp(rest))
             }
-            // The key is shorter than the prefix, so the last byte cannot decide.
+            // The key is shorter than the prefix, so compare it with the prefix alone.
             None => self.prefix.cmp(key),
         }
     }
@@ -53,7 +53,7 @@ pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
             to: prefix_end(prefix),
         }),
         KeyRange::Range(from, None) => Some(RangeEnds { from, to: None }),
-        // The end may be lower than the start.
+        // Return `None` for an empty range, whose end is not above its start.
         KeyRange::Range(from, Some(to)) => (from < to).then(|| RangeEnds {
             from,
             to: Some(ExclusiveEnd {
@@ -66,7 +66,7 @@ pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
 
 /// Returns the start and the exclusive end of the range that contains only `key`.
 pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
-    // The next possible key has an additional zero byte.
+    // End the range at the smallest key after `key`, which is `key` plus a zero byte.
     let next = ExclusiveEnd {
         prefix: key,
         last_byte: Some(0),

@@ -81,7 +81,8 @@ impl RangeSet {
         };
         let is_within = |first: &Bytes| to.as_ref().is_none_or(|to| first < to);
 
-        // The last range that begins before `keys` may contain the start of `keys`.
+        // Include the last range that begins before `keys`, because it may cover the start of
+        // `keys`.
         let before = self.ranges.range::<Bytes, _>(..&next).next_back();
         let inside = self
             .ranges

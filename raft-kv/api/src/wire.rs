@@ -44,8 +44,8 @@ pub fn peek_put_key(operation: &[u8]) -> Option<&[u8]> {
 /// Returns the number of conditions of an encoded put, without decoding them. `None` for other
 /// operations.
 pub fn put_condition_count(operation: &[u8]) -> Option<usize> {
-    /// The start of an encoded put: the variant number, the fields of [`Put`](crate::Put), and the
-    /// number of conditions.
+    /// The types of the leading fields of an encoded put: the variant number, the fields of
+    /// [`Put`](crate::Put), and the number of conditions.
     type EncodedPutStart<'a> = (u32, &'a [u8], &'a [u8], u64, [bool; 3], usize);
     peek_put_key(operation)?;
     let ((.., count), _) = postcard::take_from_bytes::<EncodedPutStart<'_>>(operation).ok()?;

@@ -51,8 +51,8 @@ impl Client {
         self.inner.leader().await
     }
 
-    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
-    /// already in force.
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it has
+    /// already been made.
     ///
     /// # Errors
     /// See [`AdminError`].

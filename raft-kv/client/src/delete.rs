@@ -135,7 +135,7 @@ impl Client {
             ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
         })?;
 
-        // Other clients may have deleted the keys meanwhile.
+        // Skip the batch if fewer than two keys are left, because other clients have deleted them.
         let [first, .., last] = &page.kvs[..] else {
             return Ok(0);
         };

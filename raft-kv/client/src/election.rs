@@ -64,7 +64,7 @@ impl ObservedElection {
                 Some(watch) => match watch.next().await {
                     Ok(update) => {
                         self.apply_events(update.events);
-                        // The rest of the revision may change who leads.
+                        // Wait for the rest of the revision, which may change who leads.
                         if !update.complete {
                             continue;
                         }
@@ -78,7 +78,8 @@ impl ObservedElection {
             }
 
             let leader = self.queue.values().min_by_key(|kv| kv.create_revision);
-            // Changes of the other candidates are of no interest.
+            // Return only if the leader's key has changed. Changes of other candidates are not
+            // reported.
             if self.last_reported_leader.as_ref().map(Option::as_ref) != Some(leader) {
                 let leader = leader.cloned();
                 self.last_reported_leader = Some(leader.clone());
@@ -137,7 +138,7 @@ impl Client {
     /// Observes a leader election without becoming a candidate.
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Observer {
         let election = ObservedElection {
-            // The observation continues after the deadline of the caller.
+            // Remove the caller's deadline, because the observer outlives it.
             client: self.without_deadline(),
             name: Bytes::copy_from_slice(name.as_ref()),
             watch: None,

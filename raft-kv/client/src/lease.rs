@@ -90,7 +90,7 @@ pub struct Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         if let Some(revoke) = self.revoke.take() {
-            // The renewal task may have ended with the lease.
+            // Ignore a send error: the renewal task has already ended if the lease was lost.
             let _ = revoke.send(self.client.pending_releases.begin());
         }
     }
@@ -158,7 +158,7 @@ impl Lease {
             let _release = release;
             self.client.revoke(self.id).await
         });
-        // The task fails only if the runtime shuts down.
+        // Wait for the revocation task, which fails only if the runtime shuts down.
         revoked
             .await
             .unwrap_or_else(|_| Err(WriteError::Unknown(Cause::Closed.into())))
@@ -204,7 +204,7 @@ impl Lease {
             Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)) => {
                 (failure.cause == Cause::Deadline).then_some(failure)
             }
-            // The lease has ended, now or before.
+            // In all other cases a node has responded, so there is no timeout to report.
             _ => None,
         }
     }
@@ -311,8 +311,8 @@ async fn renew_until_dropped(
             // lease ends with its cluster.
             let _ = timeout(pause, client.wait_for_permanent_failure()).await;
             requested_at = boottime();
-            // A slow reply still counts, until the end of the lease. The client repeats the request
-            // by itself if the leader changes.
+            // Wait for the reply for as long as the lease lasts. The client repeats the request by
+            // itself if the leader changes.
             client.timeout(clock.remaining()).keep_alive(id).await
         };
 
@@ -332,7 +332,8 @@ async fn renew_until_dropped(
             Err(LeaseError::Ended) => return clock.mark_lost(),
             // Another cluster has replaced the cluster that granted the lease.
             Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,
-            // As long as the lease lives, the next renewal may succeed.
+            // After these errors, keep renewing until the lease expires: the next renewal may
+            // succeed.
             Err(LeaseError::Rejected(_) | LeaseError::Unavailable(_)) => {
                 clock.remaining().is_zero()
             }
@@ -398,7 +399,7 @@ impl Client {
 
         let clock = Arc::new(LeaseClock::new(requested_at + ttl_minus_drift_margin(ttl)));
         let (revoke, revoke_receiver) = oneshot::channel();
-        // The renewals continue after the deadline of the caller.
+        // Remove the caller's deadline, because the renewal task outlives it.
         let client = self.without_deadline();
         tokio::spawn(renew_until_dropped(
             client.clone(),
@@ -472,7 +473,7 @@ impl Client {
                 return Ok(None);
             };
 
-            // Without a new key, the next request would be the same again.
+            // Stop at an empty page, because the next request would return the same page again.
             page.more &= !page.keys.is_empty();
             keys.append(&mut page.keys);
             if !page.more {
@@ -507,7 +508,7 @@ pub async fn all_leases(client: &Client) -> Result<(Header, Vec<(LeaseId, Durati
             return Err(ReadError::Unavailable(Cause::Protocol.into()));
         };
 
-        // Without a new lease, the next request would be the same again.
+        // Stop at an empty page, because the next request would return the same page again.
         let more = more && !leases.is_empty();
         let ttl = |(lease, ttl_ms)| (lease, Duration::from_millis(ttl_ms));
         all.extend(leases.into_iter().map(ttl));

@@ -42,8 +42,8 @@ pub const LIMIT_MAX: usize = 200;
 /// The number of waiters at the front of the queue that know all keys before their own. While a
 /// client reads its position again, the clients before it can acquire the lock.
 const FRONT_WAITERS: usize = 3;
-/// The highest limit at which a client at the back watches single keys. Above it, one watch of the
-/// whole queue costs less.
+/// The highest semaphore limit at which a waiter far from the front watches single keys ahead of
+/// it. Above this limit, one watch of the whole queue costs less.
 const WATCHED_KEYS_MAX: usize = 8;
 /// The separator between the name of a semaphore and its limit in a key.
 const LIMIT_SEPARATOR: &[u8] = b"/limit=";
@@ -246,7 +246,7 @@ impl EnqueueRequest {
             lease: self.lease,
             ..Put::new(self.key.clone(), self.value.clone())
         };
-        // The new key is the newest one, so the query needs no token.
+        // Query without a fencing token (0), because the new key is the newest one in the queue.
         let position = position_query(&self.lock_name, self.own_limit(), 0);
         let own = Query::new(KeyRange::Key(self.key.clone()));
         Transaction {
@@ -319,7 +319,8 @@ impl EnqueueRequest {
         } else if self.only_if_free {
             EnqueueOutcome::Taken { holder }
         } else {
-            // Only the key of an etcd client can wait behind keys with another limit.
+            // Report the limit 1: the conflicting key must be that of an etcd client, because no
+            // other key can wait behind keys with another limit.
             EnqueueOutcome::OtherLimit { holder, limit: 1 }
         }
     }
@@ -351,8 +352,8 @@ pub struct Position {
 enum QueueView {
     /// The client must read its position.
     Unknown,
-    /// At the last read, these keys and at least one older key were before the client's key. There
-    /// are at least as many of them as the limit.
+    /// The client is far from the front: at the last read, the keys in `ahead` (at least as many as
+    /// the semaphore limit) and at least one older key were before its key.
     Back { ahead: Vec<KeyValue> },
     /// Only these keys are before the client's key.
     Front {
@@ -387,7 +388,7 @@ pub enum LockStatus {
 impl Position {
     fn unknown(name: &Bytes, limit: usize, own_kv: &KeyValue) -> Self {
         let mut own_kv = own_kv.clone();
-        // A lock may be held for days, so do not keep the received frame in memory.
+        // Copy the key, so that a lock held for days does not keep the received frame in memory.
         own_kv.key = Bytes::copy_from_slice(&own_kv.key);
         own_kv.value = Bytes::new();
 
@@ -424,7 +425,8 @@ impl Position {
     /// keys than the limit were before it. This does not check the lease.
     pub fn holds_lock(&self) -> bool {
         match &self.view {
-            // The rest of a revision may delete the client's key too.
+            // Do not decide in the middle of a revision, whose rest may delete the client's key
+            // too.
             QueueView::Front {
                 ahead,
                 is_within_revision,
@@ -496,7 +498,8 @@ impl Position {
     pub fn watches(&self) -> Vec<Watch> {
         let watched = match &self.view {
             QueueView::Unknown | QueueView::Gone => return Vec::new(),
-            // One watch, so that the changes of all keys arrive in their order.
+            // Watch the whole queue with one watch, so that the changes of all keys arrive in
+            // order.
             QueueView::Front { .. } => vec![queue_range(&self.lock_name)],
             QueueView::Back { .. } if self.limit > WATCHED_KEYS_MAX => {
                 vec![queue_range(&self.lock_name)]

@@ -184,7 +184,8 @@ impl Range {
             return Ok((header, reply));
         }
 
-        // A node paginates only in key order, so the client has to sort.
+        // Read all pages in key order and sort them here, because a node paginates only in key
+        // order.
         let unsorted = Query {
             sort_by: SortBy::Key,
             reverse: false,

@@ -105,7 +105,7 @@ pub async fn read_from_first_endpoint<R: Readable>(
     request: R,
     is_monotonic: bool,
 ) -> Result<(Header, R::Reply), ReadError> {
-    // A client within a node has that node as its first endpoint.
+    // Use the first endpoint. For a client that runs within a node, that is the node itself.
     let address = client.endpoints().first().cloned().unwrap_or_default();
     let submission = Submission::ReadNode {
         address,
@@ -121,7 +121,7 @@ fn read_result<R: Readable>(outcome: RequestOutcome) -> Result<(Header, R::Reply
             Some(reply) => Ok((header, reply)),
             None => Err(ReadError::Unavailable(Cause::Protocol.into())),
         },
-        // A read changes nothing, so it does not matter whether a node has executed it.
+        // Treat both outcomes alike: a read changes nothing, whether or not a node has executed it.
         RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => {
             Err(read_error(failure))
         }

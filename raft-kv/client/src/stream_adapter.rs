@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
-/// Implements `Stream` for a type with the field `has_yielded_error`. The method polls the next
-/// item. For a stream that can end without an error, it wraps the item in an `Option`.
+/// Implements `Stream` for a type with the field `has_yielded_error`. `$method` polls the next
+/// item, which it wraps in an `Option` if the stream can end without an error.
 macro_rules! stream_until_error {
     ($source:ident::$method:ident -> $item:ty, $error:ty) => {
         /// Yields the items of [`next`](Self::next), and ends after the first error.

@@ -180,8 +180,7 @@ impl Transaction {
             }
         };
 
-        // The steps may show a revision that the transaction did not create, and that a later write
-        // will get.
+        // Clear revisions that the transaction did not create, because a later write will get them.
         zero_revisions_after(reply.revision, &mut reply.steps);
         Ok(Transacted {
             succeeded: reply.succeeded,

@@ -101,7 +101,8 @@ impl BeginWatch {
         loop {
             let mut request = watch.clone();
             if is_from_now {
-                // With a first revision, the watch can continue on another node without a gap.
+                // Fix the start revision now, so that the watch can continue on another node
+                // without a gap.
                 let newest = newest_revision(&client.until(deadline)).await?;
                 request.from = newest.saturating_add(1);
             }
@@ -271,7 +272,7 @@ impl Watch {
     /// Receives the next message from the request machine. Returns an update if the message only
     /// reports progress.
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Update>> {
-        // The caller has processed the last message when it asks for more.
+        // Report the last message as consumed, because the caller is asking for the next one.
         self.report_consumed_bytes();
         let message = ready!(Pin::new(&mut self.messages).poll_next(context));
         self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
@@ -294,7 +295,8 @@ impl Watch {
                 }));
             }
             Some(WatchMessage::Ended(failure)) => self.end_error = Some(watch_error(failure)),
-            // A watch always ends with a message, unless the machine has panicked.
+            // Treat a channel that closes without an end message as a closed client: the request
+            // machine has panicked.
             None => self.end_error = Some(watch_error(Cause::Closed.into())),
         }
         Poll::Ready(None)

@@ -177,11 +177,13 @@ impl Stream<Kv> for WatchCursor {
     fn rejections_max(&self, error: &RequestError) -> Option<u32> {
         let is_confirmed = self.acceptance == Acceptance::Confirmed;
         match error {
-            // Other nodes would reject the watch too, unless they keep more history.
+            // End the watch at the first of these rejections. Other nodes would reject it too,
+            // unless they keep more history.
             RequestError::App(KvError::Revision(_))
             | RequestError::Invalid(_)
             | RequestError::TooLarge { .. } => Some(1),
-            // The caller relies on a watch that was accepted, so a limit must not end it.
+            // Keep retrying an accepted watch if a node has too many watches: the caller relies on
+            // it.
             RequestError::App(KvError::TooManyWatches) if is_confirmed => None,
             RequestError::App(KvError::TooManyWatches) => Some(REJECTIONS_MAX),
             _ if error.is_denial() => Some(REJECTIONS_MAX),
@@ -226,12 +228,12 @@ impl WatchCursor {
         };
         changes.retain_mut(|change| self.deduplicate_and_advance(change, unfinished_revision));
 
-        // The message only repeated events that were received before.
+        // Deliver nothing if the message only repeated events that were received before.
         if changes.is_empty() {
             return None;
         }
 
-        // The unfinished revision may have been removed as a duplicate.
+        // Recompute `unfinished`, because that revision may have been removed as a duplicate.
         let unfinished = changes.last().map(|last| last.revision) == unfinished_revision;
         Some(WatchMessage::Changes {
             changes,
@@ -240,7 +242,7 @@ impl WatchCursor {
     }
 
     fn on_progress(&mut self, revision: Revision) -> Option<WatchMessage> {
-        // A part of a revision was received, and the rest is still missing.
+        // Ignore progress while only a part of a revision has been received.
         if self.received_events > 0 {
             return None;
         }
@@ -266,7 +268,7 @@ impl WatchCursor {
         change: &mut Change,
         unfinished_revision: Option<Revision>,
     ) -> bool {
-        // Another endpoint has already sent this revision.
+        // Drop a revision that was already received completely.
         if change.revision < self.watch.from {
             return false;
         }
@@ -281,7 +283,8 @@ impl WatchCursor {
         change.events.drain(..repeated);
         self.events_to_skip -= repeated;
 
-        // More events of this revision will follow. Another endpoint would have to repeat these.
+        // If the revision is unfinished, count its events, to skip them if another node repeats
+        // them.
         if unfinished_revision == Some(change.revision) {
             self.watch.from = change.revision;
             self.received_events += change.events.len();

@@ -199,8 +199,8 @@ impl ClientCache {
 
     /// Returns the cached or new context for a sender, who must already be authenticated.
     pub(crate) fn for_identity(&self, sender: &Identity) -> Result<Arc<UserContext>, Status> {
-        // During a migration to TLS, some nodes lack it, and cannot identify any user.
-        // Authentication is disabled then.
+        // Act as the node while it accepts plaintext. During a migration to TLS, authentication is
+        // disabled, and the nodes without TLS cannot identify any user.
         if *sender == Identity::Node || (self.auth_callbacks.accepts_plaintext)() {
             return Ok(self.node.clone());
         }
@@ -300,8 +300,8 @@ pub(crate) async fn authenticate(
 ) -> Result<AuthenticateResponse, Status> {
     let needs_leader = call.requires_leader;
     match log_in(call, request).await {
-        // Go's client logs in for each new stream, and would give up its watches after etcd's "no
-        // leader".
+        // Replace the error "no leader", after which etcd's Go client would give up its watches.
+        // That client logs in for each new stream.
         Err(error) if error == NO_LEADER && !needs_leader => Err(LOGIN_UNCONFIRMED),
         result => result,
     }
@@ -315,7 +315,7 @@ async fn log_in(
     let login = clients.auth_callbacks();
     let may_lack_users = (login.may_lack_users)();
     let token = match Token::parse(&password) {
-        // Without TLS, an eavesdropper could read the token in the response.
+        // Issue no token without TLS, because an eavesdropper could read it in the response.
         _ if !call.connection.security.tls => None,
         Some(token) if token.user() == name && (login.is_token_valid)(&token) => Some(token),
         Some(_) if may_lack_users => return Err(CATCHING_UP),
@@ -324,7 +324,7 @@ async fn log_in(
     };
 
     let Some(token) = token else {
-        // After `AUTH_NOT_ENABLED`, clients continue without a token.
+        // Tell the client if authentication is disabled, so that it continues without a token.
         return Err(if (login.is_auth_enabled)() {
             AUTH_FAILED
         } else {
@@ -332,7 +332,7 @@ async fn log_in(
         });
     };
 
-    // The password check may have taken longer than the default timeout.
+    // Restart the default timeout, because the password check may have used it up.
     let deadline = call
         .caller_deadline
         .unwrap_or(Instant::now() + DEFAULT_TIMEOUT);
@@ -358,8 +358,8 @@ pub(crate) async fn auth_status(
     let login = call.front_end.clients.auth_callbacks();
     let needs_login = call.connection.security.tls || !(login.accepts_plaintext)();
     let header = if needs_login && call.user.identity == Identity::Node {
-        // Scripts ask for the status before they log in. They learn nothing else, and while
-        // authentication is enabled, they cause no work for other nodes.
+        // Give a client that has not logged in an empty header, so that it learns only the status.
+        // Contact other nodes for it only while authentication is disabled.
         if !(login.is_auth_enabled)() {
             call.sync_users().await?;
         }

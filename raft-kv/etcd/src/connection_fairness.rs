@@ -98,7 +98,8 @@ impl ConnectionGroups {
     ) -> Option<ConnectionSlot> {
         let slot = self.free_slots.clone().try_acquire_owned().ok()?;
 
-        // Without TLS, there are no users, and so no per-user limit.
+        // Name the user by the certificate. Without TLS, the name is empty, and has no per-user
+        // limit.
         let user = is_authenticated.then(|| {
             user_of_certificate(security)
                 .map(|(name, _)| name)
@@ -128,7 +129,8 @@ impl ConnectionGroups {
             let free_slots = self.free_slots.available_permits();
             let is_fair =
                 |user: String| is_within_fair_share(user.as_bytes(), connections, free_slots);
-            // The number of unauthenticated connections is limited elsewhere.
+            // Reject a user who exceeds a fair share. Unauthenticated connections are limited
+            // elsewhere.
             if !user.is_none_or(is_fair) {
                 return Err(TOO_MANY_REQUESTS);
             }

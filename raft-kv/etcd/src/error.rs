@@ -186,7 +186,8 @@ fn not_applied_status(failure: Failure) -> Status {
     match failure.cause {
         Cause::Rejected(error) => error.into(),
         Cause::Busy => TOO_MANY_REQUESTS,
-        // Other causes, such as the deadline, only follow from these errors of the endpoints.
+        // Prefer an endpoint's "disk full" or "busy" to causes that follow from it, like the
+        // deadline.
         _ if any_endpoint_returned(RequestError::DiskFull) => NO_SPACE,
         _ if any_endpoint_returned(RequestError::Busy) => TOO_MANY_REQUESTS,
         _ => NO_LEADER,
@@ -198,7 +199,8 @@ impl From<RequestError> for Status {
         match error {
             RequestError::TooLarge { .. } => REQUEST_TOO_LARGE,
             RequestError::StateFull | RequestError::DiskFull => NO_SPACE,
-            // Not etcd's text, because compacting and defragmenting do not help.
+            // Use our own text for a used-up share: etcd's would suggest compacting, which does not
+            // help.
             RequestError::App(KvError::ShareUsed { .. }) => Self {
                 code: Code::ResourceExhausted,
                 text: format!("etcdserver: {error}").into(),
@@ -212,9 +214,10 @@ impl From<RequestError> for Status {
             RequestError::Conflict(reason) => Self::invalid_argument(reason),
             RequestError::Unauthenticated => INVALID_TOKEN,
             RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
-            // etcd reports the same if it does not know whether the request was applied.
+            // Report an unknown outcome as a timeout, as etcd does.
             RequestError::Unknown => TIMED_OUT,
-            // The other errors are temporary, and etcd's clients retry after "no leader".
+            // Report all other errors, which are temporary, as "no leader", so that etcd's clients
+            // retry.
             _ => NO_LEADER,
         }
     }
@@ -267,7 +270,8 @@ impl From<WriteError> for Status {
             WriteError::Rejected(WriteRejection::Store(rejection)) => rejection.into(),
             WriteError::NotApplied(failure) => not_applied_status(failure),
             WriteError::Unknown(_) => TIMED_OUT,
-            // Conditions are sent in transactions only, where a false one is not an error.
+            // `ConditionFailed` is unexpected: only transactions have conditions, and they report a
+            // false one in their reply.
             WriteError::ConditionFailed { .. } | WriteError::Rejected(_) => UNEXPECTED_REPLY,
         }
     }

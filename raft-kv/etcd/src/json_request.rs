@@ -87,7 +87,7 @@ impl<'de> Visitor<'de> for MessageEncoder<'_> {
                 out: self.out,
             })?;
 
-            // No message has more than one `oneof`, so one flag is enough.
+            // Reject a second `oneof` field. One flag is enough, since no message has two `oneof`s.
             let is_oneof_field = field.containing_oneof().is_some() && self.out.len() > start;
             if is_oneof_field && has_oneof_field {
                 let name = field.name();
@@ -206,7 +206,7 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
         self.encode_integer(value.into())
     }
 
-    /// Some clients send large integers with an exponent.
+    /// Encodes a whole number that arrives as a float: some clients send integers with an exponent.
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
         if value.fract() != 0.0 {
             return self.type_error();
@@ -231,7 +231,8 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
                 Some(value) => self.encode_integer(value.number().into()),
                 None => self.type_error(),
             },
-            // The JSON mapping of protobuf has 64-bit integers as strings.
+            // Parse the string as an integer, since protobuf's JSON mapping sends 64-bit integers
+            // that way.
             _ => match text.parse::<i128>() {
                 Ok(value) => self.encode_integer(value),
                 Err(_) => self.type_error(),
@@ -271,7 +272,8 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
         out.resize(start, 0);
         MessageEncoder { descriptor, out }.visit_map(fields)?;
 
-        // A varint may have more bytes than it needs, if all except the last have the high bit.
+        // Write the length into the reserved bytes as a padded varint, in which all bytes except
+        // the last have the high bit.
         let length = out.len() - start;
         let bytes = out
             .iter_mut()

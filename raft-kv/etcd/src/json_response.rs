@@ -62,7 +62,8 @@ impl JsonDocument {
     pub(crate) fn write(&mut self, out: &mut Vec<u8>, length: usize) {
         while out.len() < length && !self.is_complete() && !self.needs_fields() {
             if self.write_next(out).is_none() {
-                // Decoding cannot fail, because this process has encoded the message.
+                // End the document after a decoding error. None is expected, because this process
+                // has encoded the message.
                 self.open_messages.clear();
             }
         }

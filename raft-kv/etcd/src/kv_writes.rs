@@ -157,7 +157,8 @@ pub(crate) async fn compact(
 
     let operation = Operation::Compact(Compact { revision });
     match write(&call.client, operation).await? {
-        // A new store begins as if it were compacted at revision 1, but etcd does not.
+        // Also accept a compaction at revision 1, as etcd does, although a new store counts as
+        // already compacted there.
         (header, CommandReply::Compacted(reply)) if reply.compacted || reply.oldest == 1 => {
             let header = call.response_header(&header, header.revision);
             Ok(CompactionResponse { header })

@@ -29,7 +29,7 @@ use crate::{Call, RequestReader, ResponseSender, lock};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_SECONDS_MIN: i64 = 2;
-/// The number of renewals at which a round starts without further delay.
+/// The number of lease renewals at which a batch (round) is sent without further delay.
 const RENEWALS_PER_FULL_ROUND: usize = 64;
 /// How much each concurrent renewal adds to the time between two rounds. If renewals arrive at
 /// shorter intervals than this, the rounds grow. Otherwise they shrink.
@@ -166,7 +166,8 @@ impl RenewalRounds {
     fn join_round(&self, now: Instant, others: usize) -> Option<Instant> {
         let mut newest = lock(&self.newest_round);
         if newest.start.is_none_or(|start| start <= now) {
-            // The last round counts too, because it may have ended before this renewal arrived.
+            // Estimate the concurrency from the last round too, which may have ended just before
+            // this renewal arrived.
             let concurrent = others.max(newest.renewal_count.saturating_sub(1));
             let factor = u32::try_from(concurrent).unwrap_or(u32::MAX);
             let interval = ROUND_INTERVAL_MAX.min(INTERVAL_PER_RENEWAL * factor);
@@ -247,8 +248,8 @@ pub(crate) async fn time_to_live(
 
         if !has_more {
             let seconds = |ms: u64| Duration::from_millis(ms).as_secs().cast_signed();
-            // Some time has passed since the grant or the renewal, even if the clock of the store
-            // has not ticked yet. etcd rounds down, so it never reports the full time.
+            // Report less than the full time to live, even if the store's clock has not ticked
+            // since the renewal. etcd rounds down, so it never reports the full time.
             let remaining_ms = info.remaining_ms.unwrap_or(info.ttl_ms);
             response.ttl = seconds(remaining_ms.min(info.ttl_ms.saturating_sub(1)));
             response.granted_ttl = seconds(info.ttl_ms);
@@ -256,8 +257,8 @@ pub(crate) async fn time_to_live(
             return Ok(response);
         }
 
-        // The keys stay in memory during the next round trip. Waiting for more memory while holding
-        // some could block the requests of a connection for ever.
+        // Reserve memory for the keys, which stay buffered during the next round trip. Release the
+        // old reservation first: waiting while holding it could block the connection for ever.
         drop(memory.take());
         // Use the budget for requests, because this call may already hold a reservation from the
         // budget for replies.

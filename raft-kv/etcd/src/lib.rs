@@ -6,10 +6,11 @@
 //! streams, and the highest term and revision that it has sent. So every node can serve every
 //! request.
 //!
-//! A request takes this path: `request_body` extracts its messages from the HTTP request, `methods`
-//! calls the handler of its gRPC method, and `response_body` encodes the response. JSON requests
-//! are first encoded as gRPC messages, so there is one path for both. `request_batches` runs all
-//! requests of a connection on one task, and `memory_budgets` limits their memory.
+//! A request takes this path: `request_body` extracts its messages from the HTTP request,
+//! `method_dispatch` calls the handler of its gRPC method, and `response_body` encodes the
+//! response. JSON requests are first encoded as gRPC messages, so there is one path for both.
+//! `request_batches` runs all requests of a connection on one task, and `memory_budgets` limits
+//! their memory.
 //!
 //! Each request allocates and copies its future. So the handlers of common requests must have small
 //! futures, and they box their rare branches.
@@ -117,7 +118,7 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<ResponseMessages, Statu
 /// while they are still sending.
 async fn discard_body(request: &mut Incoming) {
     let arrival = async { while let Some(Ok(_)) = request.frame().await {} };
-    // The body of a streaming request may never end.
+    // Limit the wait, because the body of a streaming request may never end.
     let _ = timeout(DISCARD_BODY_TIMEOUT, arrival).await;
 }
 
@@ -127,7 +128,7 @@ async fn respond_without_decoding(
     head: Parts,
     mut request: Incoming,
 ) -> Response<Body> {
-    // A client that sent `Expect` sends the body only if it is asked to.
+    // Discard the body, unless the client sent `Expect`, and so sends it only when asked to.
     if !head.headers.contains_key(header::EXPECT) {
         discard_body(&mut request).await;
     }
@@ -378,8 +379,9 @@ impl FrontEnd {
         Either::Right(async move {
             format.response(match response.await {
                 Ok(response) => Ok((response, memory)),
-                // This node has accepted the sender's certificate, but the leader has not. So this
-                // node has missed a change, such as its own removal from a cluster of 0.2.0.
+                // Report "catching up" if this node has accepted the sender's certificate, but the
+                // leader has not. This node has missed a change, such as its own removal from a
+                // cluster of 0.2.0.
                 Err(error) if error == INVALID_TOKEN && !has_token => Err(CATCHING_UP),
                 Err(error) => Err(error.with_advice(advisor)),
             })
@@ -568,7 +570,7 @@ impl Call {
     /// Builds etcd's response header, and records the highest term and revision sent.
     fn response_header(&self, store_header: &Header, revision: Revision) -> Option<ResponseHeader> {
         let [a, b, c, d, e, f, g, h, ..] = store_header.cluster;
-        // A node may not know the newest term yet, but for a client, terms must not go back.
+        // Track the highest term sent, so that a client never sees the term decrease.
         let sent_term = self
             .front_end
             .highest_sent_term
@@ -616,13 +618,15 @@ impl Call {
     /// Waits for no other node, unless this node does not serve stale reads at the moment.
     async fn local_header(&self) -> Result<Header, Status> {
         let read_locally = async || {
-            // The deadline of the call covers the whole stream, and may have passed.
+            // Use a fresh deadline, because that of the call covers the whole stream, and may have
+            // passed.
             let effective_deadline = Instant::now() + DEFAULT_TIMEOUT;
             let call = Self {
                 effective_deadline,
                 ..self.clone()
             };
-            // On an overloaded node, a repeated read would only wait in the same queue again.
+            // Read without a timeout: on an overloaded node, a retry would only wait in the same
+            // queue.
             let local = call.client.timeout(Duration::MAX);
             Box::pin(ReadMode::read_stale(&call, &local, Query::new(NO_KEYS))).await
         };

@@ -121,7 +121,8 @@ impl QueuedKey {
         Ok(())
     }
 
-    /// Writes the key again, so that the cleanup of all calls that have entered fails (rule 3).
+    /// Writes the queue key again, so that no call that entered the queue earlier can delete it in
+    /// its cleanup (rule 3).
     async fn rewrite(&self) -> Result<(), Status> {
         let own = self.own_key_value();
         let is_same_key = Condition::create_revision(own.key.clone(), own.create_revision);
@@ -150,15 +151,16 @@ impl QueuedKey {
                 LockStatus::Acquired if position.seen_revision() >= renewal.revision => {
                     return Ok(());
                 }
-                // The lease may have expired with this key since the key was seen, and the client
-                // may have granted it again with the same id. Then the renewal says nothing about
-                // the key.
+                // Read the position again, because the key was last seen before the renewal.
+                // Meanwhile, the lease may have expired with the key, and been granted again with
+                // the same id.
                 LockStatus::Acquired => self.contender.invalidate_position(),
                 LockStatus::Lost if position.is_gone() && position.is_rewritten() => {
                     return Err(SHARED_LOCK_KEY_DELETED);
                 }
                 LockStatus::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
-                // If the lease may have expired, its next renewal tells whether it has.
+                // Keep waiting. If the lease may have expired, its next renewal tells whether it
+                // has.
                 LockStatus::Lost | LockStatus::Waiting => {}
             }
 
@@ -167,7 +169,8 @@ impl QueuedKey {
                 biased;
                 advanced = self.contender.advance() => match advanced {
                     Ok(()) => {}
-                    // An error would cost the client its position in the queue.
+                    // Retry during an outage, because an error would cost the client its queue
+                    // position.
                     Err(WatchError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
                     Err(error) => return Err(error.into()),
                 },
@@ -227,7 +230,7 @@ async fn enter_queue(
     }
 
     let lease = match lease {
-        // Without a lease, the key would block the lock for ever.
+        // Grant a lease if the client brings none, or its key could block the lock for ever.
         0 => grant_lease(&call, DEFAULT_LEASE_TTL_SECONDS, 0).await?.1,
         lease => lease.cast_unsigned(),
     };
@@ -303,7 +306,7 @@ async fn acquire(
         turn = queued.wait_until_acquired(renewals) => turn?,
         () = deadline_passed => return Err(TIMED_OUT),
         _ = draining.changed() => return Err(STOPPING),
-        // A node that fails does not drain.
+        // Also watch for the shutdown itself, because a failing node stops without draining.
         _ = shutdown.changed() => return Err(STOPPING),
         true = call.wait_until_removed() => return Err(REMOVED),
         () = call.wait_until_token_invalid() => return Err(INVALID_TOKEN),
@@ -372,7 +375,7 @@ async fn release(call: &Call, key: &Bytes, conditions: Vec<Condition>) -> Result
         .await?;
         let revision = reply.revision;
         match reply.steps.first() {
-            // This node was behind, or the key was written again meanwhile.
+            // Retry with the newer revision: this node was behind, or the key was written again.
             Some(StepReply::Transaction {
                 succeeded: false, ..
             }) => known_revision = revision,
@@ -396,7 +399,7 @@ pub(crate) async fn campaign(
     let CampaignRequest { name, lease, value } = request;
     let (mut header, mut queued) = acquire(&call, &name, lease, &value).await?;
 
-    // The call's deadline may have passed during the campaign.
+    // Remove the deadline, which may have passed during the campaign.
     let call = call.without_deadline();
     let leader = LeaderKey {
         name,
@@ -405,7 +408,7 @@ pub(crate) async fn campaign(
         lease: queued.own_key_value().lease.cast_signed(),
     };
 
-    // A client that campaigns again with the same lease may have another value now.
+    // Update the key's value if the client campaigns again with the same lease and another value.
     if queued.value != value {
         header = set_leader_value(&call, &leader, value).await?;
     }
@@ -427,7 +430,7 @@ fn still_leader_conditions(leader: &LeaderKey) -> Result<Vec<Condition>, Status>
     // The create revision tells this leader's key from a later one with the same name.
     Ok(vec![
         Condition::create_revision(key.clone(), clamp_to_unsigned(leader.rev)),
-        // A missing key has the create revision 0, which the client may have sent.
+        // Require that the key exists: a missing key would match a create revision of 0.
         Condition::exists(key),
     ])
 }
@@ -435,7 +438,7 @@ fn still_leader_conditions(leader: &LeaderKey) -> Result<Vec<Condition>, Status>
 /// Changes the value of a leader's key.
 async fn set_leader_value(call: &Call, leader: &LeaderKey, value: Bytes) -> Result<Header, Status> {
     let put = Step::Put(Put {
-        // Without its lease, the key would remain after the leader has died.
+        // Keep the lease, or the key would remain after the leader has died.
         keep_lease: true,
         ..Put::new(leader.key.clone(), value)
     });

@@ -54,7 +54,7 @@ pub(crate) async fn local_status(client: &Client) -> Result<(Header, NodeStatus)
     let status = status_with_header(client, local_address).await;
     status.map_err(|state| match state {
         EndpointState::Error(error) => error.into(),
-        // After this error, clients of etcd try another node.
+        // Report any other failure as "no leader", after which etcd's clients try another node.
         _ => NO_LEADER,
     })
 }
@@ -87,7 +87,8 @@ pub(crate) async fn wait_until_readable_or_stuck(call: &Call) -> Result<(), Stat
 
         let (_, status) = local_status(&call.client).await?;
         let is_follower = matches!(&status.leader, Some(leader) if leader.node != status.id);
-        // A replay of the log finishes by itself, unless the disk is full.
+        // Stop waiting if this follower has no committed entry left to apply, or a full disk.
+        // Otherwise it is still replaying its log, which finishes by itself.
         if is_follower && (status.applied >= status.commit || status.has_full_disk()) {
             return Ok(());
         }
@@ -109,7 +110,7 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
         errors.push(CATCHING_UP.text.into_owned());
     }
     for Alarm { member, kind } in status.alarms_in_force() {
-        // Scripts search for this text, which is etcd's.
+        // List each alarm in etcd's exact format, because scripts search for that text.
         errors.push(format!("memberID:{member} alarm:{}", kind.name()));
     }
 
@@ -118,7 +119,8 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
     Ok(StatusResponse {
         header: call.response_header(&header, header.revision),
         version: VERSION.to_owned(),
-        // Scripts compare the size with the quota, and defragment if less of it is in use.
+        // Report the used quota as the database size, because scripts compare it with the quota,
+        // and defragment if less of it is in use.
         db_size: quota.used_bytes.max(1).cast_signed(),
         leader,
         raft_index: status.last.max(1),
@@ -227,7 +229,8 @@ pub(crate) async fn hash_keys(
     }
 
     let mut pages = RangePages::new(all_keys, ReadMode::LocalOnly);
-    // etcd uses this seed too, so an empty store has the same hash. JSON would omit a hash of 0.
+    // Seed the hash as etcd does, so that an empty store has the same hash, and not 0, which JSON
+    // would omit.
     let mut hash = crc32c::crc32c(b"key");
     loop {
         let _permit = call.acquire_large_read_permit().await;
@@ -239,7 +242,7 @@ pub(crate) async fn hash_keys(
         }
     }
 
-    // A read of revision 1 fails after a compaction, and the error names the oldest revision.
+    // Find the compacted revision by reading revision 1: the error names the oldest revision.
     let first_revision = Query {
         revision: 1,
         ..Query::new(NO_KEYS)
@@ -270,10 +273,10 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<ResponseM
     let client = call.without_deadline().client;
     let backup = match backup_from_first_endpoint(&client).await {
         Ok(backup) => Ok(backup),
-        // This node may be far behind, or may not know the sender's permissions yet.
+        // Fall back to the leader: this node may be far behind, or lack the sender's permissions.
         Err(_) => client.backup().await.map_err(Status::from),
     };
-    // After "no leader", etcd's client would retry for ever.
+    // Replace the error "no leader", after which etcd's client would retry for ever.
     let backup = backup.map_err(|error| {
         if error == NO_LEADER {
             NO_MAJORITY_FOR_BACKUP
@@ -300,12 +303,13 @@ async fn send_backup(mut backup: BackupStream, replies: ResponseSender) -> Resul
     let mut sha256 = hmac_sha256::Hash::new();
     while let Some(chunk) = backup.next().await? {
         let hashed = chunk.clone();
-        // Hashing a chunk takes milliseconds, which would block all other tasks of the thread.
+        // Hash on a blocking thread, because a chunk takes milliseconds, and would block other
+        // tasks.
         let hashing = spawn_blocking(move || {
             sha256.update(hashed);
             sha256
         });
-        // The remaining size is not known before the end. Clients only compare it with 0.
+        // Send 1 as the remaining size, which is still unknown. Clients only compare it with 0.
         replies.send(&message(chunk, 1)).await;
         sha256 = hashing.await.map_err(|_| STOPPING)?;
     }
@@ -351,7 +355,7 @@ pub(crate) async fn move_leader(
     }
 
     call.client.transfer_leadership(Some(target_id)).await?;
-    // Our leader replies when the transfer begins, but etcd responds when it is complete.
+    // Wait until the target leads, as etcd does. Our leader replies when the transfer begins.
     let transferred = async {
         loop {
             let status = local_status(&call.client).await;
@@ -371,16 +375,16 @@ pub(crate) async fn defragment(
     call: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    // A node that is far behind would not apply the entries appended below.
+    // Catch up first: a node that is far behind would not apply the entries appended below.
     call.wait_until_readable().await?;
 
-    // The first entry proves that the sender is an admin, and follows all earlier compactions.
+    // Append a no-op entry. It proves that the sender is an admin, and follows all compactions.
     let entry_index = append_admin_entry(&call).await?;
     let (done_sender, is_done) = oneshot::channel();
     (call.front_end.defragment)(entry_index, done_sender);
 
-    // The node needs a new entry for its snapshot, because it may already have taken a snapshot at
-    // the first entry.
+    // Append a second entry for the node to take its snapshot at, because it may already have a
+    // snapshot at the first one.
     append_admin_entry(&call).await?;
     let is_done = tokio::select! {
         is_done = is_done => is_done.map_err(|_| STOPPING)?,

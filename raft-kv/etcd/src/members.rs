@@ -25,8 +25,8 @@ pub(crate) async fn list_members(
 ) -> Result<MemberListResponse, Status> {
     wait_until_readable_or_stuck(&call).await?;
 
-    // A linearizable listing must show the membership that was in force before the call, so this
-    // node has to apply its entry first.
+    // For a linearizable listing, this node must first apply the entry of the membership that was
+    // current before the call.
     let applied_min = if request.linearizable {
         call.linearizable_header().await?.applied
     } else {
@@ -152,8 +152,8 @@ async fn linearizable_members(call: &Call) -> Result<(Header, Vec<MemberStatus>)
 
 /// Fetches the status of the leader, which alone knows the replication progress of the members.
 async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
-    // After a linearizable read, a new leader has heard from a majority, and this node knows that
-    // leader.
+    // Do a linearizable read first. After it, a new leader has heard from a majority, and this node
+    // knows that leader.
     linearizable_members(call).await?;
     let (_, local) = local_status(&call.client).await?;
     if local.is_leader() {
@@ -244,7 +244,7 @@ fn to_etcd_member(call: &Call, member: &MemberStatus) -> Member {
     // Tools of etcd recognize an unstarted member by its empty name.
     if !member.is_unstarted() {
         listed.name = format!("node-{}", member.id);
-        // Nodes and clients use the same port.
+        // List the peer URL as the client URL too, because nodes and clients use the same port.
         listed.client_ur_ls = url;
     }
     listed

@@ -39,7 +39,7 @@ pub(crate) fn retry_elsewhere_error(method: &str, reason: Status) -> Status {
 
 /// Calls the handler of a gRPC method, if this node can serve it.
 pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
-    // A removed member of etcd exits, and its clients use the others.
+    // Send clients of a removed node to other nodes. In etcd, a removed member exits.
     if call.readability() == ReadAvailability::Removed {
         return Box::pin(ready(Err(retry_elsewhere_error(method, REMOVED))));
     }
@@ -49,8 +49,8 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> Res
 
     let method = method.to_owned();
     Box::pin(async move {
-        // After a restart, clients may connect before the leader does. A rejection would end their
-        // watches for good.
+        // Shortly after a restart, wait for a leader instead of rejecting the call, which would end
+        // the client's watches for good.
         let deadline = call.front_end.started_at + NO_LEADER_TIMEOUT;
         let leader_known = timeout_at(deadline, call.front_end.wait_until_leader_known(true));
         leader_known.await.map_err(|_| NO_LEADER)?;

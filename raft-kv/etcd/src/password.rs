@@ -175,7 +175,8 @@ impl PasswordHashing {
     async fn acquire_permit(&self, remote_ip: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
         let network = remote_ip.map(|remote_ip| match remote_ip.to_canonical() {
             IpAddr::V4(address) => address.to_bits().into(),
-            // One machine can use all addresses of a /64 network.
+            // Queue IPv6 clients by their /64 network, because one machine can use all its
+            // addresses.
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         });
         let queue = self.address_hasher.hash_one(network) as usize % self.address_queues.len();

@@ -105,7 +105,8 @@ impl ReadMode {
         );
         for (client, has_seen) in [(&short_deadline_client, true), (local, false)] {
             match read_from_first_endpoint(client, query.clone(), has_seen).await {
-                // This node may not know yet what the sender may read.
+                // Fall back to any node, because this one may not know the sender's permissions
+                // yet.
                 Err(ReadError::Unavailable(_)) => {}
                 result => return result,
             }
@@ -200,7 +201,7 @@ impl RangePages {
     }
 
     async fn read_page(&mut self, call: &Call, page_query: Query) -> Result<QueryReply, ReadError> {
-        // A revision is the same on every node, so the leader need not send further pages.
+        // Read further pages from this node, since a revision is the same on every node.
         if self.first_header_and_count.is_some() && self.prefers_local_node {
             let client = call.client.timeout(LOCAL_PAGE_TIMEOUT);
             let mut result = read_from_first_endpoint(&client, page_query.clone(), false).await;
@@ -209,7 +210,7 @@ impl RangePages {
             }
             match result {
                 Ok((_, reply)) => return Ok(reply),
-                // This node is behind, or has a shorter history than the others.
+                // Stop asking this node: it is behind, or has a shorter history than the others.
                 Err(_) => self.prefers_local_node = false,
             }
         }
@@ -323,7 +324,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<RangeResu
         return Box::pin(read_range(call, query, mode)).await;
     }
 
-    // One key always fits into one reply of the store.
+    // Read a single key without paging, because it always fits into one reply of the store.
     let result = mode.read(&call, query).await?;
     Ok(buffered_result(&call, result))
 }
@@ -370,12 +371,12 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
             break;
         };
         bytes += response_without_header(page).encoded_len();
-        // gRPC cannot send more than 4 GiB, so reading the rest would only delay the error.
+        // Fail as soon as the response exceeds gRPC's limit of 4 GiB, without reading the rest.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
 
     let result = response_with_header(&call, pages.reply_with(Vec::new()));
-    // Protobuf merges the fields of messages that follow each other.
+    // Encode the header and the count first. The pages follow as further fields of that message.
     let first = encode_first_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
     let memory = call.reply_memory();
     let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
@@ -418,7 +419,8 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Ra
         return Err(RANGE_STREAM_FILTER_UNSUPPORTED);
     }
 
-    // A field to sort by is allowed without an order, and then means ascending.
+    // Sort in memory if the request names another field than the key. Without an order, that means
+    // ascending.
     if query.sort_by != SortBy::Key {
         return Ok(split_into_stream_messages(
             &call,
@@ -504,7 +506,7 @@ pub(crate) async fn read_all(
 
     let sorts = query.sort_by != SortBy::Key && !query.count_only;
     let unsorted = Query {
-        // Only the sorted keys tell which are within the limit.
+        // When sorting, read without the limit: only the sorted keys tell which are within it.
         limit: if sorts { 0 } else { query.limit },
         keys_only: query.keys_only && query.sort_by != SortBy::Value,
         ..query.clone()

@@ -168,7 +168,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
             return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
         }
 
-        // More chunks of this response will follow. Growing step by step would copy them again.
+        // Grow the buffer once for a large response, so that its further chunks cause no copying.
         if length > IDLE_BUFFER_BYTES_MAX {
             let missing_bytes = BUFFER_BYTES_MAX + length - buffer.bytes.len();
             buffer.bytes.reserve_exact(missing_bytes);

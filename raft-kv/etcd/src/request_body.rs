@@ -113,14 +113,16 @@ impl RequestReader {
 
     /// Receives and decodes the single message of a unary request.
     pub(crate) async fn read_unary<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
-        // Usually the whole body has arrived, and no timer is necessary.
+        // First take the frames that have arrived. Usually that is the whole body, and saves a
+        // timer.
         while !self.is_ended
             && let Some(frame) = self.try_next_frame().await
         {
             self.buffer_frame(frame).await?;
         }
         if !self.is_ended {
-            // Without a timeout, a slow client would keep its memory from other clients.
+            // Limit the wait for the rest, or a slow client would keep its memory from other
+            // clients.
             let arrival = Box::pin(timeout(RECEIVE_TIMEOUT, self.receive_all()));
             arrival.await.map_err(|_| TIMED_OUT)??;
         }
@@ -149,10 +151,10 @@ impl RequestReader {
             return decode();
         }
 
-        // Decoding takes milliseconds, which would block all other tasks of the thread.
+        // Decode a large message on a blocking thread, because it takes milliseconds.
         let permit = self.user.decoding_permit.clone().acquire_owned().await;
-        // A client can cancel its request, but not the decoding thread, which needs its permit and
-        // its memory until it is done.
+        // Move the permit and the memory reservation to the decoding thread, which runs on even if
+        // the client cancels its request.
         let reservation = self.reservation.take();
         let decoding = spawn_blocking(move || (decode(), reservation, permit));
         let (decoded, reservation, _permit) = decoding.await.map_err(|_| STOPPING)?;
@@ -196,14 +198,14 @@ impl RequestReader {
             // Some clients send a line break after each JSON document.
             let is_idle = self.buffer.iter().all(u8::is_ascii_whitespace);
             if is_idle || self.is_ended {
-                // The stream may stay open for months, so it must not hold memory for its requests.
+                // Free the buffer of an idle stream, which may stay open for months.
                 self.buffer = BytesMut::new();
                 self.reservation = None;
             }
             if self.is_ended {
                 return Ok(None);
             }
-            // The buffer now holds only an incomplete message.
+            // Check the size of the incomplete message, which is all that the buffer holds now.
             if self.buffer.len() > STREAM_MESSAGE_BYTES_MAX {
                 return Err(REQUEST_TOO_LARGE);
             }

@@ -249,7 +249,8 @@ impl hyper::body::Body for Body {
                 data,
                 trailers: None,
             } => SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64),
-            // A gRPC message contains its length, so `Content-Length` would only cost time.
+            // Give no size for other bodies. A gRPC message contains its length, so
+            // `Content-Length` would only cost time.
             BodyContent::Whole { .. }
             | BodyContent::JsonDocument { .. }
             | BodyContent::Stream { .. } => SizeHint::default(),
@@ -284,7 +285,8 @@ impl WireFormat {
                 let mut next_chunk = Vec::new();
                 rest.write(&mut next_chunk, JSON_CHUNK_BYTES);
 
-                // The protobuf message owns the memory reservation of the response.
+                // Keep the protobuf message alive, because it owns the memory reservation of the
+                // response.
                 let reservations = (message, memory);
                 if rest.is_complete() {
                     Body::whole(with_guard(next_chunk.into(), reservations))

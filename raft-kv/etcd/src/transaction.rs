@@ -115,7 +115,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
     let transaction = to_store_transaction(request, OPERATIONS_MAX, 1)?;
     WriteSet::of_transaction(&transaction)?;
 
-    // Within a transaction, the store can only read the newest state.
+    // Handle reads of old revisions separately: a store transaction reads only the newest state.
     if let Some(revisions) = read_revision_bounds(&transaction) {
         // Check the revisions first: a transaction that reads a compacted or future revision must
         // change nothing.
@@ -138,7 +138,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
             call.response_header(&header, reply.revision),
             reply,
         )),
-        // The store has changed nothing, because the reads exceed its limits on a reply.
+        // If the reads exceed the store's limits on a reply, nothing has changed. Retry with the
+        // reads deferred until after the transaction.
         Err(Rejection::ReplyTooLarge | Rejection::TooManyKeys | Rejection::ValuesTooLarge)
             if reads_precede_writes(&transaction, &mut WriteSet::default()) =>
         {
@@ -183,7 +184,7 @@ async fn txn_then_read(
     let (header, mut reply) = execute(call, without_reads, mode).await??;
 
     let has_changed = has_changes(&reply.steps);
-    // Without a change, the transaction has no revision of its own.
+    // Compute the revision before the transaction, which only creates one if it changes something.
     let revision_before = reply.revision - u64::from(has_changed);
 
     let mut reads = Vec::new();
@@ -209,7 +210,7 @@ async fn txn_then_read(
         };
         *read_result = match read_all(call, &query, mode).await {
             Ok((_, read_result)) => read_result,
-            // The writes were applied, and the client must know that.
+            // If the writes were applied, return the error that tells the client so.
             Err(_) if has_changed => return Err(too_large),
             Err(error) => return Err(make_compaction_retryable(error, reads_latest)),
         };
@@ -327,8 +328,8 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
                 Some(TargetUnion::Value(value)) => value,
                 _ => Bytes::new(),
             };
-            // In etcd, every comparison with the value of a missing key is false. The store says
-            // that the value is not equal.
+            // For "not equal", also require that the key exists. In etcd, unlike in the store,
+            // every comparison with the value of a missing key is false.
             if relation == Relation::NotEqual {
                 let exists = Condition::new(keys.clone(), Relation::Greater, Field::Version(0));
                 conditions.push(exists);
@@ -452,7 +453,7 @@ fn reads_precede_writes(transaction: &Transaction, earlier_writes: &mut WriteSet
         })
     };
 
-    // Only one of the branches is executed.
+    // Check each branch with its own copy of the earlier writes, since only one is executed.
     let mut otherwise = earlier_writes.clone();
     if !come_first(&transaction.then, earlier_writes)
         || !come_first(&transaction.otherwise, &mut otherwise)
@@ -531,7 +532,8 @@ fn step_responses(
     after: Revision,
 ) -> Vec<ResponseOp> {
     let response = |reply: StepReply| {
-        // A nested transaction may read before it writes, so its own steps decide.
+        // Advance the revision at a step that changes something. For a nested transaction, its own
+        // steps do that, because it may read before it writes.
         if has_changes(std::slice::from_ref(&reply))
             && !matches!(reply, StepReply::Transaction { .. })
         {

@@ -87,7 +87,7 @@ async fn change_access(
         let mut access = stored.access().map_err(|_| UNEXPECTED_REPLY)?;
         edit(&mut access)?;
 
-        // Without TLS, anybody could claim to be an admin.
+        // Reject changes without TLS, because anybody could claim to be an admin.
         if !call.connection.security.tls {
             return Err(NEEDS_TLS);
         }
@@ -121,7 +121,8 @@ pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
         return Ok(HeaderResponse { header });
     }
 
-    // A node that accepts connections without TLS may have no certificate, and would be cut off.
+    // Check that no node accepts plaintext: such a node may have no certificate, and would be cut
+    // off.
     let members = raw::overview(&call.client).await.members;
     let started = members.iter().filter(|member| !member.is_unstarted());
     let mut statuses = started.map(|member| member.status.as_ref());
@@ -145,7 +146,8 @@ pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
 /// Serves `AuthDisable`: disables authentication.
 pub(crate) async fn disable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
     let (header, access) = read_access(&call).await?;
-    // Scripts send `AuthDisable` first, even to clusters without TLS.
+    // Succeed at once if authentication is disabled. Scripts send this even to clusters without
+    // TLS.
     if !access.auth_enabled {
         return Ok(HeaderResponse { header });
     }
@@ -217,7 +219,7 @@ pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
             return Err(INVALID_AUTH_MANAGEMENT);
         }
         access.users.remove(&name).ok_or(USER_NOT_FOUND)?;
-        // The certificate of the user stays valid, so the name must stay known.
+        // Remember the name as removed, because the user's certificate stays valid.
         access.removed.insert(name.clone());
         Ok(())
     })
@@ -238,7 +240,8 @@ pub(crate) async fn change_password(
 
     change_access(&call, |access| {
         let tokens = &mut find_user_mut(access, &name)?.tokens;
-        // The same password with a new salt would end all logins of the user.
+        // Keep the token if the password is unchanged, because a new salt would end the user's
+        // logins.
         if tokens
             .iter()
             .any(|token| Some(token.hash) == unchanged_hash)
@@ -255,7 +258,7 @@ pub(crate) async fn change_password(
 
 pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> ChangeResult {
     change_access(&call, |access| {
-        // `admin` has the permissions of the role `root` anyway.
+        // Granting `root` to `admin` changes nothing, because `admin` has those permissions anyway.
         if request.user == ADMIN && request.role == ROOT {
             return Ok(());
         }

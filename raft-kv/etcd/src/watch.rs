@@ -65,7 +65,8 @@ pub(crate) async fn watch(
         next_watch_id: 0,
     };
 
-    // Preparing a request may wait for the leader, and must not delay the events of other watches.
+    // Prepare requests in a pipeline, so that a wait for the leader delays no events of other
+    // watches.
     let mut requests = Pipeline::new(&call, requests, |request| prepare_request(&call, request));
     let mut has_requests = true;
     let mut ready_feeds = Vec::new();
@@ -201,7 +202,7 @@ fn start_revision(request: &WatchCreateRequest, current_revision: Revision) -> R
 
 /// Returns the key range that a watch request selects.
 fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
-    // etcd takes an empty key for the first possible one.
+    // As in etcd, replace an empty key by the first possible key, a zero byte.
     let key = if request.key.is_empty() {
         Bytes::from_static(b"\0")
     } else {
@@ -238,7 +239,7 @@ async fn confirm_read_permission_with_retries(
         ..Query::new(keys)
     };
 
-    // On an overloaded node, a read that is repeated after a timeout only lengthens the queue.
+    // Read without a timeout: on an overloaded node, a retry would only lengthen the queue.
     let client = call.client.timeout(Duration::MAX);
     loop {
         match read(&client, count.clone(), false).await {
@@ -346,7 +347,8 @@ impl WatchStream {
     }
 
     async fn serve_request(&mut self, PreparedRequest { header, action }: PreparedRequest) {
-        // Requests are prepared concurrently, so a later request may have an older header.
+        // Keep the header's revision from decreasing: requests are prepared concurrently, so a
+        // later one may have an older header.
         let mut header = header.unwrap_or(self.sender.header);
         header.revision = header.revision.max(self.sender.header.revision);
         self.sender.header = header;

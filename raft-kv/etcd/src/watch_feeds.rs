@@ -85,15 +85,16 @@ impl Watcher {
             return false;
         }
 
-        // The store reports progress early if there are many writes relative to its history, which
-        // is always true in a new store. etcd's clients do not expect that: Kubernetes' tests would
+        // Suppress early progress in a new store. The store reports it if there are many writes
+        // relative to its history, but etcd's clients do not expect that: Kubernetes' tests would
         // find their cache ahead.
         let idle_time = self.last_sent_at.elapsed();
         if seen_revision < NEW_STORE_REVISIONS && idle_time < interval / 2 {
             return false;
         }
 
-        // The store reports no progress while it sends changes, which the filters may remove.
+        // Also notify after an idle interval, because the store reports no progress while it sends
+        // changes, which the filters may remove.
         is_progress || idle_time >= interval
     }
 }
@@ -230,7 +231,8 @@ impl Feeds {
             BTreeMap::from([(watch_id, Box::new(watcher))]),
         );
 
-        // Only the store can tell whether an earlier start is compacted.
+        // Share a feed at once only if the watch starts after the current revision. Only the store
+        // can tell whether an earlier start is compacted.
         if start_revision > created_revision
             && !self.try_join_shared_feed(id)
             && start_revision == created_revision + 1
@@ -281,7 +283,8 @@ impl Feeds {
 
         let mut others = std::mem::take(&mut feed.watchers);
         if let Some((watch_id, mut watcher)) = others.pop_first() {
-            // Once the watch has received fragments, it cannot restart on another feed.
+            // Treat the watch as the feed's own: after fragments, it cannot restart on another
+            // feed.
             watcher.has_joined_feed = false;
             feed.watchers.insert(watch_id, watcher);
         }
@@ -302,8 +305,8 @@ impl Feeds {
             WatchError::Compacted { oldest } => {
                 watcher.start_revision >= *oldest && watcher.start_revision > feed.seen_revision + 1
             }
-            // The error may be older than the watch, such as the loss of a permission that was
-            // granted again.
+            // A watch that joined the feed later continues, because the error may predate it, such
+            // as the loss of a permission that was granted again.
             _ => watcher.has_joined_feed,
         };
         let watchers = feed.watchers.into_iter();

@@ -172,7 +172,8 @@ impl<'a> BlockWriter<'a> {
                     0,
                 );
             }
-            // The values are probably encrypted or compressed, and so are those of the next blocks.
+            // Compression saved too little, so skip it for the next blocks. Their values are
+            // probably encrypted or compressed too.
             Some(_) => self.uncompressed_blocks_left = COMPRESSION_BACKOFF_BLOCKS,
             None => self.uncompressed_blocks_left -= 1,
         }
@@ -399,7 +400,8 @@ impl BlockFile {
         let (content, stored_checksum) = bytes.split_first_chunk::<8>()?;
         let length = u64::from_le_bytes(*content);
 
-        // The offset of the table looks like a length, but no block follows it.
+        // Require that the announced block fits into the file. The table's offset at the end of the
+        // file looks like a length block too, but no block follows it.
         let next = offset + LENGTH_BLOCK_BYTES as u64;
         let fits = (1..self.bytes - next).contains(&length);
         let is_intact = fits && stored_checksum == checksum(self.name_checksum, offset, content);

@@ -81,8 +81,9 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
                 match ids.and_then(|ids| data.load(&ids, from.is_cancelled)) {
                     Ok(items) => machine.store_mut().supply_items(items),
                     Err(error) => {
-                        // A newer release may keep the items in files that this one does not know.
-                        // A repair would then discard an intact snapshot.
+                        // Report an unsupported format rather than corruption if a newer release
+                        // wrote the snapshot. Its items may be in files that this release does not
+                        // know, and a repair would discard an intact snapshot.
                         return Err(match machine.empty().restore(last, content) {
                             Err(newer) if newer.kind() == io::ErrorKind::Unsupported => {
                                 newer.into()
@@ -94,7 +95,8 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
                 machine.restore(last, content)?;
             }
             StateSource::Backup { file, offset } => {
-                // The first snapshot copies these values to data files, before the file is removed.
+                // Leave large values in the backup file. The first snapshot copies them to data
+                // files, before the backup file is removed.
                 let (values, mut content) =
                     reader_leaving_values_on_disk(content, offset, *file, data.config.value_memory);
                 machine.store_mut().leave_values_in(values);
@@ -110,7 +112,8 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
         log: Option<&RecoveredDisk>,
     ) -> Result<(), DirectoryError> {
         let data = &self.data;
-        // The node will receive a snapshot, and must know which of its items it can still read.
+        // Verify all data files of a node that will receive a snapshot, so that it knows which
+        // items it can still read.
         if log.is_some_and(|log| log.snapshot.is_none() && log.hard_state.claim.is_some()) {
             data.verify(|_| true);
             data.write_corruption_markers()

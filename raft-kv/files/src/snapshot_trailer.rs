@@ -211,7 +211,7 @@ struct TrailerWriter<'a> {
     out: &'a mut dyn Write,
     last: LogId,
     position: usize,
-    /// For each block.
+    /// The checksum of each block of the content.
     checksums: Vec<u32>,
     /// The running parity, in as many blocks as the trailer may need.
     parity: Vec<[u8; BLOCK_BYTES]>,
@@ -263,7 +263,8 @@ impl TrailerWriter<'_> {
         for blocks in self.parity.chunks(layout.parity_blocks()) {
             xor(&mut parity, blocks.as_flattened());
         }
-        // Each byte goes to the position whose parity it is.
+        // Rotate the parity, so that each byte's offset in the payload equals the offsets that it
+        // covers, modulo the parity's length.
         let (end, start) = parity.split_at(self.position % parity.len());
         self.out.write_all(start)?;
         self.out.write_all(end)
@@ -273,7 +274,7 @@ impl TrailerWriter<'_> {
 /// The payload of a snapshot, and which parts of it are certainly intact.
 pub struct Payload {
     bytes: Vec<u8>,
-    /// For each block.
+    /// Whether each block of the payload is known to be intact.
     is_intact: Vec<bool>,
     /// The landmarks in intact blocks, by their offsets in the payload.
     landmarks: BTreeMap<usize, Landmark>,
@@ -294,8 +295,7 @@ impl Payload {
             return payload;
         };
 
-        // A block that contains a part of the trailer may be corrupt although its content is
-        // intact.
+        // Do not rebuild a doubtful block that its signpost verifies.
         let mut doubtful = combined.doubtful;
         doubtful.retain(|&block| {
             block >= layout.content_bytes / BLOCK_BYTES
@@ -303,7 +303,8 @@ impl Payload {
         });
         payload.restore_from_parity(layout, &doubtful);
 
-        // Misplaced blocks of another file can fit each other. Only their signposts reveal them.
+        // Also rebuild the unverified blocks that do not match their signposts. Misplaced blocks of
+        // another file can match each other's checksums, so only the signposts reveal them.
         let mut misplaced_blocks: Vec<usize> = (verified..layout.content_blocks()).collect();
         misplaced_blocks.retain(|&block| payload.verified_signpost(last, layout, block).is_none());
         payload.restore_from_parity(layout, &misplaced_blocks);
@@ -344,8 +345,9 @@ impl Payload {
     }
 
     fn read_signposts(&mut self, last: LogId, layout: TrailerLayout, verified: usize) {
-        // The verified blocks may be those of another file for the same entry. A reader must not
-        // pass from them into this one.
+        // Check that the last verified block matches its signpost. If not, the verified blocks may
+        // be from another file for the same entry, and a reader must not continue from them into
+        // the next block.
         let before = verified.checked_sub(1);
         let continues_verified_blocks =
             before.is_none_or(|block| self.verified_signpost(last, layout, block).is_some());
@@ -367,7 +369,7 @@ impl Payload {
                 *is_intact = true;
             }
         }
-        // A signpost does not vouch for the part of the trailer in its block.
+        // Cut off the trailer, because a signpost verifies only the content in its block.
         if !self.landmarks.is_empty() && continues_verified_blocks {
             self.bytes.truncate(layout.content_bytes);
         }

@@ -285,7 +285,8 @@ pub fn take_snapshot<F: Files>(
         None => SnapshotForm::Whole,
     });
 
-    // On a disk that is nearly full, the checkpoint must get its space before copies of items do.
+    // Write the draft before the plan is executed: on a disk that is nearly full, the checkpoint
+    // must get its space before copies of items do.
     let checkpoint = plan.as_ref().filter(|_| form == SnapshotForm::Checkpoint);
     let draft = write_draft(snapshots, last, is_cancelled, |out| {
         // Writing consumes the image. While an image exists, the store must copy whatever it

@@ -95,7 +95,7 @@ impl<'a, F: Files> ItemFinder<'a, F> {
             }
         }
 
-        // Correcting a flipped bit may give a wrong result, so it is the last resort.
+        // Last, try to correct flipped bits in the data files, which may give a wrong result.
         let mut corrected_bits = Vec::new();
         for file in &self.data_files {
             for (flipped, items) in file.corrected_items(&|id| search.wants(id)) {

@@ -68,7 +68,8 @@ impl PartialState {
         } else {
             self.store.key_count()
         };
-        // The current items come before the items of the history.
+        // Take the first `count` items: the checkpoint lists current items before those of the
+        // history.
         let items = self.store.checkpoint_items().take(count);
         items.filter(|item| self.losses.is_key_exact(item.key()))
     }
@@ -104,8 +105,8 @@ impl PartialState {
 /// needed value is lost.
 fn load_evicted_values(store: &Store, command: &Bytes) -> Option<Vec<Item>> {
     let mut loaded = Vec::new();
-    // Only the first evicted value is certainly read. It may decide whether the command reads the
-    // others.
+    // Fail only if the first evicted value is lost. That one is certainly read, and may decide
+    // whether the command reads the others.
     while let evicted = store.evicted_items_read_by(command)
         && let Some(first) = evicted.first()
     {

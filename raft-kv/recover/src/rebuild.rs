@@ -63,8 +63,8 @@ impl<'a, F: Files> StateBuilder<'a, F> {
         }
 
         let mut earlier = self.state_at_last_snapshot(older)?;
-        // Apply only committed entries, because a replaced branch has other items with the same
-        // ids.
+        // Apply only committed entries, because overwritten entries can create other items with the
+        // same ids.
         let term_ends = self
             .log
             .committed_term_ends_after(earlier.last_applied(), last.index);

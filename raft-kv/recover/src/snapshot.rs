@@ -108,15 +108,15 @@ impl SalvagedSnapshot {
         let has_all_items = found.items.len() == self.item_ids.as_ref().map_or(0, Vec::len);
         let mut state = match self.restore(&found) {
             Ok(state) => state,
-            // A newer release has written the snapshot, and may find the items that seem to be
-            // missing.
+            // Fail instead of salvaging a newer release's snapshot, in which that release may find
+            // all items.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 return Err(self.content_error(error));
             }
             Err(error) if self.is_complete && has_all_items && found.corrected_bits.is_empty() => {
                 return Err(self.content_error(error));
             }
-            // The state hash shows that a bit correction was wrong.
+            // All items were found, so the hash mismatch means that a bit correction was wrong.
             Err(_) if self.is_complete && has_all_items => {
                 return Ok(Err("a block of its keys is corrupt"));
             }

@@ -29,7 +29,7 @@ pub enum WatchRequest {
 pub struct KvRules(pub Arc<AccessRules>);
 
 impl PartialEq for KvRules {
-    /// The store replaces its rules as a whole, so the same pointer means no change.
+    /// Compares by pointer, because the store always replaces its rules as a whole.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -66,7 +66,7 @@ impl Admit for KvRules {
             restrict_common_name_user(rules, caller, observed, request)?;
         }
 
-        // Whether the user owns a lease is checked later, against the state.
+        // Assume that the user owns every lease. Ownership is checked later, against the state.
         let owns_lease = |_| true;
 
         // Validating an access document is slow, so first check that the user may change access.
@@ -83,8 +83,9 @@ impl Admit for KvRules {
             return Err(RequestError::NotNow(reason.into()));
         }
 
-        // Before they enable authentication, operators ask the leader which requests would have
-        // been rejected. So the leader must see these reads.
+        // Leave linearizable reads to the leader while permissions are defined but not enforced.
+        // The leader counts the requests that would be rejected, and operators check these counts
+        // before they enable authentication.
         if !observed.is_established_leader
             && !rules.is_auth_enabled()
             && !rules.has_nothing_to_check()
@@ -95,7 +96,7 @@ impl Admit for KvRules {
             return Err(RequestError::NotNow(reason.into()));
         }
 
-        // Reads of a removed user must not keep the leader busy.
+        // Reject reads of unknown users early, so that a removed user cannot keep the leader busy.
         if observed.is_established_leader
             && rules.is_auth_enabled()
             && !matches!(request, Request::Write(_))
@@ -105,8 +106,8 @@ impl Admit for KvRules {
             })?;
         }
 
-        // Commands of a node's own client have no user, and need one while authentication is
-        // enabled.
+        // Check a write as the user in its command, because the node's own client has no user on
+        // its connection.
         let user = match request {
             Request::Write(command) => &command.principal,
             _ => &caller.user,
@@ -141,7 +142,8 @@ impl Admit for KvRules {
             } => {
                 transaction.validate_read()?;
                 Admitted::Read {
-                    // Conditions and steps take much more memory than their encoding.
+                    // Count the memory of the decoded conditions and steps, which is far more than
+                    // their encoding.
                     bytes: transaction.part_count() * size_of::<Step>(),
                     request: StoreRead::Transaction(transaction),
                     freshness,
@@ -186,8 +188,8 @@ fn restrict_common_name_user(
         _ => Ok(()),
     })?;
 
-    // The rules of this node may be from before the user became an administrator. Ending a watch
-    // needs no permission.
+    // Reject requests until this node has caught up, because the user may have become an
+    // administrator meanwhile. Ending a watch is exempt: it needs no permission.
     let ends_watch = matches!(request, Request::App(KvRequest::Unwatch { .. }));
     if !observed.has_caught_up && !ends_watch {
         return Err(RequestError::NotNow(NOT_CAUGHT_UP_MESSAGE.into()));

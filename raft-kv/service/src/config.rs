@@ -62,7 +62,8 @@ impl StoreConfig {
             return Err(StoreConfigError::HistoryLimit(self.history_max));
         }
 
-        // With longer intervals, clients would take an idle watch for a broken one.
+        // Allow at most 10 s between progress notifications, or clients would take an idle watch
+        // for a broken one.
         let interval = self.watch_progress_notify_interval;
         if !(TICK..=Duration::from_secs(10)).contains(&interval) {
             return Err(StoreConfigError::ProgressInterval(interval));
@@ -72,7 +73,7 @@ impl StoreConfig {
 
     /// The maximum number of files that the store keeps open. `u64::MAX` if there is no limit.
     pub(crate) fn open_files_max(&self) -> u64 {
-        // A data file stays open. At worst, there is one for each 16 MiB of the state.
+        // Count one open data file for each 16 MiB of the storage quota, which is the worst case.
         match self.state_max {
             0 => u64::MAX,
             state_max => state_max >> 24,

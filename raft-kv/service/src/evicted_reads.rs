@@ -84,7 +84,8 @@ impl EvictedRead {
         let loaded = self.evicted.iter().try_for_each(|item| {
             let failed = || match item.lost_value() {
                 Some(lost) => RequestError::Invalid(lost.to_string()),
-                // The client retries. Meanwhile, this node fetches the value from other members.
+                // Fail the read, so that the client retries. Meanwhile, this node fetches the value
+                // from other members.
                 None => RequestError::ReadFailed,
             };
             let kv = kvs.find(|kv| kv.key == item.key()).ok_or_else(failed)?;

@@ -1,5 +1,5 @@
-//! Fair queueing between users. The user who has caused the least work is served next, so a user
-//! with many queued items delays only itself.
+//! Fair queueing between users. The user whose items have cost the least so far is served next, so
+//! a user with many queued items delays only itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -61,7 +61,7 @@ impl<T> FairQueue<T> {
         self.queues_by_user.get(user)?.items.front()
     }
 
-    /// Removes the next item, and returns it with its user. Report its work with
+    /// Removes the next item, and returns it with its user. Report the cost of serving it with
     /// [`add_work`](Self::add_work).
     pub(super) fn pop(&mut self) -> Option<(Bytes, T)> {
         self.peek()?;
@@ -71,7 +71,8 @@ impl<T> FairQueue<T> {
         Some((user, item))
     }
 
-    /// Adds the work that a user has caused, in any unit.
+    /// Charges a user for the cost of a served item, in any unit. Users with a lower total are
+    /// served first.
     pub(super) fn add_work(&mut self, user: &Bytes, work: u64) {
         if let Some(user_queue) = self.queues_by_user.get_mut(user) {
             self.users_by_work.remove(&(user_queue.work, user.clone()));

@@ -6,9 +6,9 @@
 //! last round. The node loop then passes them to the [`KvService`]:
 //!
 //! - A write must fit into the storage quota (`storage_quota`). If it is slow to apply, it first
-//!   goes through fair queueing (`long_writes`).
+//!   goes through fair queueing (`long_running_writes`).
 //! - A read is served from the store ([`reads`]). Background threads serve the reads that take long
-//!   (`long_reads`), or need values from the disk (`evicted_reads`).
+//!   (`long_running_reads`), or need values from the disk (`evicted_value_reads`).
 //! - A watch joins the [`watchers`], whose messages go to their connections (`watch_streams`).
 //!
 //! Each of these checks the permissions again, against the state that serves the request.

@@ -106,7 +106,8 @@ impl LongReadThread {
                     caller,
                     responder,
                 } = read;
-                // The copy is newer than the state in which the node loop has checked the token.
+                // Check the credentials again, because the copy of the store is newer than the
+                // state in which the node loop checked them.
                 let admitted = copy.rules().check_credentials(&caller);
                 let body = admitted
                     .and_then(|()| read_store(view.term, &mut copy, archive, &user, &request));

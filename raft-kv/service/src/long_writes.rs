@@ -13,8 +13,8 @@ use raft_node_runtime::{WorkPermit, WriteWaiter};
 
 use crate::fair_queue::FairQueue;
 
-/// The limit on the estimated work of all long writes in progress; further ones wait. Applying this
-/// much work takes about 10 ms.
+/// The limit on the total cost of the long writes in flight, in keys read or written. Further
+/// writes wait. Applying this many keys takes about 10 ms.
 const WORK_IN_PROGRESS_MAX: usize = 10_000;
 
 type Write = raft_node_runtime::Write<Kv>;
@@ -23,7 +23,7 @@ type Write = raft_node_runtime::Write<Kv>;
 #[derive(Debug, Default)]
 pub(crate) struct LongWrites {
     queue: FairQueue<Write>,
-    /// The estimated work of the long writes that are proposed and have not completed.
+    /// The estimated cost of the long writes that are proposed and have not completed, in keys.
     work_in_progress: Arc<AtomicUsize>,
 }
 
@@ -39,7 +39,8 @@ impl LongWrites {
         while self.can_admit_next()
             && let Some((user, (command, waiter))) = self.queue.pop()
         {
-            // The client has left. The command was not proposed, so dropping it is safe.
+            // Drop the write if its client has disconnected. That is safe, because it was not
+            // proposed yet.
             if waiter.is_closed() {
                 continue;
             }

@@ -26,7 +26,8 @@ const LEASES_MAX: usize = 50_000;
 /// The maximum number of keys, changes or leases that the node loop visits for one read, which
 /// takes up to about 0.1 ms. A background thread serves longer reads.
 const VISITED_MAX: usize = 1000;
-/// Replaces [`VISITED_MAX`] when the current round of the node loop has no time left.
+/// The maximum number of keys, changes or leases that the node loop visits for one read after its
+/// current round has run out of time.
 const VISITED_WHEN_LATE_MAX: usize = 128;
 
 /// A request that reads from the store.
@@ -43,8 +44,8 @@ impl StoreRead {
     /// round has time left.
     pub(super) fn is_long(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
         let visited = match self {
-            // Sorting by value counts as many visits, so it runs on a thread, which can wait for
-            // evicted values.
+            // Count the keys that the query visits. Sorting by value counts as many keys, so it
+            // runs on a thread, which can wait for evicted values.
             Self::Query(query) => store.visited_by_query(query),
             Self::Transaction(transaction) => {
                 let exceeds = |keys_max| store.may_visit_more_than(transaction, keys_max);
@@ -94,7 +95,8 @@ fn read_store_with_fetch(
     fetch: FetchValue<'_>,
 ) -> Result<KvReply, RequestError> {
     match (authorize(store, user, request), request) {
-        // Nobody owns a lease that does not exist.
+        // A request for information on a missing lease fails the ownership check. Reply that the
+        // lease does not exist instead.
         (
             Err(RequestError::App(KvError::NoSuchLease)),
             StoreRead::Lease(LeaseRequest::Info { .. }),

@@ -34,8 +34,8 @@ use crate::storage_quota::enforce_storage_quota;
 use crate::watch_streams::{ConnectionWatches, WATCH_ENDED, WatchStreams};
 use crate::watchers::WatchLimits;
 
-// When the store decides whether a lease has expired, it allows for a clock that is late by one
-// tick.
+// Assert that a tick is no longer than the clock error that the store allows for when it expires
+// leases.
 const _: () = assert!(TICK.as_millis() <= CLOCK_STEP_MS as u128);
 
 /// Serves the clients of the key-value store on one node. `M` is the state machine, which the
@@ -68,7 +68,7 @@ impl KvService {
                 HistoryConfig::new(config.history_max),
                 data,
             ),
-            // The rules of the store change only with its cluster version.
+            // Report no build, because the store's behaviour changes only with its cluster version.
             build: None,
             open_files_max: config.open_files_max(),
             http,
@@ -197,7 +197,8 @@ where
     }
 
     fn on_stream_request(&mut self, stream: StreamRequest<Self>, context: &mut Context<'_, Self>) {
-        // The connection has closed meanwhile. Do not leave a watch behind.
+        // Ignore the request if its connection has closed meanwhile, so that no watch is left
+        // behind.
         let Some(watches) = stream.streams.upgrade() else {
             return;
         };
@@ -220,8 +221,9 @@ where
             }
         };
 
-        // On a stale state, a watch "from now" would begin in the past. Before bootstrap, the state
-        // may come from a backup, and the client may still belong to the old cluster.
+        // Reject the watch if the state may be stale, because a watch "from now" would begin in the
+        // past. Before bootstrap, the state may come from a backup, and the client may still belong
+        // to the old cluster.
         if let Some(reason) = context.stale_read_rejection() {
             return responder.send(header, Err(not_applied_error(reason)));
         }

@@ -24,7 +24,7 @@ pub fn add_store_status(node: &mut NodeStatus, store: &Store, state_max: u64, wa
     node.state_max = state_max;
 
     let rules = store.rules();
-    // Version 0 means that nobody has set an access document.
+    // Report the access mode only if an access document was ever set, which version 0 rules out.
     if rules.version() > 0 {
         node.access = Some(if rules.is_auth_enabled() {
             AccessMode::AuthEnabled
@@ -56,7 +56,7 @@ pub(crate) fn hide_secrets(
         return;
     }
 
-    // With a hash of the whole state, a user could check a guess of a secret value.
+    // Hide the state hashes, with which a user could check a guess of a secret value.
     node.hashes.clear();
     node.problems.iter_mut().for_each(Problem::hide_keys);
     if !may_monitor(user) {

@@ -63,7 +63,8 @@ pub(crate) fn enforce_storage_quota(
 }
 
 fn check_capacity(store: &Store, command: &Bytes, state_max: u64) -> Result<(), QuotaRejection> {
-    // Admission has already decoded the command once.
+    // Let commands without an operation pass. Admission has already rejected those that cannot be
+    // decoded.
     let Ok(Command {
         principal,
         operation: Some(operation),
@@ -80,7 +81,8 @@ fn check_capacity(store: &Store, command: &Bytes, state_max: u64) -> Result<(), 
         RequestError::StateFull => store.set_full_command_for(&operation, state_max),
         _ => None,
     };
-    // The leader's own commands have neither a session nor a user.
+    // Encode `SetFull` without a session or a user, like every command that the leader proposes by
+    // itself.
     let set_full = set_full.map(|operation| {
         wire::encode_command(&Command {
             operation: Some(operation),

@@ -101,7 +101,8 @@ impl WatchStreams {
     pub(super) fn end_all(&self, header: Header) {
         let mut shared = lock(&self.shared);
         for watch in shared.watches.end_all() {
-            // This message is small and sent only once, so it does not count against the window.
+            // Exempt the final message of a watch from flow control, because it is small and sent
+            // only once.
             let ended = Notification {
                 body: Ok(WatchReply::Ended),
                 bytes: 0,
@@ -176,8 +177,8 @@ impl SharedWatchState {
             held: HeldResources::Stream(InFlight { bytes, on_sent }),
         });
 
-        // The connection is closing. The message's drop handler would lock again, and the caller
-        // holds the lock.
+        // If the connection is closing, release the message's in-flight bytes here. Its drop
+        // handler would deadlock, because the caller holds the lock.
         if let Err(unsent) = sent
             && let HeldResources::Stream(in_flight) = unsent.0.held
         {

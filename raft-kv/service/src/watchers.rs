@@ -62,13 +62,14 @@ const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 const MESSAGE_OVERHEAD_BYTES: u64 = 512;
 /// The maximum size of the changes that an unsynced watcher receives at once.
 const CHUNK_BYTES: u64 = 128 << 10;
-/// The work budget of one round, for each of: synced watchers, unsynced watchers, and progress. The
-/// unit is the time to scan one change of the history, so all three together take about 5 ms.
+/// The budget of one round, in scanned changes of the history. Synced watchers, unsynced watchers
+/// and progress notifications each have this budget, and together take about 5 ms.
 const WORK_MAX: usize = 10_000;
-/// The estimated cost of one message to a watcher, in the unit of [`WORK_MAX`].
+/// The estimated cost of one message to a watcher, as a number of scanned changes.
 const MESSAGE_WORK: usize = 20;
-/// How often the watchers release the changes that they have passed, in milliseconds. After a
-/// compaction, an unsynced watcher has one to two of these intervals to read the compacted changes.
+/// How often to let the history free the changes that watchers have received, in milliseconds.
+/// After a compaction, an unsynced watcher has one to two of these intervals to read the compacted
+/// changes.
 const RELEASE_EVERY_MS: u64 = 1000;
 
 /// Limits for watchers. The simulator uses lower ones than a node, so that small changes reach
@@ -84,7 +85,8 @@ pub struct WatchLimits {
     pub chunk_bytes: u64,
     /// The maximum size of the events in a message, though one event is always allowed.
     pub message_bytes_max: u64,
-    /// The work budget of one round, for each of: synced watchers, unsynced watchers, and progress.
+    /// The budget of one round, in scanned changes of the history. Synced watchers, unsynced
+    /// watchers and progress notifications each have this budget.
     pub work_max: usize,
     /// The interval between progress notifications to an idle watcher, in milliseconds.
     pub progress_every_ms: u64,
@@ -174,7 +176,7 @@ pub struct Watchers<C> {
     oldest_needed_revision: Revision,
     /// When to advance `oldest_needed_revision` again, in milliseconds.
     release_at_ms: u64,
-    /// The compacted revision when `oldest_needed_revision` last advanced.
+    /// The store's compacted revision at the time when `oldest_needed_revision` last advanced.
     compacted_at_release: Revision,
     progress: ProgressSchedule<C>,
     /// The version of the access document that all watches are checked against.
@@ -234,7 +236,7 @@ impl<C: Ord + Copy> Watchers<C> {
     ) -> Result<(), RequestError> {
         let user = &caller.user;
         let keys = keys_for_index(&watch.keys);
-        // Each event is compared with every range, so there may be fewer of them.
+        // Range watchers have a lower limit, because each event is compared with every range.
         let is_range = matches!(keys, KeyRange::Range(..));
         if !self.watchers_per_user.has_capacity_for(user, WATCHERS_MAX)
             || is_range
@@ -246,9 +248,10 @@ impl<C: Ord + Copy> Watchers<C> {
         }
         authorize(caller, &watch, store)?;
 
-        // The client may use the id of an earlier watch again.
+        // End any earlier watch with this id, because the client may reuse ids.
         self.end_watch(id);
-        // No watcher is synced, so none is waiting for the changes up to here.
+        // Without synced watchers, skip to the newest revision, because none waits for the earlier
+        // changes.
         if self.index.is_empty() {
             self.synced_revision = store.revision();
         }
@@ -388,7 +391,8 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Advances `oldest_needed_revision` to the next revision of the slowest watcher that keeps up.
     fn release_history(&mut self, history: &History) {
-        // A watcher that has not passed a compaction for a whole interval is stuck, or too slow.
+        // Keep no history for a watcher that is still behind the compacted revision of the last
+        // interval. It is stuck, or too slow.
         let compacted =
             std::mem::replace(&mut self.compacted_at_release, history.compacted_revision());
         let keeps_up = |watcher: &&Watcher| {
@@ -437,7 +441,8 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Creates messages with new changes for the synced watchers.
     fn notify_synced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
-        // No watcher is synced. Unsynced watchers read these changes from the history.
+        // Without synced watchers, skip the new changes. Unsynced watchers read them from the
+        // history.
         if self.index.is_empty() {
             self.synced_revision = store.revision();
             return;
@@ -456,7 +461,8 @@ impl<C: Ord + Copy> Watchers<C> {
             ..
         }) = found
         else {
-            // A restored snapshot has moved the state past the start of the history.
+            // The next changes are not in the history, because a snapshot was restored. Mark all
+            // watchers as unsynced.
             return self.unsync_all(store);
         };
 
@@ -482,7 +488,8 @@ impl<C: Ord + Copy> Watchers<C> {
                 continue;
             };
 
-            // A watcher may begin at a later revision.
+            // Drop the changes before the watcher's next revision, because a watch may start in the
+            // future.
             batch.retain(|change| change.revision >= watcher.next_revision);
             let Some(first) = batch.first() else { continue };
 
@@ -589,7 +596,8 @@ impl<C: Ord + Copy> Watchers<C> {
             ..
         }) = found.filter(|found| !found.revisions_with_evicted_values.contains(&first))
         else {
-            // The changes are too many, or they or their values are no longer in memory.
+            // Hand the watcher to a background read: its next changes are too many, or they or
+            // their values are no longer in memory.
             self.flow_control.remove_unsynced(id);
             self.background.add(id, watcher);
             return scanned;

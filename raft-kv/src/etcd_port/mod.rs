@@ -190,7 +190,7 @@ impl EtcdHandler {
 /// The options of the library client that all connections of one user share.
 fn client_options() -> Options {
     let mut options = Options::default();
-    // The memory budgets already limit the requests of each connection.
+    // Set a very high limit on requests, because the memory budgets already limit each connection.
     options.machine.requests_max = 1 << 20;
     options.machine.in_flight_max = IN_FLIGHT_MAX;
     options.machine.session_window = IN_FLIGHT_MAX as u64;
@@ -319,7 +319,8 @@ async fn wait_until_security_outdated(node: &NodeSecurity, security: &Security) 
     if security.tls {
         node.wait_until_client_outdated(security).await;
     } else {
-        // A new connection without TLS gets an error that says why it does not work.
+        // Close a connection without TLS once authentication is enabled. When the client
+        // reconnects, it gets an error that explains why.
         node.wait_for_auth_enabled().await;
     }
 }
@@ -385,7 +386,8 @@ async fn serve(
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = timeout(GRACEFUL_CLOSE_TIMEOUT, batches.serve(connection)) => {}
-        // The client keeps sending requests, although it was told to open another connection.
+        // Close at once if the client keeps sending unauthenticated requests during the graceful
+        // shutdown.
         () = client.wait_for_unauthenticated_requests(2 * UNAUTHENTICATED_REQUESTS_MAX) => {}
     }
 }
@@ -406,7 +408,8 @@ fn connection_builder(executor: BatchExecutor) -> auto::Builder<BatchExecutor> {
         .auto_date_header(false)
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(REQUEST_HEAD_BYTES_MAX as u32)
-        // After a short pause of this process, clients may have reset many streams that timed out.
+        // Tolerate resets of all streams, because clients may time out on many of them during a
+        // short pause of this process.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_send_buf_size(UNSENT_BYTES_MAX)
         .initial_stream_window_size(FLOW_CONTROL_WINDOW_BYTES)

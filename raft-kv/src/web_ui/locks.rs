@@ -39,7 +39,8 @@ pub(super) async fn render_locks(reader: &Reader, from: &Bytes) -> Result<String
     for name in &names {
         rows += &match render_lock_rows(reader, name).await {
             Ok(rows) => rows,
-            // The visitor may read only a part of the queue, or it is too long to be sorted.
+            // Show the error in the lock's row if the visitor may read only a part of its queue, or
+            // the queue is too long to be sorted.
             Err(error @ (Error::Denied(_) | Error::Rejected(_))) => {
                 let name = render::truncated_line(name);
                 let error = error.to_html();

@@ -39,7 +39,8 @@ pub(super) fn reader_factory(port: &HttpPort<KvService>) -> Box<ReaderFactory> {
     Box::new(move |visitor, deadline| {
         let not_running = || Error::Unavailable("it is starting or stopping".into());
         let rules = clients.rules().ok_or_else(not_running)?.0;
-        // Without a user, the reads would be those of the node itself, which may read everything.
+        // Reject an anonymous visitor, whose reads would run as the node itself and so could see
+        // everything.
         if visitor.user.is_empty() && rules.is_auth_enabled() {
             return Err(Error::Denied("it needs a certificate or a token".into()));
         }
@@ -310,7 +311,7 @@ impl Reader {
         let QueryReply { kvs, more, .. } = self.query(query(&part)).await?;
 
         let remaining = match kvs.last() {
-            // The next possible key has an additional zero byte.
+            // Continue at the next possible key, which is the last key followed by a zero byte.
             Some(last) if more => span.starting_at(&[&last.key[..], &[0]].concat().into()),
             _ => span.after(&part),
         };

@@ -123,7 +123,8 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
         }
     }
 
-    // The entry of `admin` can disappear without being listed as removed. That revokes its tokens.
+    // Report a user who is no longer defined as removed too. `admin` can disappear without being
+    // listed as removed, which revokes its tokens.
     let removed: BTreeSet<_> = before
         .users
         .keys()

@@ -73,12 +73,13 @@ impl Store {
         }
 
         let revision = self.revision;
-        // No other operation changes the rules.
+        // Keep the previous rules for the audit log, only for the one operation that changes them.
         let rules = matches!(operation, Operation::SetAccess(_)).then(|| self.rules.clone());
         let reply = command::execute(operation, self, Origin { index, user });
         self.audit(index, user, operation, revision, rules.as_deref());
 
-        // Leases without an owner were granted to clients without TLS, or imported.
+        // Let the user adopt the ownerless leases that it has used. They were granted to clients
+        // without TLS, or imported.
         if self.leases.has_unowned() && !user.is_empty() {
             self.adopt_leases(user, operation);
         }
@@ -86,7 +87,8 @@ impl Store {
     }
 
     fn authorize_operation(&self, user: &[u8], operation: &Operation) -> Result<(), Denied> {
-        // Only a forged entry has such a name. No node could read a snapshot that contains it.
+        // Reject an invalid user name, which only a forged entry has. No node could read a snapshot
+        // that contains it.
         if !is_owner_name(user) {
             return Err(self.rules.denial(user, Requirement::KnownUser));
         }
@@ -98,7 +100,7 @@ impl Store {
         self.authorize(user, |check| {
             required_permissions::of_operation(operation, check)?;
             match operation {
-                // Ending a lease deletes its keys.
+                // Revoking a lease deletes its keys, so it also needs write permission for them.
                 Operation::Revoke(Revoke { lease }) if self.leases.get(*lease).is_some() => check(
                     Requirement::WriteKeysOfLease(*lease, self.leases.keys(*lease)),
                 ),

@@ -53,7 +53,8 @@ impl Store {
             )
             | None => 1,
         };
-        // Large values take time too, although they belong to few keys.
+        // Add a cost for the command's length, because large values take time although they belong
+        // to few keys.
         keys + command.len() / BYTES_PER_KEY
     }
 

@@ -62,7 +62,8 @@ impl StoreImport {
             ACCESS_BYTES_MAX,
         )?;
 
-        // Version 0 tells the nodes that no user was ever defined.
+        // Do not set an empty document, so that its version stays 0, which means that no user was
+        // ever defined.
         if access != Access::default() {
             self.store.set_access(access);
         }

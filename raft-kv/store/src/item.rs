@@ -84,7 +84,8 @@ impl Metadata {
             return Some("it was changed after the last change");
         }
 
-        // Each write of the key had a revision of its own.
+        // The version cannot exceed the mod revision, because each write of the key had a revision
+        // of its own.
         let is_possible = (1..=self.mod_revision).contains(&self.version);
         (!is_possible).then_some("its version is 0, or higher than its mod revision")
     }
@@ -278,7 +279,8 @@ impl Item {
         let metadata = Metadata {
             create_revision: before.map_or(revision, |before| before.create_revision),
             mod_revision: revision,
-            // Only the last of several writes at one revision becomes visible.
+            // Increment the version only once per revision, because only the last of its writes
+            // becomes visible.
             version: before.map_or(1, |before| {
                 before.version + u64::from(before.mod_revision < revision)
             }),
@@ -412,7 +414,7 @@ impl Item {
         let ValueAddress { file, offset } = address.ok_or(io::ErrorKind::NotFound)?;
         let value = file.read_value(offset, large.length)?;
 
-        // The checksums of the file cannot show that the address is wrong.
+        // Verify the value's hash, because the checksums of the file cannot detect a wrong offset.
         if hash_key_value(self.key(), &value).0 == large.hash.0 {
             Ok(value)
         } else {

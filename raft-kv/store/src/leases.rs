@@ -167,7 +167,7 @@ impl Leases {
 
     /// The leases with an id above `id`, in ascending order.
     pub(super) fn iter_after(&self, id: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
-        // The next possible key has an additional zero byte.
+        // Start after `id`: the next possible map key is the id followed by a zero byte.
         let leases = self.map.range(&bound_key(&[0], id), None);
         leases.map(|lease| (lease.id(), lease))
     }

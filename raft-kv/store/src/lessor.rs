@@ -264,7 +264,7 @@ impl Lessor {
 
         let removed = |(_, lease): &(LeaseId, &Lease)| rules.is_removed(&lease.owner);
         for (id, _) in leases.iter().filter(removed) {
-            // The time of a lease is only ever shortened here.
+            // Change only leases with more time left than the limit, so that none is extended.
             if self
                 .remaining_ms(id)
                 .is_some_and(|left| left > REMOVED_USER_TTL_MS)

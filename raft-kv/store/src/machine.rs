@@ -74,9 +74,10 @@ impl StoreSessions for Sessions<Store> {
         }
 
         self.revision = revision;
-        // Clients of the old cluster must not continue their watches and reads here.
+        // Discard the history, so that clients of the old cluster cannot continue their watches and
+        // reads.
         self.history = History::beginning_at(revision);
-        // The alarms refer to the members of the old cluster.
+        // Clear the alarms, because they refer to the members of the old cluster.
         self.alarms.clear();
         self.full_mark = None;
         self.restart_at(at);
@@ -148,7 +149,8 @@ impl Store {
     /// Prefetches the keys of the operations that are applied next into the CPU caches.
     pub fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
         let keys: Vec<&[u8]> = operations.filter_map(wire::peek_put_key).collect();
-        // A single command gains nothing, because it waits for memory anyway.
+        // Prefetch only for several keys. A single lookup has no other cache misses to overlap
+        // with.
         if keys.len() > 1 {
             self.keys.prefetch(&keys);
         }

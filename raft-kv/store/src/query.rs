@@ -46,7 +46,8 @@ impl Store {
         let is_current = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
             KeyRange::Key(_) if is_current => return 1,
-            // A read at an older revision visits all later changes, which may be in files.
+            // Treat a read at an older revision as unbounded: it visits all later changes, which
+            // may be in files.
             _ if !is_current => return usize::MAX,
             keys if range_ends(keys).is_none() => return 0,
             _ => {}

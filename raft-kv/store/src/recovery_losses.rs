@@ -94,7 +94,7 @@ pub fn key_values_in_command(command: &Bytes) -> Vec<(Bytes, Bytes)> {
         return Vec::new();
     };
 
-    // Literal values do not depend on the state.
+    // Use an empty store, because the values that a command contains do not depend on the state.
     static EMPTY: LazyLock<Store> = LazyLock::new(|| Store::new(Settings::default()));
     let writes = command::writes(&operation, &EMPTY);
     let key_values = writes.keys().filter_map(|write| match write.value {
@@ -127,7 +127,8 @@ fn depends_on_history_up_to(transaction: &Transaction, revision: Revision) -> bo
     transaction.conditions.iter().any(compares) || transaction.steps().any(nests)
 }
 
-/// Whether a named key still has the placeholder with this revision.
+/// Whether a lost key still has its placeholder: an empty item with this revision that stands in
+/// for it.
 fn is_placeholder(store: &Store, key: &[u8], revision: Revision) -> bool {
     let item = store.keys.item(key);
     item.is_some_and(|item| item.id().revision == revision)
@@ -204,7 +205,7 @@ impl RecoveryLosses {
         store.insert_salvaged(item);
     }
 
-    /// Decrements the number of unnamed lost keys.
+    /// Decrements the number of lost keys whose names are unknown.
     pub(crate) fn decrement_unnamed(&mut self) {
         self.unnamed_count = self.unnamed_count.map(|count| count.saturating_sub(1));
     }
@@ -250,7 +251,8 @@ impl RecoveryLosses {
         self.decrement_unnamed();
     }
 
-    /// Whether the store's items of a key are certainly those of the cluster.
+    /// Whether a key's version and create revision are certainly correct, because the key was never
+    /// lost.
     #[must_use]
     pub fn is_key_exact(&self, key: &[u8]) -> bool {
         !self.doubtful_keys.contains(key)
@@ -271,7 +273,8 @@ impl RecoveryLosses {
         Some(self.unnamed_count? + named.count() as u64)
     }
 
-    /// The named keys that no command has overwritten or deleted.
+    /// The lost keys that still have a placeholder, because no command has overwritten or deleted
+    /// them.
     fn placeholders<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = &'a Bytes> {
         self.named
             .iter()
@@ -301,7 +304,8 @@ impl RecoveryLosses {
     /// [`on_applied`](Self::on_applied).
     pub fn admit_for_replay(&mut self, store: &Store, command: &Bytes) -> bool {
         if self.is_empty() {
-            // Even without a lost key, the history of a corrupt snapshot is discarded.
+            // No key is lost, but a corrupt snapshot has lost its history. So reject only commands
+            // whose conditions need that history.
             return self.snapshot_index == Index::ZERO || !needs_older_history(store, command);
         }
         // Permissions and leases affect every command, so none can be replayed if they are lost.
@@ -450,9 +454,11 @@ impl RecoveryLosses {
 
     fn can_evaluate_conditions(&self, store: &Store, conditions: &[Condition]) -> bool {
         conditions.iter().all(|condition| match condition.field {
-            // Even keys with doubtful metadata have the correct mod revision.
+            // A condition on the mod revision needs only the key's name, because even placeholders
+            // have the correct one.
             Field::ModRevision(_) => !self.may_contain_lost_key(store, &condition.keys),
-            // The history may lack the changes of lost keys.
+            // A condition on the last change cannot be replayed, because the history may lack the
+            // changes of lost keys.
             Field::LastChange(_) => false,
             _ => self.can_read(store, &condition.keys),
         })
@@ -479,7 +485,8 @@ impl RecoveryLosses {
     }
 
     fn can_delete(&self, store: &Store, delete: &Delete) -> bool {
-        // The previous values may be too large for a reply, or end a session.
+        // Returning previous values needs all of them: their size decides whether the reply is too
+        // large, or ends a session.
         if delete.want_previous {
             return self.can_read(store, &delete.keys);
         }
@@ -506,8 +513,8 @@ impl RecoveryLosses {
             })
     }
 
-    /// Whether it is certain if ending these leases creates a revision, which happens if any of
-    /// them has a key.
+    /// Whether ending these leases can be replayed: one of them certainly has a key, or none has
+    /// lost any. Only then is it known whether the command creates a revision.
     fn can_end_leases(&self, store: &Store, leases: &[LeaseId]) -> bool {
         let has_key = |&lease: &LeaseId| {
             store.lease_key_count(lease) > 0

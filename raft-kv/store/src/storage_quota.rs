@@ -203,8 +203,8 @@ impl Store {
         let is_bound_to_lease = write.lease_after(before) != 0;
         let is_in_place_update = |item: &Item| {
             let fits = write.value_len_max(before) <= item.value_len();
-            // With another owner or kind of key, the bytes count towards another limit, which may
-            // be reached.
+            // Also require the same owner, and that the key stays leased or unleased. Otherwise its
+            // bytes move to another limit, which may be reached.
             fits && item.owner() == user && is_leased(item) == is_bound_to_lease
         };
         if before.is_some_and(is_in_place_update) {

@@ -45,7 +45,7 @@ impl<F: Files> Inspection<F> {
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &content.identity);
         let mut scrubber = SegmentScrubber::with_watermark(content.watermark);
 
-        // A forged superblock may list any number of segments.
+        // Limit the number of segments to check, because a forged superblock may list any number.
         (content.segment_first.max(1)..=content.segment_last)
             .rev()
             .take(numbers.len() + MISSING_SEGMENTS_MAX)

@@ -101,7 +101,8 @@ impl<F: Files> Remains<F> {
             Some(superblock) => Some(ChecksumInputs::from_superblock(&superblock.content)),
             None => ChecksumInputs::from_segments(&files, dir, &numbers).unwrap_or(None),
         };
-        // Without the identity, no record verifies. Snapshots do not depend on it.
+        // Go on even if the log's identity is unknown: no record verifies then, but snapshots are
+        // still readable.
         let ChecksumInputs { identity, boot } = origin.unwrap_or_default();
 
         let mut remains = Remains {

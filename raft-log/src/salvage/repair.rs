@@ -140,8 +140,8 @@ impl<F: Files> Salvage<F> {
         };
 
         let mut superblock = Superblock::create_at(&self.files, draft, facts)?;
-        // Without the draft's name on the disk, the new segments would look like the end of the old
-        // log.
+        // Make the draft superblock's name durable first. Without it, the new segments would look
+        // like the end of the old log.
         sync_dir(&self.files, &self.dir)?;
 
         let sizes = SegmentSizes::new(&options);

@@ -99,8 +99,8 @@ impl<F: Files> SalvageScan<F> {
 
             let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
             self.boot = self.boot.max(segment.header.epoch);
-            // A crash may have interrupted the segment's activation. Then its checkpoint is
-            // outdated.
+            // Skip an unlisted segment without batches. A crash may have interrupted its
+            // activation, and then its checkpoint is outdated.
             if number > last && !has_batches(&segment).map_err(read_error)? {
                 continue;
             }
@@ -156,7 +156,8 @@ impl<F: Files> SalvageScan<F> {
         };
         let marked = self.apply_record(header, body, at(offset));
 
-        // Only a different mark shows that the snapshot file comes from another log.
+        // Reject the snapshot file as foreign if the log has recorded another snapshot for its
+        // index. Nothing else shows that it comes from another log.
         if let (Some(marked), Some(file)) = (marked, self.snapshot)
             && marked.index == file.index
             && marked != file
@@ -180,7 +181,8 @@ impl<F: Files> SalvageScan<F> {
     fn record_gap(&mut self) {
         self.is_last_entry_known = false;
         self.is_metadata_current = false;
-        // A reader has to skip the gap, like truncated entries.
+        // Treat the gap like a truncation, so that the next entry gets a seek point and readers
+        // skip the gap.
         self.entries.after_truncation = true;
     }
 
@@ -232,7 +234,7 @@ impl<F: Files> SalvageScan<F> {
                 self.boot = self.boot.max(checkpoint.boot);
                 return checkpoint.snapshot;
             }
-            // The snapshot decides where the new log starts.
+            // Ignore these records, because the snapshot decides where the repaired log starts.
             RecordType::Compact | RecordType::Truncate => {}
         }
         None
@@ -263,7 +265,8 @@ impl<F: Files> SalvageScan<F> {
         let mut staged = StagedChanges::new(&self.entries, true);
         match staged.add_record(&self.entries, content, at.offset) {
             Ok(()) => self.entries.apply(staged, at.segment, 0),
-            // The log never writes such a record.
+            // Treat a record that cannot follow the entries as a gap, because the log never writes
+            // one.
             Err(_) => self.record_gap(),
         }
     }
@@ -321,7 +324,8 @@ impl<F: Files> SalvageScan<F> {
             return Ok(End::Unknown);
         }
 
-        // The lost copy of the superblock may have been written when the log was reopened.
+        // Trust a clean close only if both superblock copies are valid: a lost copy may have been
+        // written when the log was reopened.
         let is_closed = superblock.is_closed && !self.has_one_superblock_copy;
         if is_closed || self.is_unwritten_after(watermark)? {
             Ok(self.end_without_metadata(superblock.last_at_watermark))
@@ -351,7 +355,8 @@ impl<F: Files> SalvageScan<F> {
 
     /// The end of a log whose last entry is known, but not its newest metadata.
     fn end_without_metadata(&self, last: RecordId) -> End {
-        // Only the metadata records which entries an earlier repair has lost.
+        // The end is unknown if the log may have been repaired before and no metadata is left,
+        // because only the metadata records which entries that repair has lost.
         let superblock = self.current_superblock();
         if self.metadata.is_some()
             || superblock.is_some_and(|superblock| superblock.corrupt_below == 0)
@@ -417,7 +422,8 @@ impl<F: Files> SalvageScan<F> {
 
         let order = |entries: &LogIndex| (entries.term(entries.last), entries.last);
         let newest = order(&self.entries);
-        // Entries that were truncated since must not make the log look complete.
+        // Do not use an earlier run of entries that ends after the newest run. It was truncated
+        // since, and must not make the log look complete.
         let is_lower = |earlier: &LogIndex| order(earlier) <= newest;
 
         let mut index = if self.continues_snapshot(&self.entries) {
@@ -458,7 +464,8 @@ pub(super) fn open_salvageable_segment<F: Files>(
     number: u64,
 ) -> Result<Option<Segment<F>>, OpenError> {
     match segment_dir.open_file(number) {
-        // A file that is being recycled still has its old number.
+        // Skip a file whose header has another number than its name, as happens while it is being
+        // recycled.
         Ok(segment) => Ok((segment.header.number == number).then_some(segment)),
         // A foreign segment is an operator's mistake, not a disk fault. The superblock may be the
         // file that is wrong.

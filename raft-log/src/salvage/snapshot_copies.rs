@@ -149,7 +149,8 @@ fn combine_with_layout<F: Files>(
     let with_header = copies.iter().find(|copy| copy.header.is_some());
     let best = with_header.or(copies.first())?;
     let mut combined = CombinedSnapshot::default();
-    // After a doubtful block, any copy may have the right checksum.
+    // The candidates for the checksum that the next block continues. After a doubtful block, any
+    // copy may have the right one.
     let mut checksums = vec![best.header_checksum()];
 
     let offsets = (HEADER_BYTES as u64..layout.footer_offset()).step_by(BLOCK_BYTES);
@@ -175,7 +176,8 @@ fn combine_with_layout<F: Files>(
         }
     }
 
-    // The file may be cut within the metadata.
+    // Limit the metadata's size to the bytes that were read, because the file may be cut within the
+    // metadata.
     let metadata_bytes = best.header_or_default().metadata_bytes;
     combined.metadata_bytes = metadata_bytes.min(combined.payload.len());
 

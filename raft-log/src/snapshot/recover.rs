@@ -48,7 +48,8 @@ pub(crate) fn plan_recovery<F: Files>(
             && finished
                 .first()
                 .is_some_and(|&(newest, _)| newest > id.index);
-        // A batch that is wholly erased leaves no trace. Then only a valid snapshot is evidence.
+        // Require evidence of the lost batch: a trimmed tail or, as a wholly erased batch leaves no
+        // trace, a valid newer snapshot.
         if is_replaced
             && (log.trimmed.is_some()
                 || newest_valid(files, dir, names)?.is_some_and(|newest| newest.index > id.index))

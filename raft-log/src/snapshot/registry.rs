@@ -79,7 +79,8 @@ impl SnapshotRegistry {
     ) -> Result<(), SnapshotWriteError> {
         let mut state = self.state();
         let index = id.index;
-        // The log would reject the mark, so the file would only take space.
+        // Reject a superseded snapshot: the log would not accept it, so the file would only take
+        // space.
         if let Some(newest) = state.newest_marked
             && (index < newest.index || (index == newest.index && id != newest))
         {
@@ -96,7 +97,8 @@ impl SnapshotRegistry {
             None => false,
         };
 
-        // If a crash undoes the rename, it brings back a file with the same content.
+        // The name is durable already if an identical file had it durably: a crash that undoes the
+        // rename brings back the same content.
         let replaced = state.published.get(&index_and_term(&id));
         let is_durable = replaced.is_some_and(|old| old.id == id && old.is_durable);
 
@@ -162,7 +164,7 @@ impl SnapshotRegistry {
         let mut state = self.state();
         let newest = state.newest_marked;
         if let Some(published) = state.published.get_mut(&index_and_term(id)) {
-            // An earlier batch may have marked the same snapshot.
+            // Keep the file pinned if an earlier batch has made it the log's current snapshot.
             published.is_pinned = newest == Some(published.id);
         }
     }

@@ -106,7 +106,8 @@ impl CertificateSet {
             .with_custom_certificate_verifier(Arc::new(ChainLengthLimit(verifier)));
 
         let (mut client, own) = match read_chain_and_key(dir)? {
-            // Clients with a token need no certificate.
+            // Without certificate files, connect without client authentication, as a client with a
+            // token does.
             None => (client.with_no_client_auth(), None),
             Some((chain, key)) => {
                 let path = dir.join(CERTIFICATE_FILE);
@@ -118,7 +119,7 @@ impl CertificateSet {
             }
         };
 
-        // A resumed session would outlive a CA that was removed.
+        // Disable session resumption, because a resumed session would outlive a removed CA.
         client.resumption = Resumption::disabled();
         // Tells the node that frames follow, and not HTTP.
         client.alpn_protocols = vec![ALPN_PROTOCOL.into()];
@@ -146,7 +147,7 @@ impl OwnCertificate {
         key: &PrivateKeyDer<'static>,
         http: &[&str],
     ) -> Result<OwnCertificate, TlsError> {
-        // Users with tokens and health checks have no certificate.
+        // Make client certificates optional, because users with tokens and health checks have none.
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .allow_unauthenticated()
             .build()

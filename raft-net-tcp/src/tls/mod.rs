@@ -92,7 +92,8 @@ impl Tls {
     }
 
     fn load(dir: PathBuf, role: TlsRole) -> Result<Tls, TlsError> {
-        // The files are read again later, when the working directory may be another one.
+        // Make the path absolute, because the working directory may change before the files are
+        // reloaded.
         let dir = std::path::absolute(&dir).map_err(|error| TlsError::io(&dir, &error))?;
         let set = role.load_certificates(&dir, FileFingerprints::read_from_dir(&dir))?;
         Ok(Tls {

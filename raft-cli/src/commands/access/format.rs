@@ -183,7 +183,7 @@ pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option
     let user = |(name, user): (String, JsonUser)| {
         let tokens: Result<_, String> = match user.tokens {
             Some(tokens) => tokens.into_iter().map(token).collect(),
-            // A file that was written by hand has no hashes, and must not remove the tokens.
+            // Keep the user's current tokens if the JSON lists none, as in a hand-written file.
             None => Ok(current
                 .users
                 .get(&name)
@@ -210,7 +210,7 @@ pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option
     let roles: Result<_, String> = document.roles.into_iter().map(role).collect();
     let users: BTreeMap<String, User> = users?;
 
-    // An old file must not restore a removed user with its tokens, which may be stolen.
+    // Reject a removed user, so that an old file cannot restore tokens that may be stolen.
     let was_removed =
         |name: &&String| current.removed.contains(*name) && !current.users.contains_key(*name);
     if let Some(name) = users.keys().find(was_removed) {
@@ -223,7 +223,7 @@ pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option
         auth_enabled: document.closed.unwrap_or(current.auth_enabled),
         users,
         roles: roles?,
-        // The store rejects a document that forgets the name of a user.
+        // Keep the names of removed users, because the store rejects a document that drops one.
         removed: document.removed,
     };
     Ok((access, document.version))

@@ -187,9 +187,9 @@ async fn check_no_lockout(context: &Context, reply: &AccessReply, next: &Access)
         );
     }
 
-    // Enabling authentication closes all connections without TLS.
+    // Check that all members use TLS, because enabling authentication closes plaintext connections.
     for member in fetch_overview(context).await.members {
-        // An unstarted member can still be started with TLS.
+        // Skip a member that has never started, because it can still be started with TLS.
         if member.is_unstarted() {
             continue;
         }
@@ -201,7 +201,7 @@ async fn check_no_lockout(context: &Context, reply: &AccessReply, next: &Access)
                 "accepts connections without TLS",
                 "restart all nodes with --tls-dir and without --tls-migrate, or use --force",
             ),
-            // The node's settings are unknown, and it could not rejoin without TLS.
+            // Reject an unresponsive node too: if it runs without TLS, it could not rejoin.
             Err(_) => (
                 "does not answer, and may need to be restarted with --tls-dir",
                 "start it first, or use --force",
@@ -237,7 +237,7 @@ async fn replace_from_file(context: &mut Context, file: OsString, force: bool) -
         let expected = file_version.unwrap_or(reply.version);
         match context.client().set_access(expected, &next).await {
             Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged { .. })))
-                // The file does not name a version, so it can replace the changed document too.
+                // Retry after a concurrent update, because the file requires no particular version.
                 if file_version.is_none() => {}
             set => return print_access_change(context, set?, &summary),
         }

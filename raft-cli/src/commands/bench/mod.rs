@@ -120,7 +120,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         return Err(Failure::usage("--all-nodes is only for reads").hint("add --op get"));
     }
 
-    // A random prefix keeps concurrent runs apart.
+    // Give this run's keys a random prefix, so that concurrent benchmarks do not share keys.
     let run_id = fastrand::u32(..);
     let prefix: Arc<str> = format!("bench/{run_id:08x}/").into();
     let connections = connect(context, &args, &prefix)?;
@@ -144,7 +144,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         on_interrupt.store(true, Ordering::Relaxed);
     });
 
-    // Reads need keys that exist.
+    // Write all keys first if the benchmark reads them.
     let filled = match op {
         Op::Put => Ok(()),
         Op::Get | Op::Mix => {
@@ -207,7 +207,7 @@ fn connect(
         .clients
         .div_ceil(CLIENTS_PER_CONNECTION)
         .min(CONNECTIONS_MAX);
-    // More connections than clients would stay unused.
+    // Open at most one connection per client, because further ones would stay unused.
     let connections = args.connections.unwrap_or(default).clamp(1, args.clients);
 
     let global = GlobalOptions {
@@ -248,7 +248,7 @@ async fn run_measurement(
         bar.set_style(style);
     }
 
-    // The rate must not include the requests for warming up.
+    // Count the warm-up requests, to leave them out of the displayed request rate.
     let warm_up_requests = load.completed_requests();
     let show_progress = |elapsed: Duration| {
         let rate =

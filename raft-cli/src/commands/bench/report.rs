@@ -44,7 +44,7 @@ impl BenchReport {
         };
         let first_error = counts.first_error.as_deref();
 
-        // A run that was interrupted early may have no results without any error.
+        // Fail if no request has completed, unless the run was interrupted before any error.
         if counts.ops == 0 && !(self.interrupted && failed == 0) {
             let reason = first_error.unwrap_or("too little time");
             let message = format!("no request was answered during the measurement: {reason}");
@@ -106,7 +106,7 @@ impl BenchReport {
             counted(self.clients, "client"),
             counted(self.connections, "connection"),
             self.results.elapsed.as_secs_f64(),
-            // The results are still valid, but cover less time than asked for.
+            // Label an interrupted run, whose results cover less time than was asked for.
             if self.interrupted {
                 ", interrupted"
             } else {

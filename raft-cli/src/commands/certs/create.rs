@@ -122,7 +122,8 @@ impl Ca {
 
         let mut names = vec![format!("{label}.{ANY_NODE}"), ANY_NODE.to_owned()];
         names.extend(LOCAL_HOSTS.map(str::to_owned));
-        // Renewing a certificate must not take away the names under which the node is reached.
+        // Without new host names, keep those of the old certificate, so that the node stays
+        // reachable.
         let hosts = if hosts.is_empty() && old_certificate.exists() {
             show::read_certificates(&old_certificate)?
                 .first()
@@ -133,7 +134,7 @@ impl Ca {
         };
         names.extend(hosts);
 
-        // Nodes connect to each other, so each one is also a client.
+        // Allow both server and client authentication, because nodes connect to each other.
         let usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -171,12 +172,12 @@ impl Ca {
 
         let mut params = CertificateParams::new(unique).map_err(creation_failure)?;
         params.distinguished_name.push(DnType::CommonName, subject);
-        // The owner of this certificate must not be able to sign others.
+        // Mark the certificate as no CA, so that its owner cannot sign other certificates.
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        // A certificate is useless when its CA has expired.
+        // Let the certificate expire no later than its CA, after which it would be useless.
         let expiry = unix_now_seconds() + u64::from(days) * 86_400;
         set_validity(&mut params, expiry.min(self.expiry_seconds));
 
@@ -207,7 +208,7 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
         .collect();
     let subject = format!("raft-kv CA {id}");
     params.distinguished_name.push(DnType::CommonName, subject);
-    // The CA signs nodes and users directly, so no further CA may follow it in a chain.
+    // Forbid intermediate CAs, because this CA signs nodes and users directly.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -243,7 +244,7 @@ fn read_ca_file(file: &Path) -> Result<String, Failure> {
     let text = show::read_file(file).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
             let missing = format!("there is no {}", file.display());
-            // The key of a CA is often kept elsewhere.
+            // If only the CA's private key is missing, it is probably kept offline, so ask for it.
             Failure::new(Exit::NotFound, missing).hint(if file.with_extension("crt").exists() {
                 "copy it back from where you keep it"
             } else {

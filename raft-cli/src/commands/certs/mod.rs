@@ -147,7 +147,8 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
                 paths.push(directory.dir);
             }
             let certificates = show::find_certificates(&paths)?;
-            // A closed output must not hide that a certificate expires.
+            // Report an expiring certificate before a print error, because a closed pipe counts as
+            // success.
             let printed = show::print_certificates(&certificates, output);
             return show::check_renewal_due(&certificates).and(printed);
         }
@@ -207,11 +208,11 @@ fn parse_host(name: &str) -> Result<String, String> {
         return Ok(name.to_owned());
     }
 
-    // Names ignore case, so capitals must not get around the reserved names below.
+    // Lowercase the host name, so that capitals cannot get around the reserved names below.
     let name = name.to_ascii_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let mut labels = name.strip_prefix("*.").unwrap_or(&name).split('.');
-    // The limits of DNS (RFC 1035 §2.3.4).
+    // Enforce the length limits of DNS names (RFC 1035 §2.3.4).
     if name.len() > 253
         || !labels.all(|label| (1..=63).contains(&label.len()) && label.chars().all(is_allowed))
     {

@@ -130,7 +130,8 @@ pub(super) fn print_certificates(found: &[CertificateFile], output: &mut Output)
                 let days = days_until(info.expiry).to_string();
                 let file = file.display().to_string();
                 let cells = [file, owner(info), date, days, hosts(info).join(" ")];
-                // A certificate can contain any text, also escape sequences for the terminal.
+                // Replace control characters, because a certificate can contain terminal escape
+                // sequences.
                 cells
                     .map(|cell: String| replace_control_characters(&cell))
                     .to_vec()

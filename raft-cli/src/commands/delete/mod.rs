@@ -208,7 +208,8 @@ async fn send_deletion(
     let key = args.key.clone().unwrap_or_default().into_encoded_bytes();
     let conditions = args.conditions();
     let client = context.client();
-    // One command can delete only a limited number of keys, so `delete_all` may send several.
+    // Send one command if the deletion must be atomic. Otherwise `delete_all` may send several,
+    // because one command can delete only a limited number of keys.
     let deleted = if args.is_atomic() {
         let mut delete = client.delete(keys.clone());
         if let Some(revision) = args.if_rev {

@@ -169,7 +169,8 @@ impl DeletionPreview {
 
     /// Prints the `revert` command that undoes the deletion, if there is one.
     pub(super) async fn print_undo_hint(&self, context: &Context, deleted: &DeletionResult) {
-        // With --yes, other keys may have been deleted than those that were measured.
+        // Suggest no revert if the history cannot hold the deletion, if the deleted keys are not
+        // the previewed ones (possible with --yes), or if all keys had a lease.
         if !self.is_undoable || deleted.count != self.count || self.leased_count == self.count {
             return;
         }

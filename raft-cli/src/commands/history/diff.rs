@@ -97,7 +97,7 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
 /// Opens the two states that the arguments name.
 async fn open_comparison(context: &Context, args: &DiffArgs) -> Result<Comparison, Failure> {
     let keys = args.selection.keys();
-    // The file comes first, because a pipe may be slow, and the newest state should be recent.
+    // Read the file before the cluster's newest revision, which a slow pipe would leave outdated.
     let file = match &args.file {
         Some(path) => Some(read_file(context, path, &keys)?),
         None => None,

@@ -182,7 +182,8 @@ impl Difference {
             && let Some(change) = TextChange::between(old, new)
         {
             output.write_fields(&fields)?;
-            // A long new text would push the other changes off the screen.
+            // Truncate the diff of a created or deleted text, which would push other changes off
+            // the screen.
             let is_whole_text = old.is_none() || new.is_none();
             if values == ValueFormat::Shortened && is_whole_text {
                 return change.print_truncated(output, &self.key);

@@ -139,14 +139,15 @@ async fn start_replay(
     let keys = args.selection.keys();
     let mut first = args.from.unwrap_or(1);
     let mut attempts = 1;
-    // At a terminal, the diffs need the previous values, and the advice needs their leases.
+    // Request previous values at a terminal too: diffs need them, and revert hints need their
+    // leases.
     let with_previous = args.prev || context.output.is_terminal();
 
     loop {
         let mut replay = Replay::start(&client, &keys, first, last, with_previous).await?;
         match replay.next().await {
             Ok(update) => return Ok((replay, first, update)),
-            // The oldest revision is only known from the compaction error.
+            // Retry from the oldest available revision, which only the compaction error reveals.
             Err(WatchError::Compacted { oldest })
                 if args.from.is_none() && oldest <= last && attempts < START_ATTEMPTS_MAX =>
             {

@@ -4,11 +4,11 @@
 //!
 //! - `key_selection` has the arguments that select keys.
 //! - `replay` reads the changes between two revisions.
-//! - `differences` finds the differences between two states.
-//! - `sorted_input` reads a state from a file or a directory.
-//! - `write_plan` has the writes that turn one state into another, and `preview` prints them.
+//! - `key_comparison` finds the differences between two states.
+//! - `sorted_file_keys` reads a state from a file or a directory.
+//! - `planned_transactions` has the writes that turn one state into another; `preview` prints them.
 //! - `revert_hints` guesses which revisions the user wants to undo.
-//! - `undo_capacity` finds out whether a change can be undone, also for `delete` and `import`.
+//! - `history_capacity` finds out whether a change can be undone, also for `delete` and `import`.
 //! - `guarded_writer` writes only if the keys are unchanged since a preview, also for `delete`.
 
 pub(super) mod diff;

@@ -39,7 +39,7 @@ impl Preview<'_> {
     }
 
     pub(super) fn add(&mut self, difference: &Difference) -> Outcome {
-        // Each action has its own limit, so that many creations do not hide one deletion.
+        // Limit the listed keys per action, so that many creations do not hide one deletion.
         if self.plan.add(difference)? > LISTED_KEYS_MAX && self.values == ValueFormat::Shortened {
             self.unlisted_count += 1;
             return Ok(());

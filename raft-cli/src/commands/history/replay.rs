@@ -33,8 +33,8 @@ impl Replay {
         }
 
         let watch = watch.await?;
-        // Unless the last revision has changed the keys, only a progress notification shows the
-        // end.
+        // Request a progress notification for `last`. If that revision has not changed the keys,
+        // nothing else shows that the replay is complete.
         watch.request_progress(last);
         Ok(Replay {
             client: client.clone(),
@@ -47,8 +47,8 @@ impl Replay {
     pub(super) async fn next(&mut self) -> Result<Option<Update>, WatchError> {
         while self.watch.seen() < self.last {
             let Ok(update) = timeout(CHECK_INTERVAL, self.watch.next_or_progress()).await else {
-                // A node may search its history for long, but a watch would also wait forever for a
-                // cluster that is down.
+                // The watch is silent, so check that the cluster has a quorum. The node may still
+                // be searching its history, but the watch would also wait forever during an outage.
                 self.client.confirm_quorum().await?;
                 self.watch.request_progress(self.last);
                 continue;

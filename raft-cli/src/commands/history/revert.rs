@@ -71,7 +71,7 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
 }
 
 async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
-    // An empty prefix is usually a mistake: the variable of a script is not set.
+    // Reject an empty prefix, which usually comes from an unset variable in a script.
     if args.selection.is_empty_prefix() {
         return Err(Failure::usage("an empty prefix selects every key")
             .hint("check that your variable is set; to revert every key, use --all"));
@@ -176,7 +176,7 @@ async fn report_no_writes(
             "nothing was reverted: the key could be a lock",
         ));
     }
-    // A repeated revert of a prefix succeeds like the first, whatever locks are held there.
+    // Succeed if only possible lock keys differ, so that a revert of a prefix can be repeated.
     if skipped > 0 {
         let text = format!("nothing was reverted, {skipped} skipped");
         return summary.print(&mut context.output, &text, None);
@@ -207,7 +207,7 @@ async fn preview(
 }
 
 fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
-    // `revert --yes | head` must not report success.
+    // Treat a closed pipe as an error, so that `revert --yes | head` does not report success.
     if failure.is_broken_pipe() && !args.dry_run {
         return failure.broken_pipe_as_error("nothing was changed");
     }
@@ -307,7 +307,8 @@ async fn write_transactions(
 
 /// Adds to a failure how far the revert has come, and how to go on.
 fn write_failure(mut failure: Failure, counts: PlanCounts, written: u64, hint: String) -> Failure {
-    // The transaction without a response may have been applied too.
+    // Say "at least" if the last transaction's outcome is unknown, because it may have been
+    // applied.
     let at_least = if failure.exit == Exit::Unknown {
         "at least "
     } else {

@@ -1,4 +1,4 @@
-//! Guesses which revisions the reader of a history wants to undo, and names the commands for that.
+//! Suggests `revert` commands for the revisions that a user of `history` probably wants to undo.
 //! Without help, people give `revert` the revision of the mistake instead of the one before it.
 //!
 //! Keys that had a lease, or were created with one, do not count, because `revert` skips them.

@@ -46,7 +46,7 @@ pub(crate) async fn sync(context: &mut Context, request: SyncRequest<'_>) -> Out
 }
 
 async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRange) -> Outcome {
-    // The input comes first, because a pipe may be slow, and the preview should be recent.
+    // Read the input before the cluster's newest revision, which a slow pipe would leave outdated.
     let target = read_target(context, request, &keys)?;
 
     let client = context.client_without_deadline();
@@ -60,7 +60,7 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
         .map_err(nothing_changed_failure)?;
 
     let comparison = Comparison::new(KeyStream::at(&client, &keys, preview_revision), target);
-    // A closed output counts as success, which a pipeline would take for "no drift".
+    // Treat a closed pipe as an error, because a CI pipeline would take success for "no drift".
     let plan = preview(context, request, comparison)
         .await
         .map_err(|failure| failure.broken_pipe_as_error("nothing was changed"))?;
@@ -112,7 +112,8 @@ fn read_target(
             "the export has only keys that start with {}, so all other keys under {prefix} would be deleted",
             DisplayKey(exported)
         );
-        // Advising an unrelated prefix would overwrite keys that the user has not named.
+        // Suggest the export's prefix only if it lies within the selected keys. Otherwise the sync
+        // would overwrite keys that the user has not named.
         let hint = if keys.contains(exported) {
             format!("use {}", prefix_option(exported))
         } else {
@@ -154,7 +155,8 @@ async fn preview(
     };
     let mut preview = Preview::new(&mut context.output, request.is_dry_run, values);
     while let Some(difference) = comparison.next().await? {
-        // A sync that skipped this key would report success without the value of the input.
+        // Fail if an input key exists with a lease. Skipping the key would report success without
+        // writing its value.
         if difference.old_has_lease && difference.new.is_some() && !difference.new_has_lease {
             let key = DisplayKey(&difference.key);
             let message =
@@ -210,7 +212,7 @@ fn report_drift(
         quote(request.input)
     );
 
-    // A closed output must not hide the drift.
+    // Ignore a write error, so that the exit status still reports the differences.
     let _ = summary.print(
         &mut context.output,
         &format!("would {}", summary.counts),

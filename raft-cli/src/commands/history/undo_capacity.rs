@@ -44,8 +44,8 @@ impl UndoCapacity {
         })
     }
 
-    /// The most [bytes](history_bytes) that a number of stored keys can have. This is usually
-    /// below the capacity, so that there is no need to read their values.
+    /// Returns an upper bound on the [history bytes](history_bytes) of `count` stored keys. The
+    /// bound is usually below the capacity, so that there is no need to read their values.
     pub(crate) fn history_bytes_upper_bound(&self, count: u64) -> u64 {
         let largest = count.saturating_mul(history_bytes(KEY_BYTES_MAX, VALUE_BYTES_MAX));
         self.state_bytes
@@ -72,7 +72,8 @@ impl UndoCapacity {
     ) -> bool {
         let reason = match timeout(time_limit, measure).await {
             Ok(Ok(bytes)) => return self.fits_or_warn(bytes),
-            // A missing read permission, or a corrupt value, must not prevent the change.
+            // Only warn if measuring fails: a missing read permission or a corrupt value must not
+            // prevent the change.
             Ok(Err(failure)) => failure.message,
             Err(_) => "that takes longer than --timeout".to_owned(),
         };

@@ -19,7 +19,7 @@ pub(super) const TRANSACTION_KEYS_MAX: usize = 10_000;
 /// must fit into a request of 2 MiB.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 3 << 19;
 
-// The largest transaction fits, with its nested transactions and its condition.
+// Checks that the largest transaction, with its nesting and condition, stays below `PARTS_MAX`.
 const _: () = assert!(TRANSACTION_KEYS_MAX + TRANSACTION_KEYS_MAX.div_ceil(STEPS_MAX) < PARTS_MAX);
 
 /// The numbers of keys in a plan, and of the transactions that write them.

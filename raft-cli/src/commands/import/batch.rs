@@ -50,7 +50,8 @@ pub(super) async fn compare_with_cluster(
     client: &Client,
     pairs: &[KeyValuePair],
 ) -> Result<Vec<KeyState>, Failure> {
-    // Usually none of the keys exists, and one count costs far less than a step for each key.
+    // First check whether the whole key range is empty. That is usual, and one count costs far less
+    // than a step for each key.
     if is_range_empty(client, pairs).await? {
         return Ok(vec![KeyState::Missing; pairs.len()]);
     }
@@ -92,7 +93,8 @@ async fn is_range_empty(client: &Client, pairs: &[KeyValuePair]) -> Result<bool,
     let range = client.range(KeyRange::Range(lowest.clone(), Some(end.into())));
     match range.count_only().await {
         Ok(listed) => Ok(listed.count == 0),
-        // The user may have no permission to read the keys in between.
+        // Treat a rejected count as "unknown": the user may lack permission for the keys in
+        // between.
         Err(ReadError::Rejected(_)) => Ok(false),
         Err(error) => Err(error.into()),
     }

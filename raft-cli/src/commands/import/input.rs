@@ -131,8 +131,8 @@ pub(super) struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Reads the next batches that may be sent concurrently. Together, they have about as many
-    /// bytes as the largest batch, so they are as quick on a slow link.
+    /// Reads the next batches to send concurrently. Together, they have about as many bytes as the
+    /// largest single batch, so they take no longer on a slow link.
     pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<KeyValuePair>>>, Failure> {
         let mut group = Vec::new();
         let mut bytes = 0;

@@ -287,7 +287,8 @@ async fn estimate_history_bytes(
                 Ok(reply) => reply
                     .kv
                     .map_or(0, |kv| history_bytes(kv.key.len(), kv.value.len())),
-                // The import may be meant to replace a corrupt value.
+                // Assume the largest size for an unreadable value, which the import may be meant to
+                // replace.
                 Err(_) => capacity.history_bytes_upper_bound(1),
             };
         }
@@ -405,7 +406,7 @@ async fn overwrite_batch(
         .map(|(pair, _)| pair)
         .collect();
 
-    // The first write may be applied without a response, so its own revision may stay unknown.
+    // Read the revision before the first write now, because that write's response may get lost.
     let is_first_write = counts.revision_before.is_none();
     if is_first_write && let Some(pair) = changes.first() {
         let read = client.range(KeyRange::Key(pair.key.clone())).count_only();
@@ -440,7 +441,7 @@ async fn create_missing_keys(
         } else if on_conflict == OnConflict::Skip {
             counts.kept += 1;
         } else {
-            // The preview found no conflict, so the key was written since then.
+            // Report a concurrent write: the key did not conflict when the import compared it.
             let message = format!("another client has written key {}", DisplayKey(&pair.key));
             return Err(Failure::new(Exit::ConditionFailed, message).hint(CONFLICT_HINT));
         }

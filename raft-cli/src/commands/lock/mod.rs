@@ -168,7 +168,8 @@ impl LockRequest {
             return report_failure(context, failure, EXIT_FAILED);
         }
 
-        // Without this check, a script whose variable is not set would hold the lock forever.
+        // Reject `--` without a command, or a script with an unset variable would hold the lock
+        // forever.
         if !has_command && args_end_with_double_hyphen() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set; to hold the lock without a command, leave out `--`"));
@@ -217,7 +218,8 @@ impl LockRequest {
 
     /// Builds the client library's request to acquire the lock.
     fn acquire_request(&self, context: &Context) -> Acquire {
-        // Clients that find the lock taken show this value.
+        // Choose the value of the lock's key, which other clients show when they find the lock
+        // taken.
         let value = match &self.value {
             Some(value) => value.clone().into_encoded_bytes(),
             None => describe_holder().into_bytes(),
@@ -269,7 +271,8 @@ impl LockRequest {
             LockError::TimedOut => Failure::new(Exit::TimedOut, message),
             LockError::Blocked { .. } => Failure::new(Exit::Other, message)
                 .hint("choose a name that no other keys begin with, such as locks/NAME; or delete the key if nobody needs it"),
-            // The denied key has a new lease in each attempt, so allowing it would not help.
+            // Suggest a grant for the lock's whole queue, because the denied key differs in each
+            // attempt.
             LockError::Rejected(rejection) => rejected_write_failure(&rejection)
                 .with_read_write_grant_hint(&raw::lock_queue::queue_range(&self.name_bytes())),
             LockError::Unavailable(failure) => Failure::unavailable(&failure),
@@ -279,7 +282,8 @@ impl LockRequest {
 
     fn limit_mismatch_failure(&self, limit: usize) -> Failure {
         let locks_hint = format!("`raft-cli locks {}` shows them", quote(&self.name));
-        // The limit 1 may come from a single etcd client, queued behind many with the right limit.
+        // Word the limit 1 separately: it may come from a single etcd client, queued behind many
+        // clients with the right limit.
         if limit == 1 {
             let message = format!(
                 "other clients hold or wait for this lock with the limit 1, not {}",
@@ -322,7 +326,8 @@ impl LockRequest {
         lock: Lock,
         mut signals: Signals,
     ) -> ExitResult {
-        // Without its token, the lock is of no use.
+        // Release the lock if its fencing token cannot be printed, because the lock is then of no
+        // use.
         let output = &mut context.output;
         if let Err(error) = self.print_token(output, &lock.key(), lock.token(), lock.lease().id()) {
             lock.release().await?;
@@ -332,7 +337,8 @@ impl LockRequest {
 
         tokio::select! {
             loss = wait_until_lost(&lock) => {
-                // After an expiry, the cluster is probably unreachable, and the exit must not wait.
+                // Revoke the lease only if the lock was removed. After an expiry, the cluster is
+                // probably unreachable, and the request would delay the exit.
                 if loss == LockLoss::Removed {
                     abandon_lost_lock(lock).await;
                 }
@@ -340,7 +346,7 @@ impl LockRequest {
             }
             _ = signals.next() => tokio::select! {
                 released = lock.release() => Ok(released.map(|_| 0)?),
-                // The user does not want to wait until the lock is released.
+                // On a second signal, exit without waiting for the release of the lock.
                 second = signals.next() => Ok(exit_status_of_signal(second)),
             },
         }
@@ -367,7 +373,7 @@ impl LockRequest {
         } else {
             output.write_line(token)?;
         }
-        // A script may wait for the token, while this process continues to hold the lock.
+        // Flush now, because a script may wait for the token while this process holds the lock.
         output.flush()
     }
 }

@@ -66,7 +66,7 @@ impl LockRequest {
         let name = quote(&self.name);
         print_note_at_terminal(format_args!("holding {name} until Ctrl-C"));
 
-        // The user may have meant a subcommand, as in `lease list` and `member list`.
+        // Point to `locks` if the lock's name looks like a subcommand, as in `lease list`.
         if self.name == "list" || self.name == "ls" {
             print_note_at_terminal("to list the locks instead, run `raft-cli locks`");
         }

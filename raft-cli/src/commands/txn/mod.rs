@@ -131,7 +131,7 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         else_uses_lease
     };
     let printed = match lease {
-        // Only the branch that did not run would have used the lease.
+        // Revoke the new lease if the branch that ran has not used it.
         Some(lease) if !uses_lease => {
             revoke_unused(context, lease).await;
             print_transaction(context, &reply, None)
@@ -166,7 +166,7 @@ fn unset_put_leases(steps: &mut [Step]) -> Vec<&mut LeaseId> {
 
 /// Prints the reply of a transaction. `lease` is the new lease of `--ttl`.
 fn print_transaction(context: &mut Context, reply: &Transacted, lease: Option<Lease>) -> Outcome {
-    // The lease must outlive this command, so it is not revoked here.
+    // Keep only the lease's TTL and id, because dropping the `Lease` would revoke it.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
 
     if context.output.is_json() {

@@ -111,12 +111,14 @@ impl Raft {
     }
 
     fn on_storage_full(&mut self, full: bool) {
-        // The last snapshot may have failed because the disk was full.
+        // When space is free again, allow a snapshot at once: the last one may have failed on the
+        // full disk.
         if self.disk_full.is_full && !full {
             self.snapshots.cancel_backoff();
         }
 
-        // An earlier rejection does not tell the leader about the disk's new state.
+        // On a change, forget the last rejected `AppendEntries`, which told the leader about the
+        // disk's old state.
         if self.disk_full.is_full != full {
             self.disk_full.is_full = full;
             self.disk_full.rejected_append = None;
@@ -130,12 +132,13 @@ impl Raft {
         };
 
         let silence_ticks = self.config.election_timeout_ticks;
-        // A peer without all committed entries may lack any number of them, more than its reserve
-        // can hold.
+        // Require that the peer was sent all committed entries. Otherwise it may lack more entries
+        // than its reserved disk space can hold.
         peer.next_index > self.commit
             && self.membership().is_voter(peer.member)
             && !leadership.majority_has_space(self.membership(), self.now, silence_ticks)
-            // Only all missing commands together allow the next no-op to be committed.
+            // Require that all missing entries fit into the peer's reserved disk space, because the
+            // next no-op can only be committed after all of them.
             && self.log.suffix_fits_in(peer.match_index.next(), RESERVE_COMMAND_BYTES_MAX)
     }
 
@@ -147,10 +150,10 @@ impl Raft {
         id: RequestId,
         new: Entries,
     ) -> (Entries, Option<Index>) {
-        // A leader that knows of the full disk sends commands only if it needs this follower for a
-        // majority. It knows when it sends another `AppendEntries` that fits this log after a
-        // rejected one. Requests that were in flight at that time do not fit, because entries
-        // before them are missing.
+        // Accept commands despite the full disk if the leader knows of it, because it then sends
+        // them only if it needs this follower for a majority. The leader knows once it sends
+        // another `AppendEntries` that fits this log after a rejected one. Requests that were in
+        // flight at that time do not fit, because entries before them are missing.
         let leader_knows = self
             .disk_full
             .rejected_append

@@ -29,9 +29,9 @@ const STEP_DOWN_STALL_RATIO: u64 = 2;
 /// For how many election timeouts a node reports a stall that has ended.
 const STALL_MEMORY_TIMEOUTS: u64 = 300;
 
-/// The cap on a remembered stall, as a multiple of the stall limit. Without it, a long stall in the
-/// past would make a leader wait for as long. It also caps a stall that is taken as a sign of a
-/// shared fault.
+/// The cap on the length of a remembered disk stall, as a multiple of `Config::disk_stall_ticks`.
+/// Without it, a long stall in the past would make a leader wait for as long. It also caps a stall
+/// that is taken as a sign that all voters have the same fault.
 const REMEMBERED_STALL_FACTOR_MAX: u64 = 5;
 
 /// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
@@ -133,7 +133,8 @@ impl Raft {
     }
 
     fn updated_recent_stall(&self, recent: RecentStall, wait: u64) -> RecentStall {
-        // A shorter stall must not keep the memory of a longer one alive.
+        // Keep a longer remembered stall until it expires. A shorter stall neither replaces nor
+        // prolongs it.
         let ticks = self
             .significant_stall_ticks(wait)
             .min(self.remembered_stall_ticks_max());
@@ -186,7 +187,8 @@ impl Raft {
             return false;
         };
 
-        // Find out which of the two stalls justify stepping down.
+        // Check separately whether the stall of log writes, or of the driver's other disk
+        // operations, justifies stepping down.
         let log_wait = self.log_wait_ticks();
         let driver_wait = self.disk_stall.driver_wait_ticks;
         let log_counts = log_wait >= self.stall_limit_ticks();
@@ -194,10 +196,12 @@ impl Raft {
         let is_much_longer =
             |wait: u64, stall: u32| u64::from(stall) * STEP_DOWN_STALL_RATIO < wait;
 
-        // A voter that is behind cannot win, so this node would only be elected again.
+        // Require an up-to-date log of a successor. A voter that is behind cannot win, so this node
+        // would only be elected again.
         let needed = self.commit.max(term_start);
         let is_better = |peer: &Progress| {
-            // A stalled log blocks all writes, so even a voter whose reads hang is a better leader.
+            // Compare a log stall only with the peer's log stalls. It blocks all writes, so even a
+            // voter whose reads hang is a better leader.
             peer.match_index >= needed
                 && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
                     || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest_ticks())))

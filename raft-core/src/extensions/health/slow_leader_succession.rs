@@ -107,8 +107,8 @@ impl Raft {
 
         let timeout = u64::from(self.config.election_timeout_ticks);
         match takeover.measurement_start {
-            // With a CPU quota, the commit rate of a slow leader varies with the size of the
-            // requests.
+            // Discard the measurement while this leader is slow: under a CPU quota, its commit rate
+            // only reflects the size of the requests.
             _ if is_slow => takeover.measurement_start = None,
             Some((at, _)) if self.now - at < timeout => {}
             Some((_, commit)) => {

@@ -77,12 +77,12 @@ impl CpuWait {
 pub enum Slowness {
     /// The member gets too little CPU time.
     Cpu {
-        /// See [`CpuWait::time_percent`].
+        /// The percentage of time in which the member could not run. See [`CpuWait::time_percent`].
         time_percent: u8,
     },
     /// The member's disk is slow.
     Disk {
-        /// See [`Delays::sync_micros`].
+        /// The member's fsync latency, in microseconds. See [`Delays::sync_micros`].
         sync_micros: u32,
     },
 }
@@ -182,7 +182,8 @@ impl Raft {
     /// Adds to the time for which members have been slow. Unlike other timers, it includes pauses
     /// of this process, because a slow leader may be paused most of the time.
     pub(crate) fn count_slow_ticks(&mut self, elapsed_ticks: u32) {
-        // A single pause is not enough, however long it is.
+        // Count at most one election timeout per call, so that a single long pause does not confirm
+        // a member as slow.
         let ticks = elapsed_ticks.min(self.config.election_timeout_ticks);
         if let Some(leadership) = self.leadership_mut() {
             for slow in leadership.slow_members.by_node.values_mut() {
@@ -277,7 +278,8 @@ impl Raft {
         }
 
         let difference_min = match self.config.state_machine {
-            // No client waits for one disk, unless the leader's falls far behind.
+            // Require a larger difference in fsync latency: with a state machine in memory, no
+            // client waits for one disk, unless the leader's falls far behind.
             StateMachineKind::InMemory => 20_000,
             StateMachineKind::OnDisk => 1_000,
         };
@@ -297,12 +299,13 @@ impl Raft {
         let timeout = u64::from(self.config.election_timeout_ticks);
         match leadership.peers.get(&node) {
             Some(peer) => {
-                // Only heartbeat responses contain the delays.
+                // Require a response to a heartbeat, because only those responses report the
+                // delays.
                 let is_responding =
                     peer.acknowledged_round > 0 && self.now - peer.last_response_at < timeout;
                 is_responding.then_some(peer.delays)
             }
-            // The leader is not among its peers.
+            // A node that is not a peer is this leader, so use its own measurements.
             None => Some(self.own_delays.latest),
         }
     }

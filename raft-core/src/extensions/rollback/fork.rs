@@ -107,7 +107,7 @@ pub(crate) struct ForkState {
     phase: ForkPhase,
 }
 
-/// The phases of fork detection. The module's header lists their transitions.
+/// The phases of detecting a fork (split brain): no proof, proof of another history, and stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 enum ForkPhase {
     #[default]
@@ -125,7 +125,7 @@ enum ForkPhase {
 }
 
 impl ForkState {
-    /// Whether this node has proof of another history, and still runs.
+    /// Whether this node has proof of a fork (another committed history), but has not stopped.
     #[inline]
     pub(crate) fn is_disputed(&self) -> bool {
         matches!(self.phase, ForkPhase::Disputed { .. })
@@ -165,12 +165,13 @@ impl Raft {
             _ => return false,
         };
 
-        // A node that receives its log again passes through memberships that were replaced long
-        // ago.
+        // Trust the membership only if the log is complete. A node that receives its log again
+        // passes through memberships that were replaced long ago.
         let has_whole_log = !self.claim.is_active() && self.survey.allows_vote_for(self.log.last());
         let membership = self.membership();
         let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
-        // If a removed node leads, then its history is the outdated one.
+        // Assume no fork if the sender was removed, because then the sender's history is the
+        // outdated one.
         if !decides_alone || membership.removed().contains(&envelope.from.member.node) {
             return false;
         }
@@ -186,8 +187,8 @@ impl Raft {
 
     /// Whether `entry` contradicts this node's committed entries, so that no log can contain both.
     pub(crate) fn contradicts_committed(&self, entry: LogId) -> bool {
-        // Terms never decrease along a log. That also exposes conflicts with entries that this log
-        // lacks.
+        // An entry after the commit index conflicts if its term is below that of the last committed
+        // entry, because terms never decrease along a log.
         if entry.index > self.commit {
             return entry.term < self.last_committed().term;
         }
@@ -201,15 +202,17 @@ impl Raft {
     /// Handles a leader's envelope that contradicts the committed entry at `index`. If it proves a
     /// fork, starts a dispute or stops this node, and returns true.
     pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
-        // A snapshot can tell a node of commits in a later term than its own. Then it may still
-        // hear a former leader with other entries, but that leader has never committed them.
+        // Assume no fork unless the leader has committed the conflicting entry. A snapshot can tell
+        // a node of commits in a later term than its own. Then it may still hear a former leader
+        // with other entries, but that leader has never committed them.
         if matches!(envelope.message, Message::AppendEntries { commit, .. } if commit < index) {
             return false;
         }
 
         let fork = self.fork_from_envelope(envelope);
         let is_member = self.membership().contains(fork.leader);
-        // No other membership has ever existed, so the leader has taken this history's quorum.
+        // Stop at once if the membership has never changed, because the other leader then has this
+        // history's quorum.
         let is_first = self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index;
         if is_member && is_first && !self.membership().is_only_voter(fork.leader) {
             self.stop_after_fork(fork);
@@ -222,8 +225,9 @@ impl Raft {
             return true;
         }
 
-        // This node's history can only continue in a later term, and its votes must not wait for
-        // logs of the other history.
+        // Enter the other leader's term, because this node's history can only continue in a later
+        // one. Forget the reported logs, so that logs of the other history do not block this node's
+        // votes.
         self.become_follower(self.limit_term_jump(fork.term), None);
         self.survey.forget_reported_logs();
 
@@ -274,7 +278,8 @@ impl Raft {
             return;
         };
 
-        // The term alone proves nothing, because both histories may have a leader in it.
+        // Check the member's leader as well as its term, because both histories may have a leader
+        // in that term.
         let has_followed =
             report.leader == Some(fork.leader.node) && report.committed.term == fork.term;
         if has_followed || contradicts {
@@ -306,8 +311,9 @@ impl Raft {
             quorum::tally(self.membership(), vote_of) == Tally::Lost
         };
 
-        // One rolled-back node must not stop a healthy majority. If this membership has no quorum
-        // without that node, a member with a newer log may know a membership that has one.
+        // Keep running if the membership may have grown, so that one rolled-back node cannot stop a
+        // healthy majority. If this membership has no quorum without that node, a member with a
+        // newer log may know a membership that has one.
         let may_be_ahead =
             |member: MemberId| !self.is_opponent(member.node) && !not_ahead.contains(&member.node);
         let may_have_grown = has_no_quorum_without(&|node| node == fork.leader.node)
@@ -318,12 +324,12 @@ impl Raft {
         }
     }
 
-    /// Ends a dispute if the leader's `entry` proves that its log contains all entries that are
-    /// committed here.
+    /// Stops suspecting a fork if the leader's `entry` proves that its log contains all entries
+    /// that this node has committed.
     #[inline]
     pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
-        // The first check is the fast path of every `AppendEntries`. It also keeps `Forked` final,
-        // without relying on `check_envelope`.
+        // Check for a dispute first, which is the fast path of every `AppendEntries`. It also keeps
+        // `Forked` final, without relying on `check_envelope`.
         if self.fork_state.is_disputed()
             && entry.index >= self.commit
             && entry.term == self.last_committed().term
@@ -332,8 +338,9 @@ impl Raft {
         }
     }
 
-    /// Whether a snapshot may replace this log. During a dispute, it could belong to the other
-    /// history. A commit in a later term ends the dispute, because it takes a quorum.
+    /// Whether a snapshot may replace this log: not while a fork is disputed, because it could
+    /// belong to the other history. A commit in a later term ends the dispute, because it takes a
+    /// quorum.
     pub(crate) fn may_replace_log(&self) -> bool {
         match &self.fork_state.phase {
             ForkPhase::Undisputed => true,

@@ -51,7 +51,8 @@ pub(crate) struct Claim {
 impl Claim {
     /// The claim of a node that starts with the `stored` claim, and a log that ends at `last`.
     pub(crate) fn new(stored: Option<LogId>, last: LogId) -> Self {
-        // The corruption may have cost no entries.
+        // Drop the stored claim if the log already reaches it: the corruption has then cost no
+        // entries.
         let entry = stored.filter(|&claim| claim > last);
         Self { entry }
     }
@@ -76,9 +77,9 @@ impl HardState {
     #[must_use]
     pub fn after_corruption(self, last: LogId) -> Self {
         Self {
-            // The remaining log may end before the commit index.
+            // Reset the commit index, because the remaining log may end before it.
             commit: Index::ZERO,
-            // An earlier claim may not have ended yet.
+            // Keep an earlier claim if it is higher, because its lost entries may still be missing.
             claim: self.claim.max(Some(last)),
             ..self
         }
@@ -141,8 +142,8 @@ impl Raft {
             }
 
             let new = raft.skip_existing_entries(prev, entries);
-            // A leader of this term may have sent the entries that are replaced, and would go on
-            // counting their acknowledgements.
+            // Enter a new term before replacing entries. A leader of this term may have sent them,
+            // and would go on counting their acknowledgements.
             let last = raft.log.last().index;
             if new.first().is_some_and(|first| first.id.index <= last) {
                 raft.become_follower(raft.term.next(), None);
@@ -186,7 +187,8 @@ impl Raft {
     /// `claim` is a committed entry at or after them. An uncommitted one could be lost everywhere,
     /// and block elections for good.
     pub(crate) fn claim_forgotten_entries(&mut self, claim: LogId) {
-        // A node with a claim knows of its loss already.
+        // Do nothing if this node already knows that it has lost entries, or if its log reaches
+        // `claim`.
         if self.claim.is_active() || claim <= self.log.last() {
             return;
         }
@@ -198,7 +200,8 @@ impl Raft {
             .push(Effect::Event(Event::EntriesForgotten { claim }));
     }
 
-    /// Ends the claim if the log has reached it.
+    /// Ends the claim (the record that entries were lost) once the log is as up-to-date as before
+    /// the loss.
     pub(crate) fn end_claim_if_reached(&mut self) {
         let last = self.log.last();
         if self.claim.entry.is_some_and(|claim| last >= claim) {

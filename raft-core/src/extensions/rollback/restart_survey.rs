@@ -142,7 +142,7 @@ impl Survey {
             SurveyPhase::Finished => self.best_last_entry = LogId::ZERO,
         }
 
-        // A node votes only in its current term.
+        // Forget a possible vote in an earlier term, because a node votes only in its current term.
         if self.may_have_voted_up_to < current_term {
             self.may_have_voted_up_to = Term::ZERO;
         }
@@ -202,7 +202,8 @@ impl Raft {
             return;
         };
 
-        // Right after a start, requests are lost because the connections are not open yet.
+        // Retry sooner right after a start, when requests are lost because the connections are not
+        // open yet.
         let pause = (self.now / 2).clamp(1, self.config.heartbeat_ticks.into());
         round.repeat_at = self.now + pause;
 
@@ -252,7 +253,8 @@ impl Raft {
             return true;
         }
 
-        // A voter that is cut off from the responders may still reach this node.
+        // Wait for at least one election timeout and one response. A voter that is cut off from the
+        // responders may still reach this node.
         if waited < u64::from(self.config.election_timeout_ticks) || round.responders.is_empty() {
             return false;
         }
@@ -271,8 +273,8 @@ impl Raft {
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
         let mut report = Box::<LogReport>::default();
-        // A node that has never known the sender may be an old copy, whose log must not restrict
-        // the sender's votes.
+        // Report this log only to a current or former member. A node that has never known the
+        // sender may be an old copy, whose log must not restrict the sender's votes.
         if self.may_know_as_member(from.node) || self.membership().removed().contains(&from.node) {
             report.last = self.log.last();
             report.committed = self.last_committed();
@@ -284,7 +286,7 @@ impl Raft {
             && peer.member == from
         {
             report.acknowledged = peer.match_index.min(report.committed.index);
-            // The peer has ignored the heartbeats so far, and should not wait for the next one.
+            // Send a heartbeat at once, because the restarted peer has ignored the earlier ones.
             leadership.next_heartbeat_at = self.now;
         }
 
@@ -303,7 +305,7 @@ impl Raft {
 
         round.responders.insert(from.node);
         self.survey.may_have_voted_up_to = self.term;
-        // This node can never catch up with another history.
+        // Ignore a log from the other side of a fork, because this node can never catch up with it.
         if !self.contradicts_committed(report.committed) && !self.is_opponent(from.node) {
             self.record_log_report(report);
         }
@@ -355,7 +357,8 @@ impl Raft {
             }
             SurveyPhase::CatchingUp { since } => {
                 let last = self.survey.best_last_entry;
-                // A leader may need any time to send what is missing.
+                // Count only the time without a leader, because a leader may need any time to send
+                // the missing entries.
                 let leaderless_ticks = self.now - since.max(self.election_timer.leader_heard_at);
 
                 if self.log.last() >= last {
@@ -371,7 +374,8 @@ impl Raft {
 
     fn enter_survey_phase(&mut self, phase: SurveyPhase) {
         self.survey.phase = phase;
-        // The last phase may have held up an election, which should not wait for another timeout.
+        // Let a pre-candidate campaign again soon, because the previous survey phase may have
+        // blocked its election.
         if matches!(self.role, Role::PreCandidate(_)) {
             self.campaign_soon(0, None);
         }

@@ -27,7 +27,7 @@ impl DescribeCommand for SetClusterVersion {
     }
 
     fn validate(&self) -> Result<(), RequestError> {
-        // If clients could send this command, they could stop all nodes of an older release.
+        // Reject this command from any client, because it could stop all nodes of an older release.
         invalid_request(
             "only the leader can raise the cluster version, when every member supports the next one",
         )

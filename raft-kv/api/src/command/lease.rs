@@ -29,9 +29,9 @@ impl Grant {
     /// cluster, where a client of the old cluster could then renew another client's lease.
     #[must_use]
     pub fn new(ttl_ms: u64) -> Self {
-        // The keys of a `RandomState` come from the operating system.
+        // Get a random number from `RandomState`, whose keys come from the operating system.
         let random = RandomState::new().hash_one(());
-        // Clients of etcd expect a positive `i64`.
+        // Keep the id in the range of a positive `i64`, as etcd clients expect.
         let lease = (random >> 1).max(1);
         Self { ttl_ms, lease }
     }

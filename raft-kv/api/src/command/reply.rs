@@ -116,7 +116,8 @@ pub enum Rejection {
 }
 
 impl From<Denied> for Rejection {
-    /// Reports another user's lease as missing, and every other denial as forbidden.
+    /// Converts a permission denial to a rejection. Another user's lease is reported as missing,
+    /// and every other denial as forbidden.
     fn from(denied: Denied) -> Self {
         match denied.action {
             DeniedAction::UseLease(_) => Self::NoSuchLease,

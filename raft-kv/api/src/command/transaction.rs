@@ -110,7 +110,7 @@ impl Transaction {
         if !self.is_read_only() {
             return invalid_request("a transaction that writes must be sent as a command");
         }
-        // The decoder accepts fewer list elements in a read than in a command.
+        // Apply the decoder's limit on list elements, which is lower for a read than for a command.
         validate_count("conditions and steps", self.part_count(), REQUEST_LIST_MAX)
     }
 
@@ -186,7 +186,8 @@ impl DescribeCommand for Transaction {
 
     fn validate(&self) -> Result<(), RequestError> {
         self.validate_at_depth(1)?;
-        // The decoder accepts at most `PARTS_MAX` list elements in one command.
+        // Limit the total size to `PARTS_MAX`, the most list elements that the decoder accepts in
+        // one command.
         validate_count("conditions and steps", self.part_count(), PARTS_MAX)
     }
 

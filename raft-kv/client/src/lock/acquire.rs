@@ -244,7 +244,7 @@ impl Acquire {
 
     /// Fails if the client should leave the queue instead of waiting at this position.
     pub(super) async fn check_may_wait(&self, position: &Position) -> Result<(), LockError> {
-        // A key without a lease never expires, so the client could wait for it forever.
+        // Fail if a key ahead has no lease: it never expires, so the wait could last forever.
         if let Some(kv) = position.ahead().iter().find(|kv| kv.lease == 0) {
             let key = kv.key.clone();
             return Err(LockError::Blocked { key });
@@ -355,8 +355,8 @@ impl Acquire {
     ) -> Result<Lock, LockError> {
         let mut given_up = pin!(given_up);
 
-        // The caller's deadline is for the first requests. It does not limit how long the client
-        // waits for the lock, or holds it.
+        // Wait for the lock, and hold it, without the caller's deadline, which only limits the
+        // first requests.
         let client_without_deadline = self.client.without_deadline();
         let mut request_client = &self.client;
         let mut previous_lease = None;
@@ -381,7 +381,7 @@ impl Acquire {
 
             let is_past_deadline = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             match error {
-                // The caller has waited long enough, whatever the reason was.
+                // After the time limit for waiting, fail instead of queueing again.
                 AttemptError::Outage { last_timeout, .. } if is_past_deadline => {
                     return Err(deadline_error(last_timeout));
                 }
@@ -440,7 +440,8 @@ impl AcquireAttempt<'_> {
         let lease = tokio::select! {
             granted = self.grant_lease() => {
                 granted.map_err(|error| match (self.previous_lease, error) {
-                    // The outage continues, so the client keeps trying.
+                    // A timeout after an earlier outage means that the outage continues, so try
+                    // again.
                     (Some(lease), LockError::Unavailable(failure))
                         if failure.cause == Cause::Deadline =>
                     {
@@ -451,7 +452,7 @@ impl AcquireAttempt<'_> {
                 })?
             }
             () = &mut given_up => {
-                // The key of the previous attempt may still be in the queue.
+                // Revoke the previous attempt's lease, whose key may still be in the queue.
                 if let Some(previous_lease) = self.previous_lease {
                     let _ = self.client.timeout(LEAVE_QUEUE_TIMEOUT).revoke(previous_lease).await;
                 }
@@ -489,7 +490,8 @@ impl AcquireAttempt<'_> {
         };
 
         Err(match error {
-            // With `try_once`, the caller does not want to queue again.
+            // Report an outage, so that the client queues again, unless the caller chose
+            // `try_once`.
             _ if is_outage && !self.acquire.is_try_once => AttemptError::Outage {
                 lease: id,
                 last_timeout,
@@ -561,7 +563,7 @@ pub(super) fn created_position(entered: EnqueueOutcome) -> Result<Position, Lock
         EnqueueOutcome::Created(position) => Ok(position),
         EnqueueOutcome::Taken { holder } => Err(taken_error(holder)),
         EnqueueOutcome::OtherLimit { holder, limit } => Err(other_limit_error(holder, limit)),
-        // Another client has put the key, and may rely on it.
+        // Fail without taking over the key: another client has put it, and may rely on it.
         EnqueueOutcome::AlreadyQueued { .. } => Err(LockError::Lost),
     }
 }

@@ -81,7 +81,7 @@ impl Contender {
         self.invalidate_position();
         match error {
             None | Some(WatchError::Compacted { .. }) => {}
-            // Until a watch is possible again, the client polls.
+            // If the nodes accept no more watches, poll the position instead, with a pause.
             Some(WatchError::Rejected(RequestError::App(KvError::TooManyWatches))) => {
                 sleep(RETRY_PAUSE).await;
             }
@@ -93,7 +93,7 @@ impl Contender {
     async fn read_position(&mut self, query: Query) -> Result<(), WatchError> {
         match read(&self.client, query, false).await {
             Ok((header, reply)) => self.position.on_read(&reply, header.revision),
-            // Without a leader, the client keeps its position for as long as its lease lives.
+            // Ignore a timeout: the client keeps its position for as long as its lease lives.
             Err(ReadError::Unavailable(failure)) if failure.cause == Cause::Deadline => {}
             Err(error) => return Err(error.into()),
         }

@@ -88,7 +88,7 @@ impl AcquireDetached {
 
         let ttl = tokio::select! {
             renewed = client.keep_alive(self.lease) => renewed?,
-            // No node has responded, so it is unknown whether the lock is free.
+            // Report `Unavailable`, not `TimedOut`: without a response, the lock may well be free.
             () = sleep_until_deadline(deadline) => {
                 return Err(LockError::Unavailable(client.inner.deadline_failure()));
             }
@@ -130,7 +130,7 @@ impl AcquireDetached {
             return acquired;
         };
 
-        // The key may outlive this process by hours, so the caller must learn if it stays.
+        // Leave the queue, and report if that fails, because the key could then stay for hours.
         match (write(&client, leave).await, error) {
             (Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)), _)
             | (Err(_), LockError::Unavailable(failure)) => Err(LockError::Unknown(failure)),
@@ -139,7 +139,7 @@ impl AcquireDetached {
         }
     }
 
-    /// Puts the key into the queue, or rewrites it there (rule 1).
+    /// Puts the key into the lock's queue, or writes it again if it is already there (rule 1).
     async fn enqueue(&self) -> Result<EnqueueOutcome, LockError> {
         let options = &self.options;
         let key = lock_queue::key(&options.name, options.limit, self.lease);
@@ -172,7 +172,8 @@ impl AcquireDetached {
         }
     }
 
-    /// Writes a new holder's key again, to protect it from delayed deletions (rule 3).
+    /// Writes a new holder's key again, so that a delayed deletion of an earlier call fails (rule
+    /// 3).
     async fn rewrite_key(
         &self,
         client: &Client,
@@ -237,7 +238,7 @@ impl Client {
 
             match write(self, lock_queue::delete_unless_rewritten(own)).await {
                 Ok(_) => return Ok(true),
-                // Another call has written the key since the read.
+                // Read the key again, because another call has written it since the last read.
                 Err(WriteError::ConditionFailed { .. }) => {}
                 Err(error) => return Err(detached_write_error(error)),
             }

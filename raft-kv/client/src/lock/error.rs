@@ -70,7 +70,8 @@ impl From<WriteError> for LockError {
     fn from(error: WriteError) -> LockError {
         match error {
             WriteError::Rejected(WriteRejection::Store(Rejection::NoSuchLease)) => LockError::Lost,
-            // The only condition is that the lock is held.
+            // A false condition means a lost lock, because the only condition is that the lock is
+            // held.
             WriteError::ConditionFailed { .. } => LockError::Lost,
             WriteError::Rejected(rejection) => LockError::Rejected(rejection),
             WriteError::NotApplied(failure) | WriteError::Unknown(failure) => {

@@ -121,7 +121,7 @@ async fn wait_until_key_lost(mut holder: Contender) {
     while !holder.position().is_gone() {
         match holder.advance().await {
             Ok(()) => {}
-            // Until the cluster responds again, only the lease tells whether the lock is held.
+            // Retry during an outage. Meanwhile, only the lease tells whether the lock is held.
             Err(WatchError::Unavailable(failure)) if failure.cause != Cause::Closed => {
                 sleep(RETRY_PAUSE).await;
             }

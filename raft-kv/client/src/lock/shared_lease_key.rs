@@ -107,7 +107,8 @@ impl SharedLeaseKey {
         let (result_sender, left) = oneshot::channel();
         if let Some(leave) = self.leave_queue.take() {
             let release = self.releases.begin();
-            // The task ends early if the lease is lost, or if the key was not created.
+            // Ignore a send error: the task has ended if the lease is lost or the key was not
+            // created.
             let _ = leave.send(DeleteRequest {
                 result_sender,
                 release,
@@ -138,7 +139,7 @@ async fn put_then_delete_key(
         )
         | Err(_) => None,
     };
-    // The caller may have stopped waiting.
+    // Report the result of the put. Sending fails if the caller has stopped waiting.
     let _ = report.send(entered);
 
     let Some(deletion) = deletion else { return };

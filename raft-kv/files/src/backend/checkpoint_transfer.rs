@@ -14,7 +14,7 @@ use crate::{HoldsStore, ItemsStored, StoreJob};
 
 #[derive(Debug)]
 pub(super) struct ItemTransfer {
-    /// The number of the snapshot transfer. See [`IncomingSnapshot::transfer_id`].
+    /// The [id](IncomingSnapshot::transfer_id) of the snapshot transfer that needs these items.
     pub(super) number: u64,
     object: StoreObject,
     stage: TransferStage,
@@ -24,11 +24,11 @@ pub(super) struct ItemTransfer {
 
 #[derive(Debug)]
 enum TransferStage {
-    /// A thread finds out which items are missing.
+    /// A worker thread is determining which items of the checkpoint this node lacks.
     FindingMissing,
     Fetching {
         download: Box<Download>,
-        /// The number of blocks that a thread is adding.
+        /// The number of fetched blocks that a worker thread is storing. None if no such job runs.
         blocks_being_written: Option<usize>,
     },
     Durable,
@@ -51,7 +51,8 @@ impl ItemTransfer {
         };
         job.start(context);
 
-        // A leader has all items of its checkpoint in files. A repair needs every copy.
+        // Ask for items that are only in memory only in a repair, which needs every copy. A leader
+        // has all items of its checkpoint in files.
         let includes_memory = snapshot.leader.is_none();
         Self {
             number: snapshot.transfer_id,
@@ -91,7 +92,7 @@ impl ItemTransfer {
             }
         };
 
-        // Each announcement may name more sources.
+        // Add the snapshot's sources on each poll, because a later announcement may name more.
         for &source in &snapshot.sources {
             download.add_source(source);
         }

@@ -21,7 +21,7 @@ const REPAIR_BACKOFF_TIMEOUTS: u64 = 30;
 pub(super) struct CheckpointScheduler {
     pub(super) catalog: Catalog,
     collect_garbage_at: u64,
-    /// The snapshot for which retired files were removed last.
+    /// The index of the recorded snapshot for which retired data files were last removed.
     retired_removed_for: Index,
     /// The data files that were known to be corrupt when the last snapshot began.
     attempted_repairs: BTreeSet<PathBuf>,
@@ -39,7 +39,8 @@ impl CheckpointScheduler {
     }
 
     pub(super) fn on_snapshot_ended(&mut self) {
-        // A checkpoint that replaces a corrupt file may end at the same entry as the last one.
+        // Let the removal of retired files run again, because a checkpoint that replaces a corrupt
+        // file may end at the same entry as the last one.
         self.retired_removed_for = Index::ZERO;
     }
 
@@ -63,8 +64,8 @@ impl CheckpointScheduler {
         };
         let applied = context.applied();
         if newest.index == applied && applied > Index::ZERO {
-            // A follower may need the next snapshot of the leader before it can apply any entry. So
-            // it takes the same one again.
+            // Retake the newest snapshot instead of waiting for a new entry: a follower may need
+            // the leader's next snapshot before it can apply any entry.
             context.replace_corrupt_snapshot(newest);
         } else {
             context.request_snapshot();

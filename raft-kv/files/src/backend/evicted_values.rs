@@ -179,7 +179,8 @@ impl EvictedValues {
     ) {
         let found_all = not_found.is_empty();
 
-        // A checkpoint that has failed because of these values gets further now.
+        // Retry a checkpoint that has failed on these values: it gets further now that they are
+        // repaired, or known to be lost.
         let is_newly_lost = |item: &Item| !self.lost_items.contains_key(&item.id());
         if found_all || not_found.iter().any(is_newly_lost) {
             context.retry_snapshot();
@@ -198,8 +199,9 @@ impl EvictedValues {
         };
         blocked.retry_at = (!found_all).then_some(context.ticks() + SEARCH_RETRY_TICKS);
 
-        // A node that is past this entry may have overwritten the value, and can send a snapshot
-        // instead. If no node is, this node keeps its files, because no other node has better ones.
+        // Count the failed search only if another node is past this entry: that node may have
+        // overwritten the value, and can send a snapshot instead. Otherwise this node keeps its
+        // files, because no other node has better ones.
         if !found_all && applied_max > context.applied() {
             blocked.failed_searches += 1;
             if blocked.failed_searches == FAILED_SEARCHES_MAX {

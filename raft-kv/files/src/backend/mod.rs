@@ -46,7 +46,8 @@ const CLEANUP_INTERVAL_TICKS: u64 = 10;
 /// The limit on the entries that a node applies during a checkpoint, in multiples of a data file's
 /// size. Otherwise, new values could fill the memory faster than checkpoints evict them.
 const UNSAVED_FILES_MAX: u64 = 2;
-/// The snapshot interval is multiplied by the number of keys divided by this, rounded up.
+/// The number of keys for each multiple of the snapshot interval: a store with up to twice as many
+/// keys takes snapshots half as often.
 const KEYS_PER_SNAPSHOT_INTERVAL: usize = 1 << 19;
 
 type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
@@ -144,8 +145,8 @@ impl<M: HoldsStore> StoreBackend<M> {
         if self.apply_waits_for_checkpoint() {
             lanes.push(Lane::SnapshotTake);
         }
-        // Many changes wait for the history writer, or old revisions cannot be read until it has
-        // stored them.
+        // Await the history writer if many changes are queued for it, or if old revisions cannot be
+        // read until it has stored them.
         if self.history.has_backlog() || self.archive().is_fetching(self.store().history()) {
             lanes.push(Lane::StateWrite);
         }
@@ -156,7 +157,8 @@ impl<M: HoldsStore> StoreBackend<M> {
     /// checkpoint ends.
     fn apply_waits_for_checkpoint(&self) -> bool {
         let unsaved_max = UNSAVED_FILES_MAX * self.data_config.file_bytes;
-        // A checkpoint may wait for the history for minutes, after many keys were deleted.
+        // Keep applying while the checkpoint itself waits for the history files, which may take
+        // minutes after many keys were deleted.
         self.waiting_snapshot.is_none()
             && self.evicted_values.may_have_evicted
             && self.unsaved_bytes.is_some_and(|bytes| bytes > unsaved_max)
@@ -165,8 +167,8 @@ impl<M: HoldsStore> StoreBackend<M> {
     /// Prefetches the keys of the next entries, and checks once for all of them whether values may
     /// be evicted.
     fn prefetch_entries(&mut self, first: &Entry, following: &[Entry]) {
-        // Values can be evicted although the state fits into the memory, because the newest history
-        // needs some of it.
+        // Ask the catalog too: values can be evicted although the state fits into the memory,
+        // because the newest history needs some of it.
         self.evicted_values.may_have_evicted =
             self.evicted_values.may_have_evicted || self.catalog().may_have_evicted();
 
@@ -259,7 +261,8 @@ impl<M: HoldsStore> StoreBackend<M> {
             return;
         }
 
-        // After a crash, the node starts from the snapshot that the log refers to.
+        // Decide by the snapshot that the log refers to, because the node starts from that one
+        // after a crash.
         let Some(recorded) = context.recorded_snapshot() else {
             return;
         };
@@ -341,7 +344,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             applies_on_thread: false,
             has_write_backlog: self.history.is_behind(),
             is_blocked: self.evicted_values.is_blocked(),
-            // A value that blocks this node is lost on the others too.
+            // A lost value does not make this node unusable, because the other nodes lack it too.
             is_unusable: false,
             reuses_state: true,
             copied_at: Index::ZERO,
@@ -371,9 +374,10 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             is_file_list_complete: self.history.listed_files().is_some(),
             awaited_lanes: self.awaited_lanes(),
             garbage_since,
-            // A checkpoint is small, but visits all keys.
+            // Take snapshots less often with many keys: a checkpoint is small, but visits all keys.
             snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_SNAPSHOT_INTERVAL) as u64,
-            // Only the version in force decides what a command does, so all releases are compared.
+            // All releases share one hash format, because only the cluster's active format version
+            // decides what a command does.
             hash_format: 0,
             defers_snapshots: false,
         }
@@ -430,8 +434,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     }
 
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, M>) {
-        // The first snapshot of a restored cluster. Its members are known only now, and it has no
-        // history files to wait for.
+        // Write the first snapshot of a restored cluster at once, because it has no history files
+        // to wait for. Its members, and so its creation time, are known only now.
         if context.recorded_snapshot().is_none() {
             let store = self.machine.store_mut();
             let time = creation_time::of_cluster(&request.head.initial_membership);
@@ -441,12 +445,13 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         }
         let image = self.machine.store_image();
 
-        // The previous snapshot may have ended in this round.
+        // Finish the bookkeeping of the previous snapshot, which may have ended in this round.
         self.on_snapshot_ended();
         self.unsaved_bytes = Some(0);
         self.checkpoints.on_snapshot_begun(context);
 
-        // The snapshot lacks the older changes, and the log that has them is compacted after it.
+        // Delay the write until the older changes are in history files: the snapshot lacks them,
+        // and the log that has them is compacted after it.
         let before = self.store().history().first_replicated();
         assert!(self.waiting_snapshot.is_none(), "snapshots do not overlap");
         self.waiting_snapshot = Some(WaitingSnapshot {
@@ -461,7 +466,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_, M>,
     ) -> SnapshotStateStatus {
-        // The snapshot of a small store contains its items.
+        // A snapshot without a list of item ids contains its items, so nothing has to be fetched.
         let Some(list) = &snapshot.parts else {
             return SnapshotStateStatus::Present;
         };
@@ -527,12 +532,14 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
                 self.on_items_stored(transfer, stored, context);
             }
         }
-        // The store needs no scans, and no job replaces it.
+        // There is no hash event to report: the store's hash needs no scan, and no job replaces the
+        // store.
         None
     }
 
     fn poll(&mut self, context: &mut Context<'_, M>) {
-        // Threads may evict values before the next round.
+        // Make the next round prefetch and check for evictions again, because worker threads may
+        // evict values before then.
         self.prefetched_up_to = Index::ZERO;
         if !context.is_taking_snapshot() {
             self.on_snapshot_ended();

@@ -115,7 +115,8 @@ impl<F: Files> DataFiles<F> {
     ) -> io::Result<Option<CheckpointPlan>> {
         let files = self.catalog.in_use();
         let config = self.config;
-        // Once there are files, only checkpoints can remove them.
+        // A small store needs no checkpoint, unless it has data files: only checkpoints remove
+        // them.
         let is_small = store.state_bytes() <= config.file_bytes.min(config.value_memory);
         if files.is_empty() && is_small && form != Some(SnapshotForm::Checkpoint) {
             return Ok(None);
@@ -155,7 +156,8 @@ impl<F: Files> DataFiles<F> {
         usages.retain(|usage| usage.is_retired);
 
         let evicted = items_to_evict(&live_items, config.value_memory);
-        // The node loop must know this before the first value is gone.
+        // Set the flag before any value is evicted, so that the node loop checks for evicted values
+        // in time.
         self.catalog.lists().has_evicted |= !evicted.is_empty();
 
         Ok(Some(CheckpointPlan {
@@ -190,7 +192,8 @@ impl<F: Files> DataFiles<F> {
             })
         };
 
-        // The copies come last, because the checkpoint needs its space more than they do.
+        // Write the new items before the copies from retired files: on a full disk, the checkpoint
+        // can do without the copies.
         let finished = save(&plan.new_items).and_then(|()| match save(&plan.copied_items) {
             Err(error) if is_disk_full(&error) => {
                 // Files without live items are still removed, which frees space for the next
@@ -201,7 +204,7 @@ impl<F: Files> DataFiles<F> {
             copied => copied.and_then(|()| finish()),
         });
 
-        // Values that are in no file stay in memory.
+        // Evict the planned values. Those that were not written to a file stay in memory.
         plan.evicted.iter().for_each(Item::evict_value);
 
         let lists = &mut *self.catalog.lists();
@@ -236,7 +239,7 @@ impl<F: Files> DataFiles<F> {
                 .is_some_and(|location| location.is_unsaved())
         };
         let unsaved: Vec<Item> = items.iter().filter(is_unsaved).cloned().collect();
-        // The next checkpoint tries again, and reports this error if it lasts.
+        // Ignore a write error: the next checkpoint tries again, and reports the error if it lasts.
         let _ = self.write_items(&unsaved, is_cancelled);
         io::Error::other(self.lost_values(items, error))
     }
@@ -244,9 +247,9 @@ impl<F: Files> DataFiles<F> {
 
 /// All items of a store, in the order of their ids.
 fn collect_live_items(store: &Store) -> Vec<LiveItem<'_>> {
-    // The margin is for the items that only the history has.
+    // Reserve extra capacity for the items that only the history has.
     let mut all = Vec::with_capacity(store.key_count() + (1 << 16));
-    // The items are all over the memory, so each is visited only once.
+    // Copy the needed fields in one pass, because each visit to an item is likely a cache miss.
     all.extend(store.checkpoint_items().map(|item| LiveItem {
         id: item.id(),
         item,
@@ -264,8 +267,9 @@ fn assign_files(live_items: &mut [LiveItem<'_>], files: Vec<Arc<DataFile>>) -> V
         let mut needed_bytes = 0;
         let mut needed_items = 0;
         let assign = |live: &mut LiveItem<'_>| {
-            // A large value must also know its address, or it could not be evicted. It does not if
-            // the log was applied again after its file was written.
+            // A large value counts as stored in this file only if its address points there, or it
+            // could not be evicted. It lacks the address if the log was applied again after the
+            // file was written.
             if live.file_position.is_none()
                 && live
                     .location
@@ -299,7 +303,8 @@ fn choose_files_to_retire(
     let allowed_bytes = SPACE_AMPLIFICATION_MAX
         * usages.iter().map(|usage| usage.needed_bytes).sum::<u64>()
         + file_bytes;
-    // Newer items were received for a later checkpoint, which may be installed any moment.
+    // Never retire a file with newer items: they were received for a later checkpoint, which may be
+    // installed any moment.
     let has_newer = |file: &DataFile| file.ids.last().is_some_and(|id| id.revision > revision);
     let mut candidates: Vec<_> = usages
         .iter_mut()

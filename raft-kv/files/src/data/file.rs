@@ -215,7 +215,7 @@ impl DataFile {
     pub(super) fn readable_ids(self: &Arc<Self>) -> Vec<ItemId> {
         let mut ids = Vec::new();
         for &(block, _) in &self.record_blocks {
-            // Other blocks may be readable.
+            // Skip a block that cannot be read, because the other blocks may be intact.
             let _ = self.read_records(block, |record| {
                 ids.extend(record.to_item(self).read_value().ok().map(|_| record.id()));
             });

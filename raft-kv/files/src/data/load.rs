@@ -107,9 +107,9 @@ impl<F: Files> DataFiles<F> {
         let newest: Vec<&Item> = large.clone().take_while(fits).collect();
         self.catalog.lists().has_evicted |= newest.len() < large.count();
 
-        // The oldest first, which is their order in the files.
+        // Load the oldest value first, so that the files are read sequentially.
         for item in newest.into_iter().rev().take_while(|_| !is_cancelled()) {
-            // A failed load marks the file as corrupt.
+            // Ignore the error, because a failed load marks the file as corrupt.
             let _ = item.load_value();
         }
     }
@@ -145,7 +145,8 @@ fn read_items_into_slots(
                     *slot = Some(record.to_item(file)).filter(is_usable);
                 }
             };
-            // Nothing is lost if the block has only garbage, or other files have its items.
+            // Ignore a read error: nothing is lost if the block has only garbage, or other files
+            // have its items.
             let _ = file.read_records(block, add);
         }
     }

@@ -295,7 +295,7 @@ impl<F: Files> DataFiles<F> {
     ) -> io::Result<()> {
         while !items.is_empty() {
             let mut bytes_left = self.config.file_bytes;
-            // The last item may exceed the limit, so that there is at least one.
+            // Take one item more than fits into the limit, so that each file has at least one.
             let fitting = items
                 .iter()
                 .take_while(|item| take_from_budget(&mut bytes_left, file::item_bytes(item)));
@@ -309,7 +309,8 @@ impl<F: Files> DataFiles<F> {
 
             self.write_file(&name, state, first, is_cancelled)
                 .inspect_err(|_| {
-                    // After a failed sync, the file is never used.
+                    // Remove the file under both of its names: after a failed write or sync, it
+                    // must never be used.
                     self.remove(&self.dir.join(format!("{name}{UNFINISHED_SUFFIX}")));
                     self.remove(&self.path(&name, state));
                 })?;
@@ -345,7 +346,8 @@ impl<F: Files> DataFiles<F> {
             )));
         }
 
-        // The store must not rely on a staged file.
+        // Point the values to the file only if it is in use, because the store must not rely on a
+        // staged file.
         if state == FileState::InUse {
             for (item, offset) in offsets {
                 let file = file.clone();

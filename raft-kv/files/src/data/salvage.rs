@@ -40,7 +40,7 @@ impl SalvagedFile {
         let mut items = Vec::new();
         if self.0.ids.iter().any(|&id| is_wanted(id)) {
             for &(block, _) in &self.0.record_blocks {
-                // Other blocks may be intact.
+                // Skip a block that cannot be read, because the other blocks may be intact.
                 let _ = self
                     .0
                     .read_records(block, self.item_collector(is_wanted, &mut items));

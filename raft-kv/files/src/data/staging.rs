@@ -59,7 +59,8 @@ impl<F: Files> DataFiles<F> {
             return renamed;
         }
 
-        // A checkpoint may rely on a file only when its name is durable.
+        // Sync the directory first, because a checkpoint may rely on a file only when its name is
+        // durable.
         let synced = self.files.sync_dir(&self.dir);
         if synced.is_ok() {
             self.catalog.lists().in_use.append(&mut promoted);
@@ -83,7 +84,7 @@ impl<F: Files> DataFiles<F> {
         let handle = self.files.open_read(staged_path)?;
         let renamed = self.open_data_file(name, FileState::InUse, file.blocks.bytes, handle);
         if let Some(reason) = renamed.blocks.corruption.get() {
-            // The next transfer replaces the corrupt file.
+            // Mark the staged file as corrupt, so that the next transfer replaces it.
             return Err(file.blocks.mark_corrupt(reason));
         }
 
@@ -119,11 +120,12 @@ impl ItemReceiver {
             unsaved_bytes: 0,
         };
 
-        // A checkpoint may retire one of these files meanwhile. It then copies the items that are
-        // still needed.
+        // Do not fetch the items that the files in use have. If a checkpoint retires one of these
+        // files meanwhile, it copies the items that are still needed.
         remove_ids_in_files(&mut missing, &data.catalog.in_use());
 
-        // Files without needed items go first, because the others may need their space.
+        // Remove the staged files without needed items first, because rewriting the others may need
+        // their space.
         let mut staged = data.catalog.staged();
         let is_needed = |id: &ItemId| *id > newest || missing.binary_search(id).is_ok();
         staged.sort_by_cached_key(|file| file.ids.iter().any(is_needed));
@@ -162,7 +164,7 @@ impl ItemReceiver {
         let mut needed = Vec::new();
         let mut garbage_bytes = 0;
         for &(block, _) in &file.record_blocks {
-            // The items of a corrupt block are fetched again.
+            // Ignore a read error, because the items of a corrupt block are fetched again.
             let _ = file.read_records(block, |record| {
                 let item = record.to_item(&file);
                 if is_needed(&record.id()) {
@@ -179,8 +181,8 @@ impl ItemReceiver {
             return Ok(());
         }
 
-        // The file is gone before its copy is written, so a full disk does not stop this. A crash
-        // only makes the node fetch the items again.
+        // Copy the needed items into memory, and remove the file before rewriting them, so that
+        // this works on a full disk. A crash only makes the node fetch the items again.
         let needed: Vec<Item> = needed.iter().filter_map(copy_into_memory).collect();
         data.unstage(&file);
         data.remove(&file.blocks.path);

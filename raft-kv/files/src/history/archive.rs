@@ -71,7 +71,8 @@ impl Archive {
         oldest.max(memory.compacted_revision())
     }
 
-    /// The oldest revision that belongs in files.
+    /// The oldest revision that should be in history files: it is neither compacted nor discarded
+    /// by the size limit.
     pub(super) fn oldest_wanted(&self, memory: &History) -> Revision {
         self.wanted_from
             .unwrap_or(Revision::MAX)
@@ -214,7 +215,7 @@ impl Archive {
 
     /// Adds files. Returns those that are superfluous, because others contain their revisions.
     pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
-        // A corrupt file makes no other file superfluous.
+        // Quarantine corrupt files first, so that none of them makes an intact file superfluous.
         self.quarantine_corrupt_files();
         let new = new.into_iter().map(Arc::new);
         let (corrupt, intact): (Vec<_>, Vec<_>) =
@@ -228,7 +229,8 @@ impl Archive {
         // Of files with the same start, the longest comes first, so the shorter ones are found to
         // be superfluous below.
         all.sort_by_key(|file| (file.span.first, Reverse(file.span.last)));
-        // The same revisions have the same name, so the new file has replaced the old one.
+        // Keep one file for each span. Equal spans have the same file name, so the new file has
+        // replaced the old one.
         all.dedup_by_key(|file| file.span);
 
         let mut end = 0;
@@ -242,7 +244,8 @@ impl Archive {
         superfluous
     }
 
-    /// Takes files out of the list, and returns them. `is_removed` sees the oldest first.
+    /// Takes the files that match `is_removed` out of the list, and returns them. The predicate is
+    /// called for the oldest file first.
     pub(super) fn remove(
         &mut self,
         is_removed: impl FnMut(&Arc<HistoryFile>) -> bool,

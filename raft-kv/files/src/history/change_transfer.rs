@@ -109,7 +109,8 @@ impl<'a> ChangeReader<'a> {
             return false;
         };
 
-        // A file has previous key-values unless its writer knew of a compaction at their revision.
+        // Strip the previous key-value at the compacted revision. A file still has it, unless its
+        // writer knew of the compaction.
         if position.revision == self.compacted {
             return postcard::to_io(&record.without_previous(), out).is_ok();
         }

@@ -159,7 +159,8 @@ impl HistoryFetcher {
                     tasks.push(HistoryTask::Receive(changes));
                     return Ok(());
                 }
-                // The revisions after the missing one can still form a file.
+                // Restart the search with only the revisions after the missing one, which can still
+                // form a file.
                 Err(not_found) if not_found.block.major < last => {
                     let first = not_found.block.major + 1;
                     let later = GapSearch::new(
@@ -233,7 +234,8 @@ impl HistoryFetcher {
     pub(super) fn on_written(&mut self, is_ok: bool, now_ms: u64) {
         self.is_writing = false;
 
-        // The fault is on this node, so the revisions must not count as compacted.
+        // Retry later after a failed write. The fault is on this node, so the revisions must not
+        // count as compacted.
         if !is_ok {
             self.search = None;
             self.retry_at_ms = now_ms + DISK_RETRY_MS;
@@ -247,7 +249,8 @@ impl HistoryFetcher {
         };
         search.bytes = 0;
         search.last = file.span.first - 1;
-        // The gap may be longer than this search.
+        // End the search when all its revisions are fetched. If the gap is longer, another search
+        // follows.
         self.search
             .take_if(|search| search.first_changes.is_complete());
     }
@@ -298,7 +301,8 @@ impl GapSearch {
             return not_found.map_or(Ok(None), Err);
         }
 
-        // The first change of a revision comes before its others.
+        // Merge both downloads, so that the first change of each revision precedes its other
+        // changes.
         let mut blocks = Vec::new();
         for other in others {
             let is_earlier = |(first, _): &mut (Block, RevisionSize)| first.id < other.id;
@@ -332,7 +336,8 @@ impl GapSearch {
                 break;
             };
 
-            // A larger revision has a file of its own.
+            // End the file before the revision that would exceed `file_bytes`. A revision above
+            // that size gets a file of its own.
             let bytes =
                 (self.bytes).saturating_add(revision_size.bytes.max(block.content.len() as u64));
             if bytes > file_bytes && !self.revisions.is_empty() {

@@ -182,7 +182,8 @@ impl HistoryKeeper {
     pub fn undo_bytes_max(&self, store: &Store) -> u64 {
         let limit = self.bytes_max().max(store.settings().history_bytes_max);
 
-        // A revision is discarded together with its own changes, and with the rest of its file.
+        // Subtract the size of the newest revision, or of one file if that is more: a revision is
+        // discarded together with the rest of its file.
         let newest = store.revision();
         let own_bytes = store.history().size_bytes(newest, newest + 1);
         let left = limit.saturating_sub(own_bytes.max(self.config.file_bytes));
@@ -222,7 +223,8 @@ impl HistoryKeeper {
         let has_corrupt =
             (self.archive.quarantined().iter()).any(|file| file.span.last < compacted);
 
-        // Changes that are kept for watchers may keep removed data files open.
+        // Compacted changes must have left the memory too: those that are kept for watchers may
+        // keep removed data files open.
         memory.first_in_memory() >= compacted
             && !is_busy
             && !has_older
@@ -264,8 +266,8 @@ impl HistoryKeeper {
         // The checks do not run in every round: `quarantine_corrupt_files` visits all files, and
         // `adapt_limit_to_full_disk` halves the history with each call while the disk is full.
         let is_check_due = now_ms >= self.check_at_ms;
-        // A file that is being compacted may be replaced already. Then it looks corrupt, and a
-        // removal would delete its replacement.
+        // Do not check or remove files while one is being compacted. It may be replaced already:
+        // then it looks corrupt, and a removal would delete its replacement.
         if !matches!(self.pending, Some(PendingTask::Compact)) {
             if is_check_due {
                 self.check_at_ms = now_ms + DISK_RETRY_MS;
@@ -299,7 +301,7 @@ impl HistoryKeeper {
     }
 
     fn poll_fetch(&mut self, memory: &History, sources: impl FnOnce() -> Option<Vec<MemberId>>) {
-        // A compaction and a fetch may write a file with the same name.
+        // Do not fetch during a compaction, because both may write a file with the same name.
         if matches!(self.pending, Some(PendingTask::Compact)) {
             return;
         }
@@ -310,7 +312,8 @@ impl HistoryKeeper {
         } else {
             Vec::new()
         };
-        // A fetched file would take space that the log needs.
+        // Do not fetch while the disk is full, because the file would take space that the log
+        // needs.
         let sources = (!gaps.is_empty() && !self.is_log_full)
             .then(sources)
             .flatten();
@@ -351,8 +354,8 @@ impl HistoryKeeper {
             && !self.fetch.is_writing()
             && self.now_ms >= self.compact_at_ms
             && let Some(file) = self.file_to_compact(memory)
-            // A corrupt file is about to be quarantined. During a compaction, it would count as
-            // repaired.
+            // Do not compact a corrupt file, which is about to be quarantined. During the
+            // compaction, it would count as repaired.
             && file.corruption.get().is_none()
         {
             let task = HistoryTask::Compact {
@@ -369,7 +372,8 @@ impl HistoryKeeper {
         match new {
             Ok(new) => {
                 let mut old = self.archive.remove(|old| old.span.last == new.span.last);
-                // The same revisions have the same name, so the new file has replaced that one.
+                // Do not delete an old file with the same span: it had the same name, so the new
+                // file has overwritten it.
                 old.retain(|old| old.span != new.span);
                 self.remove_files(old);
                 self.add_files(vec![new]);
@@ -398,7 +402,8 @@ impl HistoryKeeper {
             .last()
             .unwrap_or(first);
 
-        // The limit would discard the file at once.
+        // Discard changes that alone exceed the size limit, because their file would be removed at
+        // once.
         if memory.size_bytes(first, last + 1) > self.bytes_max() {
             self.retry_at_ms = None;
             return self.discard_before(last + 1);
@@ -435,7 +440,8 @@ impl HistoryKeeper {
             None
         };
 
-        // Only a compaction is so sudden that watchers need this protection.
+        // Keep the compacted changes that watchers have not read yet, within the memory limit. Only
+        // a compaction is sudden enough to overtake a watcher.
         if self.watched_from < memory.compacted_revision()
             && memory.added_bytes(self.watched_from, before) <= self.config.unsaved_bytes_max
         {
@@ -494,7 +500,7 @@ impl HistoryKeeper {
         }
 
         if let Some(last) = discarded {
-            // Otherwise, the node would fetch the files that it has just removed.
+            // Mark the removed revisions as discarded, or the node would fetch them again.
             self.discard_before(last + 1);
         } else if bytes > bytes_max / 5 * 4 && self.warned_percent < 80 {
             self.warned_percent = 80;
@@ -523,7 +529,8 @@ impl HistoryKeeper {
 
     /// Removes the corrupt files whose revisions are replaced or no longer wanted.
     fn remove_replaced_files(&mut self, memory: &History) {
-        // A file that is being written may get the name of a corrupt file.
+        // Wait until no file is being written, because a new file may get the name of a corrupt
+        // one.
         if self.archive.quarantined().is_empty()
             || self.pending.is_some()
             || self.fetch.is_writing()
@@ -532,7 +539,8 @@ impl HistoryKeeper {
         }
 
         let mut replaced = self.archive.take_replaced(memory);
-        // The same revisions have the same name, so a new file has overwritten that one.
+        // Do not delete a corrupt file whose span a usable file has: both have the same name, so it
+        // is overwritten already.
         let files = self.archive.files();
         replaced.retain(|old| files.iter().all(|new| new.span != old.span));
         self.remove_files(replaced);

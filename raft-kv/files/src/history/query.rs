@@ -199,7 +199,8 @@ impl<'a> OldItems<'a> {
             let (key, change) = next.remove_entry();
             // If the store has this key, its item is newer than the revision of the query.
             self.later_items.next_if(|item| item.key() == key);
-            // The key did not exist yet at that revision.
+            // Skip a key that this change created, because it did not exist at the query's
+            // revision.
             if change.is_creation {
                 continue;
             }
@@ -273,7 +274,8 @@ impl<'a> OldItems<'a> {
         index: &IndexBlock,
         keys: &KeyRange,
     ) -> io::Result<()> {
-        // A key that changes all the time fills whole blocks, which need not be read.
+        // Skip an index block that has only one key, if an earlier change of that key is known. A
+        // key that changes all the time fills whole blocks.
         let earliest_change = self.changed.get(&index.first_key);
         if index.first_key == index.last_key
             && earliest_change.is_some_and(|change| change.revision < span.first)
@@ -326,7 +328,8 @@ fn read_replaced_item(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
         .ok_or_else(|| file.mark_corrupt("its index names a change that it lacks"))?;
 
     let item = before.to_item(key);
-    // The file is from another member, or from before a restart.
+    // The file lacks the value because of a compaction that this node has not applied yet. Such a
+    // file is from another member, or from before a restart.
     if item.is_compacted() {
         return Err(io::Error::other(
             "a compaction that is not applied yet has discarded it",

@@ -28,7 +28,7 @@ pub fn salvage_items(
 
     let mut items = Vec::new();
     for &(block, _) in file.record_blocks() {
-        // Other blocks may be intact.
+        // Treat a corrupt block as empty, because the other blocks may be intact.
         let block = file.read_compressed(block).unwrap_or_default();
         for record in file.decode::<Record<'_>>(&block).unwrap_or_default() {
             let values = record.before.into_iter().chain(record.after);

@@ -44,7 +44,8 @@ impl HistoryKeeper {
 
     /// The path and a description of each history file that is known to be corrupt.
     pub fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        // A compaction replaces the oldest file, which looks corrupt meanwhile.
+        // Skip the oldest file during a compaction, which replaces it and makes it look corrupt
+        // meanwhile.
         let is_compacting = matches!(self.pending, Some(PendingTask::Compact));
         self.archive
             .files()
@@ -61,7 +62,7 @@ impl Archive {
     pub fn scrub(&self, disk: &impl Files, progress: &mut dyn ScrubProgress) {
         for file in self.files() {
             file.check_file_exists(disk);
-            // Errors other than corruption say nothing about the file.
+            // Ignore the error: corruption marks the file, and other errors say nothing about it.
             let _ = verify_with_table(file);
 
             progress.add_files(1);

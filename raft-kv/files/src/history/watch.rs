@@ -123,8 +123,9 @@ impl WatchRead {
                     .changes
                     .last_mut()
                     .filter(|change| change.revision == revision);
-                // Only here is it known whether the last revision is complete. One revision may
-                // be larger than the memory.
+                // Check the size limit before each change, when it is known whether the last
+                // revision is complete. The chunk may end within a revision, because one may be
+                // larger than the memory.
                 if bytes > self.bytes_max {
                     let change_index = if open_change.is_some() {
                         change_index
@@ -139,7 +140,8 @@ impl WatchRead {
                 }
 
                 let change = self.to_key_change(&record, &mut bytes);
-                // The items are new, so none of their values is evicted.
+                // Building the event needs no disk read, because the items were just decoded with
+                // their values.
                 let (event, _) =
                     without_evicted(|fetch| change.to_event(self.want_previous, fetch));
                 match open_change {

@@ -144,13 +144,14 @@ impl<F: Files> HistoryWorker<F> {
                     let length = || self.files.open_read(&path)?.len();
                     match length().or_else(|_| length()) {
                         Ok(bytes) => history_files.push(self.history_file(span, bytes)),
-                        // The node fetches its revisions from another member.
+                        // Skip a file that cannot be opened. The node fetches its revisions from
+                        // another member.
                         Err(error) => {
                             tracing::warn!(file = %path.display(), %error, "cannot open a history file");
                         }
                     }
                 }
-                // The file is incomplete, or belongs to another cluster.
+                // Remove a history file that is incomplete, or belongs to another cluster.
                 None if name.starts_with(FILE_NAME_PREFIX) => self.remove(&path),
                 None => {}
             }
@@ -169,7 +170,8 @@ impl<F: Files> HistoryWorker<F> {
             }
         }
 
-        // An earlier process may have been killed before the name of its last file was durable.
+        // Sync the directory, because an earlier process may have been killed before the name of
+        // its last file was durable.
         if !history_files.is_empty() {
             self.files.sync_dir(&self.dir)?;
         }
@@ -195,7 +197,7 @@ impl<F: Files> HistoryWorker<F> {
         let written = file::write(&out, &name, revisions, file_bytes, is_cancelled);
         let finished =
             written.and_then(|bytes| self.sync_and_rename(&out, WRITTEN_TEMP_NAME, span, bytes));
-        // An incomplete file would keep its space, and the disk may be full.
+        // Remove the incomplete file after an error, because the disk may be full.
         finished.inspect_err(|_| self.remove(&self.dir.join(WRITTEN_TEMP_NAME)))
     }
 

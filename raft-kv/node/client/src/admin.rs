@@ -107,14 +107,15 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             let round_started = Instant::now();
 
             while let Some(address) = to_ask.pop_front() {
-                // Leader hints can form a cycle.
+                // Skip nodes that were already asked, because leader hints can form a cycle.
                 if visited.contains(&address) {
                     continue;
                 }
                 visited.push(address.clone());
 
                 let started = Instant::now();
-                // One unresponsive node must not use up the whole time.
+                // Limit the status request, so that one unresponsive node cannot use up the whole
+                // time.
                 let client = self.until(deadline.min(started + status_timeout));
                 let state = match client.status(&address).await {
                     Ok(status) if status.is_leader() => {
@@ -163,15 +164,16 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 }
             }
 
-            // The status timeout may be too short for all nodes, or only for the hinted leader.
+            // Double the status timeout if it was too short for all nodes, or for the hinted
+            // leader.
             if (!has_response || leader_hint.is_some()) && round_started.elapsed() >= status_timeout
             {
                 status_timeout *= 2;
-                // The hinted leader may have been replaced meanwhile.
+                // Forget the hint, because that leader may have been replaced meanwhile.
                 leader_hint = None;
             }
 
-            // Waiting does not help a user whom all nodes reject.
+            // Fail at once if all nodes reject the user, because waiting does not help.
             if let Some(error) = denied_by_all(&reports) {
                 return Err(AdminError::Rejected(error));
             }
@@ -237,7 +239,7 @@ fn denied_by_all<E: AppError>(reports: &[EndpointReport<E>]) -> Option<RequestEr
             EndpointState::Follows(_) | EndpointState::Leads | EndpointState::Error(_) => {
                 return None;
             }
-            // Nodes that have not responded say nothing about the user.
+            // Ignore the other states, which say nothing about the user's permissions.
             _ => {}
         }
     }

@@ -101,7 +101,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 .find_leader_and_submit(&make_submission)
                 .await
             {
-                // The connection was lost. If the node has begun a backup, it discards it soon.
+                // Retry after a lost connection. If the node has begun a backup, it discards that
+                // one soon.
                 Err(AdminError::Unknown(failure))
                     if failure.cause != Cause::Protocol
                         && Instant::now() + RETRY_DELAY < deadline =>
@@ -210,7 +211,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
                 None => self.fetch_next_chunk().await?,
             },
         };
-        // The node is still encoding or verifying. It has held the request for a while.
+        // Ask again while the node is still encoding or verifying the backup. No pause is needed,
+        // because the node holds each request for a while.
         while chunk.is_pending() {
             self.prefetches.clear();
             chunk = self.fetch_next_chunk().await?;
@@ -252,7 +254,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         )) = joined
             && (chunk.id, chunk.offset) == (self.id, self.received)
         {
-            // On a slow link, a larger window would only bring the chunks near their timeout.
+            // Grow the prefetch window while the latency is far below the timeout, and else shrink
+            // it.
             self.window = if latency < self.chunk_timeout / 4 {
                 (self.window + 1).min(BACKUP_WINDOW)
             } else {
@@ -295,7 +298,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
                     ..
                 } if (chunk.id, chunk.offset) == (self.id, received) => return Ok(chunk),
                 RequestOutcome::Replied { .. } => Cause::Protocol.into(),
-                // Only a busy node can continue later. After any other error, it never will.
+                // Fail on any error of the node except `Busy`, the only one after which it can
+                // continue.
                 RequestOutcome::NotApplied(Failure {
                     cause: Cause::Endpoint(EndpointState::Error(why)),
                     ..

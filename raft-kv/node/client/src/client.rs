@@ -254,7 +254,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         E: Into<String>,
     {
         let mut options = options.read_from(ReadFrom::FirstEndpoint);
-        // The transport of the node already leads to every member that Raft reaches.
+        // Disable forwarding: the node's transport already leads to every member that Raft reaches.
         options.machine.forwarding = false;
         Self::with_transport(transport, Some(node), endpoints, options)
     }
@@ -297,7 +297,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             Ok(user) if options.by_common_name => encode_common_name_hello(user),
             Ok(user) => encode_hello(user, options.token.as_ref()),
         };
-        // The transport of a node may connect without TLS, and then anyone could read the token.
+        // With a token, allow only TLS connections, because anyone could read it in plaintext.
         let transport: Arc<dyn Transport> = match options.token {
             Some(_) => Arc::new(OnlyTls::new(transport, tokio::sync::watch::channel(true).1)),
             None => transport,
@@ -419,7 +419,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let is_urgent = submission.is_urgent();
         let not_sent = |cause: Cause<P::Error>| RequestOutcome::NotApplied(cause.into());
 
-        // Usually there is a permit, and no timer is necessary.
+        // Try to take a permit without waiting first, which usually saves a timer.
         let permit = match self.inner.permits.try_acquire() {
             Ok(permit) => Some(permit),
             // Urgent reads use the part of the machine's limit that is reserved for them.

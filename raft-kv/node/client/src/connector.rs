@@ -125,7 +125,7 @@ impl<P: Protocol> Connector<P> {
 /// to reach the member.
 async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<OpenedConnection> {
     let mut link = dial.connect(via).await.ok()?;
-    // A load balancer may have chosen a node of 0.1.0, which cannot forward.
+    // Give up if the node cannot forward: a load balancer may have chosen a node of 0.1.0.
     if ProtocolVersion::negotiated(link.version) < ProtocolVersion::V3 {
         return None;
     }
@@ -149,7 +149,7 @@ pub(super) fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState
             CloseReason::Remote(Refusal::WrongCluster { .. }) => {
                 return EndpointState::OtherCluster;
             }
-            // Any user's certificate would do, so this client has none, and no valid token.
+            // This refusal means that the client has no user's certificate, and no valid token.
             CloseReason::Remote(Refusal::WrongCertificate { .. }) => EndpointState::Unidentified,
             _ => EndpointState::Unreachable,
         },

@@ -114,13 +114,13 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let overview = self.overview_before(deadline).await;
 
-        // If too few members respond, waiting for a leader would only hide that cause.
+        // Fail early if too few members respond. Waiting for a leader would only hide that cause.
         let result = match require_enough_responses(&overview) {
             Ok(()) => self.compare_new_hashes(deadline).await,
             Err(error) => Err(error),
         };
 
-        // Divergence that a member already reports matters more than a failed check.
+        // If the check has failed, return the divergence that members already report, if any.
         let reported: Vec<Problem> = overview.reported_divergence().collect();
         if result.is_err() && !reported.is_empty() {
             return Ok(DivergenceReport {
@@ -133,7 +133,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
-        // A slow member must leave time for the comparison of the others.
+        // Use only part of the remaining time, so that a slow member leaves time to compare the
+        // others.
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout = RESPONSE_TIMEOUT.max(remaining / 2);
         self.until(deadline.min(Instant::now() + timeout))
@@ -150,10 +151,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut hash_timeout = INITIAL_HASH_TIMEOUT;
         let mut ask_again_at = Instant::now() + hash_timeout;
         let mut result = Err(DivergenceCheckError::NoCommonEntry);
-        // The members apply the entry at different times.
+        // Poll for the hashes, because the members apply the entry at different times.
         loop {
             let overview = self.overview_before(deadline).await;
-            // The deadline may have cut off some responses.
+            // Discard this overview after the deadline, which may have cut off some responses.
             if Instant::now() >= deadline {
                 return result;
             }

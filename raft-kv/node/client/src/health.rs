@@ -67,7 +67,7 @@ impl<E: AppError> Overview<E> {
             .map(|status| format!("node {}: {}", status.id, status.problems_text()))
             .collect();
         let Some((voters, voters_reached)) = self.voter_counts() else {
-            // Nodes that still form their cluster say what they wait for.
+            // If nodes are still bootstrapping their cluster, report what they wait for.
             let failure = if forming.is_empty() {
                 self.no_response_message()
             } else {
@@ -204,7 +204,7 @@ impl<E: AppError> Overview<E> {
     /// Describes why writes are rejected, if the disk of the leader or of a majority is full.
     fn full_disk_failure(&self) -> Option<String> {
         let members = &self.best_informed_status()?.members;
-        // A commit does not need the learners.
+        // Count only voters, because a commit does not need the learners.
         let voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
         let full_nodes: BTreeSet<u64> = self
             .statuses()
@@ -217,7 +217,7 @@ impl<E: AppError> Overview<E> {
         let is_leader_full = self
             .leader()
             .is_some_and(|leader| full_voters.contains(&leader.id));
-        // A majority can still store new entries.
+        // Report no failure if the leader and a majority can still store new entries.
         if !is_leader_full && voters.len() - full_voters.len() > voters.len() / 2 {
             return None;
         }
@@ -260,7 +260,8 @@ impl<E: AppError> Overview<E> {
         let own_status = statuses
             .iter()
             .find(|status| is_same_incarnation(member, status));
-        // If the leader hears the member, another node has responded with its id.
+        // If the leader hears the member, it is running, even if another node has responded with
+        // its id.
         let is_running = leader.is_some_and(|leader| leader.is_responsive(member));
         if statuses.is_empty() || (own_status.is_none() && is_running) {
             let row = self.members.iter().find(|row| row.id == Some(id));
@@ -340,7 +341,8 @@ impl<E: AppError> Overview<E> {
     pub fn expiring_certificates(&self) -> impl Iterator<Item = String> {
         self.statuses().filter_map(|status| {
             let days = status.certificate_days.filter(|days| *days <= 7)?;
-            // Only the node knows the lifetime of its certificate, which may be less than a week.
+            // Skip an unexpired certificate that its node does not report: its whole lifetime may
+            // be less than a week.
             if days > 0 && status.problem(&ProblemKind::CertificateExpires).is_none() {
                 return None;
             }
@@ -368,7 +370,7 @@ impl<E: AppError> Overview<E> {
     /// Builds the error message that no leader was found. The other nodes may know of a leader that
     /// does not respond to this client.
     pub fn no_leader_message(&self) -> String {
-        // An older node may remember a leader that is gone.
+        // Use the status with the highest term, because other nodes may remember a former leader.
         let newest = self.statuses().max_by_key(|status| status.term);
         match newest.and_then(|status| Some((status.id, status.leader.as_ref()?))) {
             Some((id, leader)) => format!(
@@ -384,8 +386,8 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// Whether a restarted node's survey delays the election, and will time out because another
-    /// node is running.
+    /// Whether the election is delayed by a restarted node that waits for responses from the other
+    /// voters (its survey), and will time out because another node is running.
     fn is_election_delayed_by_survey(&self) -> bool {
         let mut problems = self.statuses().flat_map(|status| &status.problems);
         self.statuses().count() > 1
@@ -537,15 +539,15 @@ impl<E: AppError> Overview<E> {
         leader.flat_map(|leader| leader.replacements.clone())
     }
 
-    /// The newest cluster version that the members could use, and why that version or the newest
-    /// toolkit version is not in force.
+    /// The newest cluster version that the members could use, and why the cluster has not upgraded
+    /// to it, or to the newest toolkit version.
     pub fn blocked_upgrade(&self) -> Option<(u16, String)> {
         let leader = self.leader()?;
         if !leader.held_back.is_empty() {
             return Some((leader.cluster_version_max, leader.held_back.clone()));
         }
 
-        // A leader with an old release does not know the newer version.
+        // Ask all members for their newest version: a leader with an old release does not know it.
         let members = || {
             self.members
                 .iter()

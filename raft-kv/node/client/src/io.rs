@@ -480,7 +480,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
             return;
         };
 
-        // The node may be so far away that connecting takes longer.
+        // After a timeout, allow more time for the next attempt, because the node may be far away.
         if error.is_timeout() {
             let ConnectTarget {
                 address,
@@ -546,7 +546,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 
     fn send(&mut self, now: Time, connection: ConnectionId, request_id: u64, request: Request<P>) {
         let open = self.connections.get(&connection);
-        // The connection may have closed while the machine decided to use it.
+        // If the connection has closed meanwhile, report a failure that the machine retries.
         let requests = open.and_then(|open| open.request_sender.as_ref());
         let sent = requests.map_or(Err(SendFailure::Retryable), |sender| {
             sender.send(request_id, request)
@@ -602,10 +602,12 @@ async fn receive_responses<P: Protocol, X: Extension<P>>(
                         .upgrade()
                         .is_some_and(|io| io.on_frames(connection, responses));
                     if !keeps_connection {
-                        // The machine already knows the reason.
+                        // Return no reason, because the machine already knows why the connection
+                        // ends.
                         return String::new();
                     }
-                    // The notified callers run first, and can send their next requests.
+                    // Yield between batches, so that the notified callers can send their next
+                    // requests first.
                     if frames.len() > 0 {
                         yield_now().await;
                     }

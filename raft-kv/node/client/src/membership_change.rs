@@ -114,8 +114,8 @@ impl<Id: Into<u64>> MemberChange<Id> {
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
-    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
-    /// already in force.
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it has
+    /// already been made.
     ///
     /// # Errors
     /// See [`AdminError`].
@@ -126,7 +126,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let is_removal = matches!(change.0, Admin::RemoveMember { .. });
         let deadline = self.deadline();
         let reply = match self.admin(change.0.clone()).await {
-            // The removed node may have forwarded this request, and the leader has disconnected it.
+            // Repeat a removal whose connection was lost: the removed node may have forwarded the
+            // request, and the leader has disconnected that node.
             Err(AdminError::Unknown(failure))
                 if is_removal && matches!(failure.cause, Cause::Endpoint(_)) =>
             {
@@ -157,7 +158,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// # Errors
     /// See [`AdminError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError<P::Error>> {
-        // In the request, 0 lets the leader choose.
+        // Reject the id 0, which in the request would let the leader choose the target.
         if to == Some(0) {
             let reason = "there is no node 0".to_owned();
             return Err(AdminError::Rejected(RequestError::Invalid(reason)));

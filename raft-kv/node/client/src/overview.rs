@@ -108,7 +108,8 @@ impl<E: AppError> Overview<E> {
         let applied = member.status.as_ref().ok()?.applied;
         let leader = self.leader()?;
 
-        // A member with a slow disk applies entries before it has synced them.
+        // Also use the leader's match index: a member with a slow disk applies entries before
+        // syncing.
         let seen = leader
             .members
             .iter()
@@ -135,7 +136,7 @@ impl<E: AppError> Overview<E> {
     pub fn is_member(&self, member: &Member<E>) -> Option<bool> {
         let status = member.status.as_ref().ok()?;
         let leader = self.leader()?;
-        // A leader that was removed leads until its removal is committed.
+        // Count the leader as a member, because it leads until its own removal is committed.
         let is_leader = (leader.id, leader.incarnation) == (status.id, status.incarnation);
         Some(
             is_leader
@@ -220,7 +221,7 @@ impl<E: AppError> Overview<E> {
             .members
             .iter()
             .filter(|member| member.voter)
-            // A node with a new data directory is another member.
+            // Include the incarnation, because a node with a new data directory is another member.
             .map(|member| (member.id, member.incarnation))
             .collect();
 
@@ -352,7 +353,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
         loop {
             for address in to_ask.drain(..) {
-                // The limit is necessary, because a status can name any address.
+                // Query each address once, and limit their number, because a status can name any
+                // address.
                 if visited.len() < ADDRESSES_MAX && visited.insert(address.clone()) {
                     let client = client.clone();
                     requests.spawn(async move {
@@ -369,7 +371,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 continue;
             };
 
-            // Members that refused the first connections may be reachable through this node.
+            // After the first status, retry the unreachable addresses: this node may forward to
+            // them.
             if status.is_ok() && responses.iter().all(|(_, earlier)| earlier.is_err()) {
                 let is_unreachable = |(_, earlier): &mut StatusResponse<P::Error>| {
                     matches!(earlier, Err(EndpointState::Unreachable(_)))
@@ -515,7 +518,8 @@ fn merge_responses<E: AppError>(responses: Vec<StatusResponse<E>>) -> Vec<Member
         if member.status.is_err() {
             silent.push(member);
         } else if let Some(first) = members.iter_mut().find(|other| other.id == id) {
-            // A copy of a node may run beside the original, and must not hide a second leader.
+            // List rival leaders with one id separately: a copy of a node may run beside the
+            // original.
             if matches!((&first.status, status), (Ok(a), Ok(b)) if are_rival_leaders(a, b)) {
                 members.push(member);
             } else if leader_term(&member) > leader_term(first) {
@@ -560,7 +564,8 @@ pub(super) fn are_rival_leaders(a: &NodeStatus, b: &NodeStatus) -> bool {
     }
 
     if a.term == b.term {
-        // One node may have responded at two addresses. A copy has its id and incarnation too.
+        // Compare the processes, and not only the ids: one node may have responded at two
+        // addresses, and a copy of a node has its id and incarnation too.
         let process_identity =
             |node: &NodeStatus| (node.id, node.incarnation, node.boot, is_sole_voter(node));
         return process_identity(a) != process_identity(b);

@@ -47,7 +47,7 @@ pub struct NodeInfo<Id> {
     pub cluster_version: u16,
     /// The newest cluster version that the node supports.
     pub cluster_version_max: u16,
-    /// The version of the toolkit's own formats that is in force.
+    /// The version of the toolkit's own formats that the cluster currently uses.
     pub toolkit_version: u8,
     /// On the leader: why the cluster version or the toolkit version is lower than the newest
     /// version that the leader supports.

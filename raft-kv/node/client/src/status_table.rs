@@ -202,7 +202,7 @@ fn log_text(status: &NodeStatus) -> String {
     }
 }
 
-/// The cluster version in force, and the newest one that the node supports, if that is another.
+/// The current cluster version, and the newest one that the node supports, if that is another.
 fn cluster_version_text(status: &NodeStatus) -> String {
     let version = status.cluster_version;
     if version == status.cluster_version_max {

@@ -3,11 +3,11 @@
 //! # Format
 //!
 //! Snapshots and backups begin like those of any application: with the head, an empty session
-//! table, and the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a
+//! table, and the kind of state, which is 2. The next byte is a *tag*: 0 in a snapshot, 1 in a
 //! backup. In a backup, the session table has the toolkit version of the image. In a snapshot, it
 //! has version 1.
 //!
-//! A snapshot ends after the form. It only states that the database has durably applied at least
+//! A snapshot ends after the tag. It only states that the database has durably applied at least
 //! the snapshot's entries, so it is equal on all members. A backup continues with an image that has
 //! applied at least the backup's entries:
 //!
@@ -70,7 +70,8 @@ pub(crate) fn write_backup_state(
     out.write_all(&(list.len() as u32).to_le_bytes())?;
     out.write_all(&list)?;
 
-    // The image is locked only for each read, and not while the writer waits for its client.
+    // Copy in chunks, so that the image is locked only for each read, and not while the writer
+    // waits for its client.
     let mut chunk = Vec::new();
     let mut verified_hashes = verified_hashes.iter();
     for (file, entry) in files.iter().enumerate() {
@@ -93,7 +94,8 @@ pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<F
     read_form_and_list(from)
 }
 
-/// Like [`read_file_list`], for a reader that has already consumed the kind of state.
+/// Like [`read_file_list`], but starts at the byte that tells a backup from a snapshot. The caller
+/// has already read everything before that byte.
 pub(crate) fn read_form_and_list(from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
     expect_form(BACKUP_FORM, from)?;
 

@@ -20,15 +20,17 @@ pub(crate) enum UsageLevel {
     Commands,
 }
 
-/// Known corruption in the current database files, and the usage that remains.
+/// Known corruption in the current database files, and which operations the database may still
+/// serve.
 #[derive(Clone, Debug)]
 pub(crate) struct DatabaseCorruption {
-    /// The first error message among those that restrict the usage most.
+    /// The error message of the most severe corruption. Of equally severe ones, the first is kept.
     pub(crate) reason: String,
-    /// The usage that the engine still supports: nothing if the database does not open, and reads
-    /// if a write has failed.
+    /// The operations that the storage engine can still serve: none if the database does not open,
+    /// and reads if a write has failed.
     pub(crate) possible_usage: UsageLevel,
-    /// The usage that the responses of the other members allow.
+    /// The operations that the node permits, depending on whether other members have an intact
+    /// database.
     pub(crate) allowed_usage: UsageLevel,
 }
 

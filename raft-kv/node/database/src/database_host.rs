@@ -65,8 +65,8 @@ pub(crate) struct PendingScan {
     reader_state: Arc<ReaderState>,
     pub(crate) at: Index,
     metadata_hash: u64,
-    /// Whether corruption was known when the scan began. Commands may have removed the corrupt
-    /// data.
+    /// Whether corruption was known when the scan began. A clean scan can then clear it, because
+    /// commands may have removed the corrupt data.
     rechecks_corruption: bool,
 }
 
@@ -219,8 +219,7 @@ impl DatabaseHost {
         }
     }
 
-    /// Sets the usage that is allowed for a corrupt database. Does nothing if no corruption is
-    /// known.
+    /// Sets which operations a corrupt database may serve. Does nothing if no corruption is known.
     pub(crate) fn set_allowed_usage(&self, allowed_usage: UsageLevel) {
         if let Some(corruption) = &mut *lock(&self.corruption) {
             corruption.allowed_usage = allowed_usage;
@@ -297,8 +296,8 @@ impl DatabaseHost {
             let outcome = match open.loaded.apply(cluster, entries, may_check_divergence) {
                 Ok(outcome) => outcome,
                 Err(failure) if failure.fault == Fault::Full => {
-                    // The metadata in memory is ahead of the database, unless the commit has
-                    // succeeded despite the error.
+                    // Reload the metadata from the database. The copy in memory is ahead of it,
+                    // unless the commit has succeeded despite the error.
                     open.loaded.reload_metadata(self.release.supported())?;
                     open.publish_position();
                     return Err(failure);
@@ -365,8 +364,8 @@ impl DatabaseHost {
         let is_closing = &pending.reader_state.is_closing;
         let is_cancelled = || is_cancelled() || is_closing.load(Ordering::Relaxed);
 
-        // Corruption is recorded before the scan can be revoked, so it is never blamed on the files
-        // that replace this database.
+        // Record corruption inside `consume`, which keeps the database from closing. So the
+        // corruption is never blamed on the files that replace this database.
         let scanned = pending.scan.consume(|scan| {
             let scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
             let hashed =
@@ -459,7 +458,8 @@ impl LoadedDatabase {
     }
 
     fn reload_metadata(&mut self, supported: FormatVersions) -> Result<(), Failure> {
-        // A node cannot wait for free space without its metadata, so a full disk is fatal here.
+        // Treat a full disk as fatal here, because a node cannot wait for free space without its
+        // metadata.
         let records = self
             .engine
             .records()
@@ -530,10 +530,11 @@ fn hash_content(
         is_cancelled,
     };
 
-    // An engine may write a few bytes at a time.
+    // Buffer the hasher's input, because an engine may write a few bytes at a time.
     let mut out = io::BufWriter::with_capacity(64 << 10, hasher);
     let written = scan.write_to(&mut out);
-    // An engine may report the writer's cancellation error as any fault, even as corruption.
+    // Check for cancellation before the scan's result: an engine may report a cancelled write as
+    // any fault, even as corruption.
     if is_cancelled() {
         return Err(Failure::other("the database is being closed"));
     }

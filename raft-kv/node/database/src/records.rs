@@ -41,7 +41,7 @@ pub(crate) struct AppliedPosition {
     /// The cluster that the database belongs to. It is unknown in a new or restored database.
     pub(crate) cluster: ClusterId,
     pub(crate) applied: LogId,
-    /// The cluster version and the toolkit version in force.
+    /// The cluster version and the toolkit version that are active after the last applied entry.
     pub(crate) versions: FormatVersions,
     pub(crate) session_count: usize,
     /// The applied index at which this node copied the database from another node, or 0.
@@ -177,7 +177,8 @@ impl NodeMetadata {
     /// start detects the copy again.
     pub(crate) fn set_owner(&mut self, owner: Incarnation) {
         if self.cluster == ClusterId::UNKNOWN {
-            // All members begin with the same initial state, so it does not count as a copy.
+            // Do not mark a new or restored database as copied, because all members begin with the
+            // same initial state.
             self.copied_at = Index::ZERO;
         } else if self.owner != owner {
             self.copied_at = self.applied.index;
@@ -244,7 +245,8 @@ impl NodeMetadata {
 
         let mut has_failed = false;
         let reply = self.sessions.apply_once(at.index, sender, || {
-            // Only the node's own commands have neither a session nor a sequence number.
+            // A command with neither a session nor a sequence number is the node's own version
+            // upgrade.
             if sender.numbers.session == 0 && sender.numbers.sequence == 0 {
                 self.cluster_version = self.cluster_version.max(decode_upgrade_version(
                     &bytes,
@@ -290,7 +292,8 @@ impl NodeMetadata {
         }
         self.stored_index = self.applied.index;
 
-        // Most batches end no session.
+        // Delete the records of ended sessions. Comparing the counts first avoids the search in
+        // most batches.
         if self.stored_sessions.len() > self.sessions.session_count() {
             let has_ended = |id: &SessionId| !self.sessions.contains(*id);
             let ended = self.stored_sessions.extract_if(.., has_ended);

@@ -22,7 +22,7 @@ use raft_node_replica::bootstrap::NodeAddresses;
 pub struct SavedAddresses {
     /// The address that the setting `cluster` has most recently listed for each node.
     pub listed: NodeAddresses,
-    /// The addresses in the membership that a changed entry of `listed` replaces.
+    /// The membership's addresses that are overridden, because their entry in `listed` has changed.
     pub replaced: NodeAddresses,
     /// The addresses that the membership has given to members since the node's start.
     pub adopted: BTreeSet<(NodeId, String)>,

@@ -36,7 +36,7 @@ impl DirectoryMonitor {
             (Err(error), _) => {
                 matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
             }
-            // If the disk has failed, the next write reports that.
+            // Ignore other errors: if the disk has failed, the next write reports the failure.
             _ => false,
         }
     }
@@ -102,7 +102,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         let lost = segments.filter(|path| {
             let opened = self.files.open_read(path);
             opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
-                // A segment that was compacted meanwhile is not lost.
+                // Skip a segment that log compaction has removed meanwhile.
                 && self.reader.segment_files().contains(path)
         });
         lost.map(|path| {
@@ -116,7 +116,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         let Err(SnapshotReadError::Missing { file }) = self.snapshots.open(&id) else {
             return None;
         };
-        // A snapshot that a newer one has replaced meanwhile is not lost.
+        // Report the file only if it is still the current snapshot, and was not replaced meanwhile.
         (self.reader.snapshot() == Some(id)).then(|| {
             let what = format!("{}: it was deleted or moved", file.display());
             Corruption::in_snapshot(convert::snapshot_file(id), what)

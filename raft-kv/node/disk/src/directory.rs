@@ -77,7 +77,8 @@ pub fn open<D: BackendFiles>(
         .corrupt_files
         .extend(superblock.into_iter().chain(members));
 
-    // The log cannot be compacted without space for a snapshot.
+    // Let the log release disk space if little is free, because compaction needs space for a
+    // snapshot.
     if let Some(free_bytes) = measure_disk_space(dir).free_bytes {
         let returned = directory.log.return_space(free_bytes);
         returned.map_err(|source| DirectoryError::Open {
@@ -100,8 +101,8 @@ pub fn load<D: BackendFiles<F>, F: Files>(
     incarnation: Incarnation,
     backend: &mut D::Backend,
 ) -> Result<(Directory<D, F>, Option<LoadedState>), DirectoryError> {
-    // If the state turns out to be corrupt, `recover` can use the files that the log no longer
-    // needs.
+    // Keep the log's obsolete files for now: if the state turns out to be corrupt, `recover` can
+    // use them.
     options.defers_cleanup = true;
 
     let new_incarnation = || incarnation;
@@ -205,12 +206,14 @@ pub(crate) fn decode_identity(
         if is_other_version(&source) {
             DirectoryError::OtherVersion { dir, source }
         } else {
-            // Another application may use the same log format.
+            // The identity is not ours, so the log belongs to another application with the same log
+            // format.
             DirectoryError::OtherApplication { dir, source }
         }
     })?;
 
-    // The commands and files of another kind of state machine would be misread.
+    // Reject a directory of another kind of state machine, whose commands and files would be
+    // misread.
     if identity.kind != kind {
         return Err(DirectoryError::OtherKind {
             dir: dir.to_path_buf(),
@@ -219,7 +222,7 @@ pub(crate) fn decode_identity(
         });
     }
 
-    // The votes and the log in the directory belong to the other node.
+    // Reject the directory of another node, because its votes and its log belong to that node.
     if identity.node != given {
         return Err(DirectoryError::OtherNode {
             dir: dir.to_path_buf(),
@@ -257,7 +260,7 @@ pub(crate) fn open_log<F: Files>(
     })
 }
 
-/// Like [`open_with`], with a given identity.
+/// Opens or creates a data directory like [`open_with`], for a node whose identity is known.
 fn open_with_identity<D: BackendFiles<F>, F: Files>(
     files: F,
     dir: &Path,
@@ -277,7 +280,7 @@ fn open_with_identity<D: BackendFiles<F>, F: Files>(
 
     let reader = log.reader();
     let snapshots = log.snapshots();
-    // The membership at a snapshot is in the head of its file, and not in the log.
+    // Pass a reader for the snapshot's header, which holds the membership as of the snapshot.
     let raft_state = recover_raft_state(&recovery, &reader, |file| {
         snapshot::read_head(&snapshots, file)
     })
@@ -348,7 +351,8 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     let mut restored = None;
 
     if directory.is_restored && raft_state.is_some() {
-        // The cluster exists, but a crash may have left the file with the restored state.
+        // The cluster already exists, so remove the restored state's file in case a crash has left
+        // it.
         restored_state::remove(files, dir);
     } else if directory.is_restored {
         let mut state = backend.empty_state();
@@ -362,7 +366,7 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     {
         let mut state = backend.empty_state();
         let log = &directory.log;
-        // Nothing can cancel the load, because the node has not started yet.
+        // Load the snapshot without cancellation, because the node has not started yet.
         snapshot::restore(&log.snapshots(), backend_files, *file, &mut state, &|| {
             false
         })
@@ -404,7 +408,7 @@ fn snapshot_load_error<F: Files>(
 pub fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
     match peek_identity(dir) {
         Ok(identity) => Ok(identity.is_none()),
-        // Opening the directory repairs or reports the corruption.
+        // A corrupt directory is not new. Opening it will repair or report the corruption.
         Err(OpenError::Corrupt { .. }) => Ok(false),
         Err(OpenError::Io(failure)) if failure.is_bad_sector() => Ok(false),
         Err(source) => Err(DirectoryError::Open {

@@ -20,7 +20,8 @@ pub fn path(dir: &Path) -> PathBuf {
 /// Writes the file `halted` durably, with the reason as its content.
 pub fn write(dir: &Path, reason: &str) -> io::Result<()> {
     let file = OsFiles.create(&path(dir))?;
-    // An empty file halts the node too, and a full disk may still allow one.
+    // Only warn if the reason cannot be written, as on a full disk: an empty file halts the node
+    // too.
     if let Err(error) = file.write_all_at(format!("{reason}\n").as_bytes(), 0) {
         warn!(%error, "cannot record why this node has halted");
     }

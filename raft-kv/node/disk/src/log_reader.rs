@@ -33,7 +33,7 @@ pub fn fetch_entries<F: Files, B: Backend>(
         Err(error) => return Err(error.to_string()),
     };
 
-    // The reader only limits the number of bytes.
+    // Drop the records after the requested range, because the reader limits only the bytes.
     records.retain(|record| record.index <= job.to.0);
     let entries = convert::entries_from_records(records)
         .map_err(|error| format!("cannot decode a log entry: {error}"))?;

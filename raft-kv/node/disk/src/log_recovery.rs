@@ -68,7 +68,8 @@ pub fn recover_raft_state<F: raft_log::Files>(
     head: impl FnOnce(SnapshotFile) -> std::io::Result<SnapshotHead>,
 ) -> Result<Option<RecoveredDisk>, DiskError> {
     let is_empty = recovery.last_index == 0;
-    // A node stores its term with its first entries or before them.
+    // Without metadata, the log must be empty: a node stores its term no later than its first
+    // entries.
     let Some(metadata) = &recovery.metadata else {
         return if is_empty {
             Ok(None)
@@ -90,7 +91,8 @@ pub fn recover_raft_state<F: raft_log::Files>(
         None => None,
         Some(file) => {
             let head = head(file).map_err(DiskError::Snapshot)?;
-            // Checksums show that the file is intact, but not that it belongs to this log.
+            // Check that the snapshot belongs to this log. Its checksums show only that it is
+            // intact.
             if head.snapshot.last != file.last {
                 return Err(DiskError::Partial(
                     "a snapshot whose header names another last entry",
@@ -107,13 +109,14 @@ pub fn recover_raft_state<F: raft_log::Files>(
 
     let initial_membership = match &snapshot {
         Some((_, head)) => Some(head.initial_membership.clone()),
-        // Every cluster begins with an entry that contains its first membership.
+        // Without a snapshot, the initial membership is in the first log entry.
         None => memberships
             .first()
             .filter(|(at, _)| at.index == Index(1))
             .map(|(_, membership)| membership.clone()),
     };
-    // A node that joins a cluster stores its term before it receives the first entry.
+    // Only an empty log may lack the initial membership: a joining node stores its term before it
+    // receives the first entry.
     if initial_membership.is_none() && !is_empty {
         return Err(DiskError::Partial(
             "entries without the cluster's first membership",

@@ -81,7 +81,7 @@ pub fn write<F: Files>(
     at: Index,
     membership: &Membership,
 ) -> io::Result<()> {
-    // After a start, the node applies earlier memberships again.
+    // Do not overwrite a newer membership with an older one, which a restarted node applies again.
     if read(files, dir).is_some_and(|(recorded, _)| recorded > at) {
         return Ok(());
     }

@@ -49,7 +49,7 @@ impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
         backend: &mut MemoryBackend<M>,
         _: Option<&RecoveredDisk>,
     ) -> Result<(), DirectoryError> {
-        // Without a snapshot, no state machine was installed.
+        // Activate the state machine here, because none was installed if there is no snapshot.
         backend.machine.activate();
         Ok(())
     }
@@ -82,7 +82,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
     ) -> Result<FinishedSnapshot, TakeSnapshotError<(Index, Result<StateScanResult, String>)>> {
         let draft = write_draft(snapshots, head.snapshot.last, is_cancelled, |out| {
             out.write_all(&encode_snapshot_head(head))?;
-            // The state machine may be application code, whose panic must not end this thread.
+            // Catch panics of the application's state machine, so that this thread survives them.
             catch_panic(|| image.write_to(out))
         });
 

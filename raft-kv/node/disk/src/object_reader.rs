@@ -29,7 +29,8 @@ pub(crate) struct ObjectReader<F: Files> {
     files: F,
     dir: PathBuf,
     snapshots: Snapshots<F>,
-    /// The announced snapshots. They stay readable when newer ones replace them.
+    /// Open readers of the snapshots that were offered to other members. They keep the files
+    /// readable after newer snapshots replace them.
     held_snapshots: BTreeMap<SnapshotFile, SnapshotReader<F>>,
     /// The cached scan of the readable entries and snapshots, with the end of the log at the time
     /// of the scan.
@@ -79,8 +80,9 @@ impl<F: Files> ObjectReader<F> {
             }
             ObjectToRead::Entries { term, log_end } => self.read_entries(request, term, log_end),
             ObjectToRead::Inventory { log_end } => {
-                // Each repair starts with an inventory. Its later requests read from the same scan,
-                // because a scan reads the whole log.
+                // Discard the cached scan if the log's end has changed. A repair first requests
+                // this inventory, and its later requests reuse the scan, because a scan reads the
+                // whole log.
                 if let Some((scanned_at, _)) = &self.salvage_scan
                     && *scanned_at != log_end
                 {
@@ -119,8 +121,8 @@ impl<F: Files> ObjectReader<F> {
         error: &mut Option<String>,
     ) -> Bytes {
         let id = snapshot_id(file);
-        // A repair has asked for the inventory before, so a scan is cached. Other requests are not
-        // worth a scan.
+        // Read from the salvage scan only if a repair's inventory request has already cached one.
+        // Other requests are not worth a scan.
         if let Some(log_end) = log_end
             && self.salvage_scan.is_some()
         {
@@ -168,8 +170,9 @@ impl<F: Files> ObjectReader<F> {
             index: id.index,
             term: id.term,
         };
-        // Nodes with different settings have different files for the same entry. The receiver would
-        // accept the first blocks of another file, and no later ones would fit them.
+        // Serve nothing if this node has only a different snapshot file for the same entry, as
+        // happens with different settings. The receiver would accept that file's first blocks, and
+        // no later ones would fit them.
         let has_no_other_file = |remains: &&Remains<F>| {
             let mut same_entry_snapshots = remains.snapshots();
             same_entry_snapshots.retain(|other| other.index == id.index && other.term == id.term);
@@ -225,7 +228,7 @@ impl<F: Files> ObjectReader<F> {
 }
 
 fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
-    // The newest entries matter most.
+    // List the newest runs of entries first, so that the size limit cuts off only the oldest.
     let runs = remains
         .runs()
         .into_iter()

@@ -218,7 +218,8 @@ fn plan_repair<F: Files>(
         }
     };
 
-    // No other node has the lost entries. Unchanged files leave all options to the operator.
+    // Do not repair a sole voter that may have lost entries, because no other node has them.
+    // Unchanged files leave all options to the operator.
     if is_only_voter && (metadata.hard_state.claim.is_some() || salvage.has_lost_last_write) {
         let kept = last_readable_entry(salvage);
         return Err(NoRepair::OnlyVoter { kept });
@@ -245,8 +246,9 @@ fn decode_metadata(metadata: &[u8]) -> Result<Metadata, DiskError> {
     decoded.map_err(|source| DiskError::Decode { what, source })
 }
 
-/// Returns metadata whose term, vote and claim keep every promise that the corrupt log has made.
-/// Returns `None` if the files do not show which votes the node has cast.
+/// Returns the metadata to store after a repair. Its term, vote and claim (the last entry that the
+/// node votes as if it had) keep every promise that the corrupt log has made. Returns `None` if the
+/// files do not show which votes the node has cast.
 pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
     let mut metadata = match &salvage.end {
         End::Known {
@@ -265,8 +267,9 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
                 return Ok(None);
             };
 
-            // Earlier metadata has the claim of every repair. The claim of a survey may be lost
-            // here, but the next survey makes up for it.
+            // Take the vote claim from the last readable metadata, which includes the claims of all
+            // repairs. A claim from a startup survey may be lost, but the next survey makes up for
+            // it.
             let earlier = salvage
                 .recovery
                 .metadata
@@ -287,12 +290,14 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
 
     let state = &mut metadata.hard_state;
     let kept = last_readable_entry(salvage);
-    // If the readable log is as up to date as the claim, the log alone rejects the same candidates.
+    // Drop the vote claim if the readable log is as up to date, because the log alone then rejects
+    // the same candidates.
     if state.claim.is_some_and(|claim| claim <= kept) {
         state.claim = None;
     }
 
-    // A snapshot arrives before the term of its leader is stored.
+    // Raise the term to that of the last entry, because a snapshot can arrive before the term of
+    // its leader is stored.
     if kept.term > state.term {
         state.term = kept.term;
         state.voted_for = None;

@@ -86,8 +86,8 @@ pub fn restore_data_dir<F: Files, C: BackupContent>(
         mut state,
     } = backup;
 
-    // Log indexes serve as ids, for example of sessions. The indexes that the old cluster has
-    // assigned after the backup must not be reused.
+    // Make the log index jump ahead, so that no index is reused that the old cluster has assigned
+    // after the backup. Indexes serve as ids, for example of sessions.
     let at = file.last.index.0.checked_add(jump.max(INDEX_JUMP));
     let at = Index(at.ok_or(JumpTooFar { jump })?);
     let revision = state.start_new_cluster(at, jump)?;

@@ -71,7 +71,8 @@ pub fn create<F: Files>(
         source,
     };
 
-    // The state comes last, because a node can start as soon as it is there.
+    // Write the predecessors before the state, because a node can start as soon as the state
+    // exists.
     if let Some(predecessors) = predecessors {
         predecessors.write(files, dir).map_err(failed)?;
     }
@@ -149,7 +150,7 @@ fn read<D: BackendFiles<F>, F: Files>(
     state: &mut <D::Backend as Backend>::State,
 ) -> io::Result<LoadedState> {
     let file = convert::snapshot_file(reader.id());
-    // The remaining limit of `take` tells how many bytes the head has.
+    // Wrap the reader in `take` to count the bytes of the header, by the limit that remains.
     let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader).take(u64::MAX);
     let RestoredStateHead {
         source_cluster: _,
@@ -173,7 +174,7 @@ fn read<D: BackendFiles<F>, F: Files>(
             backend_reader => io::Error::other(backend_reader),
         })?;
 
-    // Only an attempt to read more shows whether the backend has consumed the whole file.
+    // Try to read one more byte, to check that the backend has consumed the whole file.
     let unread_bytes = io::copy(&mut reader.take(1), &mut io::sink())?;
     if unread_bytes > 0
         || file.last.index <= source.last.index
@@ -191,7 +192,8 @@ fn read<D: BackendFiles<F>, F: Files>(
 fn read_error(dir: &Path, source: io::Error) -> DirectoryError {
     let dir = dir.to_path_buf();
     match source.kind() {
-        // The file is intact, so another restore would not help.
+        // The file is intact, but the state machine does not support its state. Another restore
+        // would not help.
         io::ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
         _ => DirectoryError::RestoredState { dir, source },
     }

@@ -83,7 +83,7 @@ pub fn scrub_log<F: Files>(
 
     if let Some(id) = reader.snapshot()
         && let Err(error) = scrub_snapshot(snapshots, &id, pace)
-        // The error does not count if a newer snapshot has replaced the file.
+        // Ignore the error if a newer snapshot has replaced the file meanwhile.
         && reader.snapshot() == Some(id)
     {
         // Omit the advice in the error's message, because a node replaces the file by itself.

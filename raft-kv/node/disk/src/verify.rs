@@ -123,7 +123,7 @@ pub(crate) fn corrupt_files_at_startup<F: Files>(
                 .unwrap_or_default();
             first_corruption_per_file([source].into_iter().chain(&others))
         }
-        // The backend will list its corrupt files, but not the missing ones.
+        // Report only the missing file here, because the backend lists its corrupt files itself.
         DirectoryError::MissingParts { source, .. } => Vec::from_iter(source.absent_file.clone()),
         _ => Vec::new(),
     }

@@ -145,7 +145,7 @@ impl WatchedFiles {
         self.0.failed_sync.get()
     }
 
-    /// Reports the failure of work whose result the node loop does not receive.
+    /// Records the failure of a background file operation that returns no result to the node loop.
     pub fn report_failure(&self, why: String) {
         self.state().failure = Some(why);
     }
@@ -264,7 +264,7 @@ impl Files for WatchedFiles {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        // If the directory cannot be opened, nothing was synced, and nothing is lost.
+        // A failure to open the directory does not count as a failed sync, because nothing is lost.
         let opened = self.track_syscall("open", dir, || OsDirectory::open(dir))?;
         let synced = self.sync(dir.into(), || opened.sync());
 

@@ -29,7 +29,7 @@ pub struct Worker<D: BackendFiles<F>, F: Files> {
     backend_files: D,
     reader: ObjectReader<F>,
     receiver: Receiver<F>,
-    /// The snapshots that are announced to other members.
+    /// The snapshots that were offered to other members, and must stay readable for them.
     held_snapshots: BTreeSet<SnapshotFile>,
     disk: F,
     dir: PathBuf,
@@ -119,7 +119,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 return None;
             }
             WorkerJob::RecordMembers { at, membership } => {
-                // Only a failure needs a result, which makes the replica try again.
+                // Return a result only if the write fails, so that the replica tries again.
                 let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
                 debug!(%error, "cannot write the file `members`; trying again later");
                 WorkerResult::MembersNotRecorded {
@@ -183,11 +183,13 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         ) {
             Ok(()) => WorkerResult::SnapshotRestored { last, state },
             Err(LoadError::MissingParts(missing)) => WorkerResult::PartsLost(missing.why),
-            // The next start tries the repair again, so this failure must not keep the node down.
+            // Report only the lost parts, so that the failed write does not keep the node down. The
+            // next start tries the repair again.
             Err(LoadError::Write(failure)) => {
                 WorkerResult::PartsLost(format!("parts of the snapshot are missing, and {failure}"))
             }
-            // The snapshot is intact, so neither another disk nor another node would help.
+            // An intact but unsupported snapshot is fatal: neither another disk nor another node
+            // would help.
             Err(LoadError::Io(error)) if error.kind() == ErrorKind::Unsupported => {
                 let why = error.to_string();
                 WorkerResult::Fatal(Fatal::OtherState { last, why })

@@ -153,7 +153,8 @@ impl MemberPoller {
         };
 
         let mut health = overview.health();
-        // Without a leader or a majority, a read would only wait until it fails.
+        // Try a linearizable read only with a leader and a majority. Otherwise it would just time
+        // out.
         if health.is_healthy()
             && let Err(reason) = self.try_linearizable_read(&state, send).await
         {
@@ -189,7 +190,7 @@ impl MemberPoller {
         if state.node.leader.is_some() && local_read.await.is_ok() {
             return Ok(());
         }
-        // This node may be cut off while the others serve all clients.
+        // Retry the read through a client, because this node may be cut off from a healthy cluster.
         let client = self.client().ok_or("there is no address to ask")?;
         client.try_read().await
     }
@@ -198,7 +199,7 @@ impl MemberPoller {
     fn client(&self) -> Option<&dyn AnyClient> {
         let connect = || {
             let mut endpoints: Vec<String> = self.initial_members.values().cloned().collect();
-            // A node that joined a cluster knows the others from the membership.
+            // Without initial members, ask this node itself, whose membership names the others.
             if endpoints.is_empty() {
                 endpoints.push(dialable_address(self.local_addr).to_string());
             }
@@ -284,7 +285,7 @@ impl MemberPoller {
         &self,
         overview: &Overview,
     ) -> (Vec<Problem>, BTreeMap<u64, Duration>) {
-        // Nothing panics under the lock.
+        // Ignore poisoning of the mutex, because nothing panics while it is held.
         let mut previous = self.previous.lock().unwrap_or_else(PoisonError::into_inner);
         let problems = overview.member_problems(previous.commit_index);
         previous.commit_index = overview.leader().map_or(0, |leader| leader.commit);

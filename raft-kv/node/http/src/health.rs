@@ -90,7 +90,8 @@ impl HealthCheck {
 
 /// Tries a linearizable read, unless it would only wait for a backlog of entries.
 async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> CheckResult {
-    // A test read ends in the node loop, so it would not notice a blocked database.
+    // Check for a blocked database first, because the test read ends in the node loop and would
+    // miss it.
     if state.is_apply_blocked {
         return Err(refer_to_status(site, "this node cannot apply entries"));
     }
@@ -102,7 +103,7 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> CheckResult {
         return Ok(());
     };
 
-    // The backlog may have formed just before the read.
+    // Excuse the failed read if a backlog of committed entries has formed just before it.
     match site.node_state().await {
         Some(state) if is_applying_backlog(&state) => Ok(()),
         _ => Err(reason),
@@ -173,8 +174,8 @@ fn check_keeps_up_with_leader(state: &NodeState) -> CheckResult {
         ));
     }
 
-    // Once this node is ready, an orchestrator may stop the leader. The quorum then relies on the
-    // connection between this node and the other voters.
+    // Stay unready until the voters have connected to this node. Once it is ready, an orchestrator
+    // may stop the leader, and the quorum then relies on these connections.
     if let Some(voter) = state.voter_yet_to_connect {
         return Err(format!(
             "the node has just started; node {voter} has not reached it yet"
@@ -257,7 +258,7 @@ impl Probe {
                 Ok(()) => format!("[+]{name} ok\n"),
                 Err(reason) => format!("[-]{name} failed: {reason}\n"),
             };
-            // Each further check would wait for the loop in vain.
+            // Skip the remaining checks, which would also wait for the unresponsive node loop.
             if is_loop_unresponsive {
                 break;
             }
@@ -313,7 +314,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
         return Err(refer_to_status(site, "replication has stalled"));
     }
 
-    // Catching up depends on other nodes, and after a restart it would begin again.
+    // Skip the read while the node catches up, because a restart by the probe would not help.
     if is_serializable && state.readability == ReadAvailability::CatchingUp {
         return check_liveness(&site.liveness);
     }

@@ -111,7 +111,8 @@ impl EvictableConnections {
     }
 }
 
-/// Starts to serve the port of a node, without a [`Handler`]. See [`spawn`].
+/// Starts to serve health checks, metrics and the status page on the port of a node, without a
+/// [`Handler`]. [`spawn`] describes the threads and the result.
 pub fn serve<S: Service>(port: HttpPort<S>) -> oneshot::Receiver<Infallible> {
     spawn(Site::for_port(&port), port.connections, &port.runtime)
 }
@@ -148,7 +149,7 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
                     .await;
                 return;
             }
-            // The next connection tries again.
+            // Only log the failure. The next connection tries to start the thread again.
             Err(error) => warn!(%error, "cannot start the thread for HTTP; a connection is closed"),
         }
     }
@@ -257,7 +258,7 @@ async fn serve_connections(
             continue;
         }
 
-        // Unauthenticated clients must not take the slots of users who may see the pages.
+        // Give connection slots only to authenticated clients, so that others cannot use them up.
         let slot = if is_unauthenticated {
             None
         } else {
@@ -312,10 +313,10 @@ async fn serve_connection(
     tokio::pin!(connection);
 
     tokio::select! {
-        // An error only concerns this client.
+        // The connection has ended. Ignore its error, which concerns only this client.
         _ = connection.as_mut() => return,
         _ = closing.changed() => {}
-        // A connection can lose its permissions while it is open.
+        // Close the connection when authentication is enabled, because it may lose its permissions.
         () = site.node_security.wait_for_auth_enabled() => {}
         () = site.node_security.wait_for_node_removal(&security) => {}
         () = sleep(CONNECTION_LIFETIME_MAX) => {}

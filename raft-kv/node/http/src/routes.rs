@@ -75,7 +75,9 @@ pub type HttpResponse = Response<Full<Bytes>>;
 
 /// State shared by all HTTP connections of a node.
 pub struct Site {
-    /// The limit on evictable connections. See [`EVICTABLE_CONNECTIONS_MIN`].
+    /// The maximum number of connections that await their first request, and separately of
+    /// unauthenticated ones. Beyond it, the oldest is closed. At least
+    /// [`EVICTABLE_CONNECTIONS_MIN`].
     pub(crate) evictable_connections_max: usize,
     node_id: u64,
     pub(super) send_request: SendMonitorRequest,
@@ -347,7 +349,7 @@ impl Site {
             return Some((StatusCode::SERVICE_UNAVAILABLE, reason));
         }
 
-        // Protects against DNS rebinding, see `AllowedHosts`.
+        // Reject unknown host names, as protection against DNS rebinding.
         if !self.hosts.allows(request.uri(), request.headers()) {
             return Some((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST_MESSAGE));
         }
@@ -392,7 +394,7 @@ impl Site {
         let certificate = security.certificate.as_ref()?;
         let (user, caller) = match Caller::from_certificate(certificate) {
             Some(certified) => certified,
-            // The certificate of a node has no user.
+            // A node's certificate names no user, so use the built-in user for nodes.
             None if certificate.is_any_node() => {
                 let caller = Caller {
                     user: NODE.into(),
@@ -456,7 +458,7 @@ impl Site {
                     .status_page
                     .get(Handle::current(), || site.render_status_page());
                 match page.await.flatten() {
-                    // The script of the page fetches only the part that changes.
+                    // Serve only the `<main>` element when the page's script asks for a refresh.
                     Some(page) if uri.query() == Some("part=main") => {
                         build_response(StatusCode::OK, CONTENT_TYPE_HTML, page.main)
                     }
@@ -534,7 +536,7 @@ impl Site {
             Ok(node),
         );
 
-        // An overview of this one node, so that the row has the same form as that of raft-cli.
+        // Wrap this node in an overview, so that its row has the same form as in `raft-cli status`.
         let overview = Overview::from_iter([member.clone()]);
         let status = json!(StatusJson {
             row: member_row(&overview, &member, error),
@@ -550,7 +552,7 @@ impl Site {
         let disk = self.disk_use.space().await;
         let node = self.ask_node_loop(MonitorRequest::Metrics).await?;
 
-        // Reading `/proc` blocks, and this thread serves other connections too.
+        // Render on a blocking thread, because reading `/proc` would stall other connections.
         let text = spawn_blocking(move || {
             let process = ProcessStats::read();
             metrics::render(&MetricInputs {

@@ -91,14 +91,14 @@ impl Headline {
             } else {
                 ("warn", "▲")
             };
-            // A note, such as that authentication is enabled, is no fault.
+            // Only problems and unreachable voters count as degraded, not informational notes.
             let is_degraded = !report.problems.is_empty() || health.voters_reached < health.voters;
             let word = if is_degraded { "Degraded" } else { "Healthy" };
             return headline(css_class, symbol, format!("{word}: {summary}"), subtitle);
         }
 
         match &report.state.waits_for {
-            // A cluster that has not formed yet is no failure.
+            // Show a cluster that has not formed yet as a warning, not as a failure.
             Some(waits_for) if health.voters == 0 => {
                 let message = format!("No cluster yet: {}", waits_for.replace('`', ""));
                 headline("warn", "▲", message, String::new())
@@ -276,7 +276,7 @@ fn render_statistics(report: &ClusterReport) -> String {
         counts.push(format!("last backup {} ago", format_duration(ago)));
     }
 
-    // Before there is a cluster, there is nothing to count, and no member that clients could ask.
+    // Render no statistics before the cluster has formed, because there is nothing to count.
     if report.health.voters == 0 {
         return "<dl></dl>\n".into();
     }
@@ -310,7 +310,7 @@ fn lease_and_watch_counts(own: &NodeStatus, all: &[&NodeStatus]) -> Vec<String> 
         return Vec::new();
     };
 
-    // Leases are replicated, but each node has its own watches.
+    // Sum the watches of all nodes. Leases are replicated, so this node's count is enough.
     let stores = all.iter().filter_map(|status| status.store);
     let watches = stores.map(|store| store.watches).sum();
     vec![

@@ -169,7 +169,7 @@ pub(crate) async fn respond(
         content.html
     );
 
-    // The script of the page fetches only the part that changes.
+    // Serve only the `<main>` element when the page's script asks for a refresh.
     if query.split('&').any(|parameter| parameter == "part=main") {
         build_response(content.status, CONTENT_TYPE_HTML, main)
     } else {

@@ -23,12 +23,13 @@ const TIMED_INCARNATION_MIN: u64 = EPOCH_MILLIS << RANDOM_BITS;
 /// The first revision with 15 digits. Some etcd clients round such revisions, because Lua prints
 /// only 14 digits.
 const SHORT_REVISIONS_END: u64 = 10_u64.pow(14);
-/// The unit of time that one revision stands for. With it, the clock stays below
-/// [`SHORT_REVISIONS_END`] until 2056, and stays ahead of a cluster that averages fewer than
-/// 100,000 revisions per second.
+/// The microseconds of creation time that count as one revision. Revisions derived from the clock
+/// then stay below [`SHORT_REVISIONS_END`] until 2056, and ahead of a cluster that averages fewer
+/// than 100,000 revisions per second.
 const MICROS_PER_REVISION: u64 = 10;
 
-/// The incarnation of a data directory that is created at this time. It is never 0.
+/// Returns the incarnation (unique id) for a data directory that is created at `time`: a timestamp
+/// plus random bits. It is never 0.
 #[must_use]
 pub fn incarnation_at(time: SystemTime, random: u64) -> Incarnation {
     let time = time

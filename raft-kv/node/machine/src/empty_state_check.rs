@@ -59,7 +59,7 @@ impl EmptinessCheck {
     /// Fails if any result of `empty` was not empty.
     pub(crate) fn ensure_passed(&self) -> io::Result<()> {
         if self.has_failed.load(Ordering::Relaxed) {
-            // With this kind of error, the node blames the application and not the disk.
+            // Fail with `Unsupported`, so that the node blames the application and not the disk.
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 NOT_EMPTY_MESSAGE,

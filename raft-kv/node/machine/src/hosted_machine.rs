@@ -47,8 +47,8 @@ pub type CommandValidator = Arc<dyn Fn(&[u8]) -> Result<(), String> + Send + Syn
 /// machine type.
 pub struct AnyMachine<O = Encoded> {
     machine: Box<dyn StateMachine<Output = O>>,
-    // `empty`, `build_id` and `validator` need the concrete type, so a trait object cannot provide
-    // them.
+    // Keep `empty`, `build_id` and `validator` as separate functions, because they need the
+    // concrete type, which the trait object has erased.
     empty: fn(&Self) -> Self,
     build_id: fn() -> u64,
     validator: CommandValidator,
@@ -117,8 +117,8 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     type Output = O;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<O, ApplyError> {
-        // A shared state may happen to be empty at each restore, so also check `empty` between
-        // commands.
+        // Occasionally check that `empty()` shares no state with this machine. Checking only at
+        // restores would miss a shared state that happens to be empty then.
         if self.commands_applied.is_power_of_two() {
             self.emptiness_check.inspect(&self.empty());
         }
@@ -197,8 +197,8 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     }
 }
 
-/// An application's state machine has no users. The node has already authorized the sender of each
-/// command.
+/// Allows every command, because an application's state machine has no users, and the node has
+/// already authorized each sender.
 impl<O: Send + 'static> HostedMachine for AnyMachine<O> {
     const KIND: StateKind = StateKind::Machine;
 

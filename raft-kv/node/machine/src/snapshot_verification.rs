@@ -73,7 +73,7 @@ pub fn read_while_writing<T: Send>(
         let written = Tee { out, sender }.write_snapshot(snapshot);
         let read = reading.join();
 
-        // The error of the writer may be the reason for a panic of the reader.
+        // Report the writer's error first, because it may have caused a panic of the reader.
         written?;
         read.unwrap_or_else(|panic| resume_unwind(panic))
     })
@@ -93,7 +93,8 @@ impl Tee<'_> {
     fn write_snapshot(self, snapshot: StateSnapshot) -> io::Result<()> {
         let mut buffered = BufWriter::with_capacity(CHUNK_BYTES_MAX, self);
         let written = snapshot.write_to(&mut buffered);
-        // Dropping the buffer would write again after an error.
+        // Take the `BufWriter` apart instead of dropping it, which would write again after an
+        // error.
         let (mut tee, rest) = buffered.into_parts();
         written?;
 

@@ -118,7 +118,8 @@ pub fn validate_sequence_numbers<O, E>(command: &Command<O>) -> Result<(), Reque
     if command.operation.is_none() {
         return match command.sequence {
             0 => Ok(()),
-            // Only the leader lets all members hash their states, because that can take long.
+            // Reject a client's command to hash the state. Only the leader proposes that, because
+            // hashing can take long.
             _ => invalid("a command with a number, but without content"),
         };
     }

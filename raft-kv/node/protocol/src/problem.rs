@@ -151,7 +151,7 @@ pub enum ProblemKind {
     /// The node cannot hash its state, so the divergence check cannot cover it.
     #[serde(rename = "NotComparable")]
     DivergenceCheckImpossible,
-    /// A command needs a version that is not in force yet.
+    /// A command needs a version to which the cluster has not been upgraded yet.
     NeedsUpgrade,
     /// The node has restarted. It waits for responses from the other voters before it takes part,
     /// in case its own disk has lost writes.
@@ -228,7 +228,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Errors box their problem, so that the results of all other requests stay small.
+/// Creates a boxed problem from a text. Errors box their problem to keep `Result`s small.
 impl From<String> for Box<Problem> {
     fn from(text: String) -> Self {
         Box::new(Problem::other(text))

@@ -139,12 +139,12 @@ pub struct NodeStatus {
     pub syncs: u64,
     /// The name of the node's release.
     pub version: String,
-    /// The cluster version in force.
+    /// The current cluster version, which all members have agreed to use.
     pub cluster_version: u16,
     /// The newest cluster version that the node supports.
     pub cluster_version_max: u16,
-    /// The version of the toolkit's own formats in force. None if the node runs release 0.1.0,
-    /// which has version 1.
+    /// The current toolkit version, which covers the formats that this library adds to any state
+    /// machine. None if the node runs release 0.1.0, which has version 1.
     pub toolkit_version: Option<u8>,
     /// On the leader: why the cluster version or the toolkit version is lower than the newest that
     /// it supports. Empty if neither is.
@@ -208,7 +208,8 @@ impl NodeStatus {
     #[must_use]
     pub fn problems_text(&self) -> String {
         match &self.problems[..] {
-            // Without a cluster, the other problems explain what the node waits for.
+            // Before the node joins a cluster, show what it waits for first, and the other problems
+            // in parentheses.
             [waits_for, others @ ..] if self.is_forming() && !others.is_empty() => {
                 format!("{waits_for} ({})", Problem::join(others))
             }
@@ -344,7 +345,8 @@ impl NodeStatus {
         self.state_bytes = match state_percent(self.state_bytes, self.state_max) {
             ..80 => 0,
             percent => {
-                // Rounded up, so that the warning computes the same percentage from it.
+                // Convert the percentage back to bytes, rounding up, so that the warning computes
+                // the same percentage.
                 let bytes = (percent.min(100) * u128::from(self.state_max)).div_ceil(100);
                 u64::try_from(bytes).unwrap_or(u64::MAX)
             }

@@ -18,7 +18,8 @@ pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
         let mut text = chunk.valid();
         while let Some(c) = text.chars().next() {
             let (first, rest) = text.split_at(c.len_utf8());
-            // A text such as `\x41` must not be taken for an escaped byte.
+            // Escape control characters, and the backslash of a literal `\x41`, which would
+            // otherwise read as an escaped byte.
             if c.is_control() || escaped_byte(text.as_bytes()).is_some() {
                 push_escaped(&mut escaped, first.as_bytes());
             } else {

@@ -55,7 +55,7 @@ impl BackupOutput {
 /// Checks that no directory is given twice, also by different paths, and that the backup is outside
 /// of all of them.
 fn check_paths(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
-    // A path that does not exist causes an error when it is opened.
+    // Skip paths that do not exist. They cause an error later, when they are opened.
     let canonical = |path: &Path| path.canonicalize().ok();
     // If `out` is a link, the backup is written to its target.
     let out_location = canonical(out).or_else(|| canonical(directory_of(out)));

@@ -229,7 +229,7 @@ impl<F: Files> Directory<F> {
         let flipped = readable_log.flipped_bits();
         let corrected = (!flipped.is_empty()).then(|| scan(&flipped)).transpose()?;
 
-        // The readers of the metadata lock the directory themselves.
+        // Release the directory's lock, because `LogSummary::read` takes it itself.
         drop(lock);
         let log_summary = LogSummary::read(view(&flipped), dir);
         let lock = Inspection::open_with(files.clone(), dir)?;
@@ -311,7 +311,7 @@ fn member_of<F: Files>(
 ) -> Result<Option<MemberId>, RecoverError> {
     let identity = match decode_identity(remains.identity().to_vec().into()) {
         Ok(identity) => identity,
-        // The commands of another release may decode, and still mean something else.
+        // Reject another release's format, whose commands may decode and still mean something else.
         Err(source) if is_other_version(&source) => {
             let dir = dir.to_path_buf();
             return Err(RecoverError::OtherVersion { dir, source });
@@ -377,6 +377,8 @@ fn first_membership<F: Files>(remains: &Remains<F>) -> Option<Membership> {
 }
 
 impl LogSummary {
+    /// Reads the summary of the log in `dir`.
+    ///
     /// # Errors
     /// If the log is intact, but belongs to no cluster or to another application.
     fn read<F: Files>(files: F, dir: &Path) -> Result<Self, RecoverError> {

@@ -10,12 +10,13 @@ use raft_log::{Files, RecordId};
 use super::data_directories::Directories;
 use super::merged_log::{READ_BYTES_MAX, contradicts};
 
-/// Returns an index at which two histories differ, if the files prove that there are two.
+/// Returns a log index at which the directories conflict: two committed entries contradict each
+/// other, or two entries with one index and term differ. Returns `None` without such proof.
 pub(super) fn find_fork_index<F: Files>(
     directories: &Directories<F>,
     committed: &[LogId],
 ) -> Option<Index> {
-    // One node has one history, and must stay recoverable whatever stray files it has.
+    // Never report a fork for a single directory, which must stay recoverable despite stray files.
     let used = &directories.used;
     if used.len() == 1 {
         return None;

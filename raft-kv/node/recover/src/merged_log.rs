@@ -68,7 +68,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
             .flat_map(|directory| stored_metadata(directory.best_readable_log()));
         let commits =
             stored.filter_map(|(last, metadata)| log.ancestor_at(last, metadata.hard_state.commit));
-        // Every log of a cluster begins with the same entry.
+        // Count entry 1 as committed, because every log of a cluster begins with the same entry.
         let first = log
             .runs
             .iter()
@@ -109,7 +109,8 @@ impl<'a, F: Files> MergedLog<'a, F> {
     /// known entry of each term.
     fn ancestors(&self, mut last: LogId) -> Vec<LogId> {
         let mut ancestors = vec![last];
-        // All entries of a term come from the log of one leader.
+        // Walk back term by term, via the earliest run of each. One leader wrote all entries of a
+        // term.
         while let Some(run) = self
             .runs
             .iter()
@@ -149,7 +150,8 @@ impl<'a, F: Files> MergedLog<'a, F> {
     /// entry.
     fn last_on_majority(&self, term: u64) -> Option<LogId> {
         let (_, membership) = self.directories.newest_membership()?;
-        // An absent voter, or one that has compacted these entries, may never have had them.
+        // Count only readable entries: an absent voter, or one that has compacted them, may never
+        // have had them.
         let last_of_voter = |voter| {
             let used = self.directories.used.iter();
             let own = used.filter(|directory| directory.member == Some(voter));
@@ -258,7 +260,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
 
     /// Returns the highest index that is known to be committed, up to the trusted entry `last`.
     pub(super) fn commit_index_up_to(&self, last: LogId) -> Index {
-        // An entry of a later term may belong to another branch.
+        // Ignore committed entries of later terms, which may belong to another branch of the log.
         let known = self.committed.iter().filter(|id| id.term <= last.term);
         let highest = known.map(|id| id.index).max();
         highest.unwrap_or(Index::ZERO).min(last.index)

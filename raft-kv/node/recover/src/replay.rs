@@ -65,7 +65,7 @@ impl Replay {
                     term: end.term,
                 };
                 let (entries, flipped) = log.read_entries(next)?;
-                // The disk has failed since the entry was found.
+                // Stop the replay if the entry has become unreadable since the scan.
                 if entries.is_empty() {
                     return Ok(());
                 }
@@ -139,7 +139,8 @@ impl Replay {
     /// Returns the snapshot head for a backup of the replayed state. Returns `None` if nothing is
     /// applied, or no membership is known.
     fn backup_head(&self, directories: &Directories<impl Files>) -> Option<SnapshotHead> {
-        // A restored cluster has its own members, so any membership serves.
+        // If the head is lost, use any known membership, because a restored cluster gets new
+        // members.
         let substitute = || {
             let (_, membership) = directories.newest_membership()?;
             Some(initial_head(Snapshot {

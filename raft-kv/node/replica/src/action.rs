@@ -44,9 +44,9 @@ impl CommittedMembers {
 pub enum Action<B: Backend, W, R> {
     /// Send a message to another node. It may be lost.
     Send {
-        /// The receiver.
+        /// The node to send the message to.
         to: NodeId,
-        /// The message.
+        /// The message to send.
         message: PeerMessage,
     },
     /// Write the job to the log, atomically. Then call
@@ -61,7 +61,8 @@ pub enum Action<B: Backend, W, R> {
         /// The last entry to remove.
         up_to: Index,
     },
-    /// Call the log's `retire_segments`, because its files are corrupt, and report the result.
+    /// Continue the log in a new segment file, because the current files are corrupt: call the
+    /// log's `retire_segments`, and report the result.
     RetireSegments,
     /// The addresses of the other nodes have changed. This is the complete list, which may contain
     /// this node too.
@@ -70,7 +71,7 @@ pub enum Action<B: Backend, W, R> {
     AnnounceMembers(CommittedMembers),
     /// A command was applied.
     WriteApplied {
-        /// The waiter of the command.
+        /// The caller's handle for delivering the result of the write.
         waiter: W,
         /// The index and term of the command's log entry.
         at: LogId,
@@ -81,12 +82,12 @@ pub enum Action<B: Backend, W, R> {
     MembershipChangeEnded {
         /// The id that [`Replica::change_membership`](crate::Replica::change_membership) returned.
         id: ProposalId,
-        /// The entry of the final membership, or unknown.
+        /// The log entry of the final membership, or that the outcome is unknown.
         outcome: Outcome,
     },
     /// A command was not applied, or its outcome is unknown.
     WriteFailed {
-        /// The waiter of the command.
+        /// The caller's handle for delivering the result of the write.
         waiter: W,
         /// Whether the command certainly failed, or may still be applied.
         reason: WriteFailure,
@@ -95,7 +96,7 @@ pub enum Action<B: Backend, W, R> {
     ReadReady(R),
     /// A read cannot be served.
     ReadFailed {
-        /// The waiter of the read.
+        /// The caller's handle for delivering the result of the read.
         waiter: R,
         /// Why the read failed.
         reason: NotApplied,
@@ -138,8 +139,8 @@ pub enum WorkerJob<B: Backend> {
         /// The object that the request names.
         object: ObjectToRead<B::Object>,
     },
-    /// Keep a snapshot and its parts readable until [`WorkerJob::UnpinSnapshot`], even if a newer
-    /// snapshot replaces them.
+    /// Keep a snapshot and the backend data that it refers to readable until
+    /// [`WorkerJob::UnpinSnapshot`], even if a newer snapshot replaces it.
     PinSnapshot {
         /// The snapshot to keep readable.
         file: SnapshotFile,
@@ -179,10 +180,11 @@ pub enum WorkerJob<B: Backend> {
     RecordMembers {
         /// The log index of the membership.
         at: Index,
-        /// The membership.
+        /// The committed membership to write to the file.
         membership: Membership,
     },
-    /// Record the output hashes in the file `outputs`, even if the node is stopping.
+    /// Write the hashes of command outputs to the file `outputs`, so that the log replay after a
+    /// restart can be checked against them. This runs even if the node is stopping.
     RecordOutputHashes(Box<RecordedOutputHashes>),
     /// Run a job of the backend, on the files that it keeps beside its snapshot.
     Backend {
@@ -289,7 +291,7 @@ impl Lane {
     }
 }
 
-/// Why a request was certainly not carried out.
+/// Why a request was rejected. The request is guaranteed to have had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotApplied {
     /// This node has not joined a cluster yet. The problem says what the node waits for.
@@ -332,7 +334,7 @@ pub enum NotApplied {
     Stopping,
 }
 
-/// Why a write has no result.
+/// Why a write has failed: it was rejected, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteFailure {
     /// The write was not applied, and never will be.
@@ -366,7 +368,7 @@ pub enum Notice {
     Core(Event),
     /// The core has rejected a message from another node.
     MessageRejected {
-        /// The sender.
+        /// The member that sent the rejected message.
         from: MemberId,
         /// Why the core rejected the message.
         reason: Rejected,
@@ -374,7 +376,7 @@ pub enum Notice {
     /// A follower could not be sent a snapshot. The leader tries again, after a longer pause each
     /// time.
     SnapshotNotSent {
-        /// The follower.
+        /// The follower that needs the snapshot.
         to: MemberId,
         /// Why the snapshot was not sent.
         reason: &'static str,
@@ -402,7 +404,7 @@ pub enum Notice {
     },
     /// The cluster version or the toolkit version was upgraded.
     VersionUpgraded {
-        /// The versions that are in force now.
+        /// The cluster version and the toolkit version that are active now.
         versions: FormatVersions,
     },
     /// This leader has begun to swap the roles of a dead voter and a standby.
@@ -437,7 +439,8 @@ pub enum Notice {
         /// The voter with the higher priority.
         to: NodeId,
     },
-    /// This leader binds an unstarted member to the incarnation of its node, which has now started.
+    /// The node of a member that was added in advance has started, and this leader records its
+    /// incarnation in the membership.
     MemberStarted {
         /// The member, with the incarnation of its started node.
         member: MemberId,

@@ -142,7 +142,8 @@ pub fn check_initial_members(
         }
     }
 
-    // Validity does not depend on incarnations, so any value will do.
+    // Validate the membership with dummy incarnations, because its validity does not depend on
+    // them.
     first_membership(initial_members, |_| Some(Incarnation::ZERO))
         .map(drop)
         .map_err(InitialMembersError::Membership)
@@ -162,7 +163,7 @@ fn first_membership(
     }))
 }
 
-/// The last hello of another initial member.
+/// The last bootstrap message ([`Hello`]) that another initial member has sent.
 #[derive(Clone, Debug)]
 struct LastHello {
     incarnation: Incarnation,
@@ -212,7 +213,7 @@ impl Bootstrap {
             restored,
             hellos: BTreeMap::new(),
             mismatches: BTreeMap::new(),
-            // With 0, a hello would always be due.
+            // Use at least one tick, or a hello would always be due.
             hello_interval_ticks: hello_interval_ticks.max(1),
             ticks_until_hello: 0,
             start_delay_ticks: 0,
@@ -311,7 +312,8 @@ impl Bootstrap {
             return;
         };
 
-        // While the lists differ, this node must not promise anything about the other node.
+        // Forget the node's last hello. While the configurations differ, this node must not confirm
+        // the node's incarnation to others.
         self.hellos.remove(&node);
         let mismatch = ConfigMismatch {
             problem: differences,
@@ -357,15 +359,16 @@ impl Bootstrap {
             .member(node)
             .map(|member| member.incarnation)
         {
-            // An operator has to add this node, or its leader is about to bind the member to it.
+            // Wait to join: an operator still has to add this node, or the leader is about to
+            // record its incarnation.
             None | Some(UNSTARTED) => Ok(Verdict::Join),
             Some(incarnation) if incarnation != here => Err(BootstrapError::OtherIncarnation {
                 cluster: formed.cluster,
                 member: MemberId { node, incarnation },
                 here,
             }),
-            // This node is in both memberships. The cluster could not start without its promise, so
-            // the first membership is the one that this node would have started with.
+            // This node is in the first and in the current membership, so start with the first one.
+            // The cluster could not start until this node had agreed to that membership.
             Some(_) => Ok(Verdict::Bootstrap(formed.initial_membership.clone())),
         }
     }
@@ -382,7 +385,8 @@ impl Bootstrap {
             .initial_members
             .keys()
             .all(|node| known.contains_key(node));
-        // Every promise must name the same incarnations, or a node was wiped in between.
+        // Wait until every hello lists the same incarnations as this node knows. A difference can
+        // mean that a node was wiped in between.
         let is_delayed = self.start_delay_ticks > 0;
         if is_delayed
             || !knows_all_members

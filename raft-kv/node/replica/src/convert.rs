@@ -54,8 +54,9 @@ pub fn log_batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>
     });
     let records = job.entries.iter().map(log_record).collect();
 
-    // The core may not know yet that the disk is full. The no-op of a new leader is always needed,
-    // and a new membership may replace a member whose disk is full.
+    // Let no-op and membership entries use the reserved disk space, even before the core knows that
+    // the disk is full. A new leader always needs its no-op, and a new membership may replace a
+    // member whose disk is full.
     let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
     let use_reserve = job.use_reserve || !job.entries.iter().all(is_command);
 

@@ -31,7 +31,7 @@ pub struct RepairRoute {
 }
 
 impl RepairRoute {
-    /// The last entry that the log has once the route is fetched.
+    /// The last entry of the log after the repair has fetched everything in this plan.
     pub fn last(&self) -> LogId {
         self.term_ends.first().copied().unwrap_or(self.prev)
     }
@@ -147,7 +147,8 @@ impl EntrySpan {
 /// The entries and snapshots of all nodes that have sent an inventory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventories {
-    /// Runs that neither overlap nor touch, by their first entries.
+    /// The readable ranges of entries, merged so that they neither overlap nor touch, by first
+    /// entry.
     runs: BTreeMap<LogId, EntryRun>,
     /// Each snapshot, with the nodes that have a file of it.
     snapshots: BTreeMap<SnapshotFile, BTreeSet<NodeId>>,
@@ -209,7 +210,8 @@ impl Inventories {
 
     /// The route to the most up-to-date log. None if no route improves this node's log.
     pub fn best_route(&self, own: &LocalLog) -> Option<RepairRoute> {
-        // An unreadable snapshot still proves that its entries are committed.
+        // Count the entries of every listed snapshot as committed, even if the snapshot is
+        // unreadable.
         let snapshots = self.snapshots.keys().map(|file| file.last);
         let committed = snapshots.fold(own.commit, LogId::max);
         let spans = self.spans(committed);
@@ -220,8 +222,9 @@ impl Inventories {
             return on_trunk;
         };
 
-        // The trunk may end with lost entries that were never committed. If all other nodes kept
-        // their claims because of them, none could be elected.
+        // Try the other branches to reach the former end of the log (the claim). The main branch
+        // may end with lost entries that were never committed, and if all nodes waited for those,
+        // none could be elected.
         let ends = spans
             .iter()
             .map(|span| span.last)
@@ -229,11 +232,13 @@ impl Inventories {
         self.first_route(ends, own).or(on_trunk)
     }
 
-    /// All known entries, the highest first, without the dead branches above `committed`.
+    /// All known spans of entries, the highest first, without the branches above `committed` that
+    /// contradict it.
     fn spans(&self, committed: LogId) -> Vec<EntrySpan> {
         let mut spans: Vec<EntrySpan> = self.runs.values().map(EntrySpan::of_run).collect();
 
-        // All entries of a term come from one log, so a later term is dead only as a whole.
+        // Discard a later term that contradicts `committed` as a whole, because all entries of a
+        // term come from one log.
         let mut dead_terms = BTreeSet::new();
         for span in spans.iter().filter(|span| span.last.term > committed.term) {
             let LogId { index, term } = span.root;
@@ -262,7 +267,7 @@ impl Inventories {
     ) -> Option<RepairRoute> {
         let mut visited = BTreeSet::new();
 
-        // The core rejects entries of a later term than its own.
+        // Skip entries of a later term than this node's, because the core would reject them.
         ends.filter(|end| end.term <= own.term)
             .take_while(|end| *end > own.last())
             .find_map(|end| self.route_to(end, own, &mut visited))
@@ -285,7 +290,8 @@ impl Inventories {
                 .next_back()
                 .map(|(_, run)| run)
                 .filter(|run| run.term == end.term.0 && run.last >= end.index.0);
-            // This log or a snapshot may have the last entry before a run, even if no run has it.
+            // If no node can read the entry `end`, still look for it in this node's log and in the
+            // snapshots.
             let first = run.map_or(end.index, |run| Index(run.first));
             let route = |snapshot, prev: LogId| {
                 let term_ends = term_ends
@@ -303,7 +309,8 @@ impl Inventories {
             if let Some(prev) = own.last_shared_entry(first, end) {
                 return Some(route(None, prev));
             }
-            // Entries usually cost less than a snapshot, so the search goes on.
+            // Remember the first usable snapshot as a fallback, but keep searching, because entries
+            // usually cost less than a snapshot.
             let is_here = |file: &&SnapshotFile| {
                 let LogId { index, term } = file.last;
                 term == end.term && (first..=end.index).contains(&index) && index > own.commit.index
@@ -322,8 +329,9 @@ impl Inventories {
     }
 }
 
-/// The last entry that each span has on the trunk, in descending order. Where a gap hides which
-/// entry came before, the trunk continues with the highest one that fits.
+/// The last entry that each span has on the *trunk*, the branch with the highest entry, in
+/// descending order. Where a gap hides an entry's predecessor, the highest entry that fits is
+/// assumed.
 fn trunk_ends(spans: &[EntrySpan]) -> impl Iterator<Item = LogId> {
     let mut reached = None;
     spans.iter().filter_map(move |span| {

@@ -21,13 +21,14 @@ use crate::convert;
 /// The incarnation of a member whose node has not started yet.
 pub const UNSTARTED: Incarnation = Incarnation::ZERO;
 
-/// Whether a node is a member that is not bound to a data directory yet.
+/// Whether a node was added as a member before it started, so that its incarnation is not known
+/// yet.
 pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     let member = membership.member(node);
     member.is_some_and(|member| member.incarnation == UNSTARTED)
 }
 
-/// The members that are not bound to a data directory yet, with their addresses.
+/// The members whose nodes have not started yet, with their addresses.
 pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
     membership
         .members()
@@ -36,7 +37,7 @@ pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> 
         .collect()
 }
 
-/// The members that are bound to a data directory.
+/// The members whose nodes have started, so that their incarnations are known.
 pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId> {
     let members = membership.members().map(|(member, _)| member);
     members.filter(|member| member.incarnation != UNSTARTED)

@@ -64,8 +64,9 @@ where
         Application {
             service,
             backend,
-            // A replay changes the files of a database, so rejecting the start would come too late.
-            // All builds therefore count as the same, and a changed output raises the alarm.
+            // Give all builds the same id, so that a changed output in the replay raises the
+            // divergence alarm. Rejecting the start would come too late, because a replay changes
+            // the files of a database.
             build: Some(BuildInfo::default()),
             open_files_max: 0,
             http: None,
@@ -161,7 +162,8 @@ where
     }
 
     fn authorize(_: &T::Backend, _: &Caller, _: NodePermission) -> Result<(), RequestError> {
-        // Permissions never change, so the check at admission still holds.
+        // Always allow the request: permissions never change, so the check at admission still
+        // holds.
         Ok(())
     }
 

@@ -145,7 +145,8 @@ struct RetirementNotifier {
 
 impl RetirementNotifier {
     async fn run(self) {
-        // This node has just started, and needs a moment to connect to a member.
+        // Delay the first notice to a current member's address, because this node has just started,
+        // and needs a moment to connect to that member.
         if self.security.member_at(&self.address).is_some() {
             sleep(RETIREMENT_NOTICE_INTERVAL).await;
         }

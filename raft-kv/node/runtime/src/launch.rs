@@ -84,7 +84,7 @@ pub(crate) struct RunningNode<S: Service> {
     pub clients: LocalClients<S>,
     pub files: WatchedFiles,
     pub applied: watch::Sender<Index>,
-    /// See [`HttpPort::draining`].
+    /// Tells the HTTP server that a graceful stop has begun. See [`HttpPort::draining`].
     pub draining: watch::Sender<bool>,
     /// The task that returns the node's exit reason, after the last responses are sent.
     pub exit: JoinHandle<Exit>,
@@ -119,8 +119,8 @@ pub(crate) async fn launch<S: Service>(
         (None, _) => &[],
     };
 
-    // The process may change its working directory later. If the path cannot be resolved, opening
-    // the directory reports why.
+    // Make the path absolute, because the process may change its working directory later. If that
+    // fails, opening the directory reports why.
     if let Ok(data_dir) = std::path::absolute(&config.data_dir) {
         config.data_dir = data_dir;
     }
@@ -578,7 +578,8 @@ fn log_outdated_initial_members(
 ) {
     let listed = initial_members_of(config);
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
-    // The membership is empty before the cluster exists, and on a node that has just joined.
+    // Log nothing if the addresses match, or if the membership is still empty, as it is before the
+    // cluster exists and on a node that has just joined.
     if members.is_empty() || !listed.iter().any(differs) {
         return;
     }

@@ -101,7 +101,8 @@ impl Authorizer {
             | AuthAction::Delete { .. }
             | AuthAction::Reindex { .. } => {}
             action => {
-                // The first schema change is the statement's own. Later ones are its side effects.
+                // Record only the first schema change, which is the statement's own. Later ones are
+                // its side effects.
                 let change = check_schema_change(action, database)?;
                 self.schema_change.get_or_insert(change);
             }
@@ -111,7 +112,7 @@ impl Authorizer {
 
     fn check_temporary_object(&mut self, action: AuthAction<'_>) -> Verdict {
         match action {
-            // Each temporary object is inserted into the schema of `temp`.
+            // Detect the creation of a temporary object by its insert into the schema of `temp`.
             AuthAction::Insert { .. } if self.is_migrating => self.has_temporary_objects = true,
             AuthAction::Insert { .. } => {
                 return Err(
@@ -282,7 +283,8 @@ fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<Schema
 
 pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
     match action {
-        // The table name may have the letter case that the query uses.
+        // Reject reads of node-local tables. The name may arrive in the letter case that the query
+        // uses.
         AuthAction::Read { table_name, .. } if schema::is_node_local_table(table_name) => {
             Err("this table belongs to the node")
         }
@@ -315,7 +317,8 @@ fn rejection_reason(action: AuthAction<'_>) -> Option<&'static str> {
         }
         AuthAction::Pragma { .. } => PRAGMA_NOT_ALLOWED,
         AuthAction::Analyze { .. } => ANALYZE_NOT_ALLOWED,
-        // rusqlite reports `ATTACH` as `Unknown` if the file name is not a literal.
+        // Match `Unknown` too, because rusqlite reports `ATTACH` that way if the file name is not a
+        // literal.
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Unknown {

@@ -28,7 +28,7 @@ pub(crate) fn begin_scan(file: &Path, extensions: &Extensions) -> Result<Scan<Fa
     let mut connection = open_read_only(file)?;
     let panics = extensions.install(&connection)?;
     connection.execute_batch("BEGIN")?;
-    // The first read establishes the transaction's snapshot.
+    // Read the table list now, because the first read fixes the snapshot that the transaction sees.
     let tables = schema::content_tables(&connection)?;
 
     Ok(Scan::new(move |out| {
@@ -79,7 +79,8 @@ fn check_integrity(
 
 /// The query for all rows of a table, in the order in which they are stored.
 fn select_all_sql(connection: &Connection, table: &str) -> rusqlite::Result<String> {
-    // Only a `WITHOUT ROWID` table is also an index, and so has key columns here.
+    // Look up the key columns. Only a `WITHOUT ROWID` table has any here, because it is also an
+    // index.
     let key_sql = "SELECT name, coll, \"desc\" FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno";
     let mut select_key = connection.prepare(key_sql)?;
     let key_columns = select_key.query_map([table], |row| {

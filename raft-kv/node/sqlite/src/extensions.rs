@@ -197,8 +197,8 @@ impl EnabledExtensions {
             }
         }
         available.install(&Connection::open_in_memory()?)?;
-        // Do this only after the schema is loaded, because an index may use the application's own
-        // `pow`.
+        // Disable the inexact math functions only after the schema is loaded, because an index may
+        // use the application's own `pow`.
         math_functions::reject_inexact(writer)?;
 
         Ok(Self {

@@ -54,7 +54,7 @@ impl From<rusqlite::Error> for Failure {
         let fault = match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => Fault::Full,
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => Fault::Corrupt,
-            // The WAL's shared-memory index could not grow.
+            // Treat a failure to grow the WAL's shared-memory index as a full disk.
             _ if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) => Fault::Full,
             _ => Fault::Other,
         };

@@ -77,7 +77,7 @@ pub(crate) fn check_hidden_columns(
         match virtual_columns_read_by(connection, &select).map_err(ExecutionError::from_user_sql) {
             Ok(hidden) if hidden.len() == 2 && hidden.is_disjoint(&read_columns) => {}
             Ok(_) => return Err(Rejection::NotAllowed(ONLY_IN_QUERIES_MESSAGE.into()).into()),
-            // An fts5vocab table has no hidden columns.
+            // Ignore a failed query for the hidden columns, because an fts5vocab table has none.
             Err(ExecutionError::Rejected(_)) => {}
             Err(failed) => return Err(failed),
         }

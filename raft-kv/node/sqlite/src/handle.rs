@@ -443,7 +443,8 @@ impl Sqlite {
         condition: impl Fn(&Connection) -> rusqlite::Result<bool> + Send + Sync + 'static,
     ) -> Result<(), Error> {
         let limits = self.limits;
-        // An error of the query ends the wait too, but must not count as a database failure.
+        // Pass a query error through a channel, so that it ends the wait without counting as a
+        // database failure.
         let (error_sender, error_receiver) = mpsc::channel();
         let should_stop_waiting = move |reader: &Reader| match reader.read(limits, &condition)? {
             Ok(is_met) => Ok(is_met),
@@ -486,7 +487,8 @@ impl Sqlite {
                 Err(Error::Node(NodeError::NotApplied(_) | NodeError::Unknown(_))) => {
                     tokio::time::sleep(ENABLE_RETRY_INTERVAL).await;
                 }
-                // Another error, such as a full disk, must not keep the application from reading.
+                // Ignore any other error, such as a full disk, so that the application can still
+                // read.
                 _ => return Ok(()),
             }
         }

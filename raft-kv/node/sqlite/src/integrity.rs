@@ -21,7 +21,7 @@ const BTREE_FINDING_PREFIX: &str = "*** in database";
 /// # Errors
 /// [`Fault::Corrupt`] for anything else that SQLite finds.
 pub(crate) fn check_database(connection: &Connection) -> Result<Vec<String>, Failure> {
-    // A CHECK that depends on the time may be false by now.
+    // Skip CHECK constraints, because one that depends on the time may be false by now.
     connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let tables = inconsistent_tables(connection);
     connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
@@ -114,7 +114,8 @@ fn integrity_findings(connection: &Connection, argument: &str) -> Result<Vec<Str
 
     match collect() {
         Ok(()) => findings.retain(|finding| finding != "ok"),
-        // An expression has failed for a row, or FTS5 cannot read its content.
+        // Record the error as a finding if an expression has failed for a row, or FTS5 cannot read
+        // its content.
         Err(error) if as_rejection(&error).is_some() || is_virtual_table_corruption(&error) => {
             findings.push(error.to_string());
         }
@@ -132,12 +133,12 @@ fn can_sql_cause_finding(
     table: &str,
     finding: &str,
 ) -> rusqlite::Result<bool> {
-    // Stored generated columns count too: each `UPDATE` computes them again, but may leave their
-    // indexes as they are.
+    // Look for generated columns, including stored ones: each `UPDATE` computes them again, but may
+    // leave their indexes as they are.
     let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden >= 2";
     let has_generated_columns = connection.prepare(generated)?.exists([table])?;
 
-    // In an index, the column id -2 stands for an expression.
+    // List the table's indexes, and whether each is partial or has an expression (column id -2).
     let indexes = "
         SELECT name, partial OR EXISTS (
             SELECT 1 FROM pragma_index_xinfo(list.name)
@@ -183,13 +184,15 @@ fn may_be_inconsistent_fts5_table(connection: &Connection, table: &str) -> rusql
         return Ok(false);
     }
 
-    // Before SQLite 3.55, a byte order mark is indexed, but not stored in UTF-16.
+    // Assume inconsistency in a UTF-16 database: before SQLite 3.55, a byte order mark is indexed
+    // there, but not stored.
     let encoding: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
     if encoding != "UTF-8" {
         return Ok(true);
     }
 
-    // With the option `content`, which may be abbreviated, an FTS5 table does not store its text.
+    // Look for the option `content`, which may be abbreviated. With it, an FTS5 table does not
+    // store its text.
     let select = "SELECT lower(sql) FROM sqlite_schema WHERE type = 'table' AND name = ?";
     let sql: String = connection.query_row(select, [table], |row| row.get(0))?;
     let mut pairs = tokens(&sql).zip(tokens(&sql).skip(1));

@@ -135,7 +135,8 @@ fn to_number(value: ValueRef<'_>) -> Result<Value> {
         ValueRef::Null | ValueRef::Blob(_) => Ok(Value::Null),
         ValueRef::Integer(_) | ValueRef::Real(_) => Ok(value.into()),
         ValueRef::Text(_) => {
-            // The comparison holds only if the whole text is a number.
+            // Let SQLite convert the text. The comparison in this query holds only if the whole
+            // text is a number.
             let convert = "SELECT CASE WHEN CAST(?1 AS NUMERIC) = ?1 THEN ?1 * 1 END";
             evaluate_scalar(convert, [to_parameter(value)]).map_err(preserve_error_code)
         }

@@ -39,7 +39,8 @@ pub(crate) fn is_same_script(one: &str, other: &str) -> bool {
 /// Like [`sql_guard::check_reserved_names`], but ignores comments. That is safe, because a
 /// migration uses no cached statements.
 pub(crate) fn check_reserved_names(script: &str) -> Result<(), Rejection> {
-    // SQLite ends the text at a zero byte, even in a comment.
+    // Check the whole text if it has a zero byte, at which SQLite stops parsing even inside a
+    // comment.
     if script.contains('\0') {
         return sql_guard::check_reserved_names(script);
     }
@@ -96,7 +97,7 @@ pub(crate) fn drop_temporary_objects(connection: &Connection) -> rusqlite::Resul
     let objects = select.query_map([], |row| row.try_into())?;
 
     for (kind, name) in objects.collect::<rusqlite::Result<Vec<(String, String)>>>()? {
-        // A trigger may already have been dropped with its table.
+        // Use `IF EXISTS`, because a trigger may already have been dropped with its table.
         connection.execute_batch(&format!(
             "DROP {kind} IF EXISTS temp.{}",
             quote_identifier(&name)

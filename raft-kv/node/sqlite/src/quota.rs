@@ -38,7 +38,7 @@ pub(crate) fn default_quota_bytes(data_dir: &Path) -> u64 {
     }
 }
 
-/// The storage quota that is in force on the writer's connection.
+/// Enforces the storage quota on the writer's connection.
 #[derive(Default)]
 pub(crate) struct Quota {
     mode: QuotaMode,
@@ -183,7 +183,8 @@ fn only_deletes(command: &Command) -> bool {
         .iter()
         .all(|statement| match first_keyword(&statement.sql).as_str() {
             "DELETE" | "DROP" => true,
-            // `DELETE` is a reserved word, so it cannot be an identifier here.
+            // Treat a `WITH` statement as a deletion if it has the token `DELETE`, a reserved word
+            // that cannot be an identifier.
             "WITH" => tokens(&statement.sql).any(|token| token.eq_ignore_ascii_case("DELETE")),
             _ => false,
         })

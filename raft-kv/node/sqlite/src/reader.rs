@@ -140,8 +140,8 @@ fn classify_read_error(connection: &Connection, error: rusqlite::Error) -> Resul
 
     match error {
         rusqlite::Error::SqliteFailure(..) => {
-            // FTS5 reports corruption for each row that its content table lacks. That is too common
-            // to run an integrity check each time.
+            // Skip the integrity check for FTS5 corruption that SQL can cause. FTS5 reports it for
+            // each row that its content table lacks, which is too common to check each time.
             let needs_check = !integrity::is_virtual_table_corruption(&error)
                 || !integrity::can_sql_corrupt_fts5(connection)?;
             let failure = Failure::from(error);
@@ -149,8 +149,8 @@ fn classify_read_error(connection: &Connection, error: rusqlite::Error) -> Resul
                 return Err(failure);
             }
             if needs_check {
-                // The check may find nothing: before 3.55, SQLite misses surplus rows of a partial
-                // index.
+                // Look for disk corruption. The check may find nothing: before 3.55, SQLite misses
+                // surplus rows of a partial index.
                 integrity::check_database(connection)?;
             }
             Ok(Error::Sql(integrity::inconsistent_index_message(&failure)))

@@ -80,7 +80,8 @@ impl SqlGuard {
         let must_stop = move || meter.state().count_steps();
         connection.progress_handler(STEPS_PER_PROGRESS_REPORT.into(), Some(must_stop))?;
 
-        // After the largest rowid, SQLite would choose further ones at random.
+        // Reject a write that uses the largest rowid, because SQLite would then choose further ones
+        // at random.
         let observer = guard.clone();
         connection.update_hook(Some(move |_: Action, _: &str, table: &str, rowid: i64| {
             // SQLite's internal inserts into `sqlite_sequence` bypass this hook, so half of its

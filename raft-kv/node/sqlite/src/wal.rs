@@ -98,7 +98,7 @@ impl DatabaseFiles {
             scan_refs: Arc::default(),
         };
 
-        // The WAL and the marker file may be new.
+        // Sync the directory, because the WAL and the marker file may be new.
         OsFiles.sync_dir(dir)?;
         Ok(files)
     }
@@ -108,7 +108,8 @@ impl DatabaseFiles {
     pub(crate) fn sync(&mut self, writer: &Connection) -> Result<(), Failure> {
         self.check_writable()?;
 
-        // An image or a read that has blocked a checkpoint may have ended since the last batch.
+        // Retry an overdue checkpoint, because the image or read that blocked it may have ended
+        // since the last batch.
         if checkpoint(writer, "NOOP")?.total_frames >= CHECKPOINT_FRAMES {
             self.restart_wal(writer)?;
         }
@@ -134,9 +135,9 @@ impl DatabaseFiles {
         let has_images = Arc::strong_count(&self.image_refs) > 1;
         let should_pause = has_grown && !has_scans && !has_images;
 
-        // While the writer pauses, the reads of older states end, and new reads block nothing once
-        // the main file is complete. Retry instead of waiting once, because new reads can keep the
-        // awaited lock held.
+        // Pause the writer by retrying the checkpoint until the reads of older states have ended.
+        // New reads block nothing once the main file is complete. A single long wait could fail,
+        // because new reads can keep the awaited lock held.
         let deadline = Instant::now() + WRITER_PAUSE_MAX;
         self.restart_wal(writer)?;
         while should_pause && self.blocked_at_frames > 0 && Instant::now() < deadline {
@@ -152,21 +153,23 @@ impl DatabaseFiles {
     }
 
     fn restart_wal(&mut self, writer: &Connection) -> Result<(), Failure> {
-        // A WAL of the usual size is kept, because overwriting is faster than appending.
+        // Truncate only an oversized WAL, because overwriting a file is faster than appending to
+        // it.
         let is_large = self.wal.metadata()?.len() > 2 * CHECKPOINT_FRAMES * FRAME_BYTES;
         self.try_checkpoint(writer, if is_large { "TRUNCATE" } else { "RESTART" })
     }
 
     pub(crate) fn image(&mut self, writer: &Connection) -> Result<Image, Failure> {
-        // After a checkpoint, the image is mostly one file, which shares blocks with earlier
-        // images.
+        // Checkpoint first, so that the image is mostly the main file, which shares blocks with
+        // earlier images.
         self.try_checkpoint(writer, "TRUNCATE")?;
 
         let image = Image::new()
             .with_file(MAIN_FILE, self.main.clone(), self.main.metadata()?.len())
             .with_guard(self.image_refs.clone());
 
-        // A WAL that was copied completely is not needed, and the next commit may overwrite it.
+        // Leave a fully checkpointed WAL out of the image: it is not needed, and the next commit
+        // may overwrite it.
         let frames = checkpoint(writer, "NOOP")?;
         if frames.copied_frames == frames.total_frames {
             return Ok(image);
@@ -190,7 +193,8 @@ impl DatabaseFiles {
         self.try_checkpoint(writer, "TRUNCATE")?;
 
         if committed_frames(writer)? == 0 {
-            // SQLite removes the WAL and its index only if it may checkpoint on close.
+            // Allow a checkpoint on close, because only then does SQLite remove the WAL and its
+            // index.
             writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
             self.marker_file.remove()?;
         }
@@ -273,7 +277,8 @@ pub(crate) fn trim_uncommitted_frames(
 /// Runs `PRAGMA wal_checkpoint` in this mode. The mode `NOOP` only counts the frames.
 fn checkpoint(writer: &Connection, mode: &str) -> Result<CheckpointResult, Failure> {
     let frames = writer.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
-        // The counts are -1 if another process blocks the checkpoint.
+        // Read the counts as `u32`, which fails on the -1 that SQLite returns if another process
+        // blocks the checkpoint.
         let count = |column| row.get::<_, u32>(column).map(u64::from);
         Ok(CheckpointResult {
             was_blocked: row.get(0)?,

@@ -96,18 +96,20 @@ impl Writer {
 
         connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
-        // Without stable query plans, SQLite would prepare a statement again when the values of its
-        // parameters change.
+        // Enable stable query plans, or SQLite would prepare a statement again when the values of
+        // its parameters change.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
         connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100)?;
-        // A scan selects the rowid too, and must stay within SQLite's limit of 2,000 columns.
+        // Allow one column less than SQLite's limit of 2,000, because the content scan also selects
+        // the rowid.
         connection.set_limit(Limit::SQLITE_LIMIT_COLUMN, 1999)?;
 
         let guard = SqlGuard::install(&mut connection, ConnectionRole::Writer)?;
         let functions = DeterministicFunctions::install(&connection, &guard)?;
 
-        // The first statement loads the schema, which may need the functions installed above.
+        // Enable the WAL only now: this first statement loads the schema, which may need the
+        // functions installed above.
         crate::wal::enable_wal(&connection)?;
         schema::create_internal_tables(&connection)?;
         crate::metered_functions::install(&connection, &guard)?;
@@ -143,7 +145,8 @@ impl Writer {
             self.roll_back()?;
         }
 
-        // Only a change of `temp_store` closes the temporary database, and frees its file.
+        // If a migration has used the temporary database, toggle `temp_store`, the only way to
+        // close it and free its file.
         if self
             .guard
             .with_authorizer(|authorizer| std::mem::take(&mut authorizer.has_temporary_objects))
@@ -164,7 +167,8 @@ impl Writer {
             let command = decode(command).map_err(undecodable_command)?;
             let output = self.apply_command(command, &mut succeeded)?;
 
-            // Without a commit, each further rollback would repeat the same commands.
+            // End the transaction after a replay or many schema reloads. Without a commit, each
+            // further rollback would replay the same commands.
             if self.has_replayed_commands
                 || self.schema_reloads_in_transaction >= SCHEMA_RELOADS_PER_TRANSACTION_MAX
             {
@@ -266,7 +270,7 @@ impl Writer {
             }
         };
         self.extensions.panics.check()?;
-        // A failed statement leaves its schema change in the guard.
+        // Take the schema change that a failed statement may have left in the guard.
         progress.has_changed_schema |= self.guard.take_schema_change().is_some();
 
         let steps = u64::from(command.steps_max).saturating_sub(progress.steps_left);
@@ -274,7 +278,8 @@ impl Writer {
         match &result {
             Ok(_) => self.run_internal("RELEASE raft_sqlite_command")?,
             Err(ExecutionError::Rejected(_)) if self.connection.is_autocommit() => {}
-            // A rollback to a savepoint holds all changed pages in memory.
+            // Roll back the whole transaction for a large command, because a rollback to a
+            // savepoint holds all changed pages in memory.
             Err(ExecutionError::Rejected(_)) if may_be_large => {
                 self.connection.execute_batch("ROLLBACK")?;
             }
@@ -373,7 +378,7 @@ impl Writer {
         sqlite_version: &str,
         progress: &mut CommandProgress,
     ) -> Result<(), ExecutionError> {
-        // Several nodes may propose the same migration.
+        // Skip a migration that is already applied, because several nodes may propose the same one.
         match schema::applied_migration(&self.connection, number)? {
             Some(applied) if migration::is_same_script(&applied, script) => return Ok(()),
             Some(_) => return Err(Rejection::EditedMigration(number).into()),
@@ -409,7 +414,7 @@ impl Writer {
     ) -> Result<(), ExecutionError> {
         progress.output_bytes_left = None;
 
-        // Without the zero byte, SQLite would copy the rest of the script for each statement.
+        // Append a zero byte, or SQLite would copy the rest of the script for each statement.
         let script = format!("{script}\0");
         let mut statements = rusqlite::Batch::new(&self.connection, &script);
         while let Some(mut prepared) = self.prepare_guarded(|| statements.next())? {
@@ -421,7 +426,7 @@ impl Writer {
                 continue;
             }
 
-            // The authorizer has already checked each pragma.
+            // Skip the statement checks for a pragma, which the authorizer has already checked.
             if tokenizer::first_keyword(&sql) != "PRAGMA" {
                 self.check_statement(&prepared, &sql)?;
             }
@@ -485,7 +490,7 @@ impl Writer {
         prepared: &rusqlite::Statement<'_>,
         sql: &str,
     ) -> Result<(), ExecutionError> {
-        // A cached statement that has already run has passed these checks.
+        // Skip the checks for a cached statement that has already run, and so has passed them.
         if prepared.get_status(StatementStatus::Run) > 0 {
             return Ok(());
         }
@@ -564,8 +569,8 @@ impl Writer {
         }
         self.quota.check(&self.connection)?;
 
-        // If the statement has not written rows, `changes()` still describes the previous
-        // statement, or FTS5's internal writes.
+        // Read `changes()` only if the statement has written rows. Otherwise it still describes the
+        // previous statement, or FTS5's internal writes.
         if !changes_schema && self.connection.total_changes() != changes_before {
             statement_result.rows_affected = self.connection.changes();
         }
@@ -584,7 +589,8 @@ impl Writer {
         progress.has_changed_schema = true;
         self.connection.flush_prepared_statement_cache();
         self.refresh_virtual_tables()?;
-        // A new table of FTS5 takes part in rollbacks only after its first savepoint.
+        // Flush FTS5 with a savepoint, because a new FTS5 table takes part in rollbacks only after
+        // its first one.
         self.flush_fts5(progress)?;
 
         let (SchemaChange::AlterTable(table) | SchemaChange::CreateTable(table)) = &change else {
@@ -609,8 +615,8 @@ impl Writer {
             .map_err(ExecutionError::from_user_sql)?;
         sql_guard::check_column_names(&select)?;
 
-        // SQLite adds a generated column without computing it. If that fails for a row, so would
-        // each later scan of the database.
+        // After `ALTER TABLE`, read all rows to compute any new generated column, which SQLite adds
+        // without computing. A row that fails would otherwise fail each later scan.
         if matches!(change, SchemaChange::AlterTable(_)) {
             let mut rows = select.raw_query();
             while rows

@@ -199,7 +199,8 @@ impl Cluster {
         })
         .await?;
 
-        // The states were equal before, so a difference comes from the snapshot.
+        // Report a divergence as a failed snapshot installation, because the states were equal
+        // before.
         self.compare().await.map_err(|error| match error {
             ClusterError::Diverged(_) => ClusterError::Installation {
                 node: follower,

@@ -59,7 +59,8 @@ impl BackgroundRead {
                     continue;
                 };
 
-                // One revision may be larger than the memory.
+                // Stop at the size limit even within a revision, because one revision may be larger
+                // than the memory.
                 if bytes > bytes_max {
                     next = Position {
                         revision,
@@ -119,7 +120,7 @@ impl BackgroundRead {
 }
 
 impl Watcher {
-    /// The first change that the watcher has not passed.
+    /// The position in the history of the next change that the watcher must receive or skip.
     fn position(&self) -> Position {
         let revision = self.next_revision;
         let change_index = self.next_change_index;
@@ -224,7 +225,8 @@ impl<C: Ord + Copy> Watchers<C> {
             self.background.retrying = std::mem::take(&mut self.background.stalled);
         }
 
-        // All watchers of a node may be stalled, which is too much for one round.
+        // Retry only a limited number of stalled watchers in one round, because all of them may be
+        // stalled.
         for _ in 0..self.limits.work_max.div_ceil(super::MESSAGE_WORK) {
             let Some(id) = self.background.retrying.pop_first() else {
                 break;
@@ -238,7 +240,8 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some((id, ticket)) = self.background.in_progress.take() else {
             return;
         };
-        // The watch may have ended, and another one may have its id.
+        // Discard the result if the watch has ended. The ticket tells it from a new watch with the
+        // same id.
         let Some(watcher) = self
             .watchers
             .get_mut(&id)
@@ -247,7 +250,8 @@ impl<C: Ord + Copy> Watchers<C> {
             return;
         };
 
-        // After an error, the node fetches the file again, or knows that it is gone.
+        // After a read error, retry the watcher later. By then, the node fetches the history file
+        // again, or knows that it is gone.
         let Ok(WatchChunk { changes, next }) = result else {
             self.background.stalled.insert(id);
             return;
@@ -317,7 +321,8 @@ impl<C: Ord + Copy> Watchers<C> {
                 archive.check_available(store.history(), watcher.next_revision)
             };
             match available {
-                // Other watchers of the connection have filled its window meanwhile.
+                // Requeue the watcher as unsynced if other watchers have filled its connection's
+                // window meanwhile.
                 Ok(()) if !self.flow_control.has_capacity(id.0) => self.unsync(id, 0),
                 Ok(()) => {
                     self.background.in_progress = Some((id, watcher.queue_ticket));

@@ -20,7 +20,8 @@ use crate::fair_queue::FairQueue;
 /// Identifies a watch by its connection and the id of the request that started it.
 pub type WatchId<C> = (C, u64);
 
-/// A connection's window is at most the capacity left for all connections, divided by this.
+/// A connection's window is at most the free part of the node's in-flight limit, divided by this
+/// number.
 const WINDOW_DIVISOR: u64 = 16;
 
 /// The flow control state of all connections that have unsynced watchers or messages in flight.
@@ -129,8 +130,9 @@ impl<C: Ord + Copy> FlowControl<C> {
         self.in_flight_to(connection) <= self.window_bytes()
     }
 
-    /// Whether a client reads too slowly even for small messages. Other watches of its connection
-    /// may fill the window again and again, so this limit is higher.
+    /// Whether a client reads too slowly even for small messages: more than two windows are in
+    /// flight to it. One window would be too low, because other watches of the connection may keep
+    /// it full.
     pub(super) fn is_stuck(&self, connection: C) -> bool {
         self.in_flight_to(connection) > 2 * self.limits.window_bytes
     }
@@ -161,7 +163,7 @@ impl<C: Ord + Copy> FlowControl<C> {
         false
     }
 
-    /// Returns the unsynced watcher to serve next, and its user. Report the work for it with
+    /// Returns the unsynced watcher to serve next, and its user. Report the cost of serving it with
     /// [`add_work`](Self::add_work).
     pub(super) fn next_watcher(&mut self) -> Option<(Bytes, WatchId<C>)> {
         if !self.has_ready_watcher() {
@@ -177,7 +179,7 @@ impl<C: Ord + Copy> FlowControl<C> {
         Some((user, (connection, request_id)))
     }
 
-    /// Adds the work that a user has caused.
+    /// Charges a user for serving one of its watchers, for fair queueing.
     pub(super) fn add_work(&mut self, user: &Bytes, work: usize) {
         self.ready.add_work(user, work as u64);
     }
@@ -190,7 +192,8 @@ impl<C: Ord + Copy> FlowControl<C> {
             return false;
         };
 
-        // As long as messages are in flight, their bytes must be known.
+        // Forget the connection only when nothing is in flight to it, so that its bytes stay
+        // counted.
         if flow.unsynced.is_empty() && flow.in_flight_bytes == 0 && !flow.is_queued {
             self.flows.remove(&connection);
             return false;

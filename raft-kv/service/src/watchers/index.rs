@@ -8,7 +8,8 @@ use raft_kv_api::{Event, KeyRange};
 
 use super::MESSAGE_WORK;
 
-/// How many ranges can be compared with a key in one unit of work.
+/// Comparing a key with this many watched ranges costs as much as scanning one change of the
+/// history.
 const RANGES_PER_WORK_UNIT: usize = 8;
 
 /// Maps a changed key to its watchers: those of the key itself, of a prefix, or of a range.
@@ -41,7 +42,8 @@ impl<K: Ord + Copy> WatcherIndex<K> {
         match watched {
             KeyRange::Key(key) => add_to_set(&mut self.keys, key, watcher),
             KeyRange::Prefix(prefix) => {
-                // A lookup tries each length once, however many prefixes have it.
+                // Count the distinct prefixes of each length, because a lookup tries each length
+                // that is in use once.
                 if !self.prefixes.contains_key(prefix) {
                     *self.prefix_lengths.entry(prefix.len()).or_default() += 1;
                 }

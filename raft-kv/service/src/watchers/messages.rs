@@ -28,13 +28,14 @@ pub(super) fn split_into_messages(
 
     for change in changes {
         let revision = change.revision;
-        // Most changes have one event.
+        // Reserve space for one event, because most revisions have only one.
         let mut revision_events: Vec<Event> = Vec::with_capacity(1);
         for event in change.events {
             let event = strip_unwanted_previous(event, want_previous);
             let bytes = event_bytes(&event);
 
-            // A single event may be larger than the limit.
+            // Start a new message at the size limit, unless this one is empty: a single event may
+            // exceed the limit.
             if message_bytes + bytes > message_bytes_max && message_bytes > 0 {
                 // The rest of this revision follows in the next message.
                 let unfinished = !revision_events.is_empty();
@@ -76,7 +77,8 @@ fn strip_unwanted_previous(mut event: Event, want_previous: bool) -> Event {
         match &mut event {
             Event::Put { previous, .. } => *previous = None,
             Event::Deleted { previous } => {
-                // The key and the value share their memory.
+                // Copy the key, because it shares its allocation with the value and would keep it
+                // in memory.
                 previous.key = Bytes::copy_from_slice(&previous.key);
                 previous.value = Bytes::new();
             }

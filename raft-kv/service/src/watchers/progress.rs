@@ -100,7 +100,8 @@ impl<C: Ord + Copy> Watchers<C> {
             let mut idle = Vec::new();
             let of_connection = (connection, 0)..=(connection, u64::MAX);
             for (&(_, request_id), watcher) in self.watchers.range_mut(of_connection) {
-                // A busy watcher has received changes, which show its progress too.
+                // Report progress only to idle watchers. The changes that a busy watcher has
+                // received show its progress.
                 if !watcher.had_recent_changes && watcher.has_reached(self.synced_revision) {
                     idle.push(request_id);
                 }
@@ -129,8 +130,8 @@ impl<C: Ord + Copy> Watchers<C> {
         {
             work_left = work_left.saturating_sub(MESSAGE_WORK);
 
-            // A progress message promises that all changes up to its revision were sent, which does
-            // not hold for an unsynced watcher.
+            // Skip unsynced watchers, because a progress message promises that all changes up to
+            // its revision were sent.
             let watcher = self.watchers.get(&id);
             if watcher.is_some_and(|watcher| watcher.has_reached(self.synced_revision))
                 && !self.flow_control.is_stuck(id.0)

@@ -176,7 +176,7 @@ async fn read_keys(
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(());
         };
-        // The next possible key has an additional zero byte.
+        // Continue at the next possible key, which is the last key followed by a zero byte.
         from = [&last.key[..], &[0]].concat().into();
         limit = if page.encoded_len() < PAGE_TARGET_BYTES {
             limit * 2

@@ -81,7 +81,7 @@ pub async fn to_etcd(
         }
     }
 
-    // The remaining leases have no keys, but their clients may still renew them.
+    // Also grant the leases that have no keys, because their clients may still renew them.
     for (lease, ttl_ms) in ungranted_leases {
         grant_lease(etcd, lease, ttl_ms).await?;
     }

@@ -110,7 +110,8 @@ fn write_restore_report(
     }
 
     let address = options.cluster.get(&id).map_or("", String::as_str);
-    // Without TLS, a node listens only on its own machine, and cannot authenticate anybody.
+    // Suggest `--tls-dir` unless the node can do without TLS: on a loopback address, without
+    // authentication, and with no cluster to retire.
     let tls_flag =
         if is_loopback_address(address) && !restored.is_auth_enabled && options.retire.is_empty() {
             ""
@@ -119,7 +120,8 @@ fn write_restore_report(
         };
     let address = quote(address);
     let dir = quote_path(&options.data_dir);
-    // Only the store has revisions.
+    // Suggest `raft-kv serve` only for a backup of the store, which is the only kind with a
+    // revision.
     let start_command = match restored.revision {
         Some(_) => format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls_flag}"),
         None => format!("your application, as node {id} at {address} with the directory {dir}"),
@@ -187,7 +189,7 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
         }
     })?;
 
-    // The reader of standard output expects only the backup.
+    // Print the report to standard error if standard output carries the backup.
     let mut out: Box<dyn Write> = if to_stdout {
         Box::new(io::stderr())
     } else {

@@ -154,7 +154,7 @@ impl EtcdFlags {
             return Ok(None);
         };
 
-        // With a separate password, the name may have a colon.
+        // If the password is given separately, do not split the user name at a colon.
         let with_separate_password = self.password.as_deref().map(|password| (user, password));
         let Some((name, password)) = with_separate_password.or_else(|| user.split_once(':')) else {
             let message = "the user of etcd has no password; set ETCDCTL_PASSWORD";
@@ -190,7 +190,8 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
     } else {
         users_summary(&users)
     };
-    // Near the default storage quota, a restored cluster would soon reject new keys.
+    // Warn if the data takes over half of the default storage quota, because a restored cluster
+    // would soon reject new keys.
     if moved.state_bytes > ServerConfig::joining(0, "", "").state_max / 2 {
         let size = bytes_text(moved.state_bytes);
         text += &format!("the data takes {size}: start the nodes with a --state-max well above\n");
@@ -200,7 +201,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster\n"
     );
 
-    // The reader of standard output expects only the backup.
+    // Print the summary to standard error if standard output carries the backup.
     let _ = if is_stdout(out) {
         std::io::stderr().write_all(text.as_bytes())
     } else {

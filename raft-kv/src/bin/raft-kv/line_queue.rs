@@ -90,7 +90,7 @@ impl LineQueue {
 impl Write for &LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut state = self.state();
-        // The node must not wait for a slow reader.
+        // Drop the line if the queue is full, because the node must not wait for a slow reader.
         if state.lines.len() + line.len() <= QUEUE_BYTES_MAX {
             state.lines.extend_from_slice(line);
             self.changed.notify_all();

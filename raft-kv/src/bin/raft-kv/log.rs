@@ -147,7 +147,8 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open_inspection(&flags.dir)?;
     let format = flags.output;
 
-    // Only its engine can check a database. A state machine in memory has no files of its own.
+    // Reject the directory of a database, which only its engine can check. A state machine in
+    // memory has no files of its own.
     if let Some(kind) = state_kind(&flags.dir)
         && !matches!(kind, StateKind::Store | StateKind::Machine)
     {
@@ -184,7 +185,8 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
 fn state_kind(dir: &Path) -> Option<StateKind> {
     let identity = match peek_identity(dir) {
         Ok(identity) => identity?,
-        // The log segments also contain the directory's identity.
+        // If the identity cannot be read directly, take it from the log segments, which also
+        // contain it.
         Err(_) => Remains::scan(OsFiles, dir).ok()?.identity().to_vec(),
     };
     Some(wire::decode_identity(identity.into()).ok()?.kind)
@@ -327,7 +329,8 @@ fn verify_node_files(
     )?;
 
     let log = IntactLog {
-        // A node writes its members file some time after it has applied the first entry.
+        // Expect a members file only after a clean stop with a few committed entries, because a
+        // node writes it some time after it has applied the first entry.
         has_members_file: recovery.clean
             && disk
                 .as_ref()

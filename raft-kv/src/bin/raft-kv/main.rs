@@ -32,8 +32,8 @@ use flags::{Cli, CliCommand, LogCommand};
 use settings::Settings;
 use system::StopSignals;
 
-// Every put allocates and frees memory. With many clients, mimalloc is faster than the allocator
-// of glibc. See docs/decisions.md.
+// Uses mimalloc, which is faster than glibc's allocator when many clients put keys. See
+// docs/decisions.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -93,7 +93,8 @@ fn run() -> Result<(), Failure> {
     let cli = Cli::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
 
     match cli.verb {
-        // The configuration file may set more options.
+        // Ignore the parsed flags and load the settings again, because the configuration file may
+        // set more options.
         CliCommand::Serve(_) => {
             serve::serve(Settings::load().inspect_err(|_| warn_about_etcd_variables())?)
         }
@@ -105,7 +106,8 @@ fn run() -> Result<(), Failure> {
             Ok(())
         }
         CliCommand::Log(verb) => {
-            // The kernel does not end process 1 of a container by a signal that has no handler.
+            // Install signal handlers in process 1 of a container, which the kernel does not end by
+            // an unhandled signal.
             if std::process::id() == 1 {
                 exit_on_signal(|| "nothing was changed".into())?;
             }

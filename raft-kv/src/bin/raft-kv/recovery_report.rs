@@ -228,7 +228,8 @@ fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Re
         writeln!(out, "not given: {}", join_ids(&absent))?;
     }
 
-    // Each acknowledged write is on a majority, and any two majorities have a node in common.
+    // With the logs of a quorum, no acknowledged write is lost, because any two quorums have a node
+    // in common.
     if recovered.is_complete() {
         writeln!(
             out,

@@ -166,7 +166,8 @@ fn exit_status_for_start_error(error: &StartError) -> u8 {
     };
 
     match error {
-        // A certificate may be renewed, or a clock corrected. Then the service should start again.
+        // Do not treat TLS errors as wrong usage, so that the service is restarted: the certificate
+        // may be renewed, or the clock corrected.
         NodeStartError::Config(NodeConfigError::Tls(_) | NodeConfigError::TlsPermission(_)) => {
             EXIT_OTHER
         }
@@ -254,7 +255,8 @@ fn init_logging(settings: &Settings) -> Result<(), Failure> {
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
 
     let new_layer = || {
-        // Errors of the layer would go directly to standard error, which may block.
+        // Disable the layer's own error messages, which would go directly to standard error and may
+        // block.
         fmt::layer().log_internal_errors(false)
     };
     let log = new_layer().with_writer(|| &stderr::QUEUE);

@@ -141,7 +141,8 @@ fn server_config(flags: ServeFlags) -> Result<ServerConfig, Failure> {
     let cluster = flags.cluster.unwrap_or_default().0;
     let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
     let mut node = NodeConfig::new(id, data_dir, cluster);
-    // If systemd started this process, it probably starts the other nodes, too.
+    // Choose the hints for systemd if it started this process, because it probably starts the other
+    // nodes too.
     node.advisor = if std::env::var_os("NOTIFY_SOCKET").is_some() {
         advice::STORE_UNDER_SYSTEMD
     } else {

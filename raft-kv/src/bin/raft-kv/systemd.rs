@@ -75,8 +75,8 @@ impl Supervisor {
                 return;
             };
             let mut ticks = interval(timeout / 3);
-            // After a pause, many messages at once could fill the supervisor's queue. Then the next
-            // one, such as `STOPPING=1`, would be lost.
+            // Do not catch up on missed ticks after a pause. A burst of messages could fill the
+            // supervisor's queue, and the next one, such as `STOPPING=1`, would be lost.
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
             loop {
@@ -94,7 +94,7 @@ impl Supervisor {
 /// How long the supervisor waits for a `WATCHDOG=1` before it restarts the process.
 fn watchdog_timeout() -> Option<Duration> {
     let env_number = |name| env::var(name).ok()?.parse::<u64>().ok();
-    // A parent process may have its own watchdog, and pass its variables on.
+    // Ignore watchdog variables that were inherited from a parent process and are meant for it.
     let is_for_this_process =
         env_number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
     let timeout = Duration::from_micros(env_number("WATCHDOG_USEC")?);

@@ -245,7 +245,8 @@ impl AccessRules {
 
         let is_authenticated = match caller.token {
             Some(hash) => is_valid(hash),
-            // The certificate may be that of the removed user with this name.
+            // Reject a certificate with the name of a removed user, even if the name is in use
+            // again.
             None if self.was_removed(&caller.user) => false,
             None if caller.by_common_name => !self.is_admin(&caller.user),
             // A client without TLS has no user. It is accepted only while authentication is
@@ -287,8 +288,8 @@ impl AccessRules {
             Err(denied)
                 if !self.is_auth_enabled() && denied.action != DeniedAction::ChangeAccess =>
             {
-                // Without users, every request would be rejected, so the counts would be
-                // meaningless.
+                // Count the denial only if users are defined. Otherwise every request would count,
+                // which says nothing.
                 if !self.has_nothing_to_check() {
                     self.count_unauthorized(denied);
                 }
@@ -325,7 +326,7 @@ impl AccessRules {
             // The commands that a leader proposes by itself have no user.
             Requirement::Leader => user.is_empty(),
             _ if is_admin => true,
-            // The lease may have outlived the permissions of its owner.
+            // Require a known user too, because a lease may outlive the permissions of its owner.
             Requirement::OwnLease(lease) => granted.is_some() && owns_lease(lease),
             Requirement::KnownUser => granted.is_some(),
             Requirement::Read(keys) => granted.is_some_and(|granted| {
@@ -420,13 +421,15 @@ impl AccessRules {
                 DeniedAction::Read(keys) => Requirement::Read(RequestedKeys::Range(keys)),
                 DeniedAction::Write(keys) => Requirement::Write(RequestedKeys::Range(keys)),
                 DeniedAction::Anything => Requirement::KnownUser,
-                // No grant can allow the other actions, so their counts would stay forever.
+                // Drop the counts of other actions. No grant can allow them, so they would stay
+                // forever.
                 _ => return false,
             };
             !self.allows(user.as_bytes(), &|_| false, requirement)
         };
 
-        // With authentication enabled, such requests are rejected and not counted.
+        // Keep the counts only while authentication is disabled. Afterwards, such requests are
+        // rejected instead.
         if !self.is_auth_enabled() {
             let earlier = earlier.unauthorized();
             let kept = earlier.iter().filter(is_still_unauthorized);

@@ -76,8 +76,8 @@ impl Store {
             return visits;
         }
 
-        // The comparison may read whole values from the disk, however short the condition's value
-        // is.
+        // Also count the large values that are compared. They may be read whole from the disk,
+        // however short the condition's value is.
         let read = self
             .keys
             .range(&condition.keys)

@@ -137,7 +137,8 @@ impl<'a> DeclaredWrites<'a> {
                 .get(after.key())
                 .expect("a command must declare each key that it sets");
 
-            // In a transaction, the value and the lease may come from different steps.
+            // Check the value and the lease separately, because they may come from different steps
+            // of a transaction.
             assert!(
                 writes
                     .iter()

@@ -20,7 +20,7 @@ impl Execute for SetAccess {
             return CommandReply::Rejected(Rejection::AccessChanged { version });
         }
 
-        // The leader has validated the document before proposing it.
+        // Decode the document without validating it, which the leader did before proposing it.
         let Ok(access) = self.access() else {
             return CommandReply::Rejected(Rejection::AccessUnreadable);
         };
@@ -34,8 +34,8 @@ impl Execute for SetAccess {
             return CommandReply::AccessSet(version);
         }
 
-        // A user who is both defined and removed is a new user with an old name. Removing a user
-        // and reusing the name takes two separate changes.
+        // Reject a document that removes a user and defines the same name. Reusing a name takes two
+        // separate changes.
         let mut removed = access.removed.difference(&store.rules.access().removed);
         if let Some(name) = removed.find(|name| access.users.contains_key(*name)) {
             return CommandReply::Rejected(Rejection::UserNotRemoved(name.clone()));

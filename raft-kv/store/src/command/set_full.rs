@@ -13,7 +13,8 @@ impl Execute for SetFull {
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let before = store.full_mark.replace(*self);
-        // Keys may have been deleted since the leader proposed this command.
+        // Check at once whether the rejected write fits, because keys may have been deleted since
+        // the leader proposed this command.
         store.clear_full_mark_if_write_fits();
         CommandReply::AlarmSet {
             changed: store.full_mark != before,
@@ -22,7 +23,8 @@ impl Execute for SetFull {
 }
 
 impl Store {
-    /// Clears the full mark if the rejected write would fit now.
+    /// Stops reporting the store as full if the write that was rejected for lack of space would fit
+    /// now.
     pub(crate) fn clear_full_mark_if_write_fits(&mut self) {
         if self
             .full_mark

@@ -97,7 +97,7 @@ impl Store {
     /// Subtracts the keys that a read-only transaction visits from `left`. `None` if it may visit
     /// more.
     fn visits_left_after(&self, transaction: &Transaction, left: usize) -> Option<usize> {
-        // A comparison of a range may read many large values.
+        // Treat a condition on a range as over the limit, because it may read many large values.
         if !transaction.conditions.iter().all(Condition::is_for_one_key) {
             return None;
         }
@@ -222,7 +222,8 @@ impl<'a> TransactionExecution<'a> {
     /// Executes a put on the draft. Returns the previous key-value, if the put requests it.
     fn put(&mut self, store: &Store, put: &Put) -> Result<Option<KeyValue>, Rejection> {
         let before = self.draft.item(&store.keys, &put.key);
-        // A kept value may be copied, and the copy uses memory until the command ends.
+        // Charge the previous value to the reply budget if it is returned or kept. A kept value may
+        // be copied, and the copy uses memory until the command ends.
         if let Some(before) = before.filter(|_| put.want_previous || put.keep_value) {
             self.reply_budget
                 .reserve(before.key(), before.value_len())?;

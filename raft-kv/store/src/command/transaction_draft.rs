@@ -64,7 +64,8 @@ impl TransactionDraft {
     }
 
     pub(super) fn delete(&mut self, keys: &KeyRange) {
-        // Otherwise, `apply` would put these keys after the deletion.
+        // Drop the draft's earlier puts in this range, or `apply` would put these keys after the
+        // deletion.
         let put: Vec<Bytes> = self
             .puts_in_range(keys)
             .map(|(key, _)| key.clone())
@@ -163,7 +164,8 @@ impl TransactionDraft {
             changes.push((step, KeyChange { before, after }));
         }
 
-        // The changes of a single step are in order, and a deletion may have very many.
+        // Skip the merge for a single step: its changes are already in order, and a deletion may
+        // have very many.
         if self.step_count > 1 {
             merge_changes_by_key(&mut changes);
         }

@@ -248,7 +248,7 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
         child.len -= split_off.len;
 
         self.insert_at(at + 1, split_off);
-        // After a split at the end, the new child is tiny, and the next child may be small too.
+        // Try to merge the new child with the next one, because a split at the end leaves it tiny.
         self.merge_with_next(at + 1);
         Some(at + 1)
     }
@@ -270,7 +270,8 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
             }
         }
 
-        // The children at both ends of the removed range may be small now, or have new neighbours.
+        // Merge the children at both ends of the removed range, which may be small now or have new
+        // neighbours.
         for at in (first.saturating_sub(1)..at).rev() {
             self.merge_with_next(at);
         }

@@ -52,7 +52,8 @@ pub struct KeyChange {
 impl KeyChange {
     /// The approximate memory that this change retains, in bytes.
     fn retained_bytes(&self) -> u64 {
-        // The new item counts when a later change replaces it. Until then, it counts as a key.
+        // Count only the old item. The new item counts as a current key until a later change
+        // replaces it.
         CHANGE_OVERHEAD_BYTES + self.before.as_ref().map_or(0, Item::counted_bytes)
     }
 
@@ -444,8 +445,8 @@ impl History {
         let mut new = RevisionChanges::new(revision, events.into(), old.totals_before);
         new.runs = without_sorted_keys(&old.runs);
         let freed = old.retained_bytes - new.retained_bytes;
-        // A revision's size is the difference between its totals and the next revision's, which
-        // stay unchanged.
+        // Shrink this revision's size by raising the total before it. The size is the difference
+        // from the next revision's total, which stays unchanged.
         new.totals_before.size_bytes += freed;
 
         if revision >= self.first_replicated {

@@ -12,12 +12,14 @@ use raft_kv_api::{KeyRange, Revision};
 use super::{History, KeyChange};
 use crate::item::Item;
 
-/// A long run ends with the revision that brings it to this number of changes.
+/// A long run (an indexed group of revisions that a search can skip) ends at this number of
+/// changes.
 const LONG_RUN_CHANGES: usize = 4096;
-/// A short run ends with the revision that brings it to this number of changes.
+/// A short run (an indexed group of revisions that a search can skip) ends at this number of
+/// changes.
 const SHORT_RUN_CHANGES: usize = 64;
 
-/// A lookup in a run is as much work as visiting this number of changes.
+/// Looking up keys in a [`RevisionRun`] costs as much as visiting this number of changes.
 const LOOKUP_WORK: usize = 8;
 
 /// The long run and the short run that start at a revision. Each is `None` unless such a run is
@@ -40,7 +42,8 @@ impl RevisionRun {
     }
 }
 
-/// A run to which new revisions are still added.
+/// A group of consecutive revisions that is still growing, and becomes a [`RevisionRun`] when it
+/// ends.
 #[derive(Clone, Copy)]
 pub(super) struct OpenRun {
     first: Revision,
@@ -69,7 +72,7 @@ pub struct SearchStep<'a> {
     pub changes: &'a [KeyChange],
     /// The revision at which the search continues.
     pub next_revision: Revision,
-    /// The work of the step, as a number of visited changes.
+    /// The cost of the step, as a number of visited changes.
     pub work: usize,
 }
 
@@ -183,7 +186,7 @@ impl History {
                 break;
             }
 
-            // The first revision of the run may have left the memory already.
+            // Attach the run to its first revision, unless that revision is no longer in memory.
             let position = open.first.checked_sub(self.first_in_memory);
             let first = position.and_then(|position| self.revisions.get_mut(position as usize));
             if let Some(slot) = first.and_then(|first| first.runs.get_mut(level)) {

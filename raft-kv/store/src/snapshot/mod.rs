@@ -507,7 +507,8 @@ fn read_keys(
         let lease_exists = lease == 0 || store.leases.get(lease).is_some();
         from.check(lease_exists, "it lives by a lease that is not there")?;
 
-        // The snapshot does not list the keys of a lease, because each key names its lease.
+        // Bind the key to its lease here, because the snapshot does not list the keys of each
+        // lease.
         store.leases.move_key(item.key(), 0, lease);
         let ascends = store.keys.push_if_ascending(item);
         from.check(ascends, "the keys do not ascend")?;

@@ -118,7 +118,8 @@ impl LockHolder {
         task: CommandSpec<'_>,
         mut held_until: watch::Receiver<HeldUntil>,
     ) -> io::Result<LockHolder> {
-        // If the watchdog is killed, this process has to end the command.
+        // Become the parent of orphans, so that this process can end the command if the watchdog
+        // dies.
         adopt_orphans()?;
         let (ours, theirs) = StdUnixStream::pair()?;
 
@@ -147,7 +148,8 @@ impl LockHolder {
 
         let until = *held_until.borrow_and_update();
         let order = HolderMessage::SetDeadlines(deadlines(until, task.ttl));
-        // If the watchdog has ended already, `serve_watchdog` notices it.
+        // Ignore a send error: if the watchdog has ended, `exchange_watchdog_messages` notices
+        // that.
         let _ = send_with_descriptor(&ours, &to_line(order), io::stdin());
         ours.set_nonblocking(true)?;
 
@@ -171,11 +173,12 @@ impl LockHolder {
             let mut bytes = [0; 256];
             tokio::select! {
                 changed = self.held_until.changed(), if !is_lost => {
-                    // The sender is dropped only after the lock is lost.
+                    // Treat a closed channel as a lost lock, because the sender is dropped only
+                    // after the loss.
                     let until = changed.ok().and_then(|()| *self.held_until.borrow_and_update());
                     is_lost = until.is_none();
-                    // If the key of the lock was deleted, the lock is lost before its lease
-                    // expires.
+                    // If the lock is lost, move its expiry to now: deleting its key ends it before
+                    // its lease expires.
                     self.lock_expiry = until.unwrap_or_else(|| self.lock_expiry.min(Moment::now()));
                     self.send(HolderMessage::SetDeadlines(deadlines(until, self.ttl)));
                 }
@@ -218,7 +221,8 @@ impl LockHolder {
                 let reason = match cause {
                     EndCause::Exit => EndReason::Exited(status),
                     EndCause::Deadline => EndReason::LockLost,
-                    // This holder is not gone, so the connection between the two has failed.
+                    // The watchdog has lost its connection to this live holder. Treat that like a
+                    // killed watchdog.
                     EndCause::HolderGone => EndReason::WatchdogKilled,
                 };
                 Some(CommandEnd {
@@ -233,7 +237,7 @@ impl LockHolder {
     /// job: the command gets the terminal when it reads from it, and both stop and continue
     /// together.
     fn on_command_stopped(&mut self, signal: Signal) {
-        // Without a terminal, there is no shell that controls jobs.
+        // Leave the command stopped if there is no terminal, and so no shell with job control.
         let (Some(terminal), Some(group)) = (&self.terminal, self.group) else {
             return;
         };
@@ -297,7 +301,8 @@ impl LockHolder {
             .wait()
             .is_ok_and(|status| status.signal().is_some());
         let Some(group) = self.group else {
-            // The watchdog starts no command after this time.
+            // Compute the SIGTERM deadline, after which the watchdog would not have started the
+            // command.
             let terminate = deadlines(Some(self.lock_expiry), self.ttl).terminate;
             let reason = if was_killed {
                 EndReason::WatchdogKilled
@@ -306,7 +311,8 @@ impl LockHolder {
             } else {
                 EndReason::NotStarted
             };
-            // A killed watchdog may have started the command without reporting it.
+            // Assume that the command may run if the watchdog was killed before it could report a
+            // start.
             let is_group_gone = !was_killed;
             return CommandEnd {
                 reason,

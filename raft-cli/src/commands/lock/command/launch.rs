@@ -72,7 +72,7 @@ pub(super) fn execute(parent: &OsStr, argv: &[OsString]) -> ExitCode {
     {
         return report_exec_failure(EXIT_FAILED, executable, &error.into());
     }
-    // The watchdog may have ended before the parent death signal was set.
+    // Exit if the watchdog has already ended, before the parent death signal was set.
     if getppid() != Some(parent) {
         return ExitCode::from(EXIT_FAILED);
     }

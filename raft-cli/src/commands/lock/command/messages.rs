@@ -108,7 +108,7 @@ pub(super) fn send_with_descriptor(
 
     let bytes = [IoSlice::new(line.as_bytes())];
     let sent = sendmsg(socket, &bytes, &mut control, SendFlags::empty())?;
-    // A short line always fits the buffer of a new socket.
+    // Treat a partial send as an error, because a short line always fits a new socket's buffer.
     if sent == line.len() {
         Ok(())
     } else {

@@ -92,7 +92,7 @@ impl LockRequest {
     ) -> ExitResult {
         let signals =
             Signals::catch_forwarded().map_err(|error| io_failure("catch signals", error))?;
-        // Signals that arrive from now on are also in `signals`, so none is missed.
+        // Release the lock and exit if a signal has already arrived. Later signals go to `signals`.
         if let Some(signal) = early_signals.try_next() {
             lock.release().await?;
             return Ok(exit_status_of_signal(signal));
@@ -126,7 +126,8 @@ impl LockRequest {
         };
 
         let released = match (is_group_gone, reason) {
-            // A process may still run, so the lock is held until its lease expires.
+            // Do not release the lock while a process may still run. The lock ends when its lease
+            // expires.
             (false, _) => {
                 mem::forget(lock);
                 Ok(())
@@ -152,7 +153,8 @@ impl LockRequest {
 
         match reason {
             EndReason::Exited(status) => {
-                // The command has succeeded, even if the lock is only free when its lease expires.
+                // Only print a failed release, and keep the command's exit status. The lease will
+                // expire.
                 if let Err(error) = released {
                     Failure::from(error)
                         .without_json_error()
@@ -216,7 +218,7 @@ async fn report_renewals(lock: &Lock, renewals: &watch::Sender<HeldUntil>) {
         }
         tokio::select! {
             () = lock.renewed() => {}
-            // `renewed` misses a renewal that came before it was called.
+            // Also poll, because `renewed` misses a renewal that came before it was called.
             () = sleep(RENEWAL_CHECK_INTERVAL) => {}
         }
     }

@@ -70,7 +70,8 @@ pub(super) fn run(argv: &[OsString], kill_at_once: bool) -> ExitCode {
             watchdog.supervise();
             ExitCode::SUCCESS
         }
-        // The holder notices that the command was not started.
+        // Exit quietly if the command was not started. The holder notices the missing start
+        // message.
         Ok(None) => ExitCode::SUCCESS,
         Err(error) => {
             let _ = writeln!(io::stderr(), "error: cannot start the command: {error}");
@@ -92,8 +93,7 @@ fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> 
     };
     holder.set_nonblocking(true)?;
 
-    // The holder may have been paused since it got the lock. A command must not start when it would
-    // have to end.
+    // Do not start the command after its SIGTERM deadline, which passes if the holder was paused.
     if Moment::now() >= deadlines.terminate {
         return Ok(None);
     }
@@ -189,7 +189,8 @@ impl Watchdog {
             if let Some(cause) = self.final_cause(now) {
                 let killed = ProcessStatus::Signaled(Signal::KILL.as_raw());
                 return self.send_to_holder(WatchdogMessage::Ended {
-                    // Without a status, the command hangs although it was killed.
+                    // Report SIGKILL if there is no exit status, because the killed command still
+                    // hangs.
                     status: self.status.unwrap_or(killed),
                     cause,
                     gone: self.group.is_gone(),
@@ -218,7 +219,7 @@ impl Watchdog {
     fn kill_if_due(&mut self, now: Moment) {
         if let Some(termination) = &mut self.termination
             && termination.killed_at.is_none()
-            // With a new deadline, SIGKILL can only be sent earlier.
+            // Use the earlier of the two SIGKILL times, so that a renewal cannot postpone the kill.
             && now >= termination.kill_at.min(self.deadlines.kill)
         {
             self.group.signal(Signal::KILL);
@@ -226,7 +227,7 @@ impl Watchdog {
         }
     }
 
-    /// Returns why the command has ended, when there is nothing left to do.
+    /// Returns why the command has ended, once its process group is gone or hangs despite SIGKILL.
     fn final_cause(&self, now: Moment) -> Option<EndCause> {
         let termination = self.termination.as_ref()?;
         // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
@@ -247,13 +248,14 @@ impl Watchdog {
             Some(_) => GROUP_CHECK_INTERVAL,
         };
         let timeout = Timespec {
-            // Both intervals are shorter than a second.
+            // Leave the seconds at 0, because both check intervals are shorter than a second.
             tv_sec: 0,
             tv_nsec: time.as_nanos().try_into().unwrap_or(0),
         };
 
         let mut sources = vec![PollFd::new(&self.signals, PollFlags::IN)];
-        // A closed socket is always readable, so `poll` would not wait.
+        // Poll the holder's socket only while it is open, because a closed socket is always
+        // readable.
         if !self.is_holder_gone {
             sources.push(PollFd::new(&self.holder, PollFlags::IN));
         }
@@ -294,7 +296,8 @@ impl Watchdog {
         match parse_message(line) {
             // New deadlines do not cancel a termination that has begun. SIGKILL still follows.
             Some(HolderMessage::SetDeadlines(deadlines)) => self.deadlines = deadlines,
-            // After the deadline, a signal such as SIGCONT must not let the command do more work.
+            // Forward signals only before the SIGTERM deadline, so that SIGCONT cannot resume the
+            // command later.
             Some(HolderMessage::Forward(signal)) if Moment::now() < self.deadlines.terminate => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     self.group.signal(signal);

@@ -123,7 +123,8 @@ impl<E: AppError> Endpoint<E> {
 
     /// Whether the request to start a stream still waits in the node's queue.
     pub(super) fn is_stream_queued(&self, request_id: u64) -> bool {
-        // A node of 0.1.0 does not say that it has accepted a stream.
+        // Always false for a node of release 0.1.0, which does not confirm that it accepted a
+        // stream.
         self.protocol >= ProtocolVersion::V3 && request_id > self.newest_served_id
     }
 
@@ -202,7 +203,7 @@ impl<E: AppError> Endpoints<E> {
             }
         }
 
-        // Former members are only needed as long as they are connected.
+        // Remove the addresses of former members, unless they are still connected.
         for index in 0..self.slots.len() {
             self.remove_unused(index);
         }

@@ -80,7 +80,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Sends a read to the leader, because a follower has not served it in time.
     pub(super) fn redirect_late_read_to_leader(&mut self, now: Time, key: RequestKey, id: u64) {
-        // The read may have gone to the leader already.
+        // Do nothing if the read has already gone to the leader.
         let Some(&attempt) = self.attempts.get(&id).filter(|attempt| !attempt.to_leader) else {
             return;
         };

@@ -32,7 +32,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     pub fn on_forwarding_failed(&mut self, connection: ConnectionId) {
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
-            // The direct attempt may hang for seconds, so the next hint starts another one.
+            // Let the next leader hint start another forwarded attempt, because the direct attempt
+            // may hang for seconds.
             endpoint.route = Route::Unknown;
         }
     }
@@ -116,7 +117,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let since = *endpoint.cut_off_since.get_or_insert(now);
-        // Streams continue on the next connection, but requests for this endpoint would fail.
+        // Stay connected while requests are in flight, which would fail. Streams can simply resume.
         let has_requests = endpoint.in_flight > endpoint.stream_count;
         if now >= since + self.config.suspect_after * CUT_OFF_TIMEOUT_FACTOR && !has_requests {
             let state = endpoint.state.clone();

@@ -17,7 +17,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let has_pending = self.has_requests_queued_for_leader() || self.in_flight > 0;
         let is_leader_suspect = self.leader_suspect_at().is_some_and(|at| now >= at);
         (has_pending && (self.leader.is_none() || is_leader_suspect))
-            // Stale reads and streams can use any node.
+            // Stale reads and streams can use any node, so they need discovery only without a
+            // connection.
             || ((!self.stale_reads.is_empty() || self.streams.has_streams_to_start())
                 && !self.endpoints.is_any_connected())
     }
@@ -156,7 +157,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let is_leader = status.is_leader();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             let knows_leader = is_leader || status.leader.is_some();
-            // A partitioned node either does not know a leader or does not apply new entries.
+            // Record contact with the cluster if the node knows a leader and applies new entries. A
+            // partitioned node fails one of these checks.
             if knows_leader && status.applied >= endpoint.required_applied {
                 endpoint.cluster_contact_at = now;
             }
@@ -166,7 +168,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         // A term has only one leader, but a node may be known under several addresses. Keep the
         // current connection to the leader, or all requests on it would have to be sent again.
         let is_leader_known = self.leader.is_some_and(|leader| leader.term == status.term);
-        // A former leader may not know yet that it was replaced.
+        // Ignore a leader of an older term, which may not know yet that it was replaced.
         if is_leader && status.term >= self.leader_term && !is_leader_known {
             self.set_leader(KnownLeader {
                 endpoint: index,
@@ -179,8 +181,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         if self.needs_leader_discovery(now) {
             self.follow_leader_hint(index, status.leader.as_ref());
-            // A restarted node that cannot reach the others does not know which membership is
-            // committed. But the newest one in its log is in its status.
+            // Connect to the members of the newest membership in the node's log. A restarted node
+            // that cannot reach the others does not know which membership is committed.
             for member in &status.members {
                 self.connect_if_new(&member.address);
             }
@@ -192,7 +194,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(leader) = leader else { return };
         self.connect_if_new(&leader.address);
 
-        // A leader names itself too, perhaps by another address.
+        // Skip the hint if it comes from the leader, which names itself, perhaps by another
+        // address.
         let is_leader = self.leader.is_some_and(|leader| leader.endpoint == from);
         if !is_leader && let Some(index) = self.endpoints.find(&leader.address) {
             self.connect_with_forwarding(index, Some(from));
@@ -272,7 +275,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
         }
 
-        // The same node can lead on a connection to another of its addresses.
+        // Forget the leader only if this was its connection: it may be connected at another
+        // address.
         if self
             .leader
             .is_some_and(|leader| leader.connection == connection)
@@ -319,7 +323,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 None
             }
             AttemptPurpose::RegisterSession => {
-                // If the session was opened nevertheless, it expires without use.
+                // Abandon the registration. If the session was opened nevertheless, it expires
+                // unused.
                 self.session = Session::None;
                 None
             }
@@ -344,7 +349,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .leader
             .is_some_and(|leader| leader.connection == connection);
         let is_busy = endpoint.in_flight > 0 || !endpoint.requests_awaiting_connection.is_empty();
-        // During leader discovery, every connection can help.
+        // Keep all connections during leader discovery, because each of them can help.
         !is_leader
             && !is_busy
             && !self.needs_leader_discovery(now)

@@ -331,7 +331,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        // A connection to another cluster counts too, because it shows that the TLS settings work.
+        // Record the connection even if it leads to another cluster: it shows that the TLS settings
+        // work.
         self.was_connected = true;
         self.credentials_rejected_since = None;
         if self.is_other_cluster(cluster) {
@@ -361,7 +362,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         self.schedule_refresh(now);
         self.forward_awaited_connections();
-        // This node may know the leader.
+        // Ask the newly connected node who leads, if the client is looking for the leader.
         if self.needs_leader_discovery(now) {
             self.probe_status(now, index);
         }
@@ -427,7 +428,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .attempts
             .get(&request_id)
             .map(|attempt| attempt.purpose);
-        // Streams have queues of their own.
+        // Handle the requests of streams separately, because they have their own queues.
         if let Some(purpose @ (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream)) = purpose {
             self.stream_not_sent(now, request_id, purpose, rejection);
             return self.run_due_work(now);
@@ -436,12 +437,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(attempt) = self.drop_attempt(request_id) else {
             return;
         };
-        // The queue of the connection is full, so another attempt would fail at once.
+        // Back off: the connection's queue is full, so another attempt would fail at once.
         self.back_off_leader_requests(now);
         if let AttemptPurpose::Request(key) = attempt.purpose {
             match rejection {
                 Some(error) => self.fail(key, Cause::Rejected(error)),
-                // A retry would find the connection's queue still full.
+                // Fail a request for one endpoint, because a retry would find the queue still full.
                 None if self.is_for_one_endpoint(key) => {
                     let state = EndpointState::Lost("the request was not sent".to_owned());
                     self.fail(key, Cause::Endpoint(state));
@@ -449,7 +450,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 None => self.requeue(key, false),
             }
         } else if attempt.purpose == AttemptPurpose::RegisterSession {
-            // The next write registers again.
+            // Reset the session, so that the next write registers one again.
             self.session = Session::None;
         }
 
@@ -579,7 +580,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.mark_maybe_applied(key, attempt.is_some());
                 self.fail(key, cause);
             } else {
-                // Only reads have a timer before their deadline.
+                // A timer before the deadline belongs to a slow read. Re-arm it, and try another
+                // node.
                 self.set_timer(key, deadline);
                 match attempt {
                     Some(id) if self.is_linearizable_read(key) => {
@@ -595,7 +597,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn deadline_cause(&self, key: RequestKey) -> Cause<P::Error> {
         let open = self.requests.get(&key);
         match open.and_then(|open| open.submission.address()) {
-            // The state of the request's endpoint is more informative than "deadline passed".
+            // For a request to one endpoint, report that endpoint's state instead of "deadline
+            // passed".
             Some(address) => {
                 let endpoint = self
                     .endpoints
@@ -684,7 +687,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
 
         if let Some(id) = open.attempt {
-            // Without the attempt, a late response is ignored.
+            // Drop the attempt, so that a late response is ignored.
             self.drop_attempt(id);
         }
 

@@ -43,7 +43,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         use EndpointState::{TlsMismatch, Unidentified, Unreachable};
         let states = || self.endpoints.iter().map(|endpoint| &endpoint.state);
         !self.was_connected
-            // Without a TLS mismatch, the nodes may just not be running yet.
+            // Require at least one TLS mismatch. Otherwise, the nodes may just not be running yet.
             && states().any(|state| matches!(state, TlsMismatch(_)))
             && states().all(|state| {
                 matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_))
@@ -99,7 +99,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.cluster_id = cluster;
         }
         let is_foreign = self.cluster_id != cluster;
-        // The cluster of this client still exists, whichever other clusters respond.
+        // A node of the client's own cluster proves that the cluster was not replaced.
         if !is_foreign {
             self.only_other_clusters_since = None;
         }
@@ -110,7 +110,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// is permanent. A request for one endpoint is exempt, and ends with the state of that
     /// endpoint.
     pub(super) fn fail_pending_if_permanent(&mut self, now: Time, state: &EndpointState<P::Error>) {
-        // Other clusters do not matter while a node of this one is connected.
+        // Start the timer for a replaced cluster only if no node of the own cluster is connected.
         if *state == EndpointState::OtherCluster && !self.endpoints.is_any_connected() {
             self.only_other_clusters_since.get_or_insert(now);
         }

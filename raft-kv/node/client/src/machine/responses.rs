@@ -28,7 +28,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return self.on_address_announcement(now, connection, &response);
         }
 
-        // Even a late response shows that the node works.
+        // Record that the node is responsive, even if the attempt has already ended.
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             endpoint.silent_since = None;
@@ -41,7 +41,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(&attempt) = self.attempts.get(&request_id) else {
             return;
         };
-        // A faulty node must not respond to a request that was sent to another one.
+        // Ignore a response on the wrong connection, which only a faulty node would send.
         if attempt.connection != connection {
             return;
         }
@@ -58,7 +58,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         if let AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream = attempt.purpose {
-            // A stream has many responses to one request.
+            // Keep the attempt of a stream, because one request gets many responses.
             self.on_stream_response(now, request_id, attempt, response);
             return self.run_due_work(now);
         }
@@ -75,7 +75,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.on_status(now, attempt.endpoint, connection, &status);
                 self.disconnect_if_cut_off(now, attempt.endpoint, &status.members);
             }
-            // A node that has not caught up since its start may be unable to authenticate the user.
+            // Treat `NotNow` as a sign of a node that is cut off: until it has caught up since its
+            // start, it may be unable to authenticate the user.
             (AttemptPurpose::Probe, Err(error @ RequestError::NotNow(_))) => {
                 self.on_probe_error(attempt.endpoint, error);
                 self.disconnect_if_cut_off(now, attempt.endpoint, &[]);
@@ -137,7 +138,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             (Submission::Read { read, stale }, Reply::App(reply)) if read.expects_reply(&reply) => {
                 if *stale {
-                    // Any node may have served a stale read, so the reply says nothing about the
+                    // Reset only the backoff of stale reads: their replies say nothing about the
                     // leader.
                     self.stale_backoff.reset();
                 } else if attempt.to_leader {
@@ -149,7 +150,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.reset_leader_backoffs();
                 self.complete_with_reply(key, header, reply);
             }
-            // These nodes were asked by their address, and need not lead.
+            // Keep the leader backoffs: these nodes were asked by address, and need not lead.
             (Submission::ReadNode { read, .. }, Reply::App(reply))
                 if read.expects_reply(&reply) =>
             {
@@ -229,7 +230,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let number = open.number;
         let maybe_applied = open.maybe_applied;
 
-        // Another write may have noticed the expiry first, and then a new session may be open.
+        // Discard the session only if it is the expired one. Another write may have replaced it.
         if let (Session::Open(session), Some(number)) = (&self.session, number)
             && session.id() == number.session
         {
@@ -262,7 +263,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn complete_with_reply(&mut self, key: RequestKey, header: Header, reply: Reply<P>) {
-        // Later stale reads must not return an older state.
+        // Remember the applied index, so that later stale reads do not return an older state.
         self.highest_applied_seen = self.highest_applied_seen.max(header.applied);
         self.complete(key, RequestOutcome::Replied { header, reply });
     }
@@ -318,7 +319,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         }
 
-        // The leader itself responds to the requests that were already sent.
+        // Fail only the queued requests. The leader itself responds to those that were already
+        // sent.
         let queues = [
             &self.new_writes,
             &self.retried_writes,
@@ -393,7 +395,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // All other errors reject the request itself, or its user.
             error => match key {
                 Some(key) => self.fail(key, Cause::Rejected(error)),
-                // The user may not open a session, so it may not write.
+                // The session's registration was denied, so fail all writes that wait for it.
                 None if error.is_denial() => {
                     for key in std::mem::take(&mut self.new_writes) {
                         self.fail(key, Cause::Rejected(error.clone()));

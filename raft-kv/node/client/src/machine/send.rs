@@ -59,7 +59,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Session::Open(session) if session.has_capacity() => self.new_writes.first(),
             _ => None,
         };
-        // Keys rise, so the lowest one is the oldest.
+        // Choose the oldest request, which has the lowest key.
         [new_write, self.retried_writes.first(), self.reads.first()]
             .into_iter()
             .flatten()
@@ -84,7 +84,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             to_leader: true,
         };
 
-        // The session belongs to this user.
+        // Register the session in the name of the client's user.
         let register = Command {
             principal: self.config.user.clone(),
             ..Command::register_session()
@@ -147,7 +147,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     ) -> Command<P::Operation> {
         let principal = self.config.user.clone();
         let first_outstanding = match &self.session {
-            // Only the end of a session has no operation.
+            // A write without an operation is the request to end the session.
             _ if operation.is_none() => {
                 return Command {
                     principal,
@@ -202,7 +202,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
             let timeout = open.stale_retry_after;
             self.start_attempt(now, attempt, request);
-            // If this node is slow, another one gets the request.
+            // Set the timer after which a slow read is retried on another node.
             self.set_timer(key, now + timeout);
         }
     }

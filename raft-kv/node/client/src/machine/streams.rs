@@ -219,7 +219,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let request = Request::App(open.cursor.start_request());
 
             if let Some(endpoint) = self.endpoints.get_mut(index) {
-                // Without streams, the endpoint was not checked.
+                // Start the liveness checks with the endpoint's first stream.
                 if endpoint.stream_count == 0 {
                     endpoint.cluster_contact_at = now;
                     endpoint.next_stream_check_at = now + self.config.stream_check;
@@ -239,7 +239,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 open.attempt = Some(id);
             }
 
-            // A node of 0.1.0 does not say that it has accepted a stream.
+            // Presume that a node of release 0.1.0 accepts the stream, because it sends no
+            // confirmation.
             let endpoint = self.endpoints.get(index);
             if endpoint.is_some_and(|endpoint| endpoint.protocol < ProtocolVersion::V3)
                 && let Some(open) = self.streams.by_key.get_mut(&key)
@@ -295,11 +296,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 (Err(RequestError::Busy | RequestError::NotNow(_)), _) => {
                     self.retry_stream_close_later(now, request_id);
                 }
-                // No confirmation follows a rejection, such as for a revoked token.
+                // The stream has ended. After an error, such as a revoked token, no confirmation
+                // follows.
                 (Err(_), _) | (Ok(_), Some(StreamReplyKind::Ended)) => {
                     self.drop_attempt(request_id);
                 }
-                // The stream is ending. The next attempt receives these changes again.
+                // Ignore replies while the stream is closing. The next attempt receives these
+                // changes again.
                 (Ok(_), _) => {}
             }
             return;
@@ -314,7 +317,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Ok(_), Some(StreamReplyKind::Started)) => self.on_stream_accepted(now, key),
             (Ok(Reply::App(reply)), Some(kind)) => {
                 self.highest_applied_seen = self.highest_applied_seen.max(response.header.applied);
-                // A node that is cut off has no new changes.
+                // New changes prove contact with the cluster, because a node that is cut off has
+                // none.
                 if kind == StreamReplyKind::Changes
                     && let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
                 {
@@ -326,7 +330,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Err(error), _) => {
                 self.drop_attempt(request_id);
                 if self.count_rejection(key, &error) {
-                    // This stream's rejections should not delay the next stream.
+                    // Reset the backoff, so that this stream's rejections do not delay the next
+                    // stream.
                     self.streams.backoff.reset();
                     return self.end_stream(key, Cause::Rejected(error));
                 }
@@ -369,7 +374,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         reply: &P::Reply,
     ) {
         for request_id in request_ids {
-            // A faulty node must not speak for the streams of another node.
+            // Accept the reply only for streams on this connection, in case the node is faulty.
             if let Some(attempt) = self.attempts.get(request_id)
                 && attempt.connection == connection
                 && let AttemptPurpose::Stream(key) = attempt.purpose
@@ -509,7 +514,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.probe_status(now, index);
             }
 
-            // A node that works may still lack the history that a stream needs.
+            // Move silent streams even from a working node, which may lack the history that they
+            // need.
             let silence_timeout = self.config.stream_silence;
             self.move_streams(now, index, |endpoint, request_id, last_reply_at| {
                 now >= last_reply_at + silence_timeout && !endpoint.is_stream_queued(request_id)
@@ -525,7 +531,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
 
         if endpoint.probe_id.is_some() {
-            // The node is working on the requests before the status request.
+            // Keep waiting while the node still responds to requests sent before the status
+            // request.
             if now < endpoint.last_served_at + self.config.stream_check * FAILED_CHECKS_MAX {
                 return;
             }

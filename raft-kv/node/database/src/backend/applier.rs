@@ -29,11 +29,11 @@ pub(super) struct Applier {
     /// The replies that the replica has not taken yet, each with the index of its entry.
     replies: VecDeque<(Index, Applied<EntryReply>)>,
     is_running: bool,
-    /// Whether the replica has asked for an entry that the database lacks.
+    /// Whether the replica waits for the reply to an entry that the database has not applied yet.
     is_awaited: bool,
     /// The backoff after the last batch has failed on a full disk.
     disk_full: Option<Backoff>,
-    /// The entry that this release cannot apply.
+    /// The entry whose command this release does not know, with the error that will stop the node.
     unknown_command: Option<(LogId, Fatal)>,
 }
 
@@ -52,7 +52,7 @@ impl Applier {
             .map(|backoff| backoff.cause.reason.as_str())
     }
 
-    /// Lets the replica ask for the next entry again.
+    /// Ends the replica's wait for a reply, so that it polls for the next entry's reply again.
     pub(super) fn wake_replica(&mut self) {
         self.is_awaited = false;
     }
@@ -126,8 +126,8 @@ impl Applier {
             .cloned()
             .collect();
         if entries.is_empty() {
-            // Nothing is left to apply, so a batch that reported a full disk has committed after
-            // all.
+            // Clear the full-disk error: with no entry left to apply, the failed batch must have
+            // committed after all.
             self.disk_full = None;
             return;
         }

@@ -60,7 +60,8 @@ impl Offers {
         healthy: Option<AppliedPosition>,
         now: u64,
     ) -> Option<Object> {
-        // Only a database that names its cluster can be verified by the receiver.
+        // Offer nothing until the database has a cluster id, which the receiver needs to verify the
+        // image.
         let position = healthy.filter(|position| position.cluster != ClusterId::UNKNOWN)?;
 
         let readable = match name {
@@ -111,7 +112,8 @@ impl Offers {
             JobKind::DropImage(offered).start(context);
         }
 
-        // A member that has to wait asks again.
+        // Clear the request even if no image can be created now, because the waiting member repeats
+        // it.
         let is_image_requested = std::mem::take(&mut self.is_image_requested);
         if is_image_requested && is_healthy && !self.is_preparing && self.images.len() < IMAGES_MAX
         {

@@ -15,10 +15,10 @@ use crate::erased_database::Failure;
 use crate::image_transfer::Offer;
 use crate::records::AppliedPosition;
 
-/// Work on the database, for another thread.
+/// A database operation that the backend passes to a worker thread.
 pub struct Job(pub(crate) JobKind);
 
-/// The result of a [`Job`].
+/// The result that a worker thread returns to the backend for a [`Job`].
 pub struct JobResult(pub(crate) JobOutcome);
 
 pub(crate) enum JobKind {
@@ -89,8 +89,8 @@ impl JobKind {
         context.start_job(self.lane(), Job(self));
     }
 
-    /// Returns the lane, and so the thread, that runs the job. Only jobs that commands wait for
-    /// anyway share the lane that applies commands.
+    /// Returns the lane, and so the thread, that runs the job. A job shares the thread that applies
+    /// commands only if commands have to wait for that job anyway.
     fn lane(&self) -> Lane {
         match self {
             Self::Apply { .. } | Self::Sync => Lane::StateWrite,
@@ -122,7 +122,8 @@ impl JobResult {
 }
 
 impl JobOutcome {
-    /// Returns the notice that tells the node's status whether the state was saved, if any.
+    /// Returns the notice, if any, that reports a successful or failed database write for the
+    /// node's status.
     pub(super) fn notice(&self) -> Option<Notice> {
         match self {
             Self::Synced(Err(failure))

@@ -59,7 +59,8 @@ pub struct DatabaseBackend {
     pub(crate) write_backup: Option<Arc<WriteBackup>>,
     /// The replica's applied index. The database may be ahead of it.
     replica_applied: Index,
-    /// The versions that were in force when the database was last open.
+    /// The cluster version and the toolkit version that were active when the database was last
+    /// open.
     versions: FormatVersions,
     database: DatabaseState,
     task: Task,
@@ -77,7 +78,7 @@ pub struct DatabaseBackend {
     backoff: Option<Backoff>,
     /// Whether the disk has recorded that the node belongs to a cluster.
     has_cluster: bool,
-    /// The time of the last `poll` since the node has belonged to a cluster, in ticks.
+    /// The time of the last `poll`, in ticks. It advances only once the node belongs to a cluster.
     now_ticks: u64,
 }
 
@@ -180,7 +181,8 @@ impl DatabaseBackend {
         }
     }
 
-    /// Tells the host how a corrupt database may be used, given the responses of the other members.
+    /// Decides whether a corrupt database may still serve reads or apply commands, based on whether
+    /// other members have an intact copy, and tells the host.
     fn update_allowed_usage(&mut self, context: &Context<'_>) {
         let ReplacementHistory {
             unhealthy_members,
@@ -319,8 +321,8 @@ impl DatabaseBackend {
         let has_state = healthy.is_some_and(|position| position.applied.index >= needed_index);
         self.needs_image = !has_state && (self.database.is_open() || self.corruption().is_some());
 
-        // The database may have caught up from the log meanwhile. Installing an older image would
-        // then lose entries.
+        // Cancel the replacement if the database has caught up from the log meanwhile. Installing
+        // an older image would lose entries.
         let can_cancel =
             matches!(&self.task, Task::Replacing(attempt) if !attempt.has_closed_database());
         if has_state && can_cancel {
@@ -332,7 +334,8 @@ impl DatabaseBackend {
             Task::Idle => {}
         }
 
-        // The database is closed after a failed replacement, or if the disk was full at startup.
+        // Reopen a closed database, unless it is too corrupt to open. It is closed after a failed
+        // replacement, or if the disk was full at startup.
         let can_open = self
             .corruption()
             .is_none_or(|corruption| corruption.possible_usage > UsageLevel::Nothing);
@@ -468,7 +471,8 @@ impl DatabaseBackend {
                 .corrupt_images
                 .min(CORRUPT_IMAGE_BACKOFF_TIMEOUTS_MAX);
         }
-        // A backoff would abort the snapshot transfer before the snapshot's sources are asked.
+        // Retry at once with the sources of an incoming snapshot. A backoff would abort the
+        // snapshot transfer before they are asked.
         if self.has_new_sources(context) && failure.fault != Fault::Full {
             timeouts = 0;
         }
@@ -510,7 +514,7 @@ impl DatabaseBackend {
 
 impl Backend for DatabaseBackend {
     type Output = EntryReply;
-    /// A snapshot contains nothing of the database.
+    /// Empty, because a snapshot file holds none of the database's content.
     type Image = ();
     /// The state of a snapshot is only an index, up to which the database has applied all entries.
     type State = Index;
@@ -531,7 +535,8 @@ impl Backend for DatabaseBackend {
             is_waiting_for_job: self.applier.is_awaited(),
             is_applying: self.applier.is_running(),
             applies_on_thread: true,
-            // The core limits the entries that wait for the database.
+            // Report no backlog, because the Raft core already limits the entries that wait for the
+            // database.
             has_write_backlog: false,
             is_blocked,
             is_unusable: self.has_cluster && (is_blocked || !self.database.is_healthy()),
@@ -552,7 +557,8 @@ impl Backend for DatabaseBackend {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
-            // Another version of the application may scan the same content differently.
+            // Use the application's version as the hash format, because another version may hash
+            // the same content differently.
             hash_format: self.host.release.version_max.into(),
             defers_snapshots: false,
         }
@@ -633,8 +639,8 @@ impl Backend for DatabaseBackend {
         let healthy = self.database.healthy_position();
         let object = ObjectName::decode(name).and_then(|name| {
             match self.offers.object(name, healthy, self.now_ticks) {
-                // A node that waits for an image does not catch up, so other members must not wait
-                // for it.
+                // Respond `Unhealthy` if this node needs an image itself. It will not catch up, so
+                // other members must not wait for it.
                 None | Some(Object(ObjectKind::OfferResponse(OfferResponse::Behind(_))))
                     if self.needs_image && matches!(name, ObjectName::Offer { .. }) =>
                 {
@@ -707,7 +713,8 @@ impl Backend for DatabaseBackend {
         if !context.is_cluster_durable() {
             return;
         }
-        // A crash may have interrupted a replacement, and left staged files to remove.
+        // On the first poll, schedule the removal of staged files that a crash during a replacement
+        // may have left.
         if !self.has_cluster {
             self.has_cluster = true;
             self.schedule_staged_removal(context);

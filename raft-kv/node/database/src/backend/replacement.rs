@@ -19,8 +19,8 @@ use crate::erased_database::Failure;
 use crate::image_transfer::{MANIFEST_CHUNK_BYTES, ObjectName, Offer, OfferResponse, block_id};
 use crate::records::AppliedPosition;
 
-/// How long a thread that reads a whole database counts as making progress, in election timeouts.
-/// This applies both on this node and on the source. After that time, its disk is assumed to hang.
+/// How long a read of a whole database may take, on this node or on the source, before the disk is
+/// assumed to hang. The unit is election timeouts.
 const FULL_READ_TIMEOUTS_MAX: u64 = 1800;
 
 pub(super) struct Replacement {
@@ -226,7 +226,8 @@ impl Replacement {
             Some(OfferResponse::Preparing | OfferResponse::Ready(_)) => {
                 unhealthy_members.remove(&source);
             }
-            // An unhealthy member also responds like this between its own attempts to get an image.
+            // Leave the source's health unchanged: an unhealthy member may also be behind or silent
+            // between its own attempts to get an image.
             Some(OfferResponse::Behind(_)) | None => {}
         }
     }
@@ -256,8 +257,8 @@ impl Replacement {
                 Stage::HashingLocalFiles(now)
             }
             Some(OfferResponse::Ready(_) | OfferResponse::Preparing) if now < gives_up_at => pause,
-            // Under load, each follower is behind its leader. Giving up on a member that is
-            // catching up would let a corrupt database serve reads.
+            // Keep a lagging source that is catching up, and ask it again later. Under load every
+            // follower lags, and giving up would let a corrupt database serve reads.
             Some(OfferResponse::Behind(_)) | None
                 if self.stalled_ticks(now) < context.repair_timeout_ticks() =>
             {

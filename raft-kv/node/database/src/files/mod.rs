@@ -43,8 +43,8 @@ impl<F: Files> DatabaseFiles<F> {
         let open = || {
             self.finish_replacement()?;
 
-            // A new database is staged first, like a fetched one. So a database without metadata
-            // records was never created by a node.
+            // Create a new database in the staging directory, and then install it like a fetched
+            // one. So a crash never leaves a database without metadata records.
             if folder.list(&folder.current)?.is_empty() {
                 folder.clear_staged()?;
                 host.create(&folder.staged)?;
@@ -157,14 +157,16 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
     /// Scrubs the database with a full scan. The scan ignores the scrub's rate limit, because most
     /// engines cannot reuse the space of old pages while a scan runs.
     fn scrub(&self, (): &(), depth: ScrubDepth<'_>) {
-        // Only the storage engine knows which files must exist.
+        // Skip a scrub that only checks for missing files, because only the storage engine knows
+        // which files must exist.
         let ScrubDepth::Content(progress) = depth else {
             return;
         };
 
         match self.scan(&|| false) {
             Ok(()) => progress.add_files(1),
-            // The backend learns of corruption from the host.
+            // Only log the failure. The scan has recorded any corruption in the host, where the
+            // backend finds it.
             Err(failure) => warn!(error = failure.reason, "cannot check the database"),
         }
     }

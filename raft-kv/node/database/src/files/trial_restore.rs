@@ -112,7 +112,8 @@ impl<F: Files> DatabaseFiles<F> {
         let (image, position) = self.host.image(needed_index)?;
         let dir = self.trial_dir(&image)?;
 
-        // A flush tells the client that the backup makes progress, and fails if it has left.
+        // Flush the output at each cancellation check. That shows progress to the client, and fails
+        // if the client has disconnected.
         let out = RefCell::new(out);
         let is_cancelled = || {
             self.trial_restores
@@ -147,8 +148,8 @@ impl<F: Files> DatabaseFiles<F> {
         match CopyLocation::choose(bytes, free_in_data_dir, free_bytes(&env::temp_dir()))? {
             CopyLocation::DataDirectory => Ok(self.folder.trial.clone()),
             CopyLocation::Temporary => {
-                // Creating the directory fails if another user has taken its name. The inner
-                // directory is private.
+                // Create the outer directory exclusively, which fails if another user has taken its
+                // name. The copy goes into a private directory inside it.
                 let outer = &self.trial_restores.temp_dir;
                 fs::create_dir(outer).map_err(|error| {
                     io::Error::other(format!("cannot create {}: {error}", outer.display()))
@@ -198,8 +199,8 @@ impl<F: Files> DatabaseFiles<F> {
     ) -> Result<(), Failure> {
         match self.scan_copy(dir, applied, is_cancelled) {
             Err(failure) if failure.fault == Fault::Corrupt => {
-                // If the live database is corrupt too, the host records that, and the node replaces
-                // the database.
+                // Scan the live database too. If it is also corrupt, the host records that, and the
+                // node replaces it.
                 let _ = self.scan(is_cancelled);
                 Err(Failure::corrupt(format_args!(
                     "it would not restore: {}; transfer leadership, and try again",
@@ -218,7 +219,8 @@ impl<F: Files> DatabaseFiles<F> {
     ) -> Result<(), Failure> {
         let mut copy = self.host.load(dir)?;
 
-        // An engine treats a corrupt journal as the result of a crash, and drops the rest of it.
+        // Check that the copy has lost no entries: an engine takes a corrupt journal for the result
+        // of a crash, and silently drops the rest of it.
         let copy_applied = copy.metadata.position().applied;
         if copy_applied != applied {
             return Err(Failure::corrupt(format_args!(

@@ -93,7 +93,7 @@ impl<F: Files> DatabaseWorker<F> {
             Some(Ok(applied)) => return Ok(JobOutcome::Applied(Box::new(applied))),
             Some(Err(failure)) => match failure.fault {
                 Fault::Full => Some(failure),
-                // The host has recorded the corruption.
+                // Do not stop for corruption: the host has already recorded it for the backend.
                 Fault::Corrupt => None,
                 Fault::Other => return Err(Fatal::Database(failure.reason)),
             },
@@ -185,8 +185,9 @@ impl<F: Files> DatabaseWorker<F> {
             .inspect_err(|failure| {
                 warn!(error = failure.reason, "cannot replace the database");
 
-                // After a failed sync, the page cache may show data that the disk lacks. On a full
-                // disk, the log needs the space.
+                // Discard the staged files after a failed sync, because the page cache may show
+                // data that the disk lacks. Also discard them on a full disk, where the log needs
+                // the space.
                 if (syncs && !is_cancelled()) || failure.fault == Fault::Full {
                     self.remove_staged();
                 }

@@ -31,7 +31,7 @@ pub fn write_draft<F: Files>(
         is_cancelled,
     };
 
-    // The state machine may write in small chunks.
+    // Buffer the output, because the state machine may write in small chunks.
     let mut out = io::BufWriter::with_capacity(64 << 10, out);
     write(&mut out)?;
     out.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -134,7 +134,7 @@ pub fn restore<D: BackendFiles<F>, F: Files>(
     };
     catch_panic(|| backend_files.load(from, state))?;
 
-    // Unread bytes would be missing from the state, so this replica would diverge.
+    // Fail if the state machine has left bytes unread, because this replica would diverge.
     let unread_bytes = io::copy(&mut reader.by_ref().take(1), &mut io::sink())?;
     if unread_bytes > 0 {
         let what = "the state machine did not read its whole snapshot";

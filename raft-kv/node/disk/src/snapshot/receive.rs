@@ -38,7 +38,8 @@ impl<F: Files> Receiver<F> {
     ) -> BlockWriteResult {
         self.try_write(file, cluster, blocks)
             .unwrap_or_else(|error| {
-                // The next attempt begins at the start of the file.
+                // Discard the partial file, because the next attempt begins at the start of the
+                // file.
                 self.discard();
                 write_failure(&error)
             })
@@ -71,7 +72,8 @@ impl<F: Files> Receiver<F> {
             return Ok(BlockWriteResult::Blocks(blocks.len()));
         }
 
-        // The checksums are right, but the file may belong to another cluster.
+        // Check the header of the complete file: despite correct checksums, it may belong to
+        // another cluster.
         let (head, parts) = wire::read_head_and_ids(&mut draft.open()?)?;
         self.head = Some(check_cluster(check_head(head, file)?, cluster)?);
         Ok(BlockWriteResult::Complete { parts })
@@ -103,7 +105,8 @@ fn write_failure(error: &io::Error) -> BlockWriteResult {
 }
 
 fn check_cluster(head: SnapshotHead, cluster: ClusterId) -> io::Result<SnapshotHead> {
-    // The cluster id is a hash of the first membership, so both must match.
+    // Compare both the stored cluster id and the hash of the first membership, which defines the
+    // id.
     if head.cluster == cluster && wire::cluster_id(&head.initial_membership) == cluster {
         return Ok(head);
     }

@@ -71,8 +71,8 @@ fn read_sessions(
     let (sessions, kind) = read.map_err(|error| read_error(input.path, error))?;
     match kind {
         StateKind::Machine | StateKind::Database => Ok((sessions, kind, reader)),
-        // A copy of the bytes cannot restore the store, because a restore must increase its
-        // revision.
+        // Reject a backup of the key-value store: restoring it must increase its revision, which is
+        // impossible without decoding it.
         StateKind::Store => Err(BackupError::OtherKind {
             file: input.path.to_owned(),
             kind,

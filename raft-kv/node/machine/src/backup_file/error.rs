@@ -179,7 +179,7 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         return BackupError::Io { file, what };
     };
 
-    // `SnapshotReader` wraps its own errors in `io::Error`.
+    // Unwrap a `SnapshotReadError`, which `SnapshotReader` passes inside an `io::Error`.
     let inner = match inner.downcast::<SnapshotReadError>() {
         Ok(error) => return BackupError::from_snapshot_error(path, *error),
         Err(inner) => inner,
@@ -202,7 +202,7 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
 }
 
 impl fmt::Debug for BackupError {
-    /// Formats the message, because a `main` that returns the error prints it in this way.
+    /// Prints the `Display` message, because a `main` that returns an error prints it with `Debug`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }

@@ -54,8 +54,8 @@ impl<'a> BackupInput<'a> {
             io::ErrorKind::NotFound => BackupError::Missing { file: path.into() },
             _ => io_error(path, &error),
         };
-        // Standard input cannot be opened by its path if it is a socket, or belongs to another
-        // user, as in a container.
+        // Use the existing handle of standard input. Opening it by path fails if it is a socket, or
+        // belongs to another user, as in a container.
         let file = if path == Path::new("-") || path == Path::new("/dev/stdin") {
             system::stdin()
         } else {
@@ -141,8 +141,8 @@ impl<'a> BackupInput<'a> {
 
         let mut wrappers = WRAPPER_FORMATS.into_iter();
         match wrappers.find(|(offset, magic, ..)| has_magic(*offset, magic)) {
-            // Corruption may have changed the first byte of a backup to the magic byte of a
-            // wrapper.
+            // Report a compressed, encrypted or archived file only if the rest of the backup magic
+            // is absent. Otherwise it is a backup with a corrupt first byte.
             Some((_, _, description, command)) if !has_magic(1, b"LOG-SNP") => {
                 BackupError::Wrapped {
                     file,

@@ -69,7 +69,7 @@ pub struct Backup<S> {
     pub head: SnapshotHead,
     /// The identity of the file. Files with equal identities have equal content.
     pub file: SnapshotFile,
-    /// The state.
+    /// The state machine's content in the backup.
     pub state: S,
 }
 
@@ -113,7 +113,8 @@ impl<S: BackupContent> Backup<S> {
 
     fn decode(input: &BackupInput<'_>) -> Result<Self, BackupError> {
         match Self::decode_content(input) {
-            // The checksums still show whether the file is complete and intact.
+            // If only a newer release can decode the content, still verify the checksums, to report
+            // whether the file is intact.
             Err(BackupError::Newer(mut newer)) => {
                 let reader = input.reader()?;
                 let file = file_identity(&reader);

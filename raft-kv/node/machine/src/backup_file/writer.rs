@@ -68,7 +68,7 @@ impl From<BackupError> for BackupWriteError {
 }
 
 impl fmt::Debug for BackupWriteError {
-    /// Formats the message, because a `main` that returns the error prints it in this way.
+    /// Prints the `Display` message, because a `main` that returns an error prints it with `Debug`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -165,8 +165,8 @@ impl BackupWriter {
             });
         }
 
-        // An earlier process with the same process id may have been killed. `create_new` below does
-        // not follow links of other users.
+        // Remove a temporary file left by a killed process with the same process id. `create_new`
+        // below then follows no symbolic link that another user has planted.
         let _ = fs::remove_file(&temp_path);
         let mut options = system::private_file();
         options.read(true).write(true).create_new(true);
@@ -235,7 +235,8 @@ impl BackupWriter {
             }
         };
 
-        // Another process may have created the file meanwhile.
+        // Check again that the target may be written, because another process may have created it
+        // meanwhile.
         if let Ok(metadata) = self.path.symlink_metadata()
             && !(force && metadata.is_file())
         {
@@ -349,8 +350,8 @@ impl Write for BackupWriter {
 
 impl Drop for BackupWriter {
     fn drop(&mut self) {
-        // After `finish`, the temporary file no longer exists. Other errors have been reported
-        // already.
+        // Remove the temporary file, and ignore errors: after `finish` it no longer exists, and
+        // other failures have been reported already.
         if let BackupTarget::File { temp_path, .. } = &self.target {
             let _ = fs::remove_file(temp_path);
         }

@@ -19,12 +19,14 @@ pub(crate) use value::{hash_value, is_unordered};
 pub struct BuildInfo {
     /// Identifies the executable, and the state machine in it.
     pub id: u64,
-    /// See [`StateMachine::output_shape`](crate::StateMachine::output_shape).
+    /// A hash for each component of the state machine's output type, from
+    /// [`StateMachine::output_shape`](crate::StateMachine::output_shape).
     pub output_shape: Vec<u64>,
 }
 
 impl BuildInfo {
-    /// Whether each output of an earlier build would have the same hash in this one.
+    /// Whether the output type is compatible with that of an `earlier` build, so that each of that
+    /// build's command outputs keeps its hash.
     #[must_use]
     pub fn has_output_shape_of(&self, earlier: &Self) -> bool {
         let mut parts = earlier.output_shape.iter();
@@ -41,15 +43,15 @@ const MIX_CONSTANTS: [u64; 4] = [
     0xd6e8_feb8_6659_fd93,
 ];
 
-/// The kind of an item. Items of different kinds have different hashes, even if their fields are
-/// equal. A state machine numbers its own kinds, and leaves out the three numbers here.
+/// A tag that seeds the hash of an item of the state, so that items of different kinds differ even
+/// if their fields are equal. A state machine numbers its own kinds, and must avoid 2, 3 and 4.
 #[derive(Clone, Copy, Debug)]
 pub struct HashItemKind(pub u64);
 
 impl HashItemKind {
     pub(crate) const SESSION: Self = Self(2);
     pub(crate) const REPLY: Self = Self(3);
-    /// A whole state, whose fields are the hashes of its parts.
+    /// The kind for hashing a whole state from the hashes of its parts.
     pub const WHOLE_STATE: Self = Self(4);
 }
 
@@ -63,7 +65,7 @@ impl ItemHash {
         Self(folded_multiply(MIX_CONSTANTS[0], kind.0 ^ MIX_CONSTANTS[1]))
     }
 
-    /// Adds a number.
+    /// Mixes a 64-bit number into the hash.
     #[must_use]
     pub const fn word(self, word: u64) -> Self {
         Self(folded_multiply(
@@ -72,7 +74,7 @@ impl ItemHash {
         ))
     }
 
-    /// Adds a byte string.
+    /// Mixes a byte string into the hash.
     #[inline]
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Self {

@@ -11,8 +11,8 @@ use raft_core::{Index, LogId};
 use super::Checksum;
 use crate::{StateMachine, StateSnapshot, read_while_writing};
 
-/// The approximate total size of the restored copies of a small state. A set of two elements needs
-/// many copies to show that its order is random.
+/// The byte budget for the copies that are restored to test whether a state's hash is stable. A
+/// small state gets many copies, because a set of two elements often has the same order by chance.
 const COPIES_TOTAL_BYTES: usize = 256 << 10;
 const COPIES_MIN: usize = 2;
 const COPIES_MAX: usize = 24;
@@ -30,7 +30,7 @@ pub struct StateScanResult {
     pub bytes: u64,
 }
 
-/// The state at one moment, to be hashed by another thread.
+/// A snapshot of the state machine, which a background thread hashes for the divergence check.
 pub struct StateScan<M> {
     at: LogId,
     snapshot: StateSnapshot,

@@ -114,7 +114,7 @@ fn trace_component<T: DeserializeOwned>(path: &[usize]) -> Option<TypeComponent>
         field_hash: 0,
         name: "",
     };
-    // The application's `Deserialize` may panic on a sample value.
+    // Catch panics, because the application's `Deserialize` may panic on a placeholder value.
     match catch_unwind(|| T::deserialize(tracer).err()) {
         Ok(Some(TraceStop::Reached(component))) => Some(component),
         _ => None,
@@ -200,7 +200,7 @@ enum ComponentKind {
     Text,
     Json,
     Float64,
-    /// Wider floats round differently.
+    /// An `f32`. It is distinct from `Float64`, because wider floats round differently.
     Float32,
     Optional,
     Newtype,
@@ -219,9 +219,9 @@ type Names = &'static [Name];
 /// A deserializer that follows a path into a type, and fails with the component at its end.
 #[derive(Clone, Copy)]
 struct Tracer<'a> {
-    /// The child to enter at each level.
+    /// The position of the child to enter at each nesting level of the type.
     path: &'a [usize],
-    /// Identifies the innermost field or variant.
+    /// The hash that identifies the innermost field or variant on the path.
     field_hash: u64,
     name: Name,
 }
@@ -298,7 +298,8 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     scalars!(Text: deserialize_bytes deserialize_byte_buf);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, TraceStop> {
-        // The types of `serde_json` cannot be traced, but the application cannot edit them either.
+        // Treat a `serde_json` type as one opaque component. It cannot be traced, but the
+        // application cannot edit it either.
         if type_name::<V::Value>().starts_with("serde_json::") {
             return Err(self.stop::<V>(ComponentKind::Json, 0));
         }
@@ -378,7 +379,8 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         match self.enter_named::<V>(ComponentKind::Enum, variants) {
             Ok(variant) => visitor.visit_enum(variant),
             Err(TraceStop::Reached(mut component)) => {
-                // A new name with an alias is a renamed variant, whose values have other hashes.
+                // Let an enum gain variants without changing its shape, unless it has aliases: a
+                // new name may then be a renamed variant, whose values have other hashes.
                 if !has_aliases(variants, visitor) {
                     component.fixed_children = 0;
                 }

@@ -36,7 +36,7 @@ pub(crate) fn is_unordered<T>() -> bool {
     const TYPES: [&str; 4] = ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
     const MODULES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
 
-    // The compiler evaluates this check for the common `Vec` at compile time.
+    // Return early for the common `Vec`. The compiler evaluates this check at compile time.
     if type_name::<T>().starts_with("&alloc::vec::Vec<") {
         return false;
     }
@@ -44,7 +44,7 @@ pub(crate) fn is_unordered<T>() -> bool {
     let mut paths = type_name::<T>()
         .split('<')
         .map(|path| path.trim_start_matches('&'));
-    // An iterator adapter has the order of its first type parameter.
+    // Skip iterator adapters, which have the order of their first type parameter.
     let collection = paths.find(|path| !path.starts_with("core::iter::"));
     collection.is_some_and(|path| {
         TYPES.iter().any(|name| path.ends_with(name))
@@ -55,7 +55,7 @@ pub(crate) fn is_unordered<T>() -> bool {
 /// Whether `T` is an `IndexMap`, which keeps the order in which its keys were inserted.
 pub(super) fn is_index_map<T>() -> bool {
     let name = type_name::<T>();
-    // The compiler evaluates this check for the standard maps at compile time.
+    // Return early for the standard maps. The compiler evaluates this check at compile time.
     if name.starts_with("&alloc::") || name.starts_with("&std::") {
         return false;
     }

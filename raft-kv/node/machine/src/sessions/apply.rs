@@ -52,7 +52,8 @@ pub fn decode_entry_content(
         )));
     }
 
-    // A leader never appends a command that needs a newer cluster version than the current one.
+    // Fail on a command that needs a newer cluster version than the current one. A correct leader
+    // never appends one.
     if header.cluster_version > in_force.cluster {
         return Err(apply_error(&format_args!(
             "its command needs cluster version {}, and {} is in force; a member runs a release that is too new for this cluster",
@@ -67,7 +68,8 @@ pub fn decode_entry_content(
 }
 
 impl SessionTable {
-    /// The toolkit version in force. It is kept here, because every kind of state has sessions.
+    /// The current toolkit version, which covers the formats that this library adds to any state
+    /// machine. The session table stores it, because every kind of state has one.
     #[must_use]
     pub fn toolkit_version(&self) -> u8 {
         self.toolkit_version
@@ -90,12 +92,12 @@ impl SessionTable {
         }
 
         self.skip(at.index);
-        // Two leaders may have proposed versions. The higher one counts.
+        // Never lower the version: two leaders may have proposed different upgrades.
         self.toolkit_version = self.toolkit_version.max(version);
         Ok(EntryReply::Machine(Encoded::default()))
     }
 
-    /// The last applied entry.
+    /// The index of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> Index {
         self.applied
@@ -149,7 +151,8 @@ impl SessionTable {
     ) -> Result<EntryReply, ApplyError> {
         self.assert_next(at);
 
-        // A leader's own command needs no session, because it is never retried, or harmless twice.
+        // Apply a command without a session directly, without deduplication. It comes from the
+        // leader itself, and is never retried or is idempotent.
         let reply = if sender.numbers.session == 0 {
             EntryReply::Machine(apply()?)
         } else if let CommandDecision::Reply(reply) = self.begin_command(at.0, sender) {
@@ -187,7 +190,8 @@ impl SessionTable {
 
     #[inline]
     fn assert_next(&self, index: Index) {
-        // A replica that skips or repeats an entry would silently diverge from the others.
+        // Panic on a skipped or repeated entry, because the replica would silently diverge from the
+        // others.
         assert!(
             index == self.applied.next(),
             "entry {index} was to be applied after entry {}",

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use raft_node_protocol::SessionId;
 
-/// How much of a limit one session takes.
+/// One session's use of a limited resource, such as bytes of cached replies.
 pub(super) struct SessionUsage<'a> {
     pub(super) session: SessionId,
     pub(super) owner: &'a [u8],
@@ -17,8 +17,8 @@ pub(super) struct SessionUsage<'a> {
     pub(super) amount: u64,
 }
 
-/// Chooses victims until the remaining sessions leave an eighth of the limit free. With that
-/// margin, few commands have to scan all sessions.
+/// Chooses the sessions to evict or trim, until the rest leave an eighth of the limit free. With
+/// that margin, few commands have to scan all sessions.
 pub(super) fn choose_victims<'a>(
     usages: impl Iterator<Item = SessionUsage<'a>>,
     limit: u64,

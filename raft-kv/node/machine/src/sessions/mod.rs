@@ -160,7 +160,7 @@ impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
         self.applied_sender.get_or_init(new).subscribe()
     }
 
-    /// The last applied entry.
+    /// The index of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> Index {
         self.table.applied()
@@ -248,7 +248,8 @@ impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
     /// Opens or ends a session, or replies to a request to hash the state.
     fn manage_session(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
         let is_hash_request = sender.numbers.session == 0 && sender.numbers.sequence > 0;
-        // The leader has authorized the user before, but the permissions may have changed since.
+        // Authorize the user again when applying, because permissions may have changed since the
+        // leader's check.
         if !self
             .machine
             .allows_session_command(sender.user, is_hash_request)

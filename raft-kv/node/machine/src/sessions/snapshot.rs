@@ -31,7 +31,8 @@ impl SessionTable {
     ) -> io::Result<Self> {
         let (table, stored_kind) = Self::read_with_kind(at, toolkit_version_max, from)?;
 
-        // Another kind of state might decode as nonsense instead of failing.
+        // Reject a snapshot of another kind of state machine, which might decode as nonsense
+        // instead of failing.
         if stored_kind != kind {
             let reason = format!("it contains {stored_kind}, not {kind}");
             // The kind `Unsupported` tells the caller that the file is not corrupt.

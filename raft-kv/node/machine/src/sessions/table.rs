@@ -163,7 +163,7 @@ impl Session {
     fn decide(&mut self, sequence: u64, outstanding_max: u64) -> CommandDecision {
         let session_reply = |reply| CommandDecision::Reply(EntryReply::Session(reply));
         if sequence < self.first_outstanding {
-            // The client has acknowledged the reply, so it is no longer kept.
+            // Report the reply as forgotten: the client has acknowledged it, so it was discarded.
             return session_reply(SessionReply::Forgotten);
         }
         if let Ok(cached) = self.find_reply(sequence) {
@@ -258,8 +258,8 @@ impl OwnerIndex {
     }
 }
 
-/// All open sessions after one log entry. A clone shares them, and a change copies only the session
-/// that it is about.
+/// The table of all open client sessions, as of one log entry. Clones share the sessions, and a
+/// change copies only the affected one.
 #[derive(Clone)]
 pub struct SessionTable {
     pub(super) applied: Index,
@@ -372,7 +372,7 @@ impl SessionTable {
             self.owners.add(session);
         }
 
-        // The sessions are sorted by their last use, which changes now.
+        // Move the session to its new position in the owner's index, which is ordered by last use.
         let user_sessions = self
             .owners
             .by_owner
@@ -382,8 +382,8 @@ impl SessionTable {
         user_sessions.insert(index, session.id);
         session.last_used = index;
 
-        // A client cannot acknowledge the command that it is sending, so its sequence number is the
-        // limit.
+        // Cap the acknowledgement at this command's sequence number, because a client cannot have
+        // the reply to the command that it is sending.
         let acknowledged = numbers.first_outstanding.min(numbers.sequence);
         if acknowledged > session.first_outstanding {
             session.first_outstanding = acknowledged;
@@ -396,7 +396,8 @@ impl SessionTable {
                 self.reply_bytes -= cached.memory_bytes();
                 self.reply_hash.remove(cached.hash);
             }
-            // Commands below this number are never applied again, so they need not be remembered.
+            // Forget a rejected range that is wholly acknowledged, because such commands are never
+            // applied again.
             session.rejected_range = session
                 .rejected_range
                 .filter(|&(_, high)| high >= acknowledged);
@@ -434,7 +435,8 @@ impl SessionTable {
 
         let fits = session.reply_bytes + reply.byte_count() as u64
             <= self.settings.session_reply_bytes_max;
-        // Without the reply, a retry gets `Forgotten`.
+        // Cache the reply only if it fits in the session's limit. Otherwise a retry gets
+        // `Forgotten`.
         let reply = fits.then(|| reply.clone());
         let cached = CachedReply::new(session.id, numbers.sequence, reply);
 
@@ -510,7 +512,8 @@ impl SessionTable {
     /// Evicts sessions if there are too many cached replies, and drops replies if they take too
     /// much memory.
     fn limit_replies(&mut self, at: Index, in_use: SessionId) {
-        // Even a forgotten reply takes memory, because its command must not be applied again.
+        // Limit the number of cache entries too: an entry stays for deduplication after its reply
+        // is dropped, and takes memory.
         let count_max = self.settings.reply_bytes_max / 2 / CACHED_REPLY_OVERHEAD_BYTES;
         if self.reply_count > count_max {
             for id in self.sessions_over_limit(Session::reply_count, count_max, in_use) {
@@ -527,8 +530,8 @@ impl SessionTable {
         }
     }
 
-    /// Chooses the sessions whose `amount` must go for the rest to fit into `limit`. The session in
-    /// use does not count.
+    /// Chooses the sessions to evict or trim, so that the total `amount` of the others fits into
+    /// `limit`. The session in use does not count.
     fn sessions_over_limit(
         &self,
         amount: fn(&Session) -> u64,
@@ -633,7 +636,8 @@ impl SessionTable {
         }
 
         let (index, settings, count, hash): (u64, SessionSettings, u64, u64) = read_packed(from)?;
-        // With the sessions of another entry, commands could be applied twice or never.
+        // Reject a table from another log index, with which commands could be applied twice or
+        // never.
         if index != applied.0 {
             let reason = format!("it is of index {index}, and was taken for {applied}");
             return Err(invalid_data(reason));
@@ -644,7 +648,8 @@ impl SessionTable {
         for number in 1..=count {
             let mut session: Session = read_packed(from)?;
             let last = table.sessions.last_key_value().map_or(0, |(&id, _)| id);
-            // Sessions are found by their last use, so no two may have the same.
+            // Reject unordered ids, invalid sessions, and a duplicate `last_used`, by which
+            // sessions are indexed.
             if session.id <= last
                 || !used.insert(session.last_used)
                 || !session.is_valid(index, &settings)
@@ -713,7 +718,8 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
 impl SessionTable {
     /// Asserts that the incrementally updated hashes, counters and indexes equal recomputed ones.
     pub(super) fn assert_invariants(&self) {
-        // Comparing replicas would not find a mistake in an update, because all of them make it.
+        // Recompute everything from scratch. Comparing replicas would not find a faulty incremental
+        // update, because all of them make it.
         let mut hash = HashSum::default();
         let mut reply_hash = HashSum::default();
         let mut reply_bytes = 0;

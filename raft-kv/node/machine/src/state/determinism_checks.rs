@@ -39,7 +39,7 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
     let hash_output = hasher(ValueKind::Output);
 
     for (command, number) in commands.into_iter().zip(1..) {
-        // Each copy gets its own decoded command, as each node does.
+        // Encode the command, so that each copy of the state decodes its own, as each node does.
         let command = to_bytes(ValueKind::Command, &command);
         let apply = |state: &mut T| {
             let output = state.apply(from_bytes(ValueKind::Command, &command));
@@ -98,7 +98,8 @@ pub fn assert_convertible<Old: State, New: State>(
         );
     };
 
-    // A node may be upgraded before the first command, too.
+    // Check the conversion of the initial state too, because a node may be upgraded before the
+    // first command.
     check(&old, &new, 0);
     for (command, number) in commands.into_iter().zip(1..) {
         let command = to_bytes(ValueKind::Command, &command);

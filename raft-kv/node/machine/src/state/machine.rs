@@ -100,7 +100,8 @@ impl OldState<'_> {
             return Ok(state);
         }
 
-        // If even copies of one state differ, the conversion is not to blame.
+        // Accept the conversion if plain decoded copies of one state have different hashes too,
+        // because the conversion is then not the cause.
         let encoded = encode(ValueKind::State, &state)?;
         if !(0..CONVERSION_REPEATS_MAX).all(|_| is_equal(decode(ValueKind::State, &encoded))) {
             return Ok(state);
@@ -190,7 +191,8 @@ impl<T: State> Default for Machine<T> {
         let state_shape = TypeShape::of::<T>();
         let output_shape = TypeShape::of::<T::Output>();
 
-        // Some edits of the types need no new version, but change the hashes.
+        // Include the shapes of the types in the hash format, because some type edits change hashes
+        // without needing a new version.
         let format = ItemHash::new(HashItemKind::WHOLE_STATE)
             .word(T::VERSION.into())
             .word(state_shape.hash)
@@ -242,7 +244,7 @@ impl<T: State> StateMachine for Machine<T> {
                 if version > T::VERSION {
                     return Err(ApplyError(newer_version_message(version, T::VERSION)));
                 }
-                // Two leaders may have proposed versions. The higher one counts.
+                // Never lower the version: two leaders may have proposed different upgrades.
                 self.version = self.version.max(version);
                 Ok(Encoded::default())
             }
@@ -291,7 +293,8 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn defers_snapshots(&self) -> bool {
-        // The state already has the new type, so it can only be written in the new version.
+        // Defer snapshots until the cluster is upgraded, because the converted state can only be
+        // written in the new version.
         self.version < T::VERSION
     }
 
@@ -356,8 +359,8 @@ impl<T: State> StateMachine for Machine<T> {
             )),
             Ordering::Greater => Err(newer_version_message(version, T::VERSION)),
         };
-        // With the kind `Unsupported`, the node reports the state of another application, and not
-        // corruption.
+        // Fail with `Unsupported`, so that the node reports the state of another application, and
+        // not corruption.
         self.state = state.map_err(|reason| io::Error::new(io::ErrorKind::Unsupported, reason))?;
 
         // Keep the snapshot's cluster version, although the state is converted. Only a command

@@ -75,7 +75,7 @@ fn encode_membership(membership: &Membership) -> Bytes {
 
 fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     let packed = Reader::new(ERROR_SUBJECT, bytes)?.take_rest();
-    // A membership has six lists of at most `MEMBERS_MAX` elements each.
+    // Limit the list elements to those of a full membership: six lists of `MEMBERS_MAX` each.
     let packed: PackedMembership = unpack(ERROR_SUBJECT, &packed, 6 * MEMBERS_MAX)?;
 
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();

@@ -69,6 +69,6 @@ pub struct SnapshotHead {
     /// The first membership of the cluster. It is the first entry of the log, which the snapshot
     /// replaces.
     pub initial_membership: Membership,
-    /// The last entry and the membership, for the core.
+    /// The snapshot's metadata for the Raft core: its last entry and its membership.
     pub snapshot: Snapshot,
 }

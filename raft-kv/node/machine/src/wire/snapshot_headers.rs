@@ -100,7 +100,7 @@ pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Op
     let initial_membership = read_membership(&mut reader)?;
     let membership = read_membership(&mut reader)?;
 
-    // Only the header of a checkpoint has another field.
+    // Read the length of the id list, an extra field that only a checkpoint's header has.
     let ids_bytes = (reader.remaining() == 8)
         .then(|| reader.u64())
         .transpose()?;

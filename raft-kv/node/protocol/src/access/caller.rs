@@ -72,14 +72,14 @@ impl Caller {
         }
 
         let (user, token) = decode_hello(hello).ok()?;
-        // Without TLS, anyone could have sent the hello, so it proves nothing.
+        // Reject a named user without TLS, because anyone could have sent the hello.
         if !security.tls {
             return None;
         }
 
-        // Only a node may claim authentication by common name. Forwarding passes no token on for
-        // such a caller, so a client could use the claim to keep a connection after its token is
-        // revoked.
+        // Accept the claim of authentication by common name only from a node, and without a token.
+        // Forwarding passes no token on for such a caller, so a client could use the claim to keep
+        // a connection after its token is revoked.
         let by_common_name = hello.first() == Some(&COMMON_NAME_HELLO_VERSION);
         if by_common_name && (!is_node || token.is_some()) {
             return None;

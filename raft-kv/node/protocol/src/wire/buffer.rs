@@ -25,14 +25,14 @@ thread_local! {
 
 /// Returns an empty buffer to encode into. [`finish_buffer`] recycles it.
 pub fn take_scratch_buffer() -> Vec<u8> {
-    // The thread-local value no longer exists while a thread ends.
+    // Fall back to a new buffer if the thread is exiting and its thread-local buffer is gone.
     SCRATCH.try_with(Cell::take).unwrap_or_default()
 }
 
 /// Converts an encoding buffer to `Bytes`. A small buffer is copied to an allocation of its exact
 /// length, and recycled.
 pub fn finish_buffer(mut buffer: Vec<u8>) -> Bytes {
-    // A large buffer is not recycled, so it needs no copy.
+    // Convert a large buffer without copying, because it is not recycled.
     if buffer.len() > SCRATCH_BYTES_MAX {
         return buffer.into();
     }
@@ -182,7 +182,7 @@ impl Reader {
 
     /// Reads a byte string. It shares the memory of the message.
     pub fn take(&mut self, length: usize) -> Result<Bytes, DecodeError> {
-        // `split_to` would panic.
+        // Check the length first, because `split_to` panics on truncated input.
         if length > self.bytes.len() {
             return Err(DecodeError::Truncated { what: self.what });
         }

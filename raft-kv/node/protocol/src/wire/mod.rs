@@ -163,7 +163,7 @@ pub enum DecodeError {
 
 impl From<DecodeError> for std::io::Error {
     fn from(error: DecodeError) -> Self {
-        // The error kind lets callers tell another release's data from corruption.
+        // Map a newer release's data to `Unsupported`, so that callers can tell it from corruption.
         let kind = match error {
             DecodeError::UnknownVersion { .. } | DecodeError::NewerToolkit { .. } => {
                 std::io::ErrorKind::Unsupported

@@ -123,7 +123,7 @@ pub(super) fn with_message_context<T>(
     DEPTH.set(0);
 
     let decoded = decode();
-    // Do not keep the message in memory.
+    // Clear the thread-local reference, so that it does not keep the message in memory.
     BODY.take();
     decoded
 }
@@ -186,7 +186,8 @@ pub mod shared {
             if all.start <= part.start && part.end <= all.end {
                 body.slice_ref(slice)
             } else {
-                // The value is being decoded without [`unpack`].
+                // Copy a slice that is not part of the current message, as when decoding without
+                // [`unpack`].
                 Bytes::copy_from_slice(slice)
             }
         }))
@@ -199,7 +200,8 @@ where
     D: Deserializer<'a>,
     T: Deserialize<'a>,
 {
-    // An application may decode our types from JSON, to which the limits of a message do not apply.
+    // Skip the message limits for human-readable formats, because an application may decode our
+    // types from JSON.
     if from.is_human_readable() {
         return Vec::deserialize(from);
     }
@@ -217,7 +219,7 @@ impl<'a, T: Deserialize<'a>> Visitor<'a> for LimitedListVisitor<T> {
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut from: A) -> Result<Vec<T>, A::Error> {
         let depth = DEPTH.get() + 1;
-        // Each level takes space on the stack, so deep nesting could end the process.
+        // Limit the nesting depth, so that a malicious message cannot overflow the stack.
         if depth > LIST_DEPTH_MAX {
             return Err(A::Error::custom("too many lists in lists"));
         }

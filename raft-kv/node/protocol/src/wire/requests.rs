@@ -75,7 +75,8 @@ type CommandPrefix<'a> = (u64, u64, u64, &'a [u8], bool);
 fn pack_command<O: LogOperation>(mut out: Vec<u8>, command: &Command<O>) -> Vec<Bytes> {
     let operation = command.operation.as_ref();
     out.put_u8(VERSION);
-    // Commands about sessions exist since version 1.
+    // Write the cluster version that the command needs. A session command, which has no operation,
+    // needs version 1.
     out.put_u16_le(operation.map_or(1, O::cluster_version));
 
     let prefix: CommandPrefix<'_> = (
@@ -112,7 +113,7 @@ pub fn hash_state_command() -> Bytes {
 #[inline]
 #[must_use]
 pub fn is_hash_state_command(command: &[u8]) -> bool {
-    // The header has three bytes. Only this command has the session 0 and the sequence 1.
+    // Match the three-byte header, then session 0 and sequence 1, which only this command has.
     matches!(command, [VERSION, _, _, 0, 1, .., 0])
 }
 
@@ -233,7 +234,8 @@ pub fn encode_request<P: Protocol>(request: &Request<P>, protocol: ProtocolVersi
     };
 
     match request {
-        // Encoded as in the log, so that the leader can append these bytes unchanged.
+        // Encode the command as the log stores it, so that the leader can append these bytes
+        // unchanged.
         Request::Write(command) => pack_command(begin(KIND_WRITE), command),
         Request::App(request) => pack(begin(KIND_APP), request),
         request => pack(begin(KIND_GENERAL), request),

@@ -70,7 +70,7 @@ impl<B: Backend> Context<'_, B> {
         self.local.timeouts_to_ticks(count)
     }
 
-    /// How long a repair waits for a member, in ticks.
+    /// How long a repair waits for a member's response, in ticks.
     pub fn repair_timeout_ticks(&self) -> u64 {
         self.local.repair_timeout_ticks()
     }
@@ -153,8 +153,8 @@ impl<B: Backend> Context<'_, B> {
             .start_job(WorkerJob::TakeSnapshot { request, image });
     }
 
-    /// Rejects a snapshot that refers to parts outside its file. For backends that have no such
-    /// parts.
+    /// Rejects a snapshot that refers to data outside its file. For backends whose snapshots are
+    /// self-contained.
     pub fn reject_snapshot_with_parts(
         &mut self,
         snapshot: &IncomingSnapshot,

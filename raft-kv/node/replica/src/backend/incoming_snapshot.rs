@@ -17,8 +17,8 @@ pub struct IncomingSnapshot {
     pub sources: Vec<MemberId>,
     /// The last leader that announced the snapshot. None if only a log repair needs the snapshot.
     pub leader: Option<NodeId>,
-    /// The encoded list of the parts that the snapshot keeps outside its file. None if the
-    /// snapshot's head has no such list, or the file is incomplete.
+    /// The encoded list of the backend data that the snapshot refers to outside its file. None if
+    /// the snapshot's head has no such list, or the file is incomplete.
     pub parts: Option<Bytes>,
     /// After this time without a response, a source counts as silent.
     pub(crate) timeout_ticks: u64,
@@ -31,7 +31,8 @@ impl IncomingSnapshot {
     pub fn missing_block(&self, download: &Download) -> Option<BlockNotFound> {
         let not_found = download.missing_block(self.timeout_ticks)?;
         match self.leader {
-            // A leader that goes on announcing the snapshot may just have a slow connection.
+            // Keep waiting if the leader is among the silent sources. While it announces the
+            // snapshot, it may just have a slow connection.
             Some(leader) if not_found.silent_sources.contains(&leader) => None,
             _ => Some(not_found),
         }

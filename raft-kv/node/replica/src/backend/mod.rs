@@ -64,7 +64,7 @@ pub trait Backend: Send + Sized + 'static {
     /// The list of the backend's own files that a scrub expects to find.
     type FileList: Send + 'static;
 
-    // Status.
+    // Methods that report the backend's status.
 
     /// The release of this binary, with the versions that it supports. The result never changes.
     fn release(&self) -> Release;
@@ -79,7 +79,7 @@ pub trait Backend: Send + Sized + 'static {
     /// A hash of the current state, if that is cheap. Otherwise, divergence checks scan the state.
     fn state_hash(&self) -> Option<u64>;
 
-    // Commands.
+    // Methods that check, apply and create commands.
 
     /// Checks a valid command before a leader proposes it. An error says why no node could apply
     /// it, which would stop the cluster.
@@ -104,7 +104,7 @@ pub trait Backend: Send + Sized + 'static {
     /// The command that upgrades the cluster version to `version`.
     fn upgrade_command(&self, version: u16) -> Option<Bytes>;
 
-    // Snapshots.
+    // Methods that take, fetch and install snapshots.
 
     /// Takes an image of the present state, and passes it to [`Context::write_snapshot`], now or
     /// later.
@@ -124,7 +124,7 @@ pub trait Backend: Send + Sized + 'static {
     /// Replaces the state. Returns the old one, because dropping it may take long.
     fn install(&mut self, state: Self::State) -> Self::State;
 
-    // Files.
+    // Methods that serve, download and maintain the backend's files.
 
     /// Looks up the object that a fetch request names. Returns `None` if the backend cannot tell
     /// now whether it has blocks of the object.
@@ -149,7 +149,8 @@ pub trait Backend: Send + Sized + 'static {
     fn poll(&mut self, context: &mut Context<'_, Self>);
 }
 
-/// A backend whose commands have sessions. A replica runs any backend, but clients need this.
+/// A backend that deduplicates commands with client sessions. Serving clients requires such a
+/// backend.
 pub trait SessionBackend: Backend<Output = EntryReply> {
     /// The number of open client sessions.
     fn session_count(&self) -> usize;
@@ -170,7 +171,8 @@ pub enum Applied<O> {
 }
 
 impl<O> Applied<O> {
-    /// Adds the hash to the output that [`apply_entry`] has just returned for this state machine.
+    /// Wraps the output that [`apply_entry`] has just returned for `machine`, together with its
+    /// hash for the divergence check.
     pub fn with_hash(output: Option<O>, machine: &impl StateMachine) -> Self {
         match output {
             Some(output) => Self::Output {
@@ -189,14 +191,14 @@ pub enum HashEvent<J> {
     ScanPrepared(J),
     /// The scan that hashes the state at the given index has ended, with a hash or an error.
     ScanEnded(Index, Result<StateScanResult, String>),
-    /// The state was replaced, so it no longer comes from the outputs that the replica has seen.
+    /// The state was replaced, so the hashes of earlier command outputs no longer describe it.
     StateReplaced,
 }
 
 /// The flags and versions of a backend that the replica checks in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendStatus {
-    /// The cluster version and the toolkit version in force.
+    /// The active cluster version and toolkit version.
     pub versions: FormatVersions,
     /// Whether the next entry cannot be applied until a worker job ends.
     pub is_waiting_for_job: bool,
@@ -215,7 +217,7 @@ pub struct BackendStatus {
     /// Whether a snapshot transfer reuses the local state, so that applying more entries first
     /// leaves less to fetch.
     pub reuses_state: bool,
-    /// The entry up to which the state is a copy of another member's; zero if it is no copy.
+    /// The log index at which the state was copied from another member; zero if it was not copied.
     pub copied_at: Index,
 }
 
@@ -234,9 +236,10 @@ pub struct BackendReport {
     pub garbage_since: Option<Index>,
     /// The minimum factor by which to lengthen the configured interval between snapshots.
     pub snapshot_interval_factor: u64,
+    /// The version of the hash computation. Members compare hashes only if their formats are equal.
     /// See [`StateMachine::hash_format`](raft_node_machine::StateMachine::hash_format).
     pub hash_format: u64,
-    /// Whether snapshots must wait until the next cluster version is in force.
+    /// Whether snapshots must wait until the cluster version has been upgraded.
     pub defers_snapshots: bool,
 }
 
@@ -245,7 +248,7 @@ pub struct BackendReport {
 pub struct SnapshotRequest {
     /// The metadata at the start of the snapshot file.
     pub head: Box<SnapshotHead>,
-    /// What to do with garbage in the files of the backend.
+    /// How much obsolete data the snapshot removes from the files of the backend.
     pub garbage: GarbagePolicy,
 }
 

@@ -16,7 +16,7 @@ use crate::BackendStatus;
 /// take as long as the leader needs to notice a lost `AppendEntries`, so that the database is never
 /// idle.
 const APPLY_LAG_FACTOR: usize = 4;
-/// The number of chunks into which the limit on unapplied bytes is divided for accounting.
+/// Entry sizes are summed in chunks of about the limit on unapplied bytes divided by this number.
 const CHUNKS_PER_LIMIT: usize = 64;
 
 /// Tracks the size of the entries that were appended since the start, and may not be applied yet.

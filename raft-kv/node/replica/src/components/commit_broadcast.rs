@@ -37,7 +37,8 @@ impl CommitBroadcast {
         }
         self.broadcast_at = None;
 
-        // An `AppendEntries` may have carried the commit index meanwhile.
+        // Check again whether a follower lacks the commit index, because an `AppendEntries` may
+        // have carried it meanwhile.
         if let Some(core) = local.raft_mut()
             && core.needs_commit_broadcast()
         {

@@ -78,13 +78,15 @@ impl CorruptionRepair {
         local: &mut LocalNode,
         out: &mut impl Outbox,
     ) -> Result<(), Exit> {
-        // No snapshot can cover an entry that this node cannot apply.
+        // Stop the node if the corrupt entry is not applied yet, because no local snapshot can then
+        // replace it.
         if index > local.applied {
             return Err(Exit::Corrupt(corruption.description));
         }
 
         self.on_corruption(corruption, local, out);
-        // The follower that needs the entry receives the next snapshot instead.
+        // Complete the core's log read with no entries. The follower that needs the entry receives
+        // the next snapshot instead.
         if let Some(core) = local.raft_mut() {
             core.fetched(id, Vec::new());
         }
@@ -92,7 +94,8 @@ impl CorruptionRepair {
     }
 
     fn retire_segments(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        // A request in progress covers all segments that exist.
+        // Send no second request while one is pending, because that one retires all existing
+        // segments.
         if self.retire_retry_at_ticks.is_none() {
             self.retire_retry_at_ticks =
                 Some(local.now_ticks + local.timeouts_to_ticks(RETIRE_RETRY_TIMEOUTS));
@@ -155,7 +158,7 @@ pub(crate) fn replace_corrupt_snapshot(file: SnapshotFile, local: &mut LocalNode
 }
 
 fn rewrite_members_file(local: &LocalNode, out: &mut impl Outbox) {
-    // Without an applied membership, the node writes the file when it applies one.
+    // Write nothing if no membership is applied yet. The node writes the file when it applies one.
     if let Some(state) = local
         .raft()
         .and_then(|raft| raft.snapshot_at(local.applied))

@@ -118,8 +118,8 @@ fn object_to_read<B: Backend>(
 ) -> Option<ObjectToRead<B::Object>> {
     let raft = local.raft()?;
     let Some(object) = Object::from_name(name) else {
-        // An outvoted follower serves no backend data: the copy would replace the data of a member
-        // that agrees with the majority.
+        // A follower whose state has diverged from the majority serves no backend data, so that it
+        // cannot overwrite a correct replica.
         if local.is_outvoted && raft.leader() != Some(local.me().node) {
             return Some(ObjectToRead::Unknown);
         }

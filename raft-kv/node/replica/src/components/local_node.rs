@@ -153,7 +153,7 @@ impl LocalNode {
         self.raft().map_or(RoleName::Follower, Raft::role)
     }
 
-    /// Tells the core whether clients cannot use this node, for any reason.
+    /// Tells the Raft core whether this node is currently unable to serve clients.
     pub(crate) fn report_unusable(&mut self) {
         let is_unusable =
             self.is_client_port_unusable || self.is_backend_unusable || self.is_outvoted;

@@ -62,9 +62,9 @@ enum RepairStage {
     Idle,
     /// The repair waits for each member's inventory of entries and snapshots.
     FetchingInventories(Vec<(MemberId, Download)>),
-    /// The repair waits for the snapshot with which its route begins.
+    /// The repair waits for the snapshot that precedes the entries to fetch.
     FetchingSnapshot(RepairAttempt, RepairRoute),
-    /// The repair waits for the entries of the next term on its route.
+    /// The repair waits for the entries of the next term to fetch.
     FetchingEntries(RepairAttempt, RepairRoute, Download),
 }
 
@@ -73,7 +73,7 @@ struct RepairAttempt {
     inventories: Inventories,
     /// The members that respond to the repair's requests, including this node.
     sources: Vec<MemberId>,
-    /// The first reason why the attempt could not follow a route.
+    /// The first reason why the attempt could not fetch the planned snapshot or entries.
     failure_reason: Option<String>,
 }
 
@@ -126,7 +126,8 @@ impl LogRepair {
             RepairStage::Idle if self.next_attempt_at_ticks <= local.now_ticks => {
                 self.fetch_inventories(local);
             }
-            // A snapshot that a leader has announced has replaced the repair's transfer.
+            // Abandon the repair, because the transfer of a leader's snapshot has replaced its own
+            // transfer.
             RepairStage::FetchingSnapshot(..) if !receiver.is_receiving_for_repair() => {
                 *self = Self::default();
             }
@@ -191,7 +192,8 @@ impl LogRepair {
             }
         }
 
-        // The same inventories would probably fail again, possibly after reading all data.
+        // Postpone the attempt if no inventory has changed. It would probably fail again, possibly
+        // after reading all data.
         if let Some(last) = &self.last_attempt
             && last.inventories == inventories
             && local.now_ticks < last.retry_at_ticks
@@ -264,7 +266,7 @@ impl LogRepair {
                 self.drop_sources(&mut attempt, &silent_sources);
                 attempt.inventories.exclude_snapshot(file);
 
-                // The first obstacle concerns the best route, so it is the one to report.
+                // Keep only the first failure reason, because it concerns the most up-to-date log.
                 let reason = format!("the snapshot at {} cannot be completed: {cause}", file.last);
                 attempt.failure_reason.get_or_insert(reason);
                 self.follow_best_route(attempt, local, receiver, out);
@@ -315,7 +317,8 @@ impl LogRepair {
 
         if let Some(last) = entries.last().map(|entry| entry.id) {
             let prev = std::mem::replace(&mut route.prev, last);
-            // The core also rejects the entries if a leader has appeared. Then no reason is shown.
+            // End the attempt if the core rejects the entries. The core also does so if a leader
+            // has appeared, but then the failure reason is not shown.
             if !local.core_mut().repair_entries(prev, entries.into()) {
                 let why = "it cannot append the copies of the other nodes; its disk may be full";
                 attempt.failure_reason = Some(why.into());

@@ -54,7 +54,7 @@ impl MembershipAnnouncer {
             return;
         };
 
-        // A new role may have a shorter interval.
+        // Shorten the timer if a change of role has shortened the interval.
         self.next_in_ticks = self.next_in_ticks.min(interval_ticks);
         if self.next_in_ticks > 0 {
             return;
@@ -80,7 +80,7 @@ fn announcement_interval_ticks(local: &LocalNode) -> Option<u32> {
 
 fn announce_to_all(addresses: &PeerAddresses, local: &LocalNode, out: &mut impl Outbox) {
     let status = local.core().status();
-    // A removed node must not disturb the others.
+    // A removed node announces nothing, so that it does not disturb the members.
     if status.member_role.is_none() {
         return;
     }
@@ -95,7 +95,8 @@ fn announce_to_silent_members(heartbeat_ticks: u32, local: &LocalNode, out: &mut
     let membership = &status.membership;
 
     let is_silent = |peer: &&PeerStatus| {
-        // A peer that lacks the newest membership entry may not know all members.
+        // Also announce to a peer that lacks the newest membership entry, because it may not know
+        // all members.
         peer.match_index < status.membership_at.index
             || peer
                 .silent_ticks
@@ -119,12 +120,12 @@ pub(crate) fn announce_to(
     let ClusterPhase::Formed(member) = &local.phase else {
         panic!("only a member announces the membership");
     };
-    // The receiver checks the cluster id against the initial membership. A node that was added
-    // later may not have that membership yet.
+    // Announce nothing without the initial membership, which the receiver needs to check the
+    // cluster id. A node that was added later may not have it yet.
     let Some(initial_membership) = &member.initial_membership else {
         return;
     };
-    // A node that has just joined has no membership until the leader sends it the log.
+    // Do not announce the empty membership that a new node has until the leader sends it the log.
     if status.membership.voters().is_empty() {
         return;
     }

@@ -115,7 +115,8 @@ impl PeerAddresses {
                     return;
                 }
 
-                // Of several memberships, the latest one has the addresses of the nodes that moved.
+                // Prefer the latest membership, because it has the new addresses of nodes that have
+                // moved.
                 let status = member.core.status();
                 let is_later = formed.current_membership_at > status.membership_at
                     && formed.current_membership_at >= learned.membership_at;
@@ -200,7 +201,7 @@ impl PeerAddresses {
 
         self.former_members
             .retain(|node, _| !all.contains_key(node));
-        // The nodes with the highest ids usually left last.
+        // Forget the former members with the lowest ids first, because they usually left earliest.
         while self.former_members.len() > Membership::REMOVED_MAX {
             self.former_members.pop_first();
         }
@@ -214,7 +215,8 @@ impl PeerAddresses {
             .map(|(node, former)| (*node, former.address.clone()));
         all.extend(former.take(FORMER_MEMBERS_MAX));
 
-        // A node that was added again may have the same address as before.
+        // Also notify the node loop if only the former members have changed, because a re-added
+        // node may have the same address as before.
         if all != self.peers || !self.former_members.keys().eq(&before) {
             self.peers = all.clone();
             out.push(Action::UpdatePeerAddresses(all));

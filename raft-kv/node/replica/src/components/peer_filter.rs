@@ -46,12 +46,14 @@ pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalN
         return true;
     };
 
-    // A leader's log may show that it was removed, before it shows that it was added again.
+    // Always listen to the current leader: its log may show its removal before the entry that adds
+    // it again. After a long time without a leader, listen to all nodes.
     if raft.leader() == Some(node) || local.is_leaderless_for(LEADERLESS_TIMEOUTS) {
         return true;
     }
 
-    // After corruption, the log may be empty, or may end before the removal.
+    // Also consult the membership that was recorded outside the log. After corruption, the log may
+    // be empty, or may end before the node's removal.
     let learned = addresses.learned();
     let is_announced = learned.addresses.contains_key(&node);
     if let Some(removal) = local.lost_removal_index(node) {
@@ -66,7 +68,7 @@ pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalN
         return true;
     }
 
-    // Only a later membership can have added a removed node again.
+    // Listen to a removed node only if a later membership announces it again.
     let was_removed = status.membership.removed().contains(&node);
     is_announced && (!was_removed || learned.membership_at > status.membership_at)
 }
@@ -78,7 +80,8 @@ pub(crate) fn accepts_unverified_announcement(
     announced: &Formed,
     local: &LocalNode,
 ) -> bool {
-    // A forgotten copy of a node must not end the bootstrap of a cluster that reuses the original
+    // During bootstrap, believe an initial member only if its membership contains this node.
+    // Otherwise, a stale copy of a node could abort the bootstrap of a cluster that reuses its
     // addresses.
     if let ClusterPhase::Bootstrapping(bootstrap) = &local.phase
         && bootstrap.initial_members().contains_key(&from.node)
@@ -88,11 +91,13 @@ pub(crate) fn accepts_unverified_announcement(
 
     let membership = match local.known_membership() {
         Some(membership) if membership.contains(local.me()) => membership,
-        // A node that is being added knows no addresses, or only those of old memberships.
+        // A node that is being added accepts any announcement until it has a leader, because it
+        // knows no addresses, or only outdated ones.
         _ => return local.raft().and_then(Raft::leader).is_none(),
     };
 
-    // Copies of nodes that have formed their own cluster announce known members at new addresses.
+    // Reject an announcement that gives a known member a new address. It may come from copies of
+    // nodes that have formed their own cluster.
     let moves_known_member = membership.members().any(|(member, context)| {
         announced
             .current_membership
@@ -120,7 +125,8 @@ pub(crate) fn filter_raft_message(
 
     match envelope.message {
         Message::PreVote { .. } => true,
-        // A pre-vote changes no state on this node, and gets the same response.
+        // Downgrade `RequestVote` to `PreVote`, which changes no state on this node, and still
+        // tells the sender of its removal.
         Message::RequestVote { id, last, .. } => {
             envelope.message = Message::PreVote { id, last };
             true

@@ -40,7 +40,8 @@ struct PingedPeer {
     /// The send time of the newest ping that the member has responded to. Unlike `awake_ms`, this
     /// time includes suspensions.
     acked_ping_sent_ms: Option<u64>,
-    /// The silences in the member's newest pong, as `(node, incarnation, silent_ms)`.
+    /// How long each peer has not responded to this member, according to the member's newest pong,
+    /// as `(node, incarnation, silent_ms)`.
     silences: Vec<(u64, u64, u64)>,
 }
 
@@ -120,7 +121,8 @@ impl Pings {
                 };
                 peer.responded_at_ms = self.awake_ms;
 
-                // A delayed pong shows that the member is alive, but its silences are outdated.
+                // Take the reported silence times only from a current pong. A delayed pong shows
+                // only that the member is alive.
                 if boot == local.identity.boot.0
                     && peer.acked_ping_sent_ms.is_none_or(|at_ms| sent_ms > at_ms)
                 {

@@ -39,7 +39,8 @@ pub(crate) struct PendingReads<R> {
     /// The deadlines, in ticks, of the batches by which a follower measures whether it lags. Later
     /// batches have later deadlines.
     lag_deadlines: BTreeMap<ReadId, u64>,
-    /// Whether this follower lags: the last timed batch that ended had missed its deadline.
+    /// Whether this follower is too slow to serve reads: the last batch in `lag_deadlines` that
+    /// ended had missed its deadline.
     is_lagging: bool,
     /// The reads that wait for an index to be applied, with their deadlines in ticks. The key is
     /// the index and a sequence number, which keeps reads for the same index in order.
@@ -119,7 +120,8 @@ impl<R> PendingReads<R> {
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
         fail_reads(excess, &NotApplied::Busy, out);
 
-        // An empty batch probes whether the follower still lags. One probe at a time is enough.
+        // While the follower lags, confirm even an empty batch, to probe whether it has recovered.
+        // One probe at a time is enough.
         let is_probe = is_timed && self.is_lagging && self.lag_deadlines.is_empty();
         if linearizable.is_empty() && !is_probe {
             return;

@@ -61,12 +61,14 @@ impl Snapshots {
         self.files.get(&file.last.index) == Some(&file) || received == Some(file)
     }
 
-    /// Keeps the mark of a durable snapshot until the log records that snapshot.
+    /// Keeps the [`SnapshotMark`] with which the log will record a durable snapshot, until the log
+    /// does so.
     pub(crate) fn add_unrecorded_mark(&mut self, last: LogId, mark: SnapshotMark) {
         self.unrecorded_marks.insert(last, mark);
     }
 
-    /// Removes and returns the mark of the snapshot at `last`, which the log is about to record.
+    /// Removes and returns the [`SnapshotMark`] of the snapshot at `last`, which the log is about
+    /// to record.
     pub(crate) fn take_unrecorded_mark(&mut self, last: LogId) -> Option<SnapshotMark> {
         let mark = self.unrecorded_marks.remove(&last);
         // The marks of older snapshots are no longer needed.
@@ -118,7 +120,8 @@ impl Snapshots {
         initial_membership: Membership,
         local: &mut LocalNode,
     ) {
-        // A node that was added later, or has a corrupt log, may lack the initial membership.
+        // Adopt the snapshot's initial membership, which a node may lack if it was added later or
+        // has a corrupt log.
         let ClusterPhase::Formed(member) = &mut local.phase else {
             panic!("only a member receives snapshots");
         };

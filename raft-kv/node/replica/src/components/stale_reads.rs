@@ -45,7 +45,8 @@ impl CatchUpState {
             return ReadAvailability::Removed;
         }
 
-        // A new node is not in its own log until it has all entries from before its addition.
+        // A node that is not in its own membership is still catching up: a new node appears there
+        // only once it has the entry that added it.
         let me = local.me();
         let Some(raft) = local.raft().filter(|raft| raft.membership().contains(me)) else {
             return ReadAvailability::CatchingUp;
@@ -95,13 +96,14 @@ impl CatchUpState {
             return;
         };
 
-        // Leaders send nothing to removed nodes. But a leader may have removed itself.
+        // A removed node stays removed until its membership contains it again. Having a leader is
+        // no proof, because a leader may have removed itself.
         if self.is_removed && !raft.membership().contains(local.me()) {
             return;
         }
 
-        // A new leader knows what was committed before its term only when it has committed an
-        // entry of its own (thesis §6.4).
+        // Require an applied entry of the current term: only then does a new leader know what was
+        // committed before its term (thesis §6.4).
         let has_reached_target = self.target_index.is_some_and(|at| local.applied >= at);
         let has_caught_up = local.applied_term == raft.term()
             && (has_reached_target || raft.role() == RoleName::Leader);

@@ -43,14 +43,14 @@ use crate::{Notice, convert};
 /// The cooldown after a replacement, as a multiple of the time that a voter has to be silent.
 const COOLDOWN_FACTOR: u64 = 4;
 
-/// The leader's observations in its term, from which it decides on replacements. All times use the
-/// clock of [`Pings`].
+/// Decides when the leader replaces a dead voter, from the health of the members in its term. All
+/// times use the clock of [`Pings`].
 #[derive(Debug, Default)]
 pub(crate) struct VoterReplacer {
     term: Term,
     health: BTreeMap<MemberId, MemberHealth>,
-    /// The committed countdown, and the time in milliseconds at which this leader began to count
-    /// it.
+    /// The committed pause and cooldown times, and when this leader began to count them down, in
+    /// milliseconds.
     countdown: (ReplacementCountdown, u64),
     /// For each dead voter, the last logged reason why it is not replaced.
     logged_obstacles: BTreeMap<MemberId, Discriminant<ReplacementObstacle>>,
@@ -222,7 +222,8 @@ impl VoterReplacer {
         self.term == situation.local.term() && since_ms.is_some_and(is_long)
     }
 
-    /// The remaining countdown, and for how many milliseconds this leader has counted it down.
+    /// The remaining pause and cooldown times, and for how many milliseconds this leader has
+    /// counted them down.
     fn remaining_countdown(
         &self,
         situation: &ReplacementContext<'_>,
@@ -378,7 +379,8 @@ impl VoterReplacer {
         obstacle: &ReplacementObstacle,
         out: &mut impl Outbox,
     ) {
-        // The voter may still return, and waiting for it is no reason for a warning.
+        // Log nothing while the replacement timeout has not expired, because the voter may still
+        // return.
         if let ReplacementObstacle::TooEarly(_) = obstacle {
             return;
         }
@@ -552,7 +554,8 @@ fn readmission_change(old: MemberId, new: MemberId, after_ms: u64, status: &Stat
 pub(crate) fn members_to_ping(local: &LocalNode, status: &Status) -> Vec<MemberId> {
     let me = local.me();
     let membership = &status.membership;
-    // A removed node may know of its removal, although its log does not show it.
+    // Check the role as well as the membership: a removed node may know of its removal, although
+    // its log does not show it.
     if status.member_role.is_none() || !membership.is_voter(me) {
         return Vec::new();
     }

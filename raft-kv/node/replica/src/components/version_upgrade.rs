@@ -227,7 +227,8 @@ impl VersionUpgrade {
             return;
         };
 
-        // The cluster version comes first, because snapshots may wait for it.
+        // Upgrade the cluster version before the toolkit version, because snapshots may wait for
+        // it.
         let mut next = active;
         let command = if common.cluster > active.cluster
             && let Some(command) = backend.upgrade_command(common.cluster)
@@ -250,7 +251,8 @@ impl VersionUpgrade {
     /// The newest versions that every member supports. `None` if a member's support is unknown, or
     /// a membership change is in progress.
     fn common_versions(&self, status: &Status, local: &LocalNode) -> Option<FormatVersions> {
-        // A member that is being added may not support the next version.
+        // Wait for a membership change to end, because a member that is being added may not support
+        // the next version.
         if !is_membership_settled(status) {
             return None;
         }
@@ -273,7 +275,8 @@ impl VersionUpgrade {
             return Some(self.own_release.supported());
         }
 
-        // A silent member may be starting again with an older release.
+        // Require a recent response, because a silent member may be restarting with an older
+        // release.
         let recent_ticks = u64::from(local.election_timeout_ticks());
         let peer = status.peers.iter().find(|peer| peer.member == member)?;
         peer.silent_ticks.filter(|ticks| *ticks <= recent_ticks)?;
@@ -291,12 +294,13 @@ impl VersionUpgrade {
         local: &LocalNode,
     ) -> Option<NotApplied> {
         let mut added = change.steps.iter().filter_map(|step| match step {
-            // The release of an unstarted member is checked when it is bound.
+            // Skip a member whose node has not started. Its release is checked when its incarnation
+            // is recorded.
             ChangeStep::Add { member, .. } if member.incarnation != UNSTARTED => Some(*member),
             _ => None,
         });
 
-        // Without a new member, no node can lack the version.
+        // Accept a change that adds no started member.
         let first = added.next()?;
         if self.is_upgrade_pending(local) {
             return Some(NotApplied::NotNow(
@@ -323,7 +327,8 @@ impl VersionUpgrade {
         self.upgraded_at = local.applied;
         self.compact_by_ticks = Some(local.now_ticks + local.timeouts_to_ticks(CATCH_UP_TIMEOUTS));
 
-        // The snapshot itself waits for no follower: the next release or a repair may need it.
+        // Take the snapshot now, and delay only the compaction for followers. The next release or a
+        // repair may need the snapshot.
         let core = local.core_mut();
         core.retry_snapshot();
         core.request_snapshot();

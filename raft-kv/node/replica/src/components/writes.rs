@@ -177,7 +177,8 @@ impl<W> PendingWrites<W> {
         let proposed = self.proposed.0.drain(..).map(|(_, waiter)| waiter);
 
         for waiter in committed.chain(proposed) {
-            // The command may be in the log, and another leader may commit it.
+            // Report an unknown outcome: the command may be in the log, and another leader may
+            // commit it.
             let reason = WriteFailure::Unknown;
             out.push(Action::WriteFailed { waiter, reason });
         }

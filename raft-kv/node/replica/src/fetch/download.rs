@@ -296,7 +296,8 @@ impl Download {
     /// Finds the first block that a source can be asked for now. Returns the position of that
     /// source, and the blocks for it.
     fn choose_blocks(&mut self, config: &FetchConfig) -> Option<(usize, Vec<RequestedBlock>)> {
-        // The slots grow by whole batches, so that requests do not get small.
+        // Add slots only when there is capacity for a whole request, so that requests do not get
+        // small.
         let window = self.window(config);
         if self.slots.len() <= (window - 1) * self.blocks_per_request || self.slots.len() == 1 {
             self.fill_slots(window * self.blocks_per_request);
@@ -364,7 +365,7 @@ impl Download {
             self.fill_slot(block, content, bit);
         }
 
-        // Requests stay a little below the size of a response, so that most are served in full.
+        // Size the next request at 7/8 of a response, so that most requests are served in full.
         if let Some(batch) = (u64::from(config.response_bytes) * copies * 7 / 8).checked_div(bytes)
         {
             self.blocks_per_request = (batch as usize).clamp(1, REQUEST_LIST_MAX);

@@ -175,11 +175,13 @@ impl Source {
     ) -> Option<Vec<RequestedBlock>> {
         let since = self.timeout_start_ticks(self.awaited_requests().next()?);
         let timeout = if self.consecutive_timeouts == 0 {
-            // The responses of a window arrive together, and the next ones a round trip later.
+            // Allow at least a round trip: the responses of one window arrive together, and the
+            // next ones a round trip later.
             let usual = self.response_ticks.max(self.round_trip_ticks);
             (RESPONSE_TIMEOUT_FACTOR * usual.unwrap_or(0)).max(config.timeout_ticks)
         } else {
-            // One slow response, as after a pause of the process, must not delay every retry.
+            // Back off from the configured timeout, not from the measured one, so that one slow
+            // response does not delay every retry.
             config.timeout_ticks << self.consecutive_timeouts.min(TIMEOUT_DOUBLINGS_MAX)
         };
         if now - since < timeout {

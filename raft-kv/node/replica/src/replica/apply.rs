@@ -126,7 +126,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                         .push_back(Action::WriteApplied { waiter, at, output });
                 }
             }
-            // The client tries again, and gets the output from its session.
+            // Without an output, report an unknown outcome. The client retries, and gets the output
+            // from its session.
             (Payload::Command(_), Applied::NoOutput) => {
                 self.writes
                     .fail_committed_as_unknown(at.index, &mut self.actions);

@@ -22,13 +22,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         &mut self.backend
     }
 
-    /// The cluster version in force, which determines the format of commands.
+    /// The active cluster version, which determines the format of commands.
     #[must_use]
     pub fn cluster_version(&self) -> u16 {
         self.format_versions().cluster
     }
 
-    /// The cluster version and the toolkit version in force.
+    /// The active cluster version and toolkit version.
     #[must_use]
     pub fn format_versions(&self) -> FormatVersions {
         self.backend.status().versions

@@ -41,14 +41,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                     verdict => verdict,
                 };
                 match verdict {
-                    // The others have formed the cluster already.
+                    // The other nodes have already formed the cluster, so start with their initial
+                    // membership.
                     Ok(Verdict::Bootstrap(initial_membership)) => {
                         self.bootstrap(initial_membership);
                     }
                     Ok(Verdict::Wait) => {}
                     Ok(Verdict::Join) => {
                         if bootstrap.restored().is_some() {
-                            // The restored state was meant for another cluster.
+                            // Discard the restored state, which was meant for a new cluster and not
+                            // for the existing one.
                             self.replace_state(self.backend.empty_state());
                             self.local.applied = Index::ZERO;
                             self.local.hashes.begin_run(Index::ZERO);
@@ -80,7 +82,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         let MemberId { node, incarnation } = self.local.me();
         let listed = formed.current_membership.member(node);
-        // The membership may have an earlier incarnation of this node, which had another disk.
+        // Ignore a membership that lists an earlier incarnation of this node, which had another
+        // disk.
         let is_for_this_incarnation =
             listed.is_some_and(|member| member.incarnation == incarnation);
         if !is_for_this_incarnation || cluster_id(&formed.initial_membership) != formed.cluster {
@@ -102,7 +105,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             }
         }
 
-        // A node that has a cluster never changes to another one.
+        // Learn addresses only from this node's own cluster, because a node never changes its
+        // cluster.
         if self.local.identity.cluster == formed.cluster {
             self.addresses
                 .learn_from_announcement(from, formed, &self.local, &mut self.actions);
@@ -121,7 +125,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Aborts the bootstrap and waits to be added. Call this if an initial member has refused the
     /// connection, because it belongs to a cluster without this node.
     pub fn on_refused_by_cluster(&mut self) {
-        // A restored state is meant for a new cluster, so the operator may still stop the old one.
+        // A node with a restored state keeps bootstrapping: it must form a new cluster, and the
+        // operator may still stop the old one.
         if matches!(
             &self.local.phase,
             ClusterPhase::Bootstrapping(bootstrap) if bootstrap.restored().is_none()
@@ -133,7 +138,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The status message of a node that waits to be added to a cluster.
     pub(super) fn joining_status(&self) -> Problem {
         let me = self.local.me().node;
-        // Only a node that has given up a bootstrap knows addresses.
+        // Include this node's address if it is known, which is the case only after an aborted
+        // bootstrap.
         match self.addresses.peers().get(&me) {
             Some(address) => {
                 let kind = ProblemKind::Joining {
@@ -163,7 +169,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let ClusterPhase::Formed(member) = &self.local.phase else {
             panic!("only a member responds to a hello");
         };
-        // After a power loss, this node might not belong to the cluster any more.
+        // Respond only once this node's membership is durable, because a power loss could still
+        // undo it.
         if hello.from != from || !member.is_durable {
             return;
         }
@@ -185,7 +192,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The wiped node's `cluster` setting may not list the other members. And if only learners are
     /// left, there is no leader or candidate that would tell it.
     pub fn on_node_without_cluster(&mut self, node: MemberId, boot: Boot, release: Release) {
-        // A wiped standby is added again only if it supports the versions in force.
+        // Record the node's release, because a wiped standby is added again only if it supports the
+        // active versions.
         self.record_peer_release(node, boot, release);
 
         if wiped_member(node, &self.local).is_some()

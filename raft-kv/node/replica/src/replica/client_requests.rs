@@ -18,16 +18,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn accepts_requests(&self) -> bool {
         !self.has_backlog()
-            // During a shutdown, requests are rejected, which needs no disk.
+            // During a shutdown, take requests in order to reject them, which needs no disk.
             || self.is_shutting_down()
-            // A blocked backend or stalled disk may last, and operators need the status to learn
-            // why.
+            // Also take requests while the backend is blocked or the disk is stalled. That may
+            // last, and operators need the status to learn why.
             || self.backend.status().is_blocked
             || self.backlog.is_stalled()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        // Only a leader writes for clients. Other nodes redirect them, and should do so at once.
+        // Only a leader applies backpressure. Other nodes redirect clients, and should do so at
+        // once.
         if self.local.role() != RoleName::Leader {
             return false;
         }
@@ -64,7 +65,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Why the backend is blocked, with keys hidden so that any client may see the message.
     fn blocked_reason(&self) -> Problem {
-        // The backend shares its state with threads, which may have ended the fault just now.
+        // Fall back to a generic message if a worker thread has just ended the fault.
         let Some(mut problem) = self.backend.report().problems.into_iter().next() else {
             return Problem::other("this node could not apply entries; try again");
         };
@@ -99,7 +100,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return fail_reads(batch, &reason, &mut self.actions);
         }
 
-        // The node may have caught up earlier in this round.
+        // Refresh the catch-up state, because the node may have caught up earlier in this round.
         self.catch_up.update(&self.local);
         if self.readability() == ReadAvailability::Removed
             && let Some(reason) = self.local_read_rejection()

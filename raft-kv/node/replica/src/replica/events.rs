@@ -133,7 +133,8 @@ impl Corruption {
             Some(LogFile::Superblock) => {
                 (FileKind::Superblock, Some(RepairAction::RewriteSuperblock))
             }
-            // The log names a snapshot or its directory only while it is being opened.
+            // No repair is needed here: the log reports a snapshot or its directory only while it
+            // is being opened.
             Some(LogFile::Snapshot) => (FileKind::Snapshot, None),
             None => (FileKind::Segment, None),
         };
@@ -286,8 +287,8 @@ impl<B: Backend> WorkerResult<B> {
                     .as_ref()
                     .map(|finished| convert::snapshot_file(finished.id()));
                 if let Some(finished) = finished {
-                    // A restored cluster begins with a snapshot. The log holds no entries before
-                    // it.
+                    // Record the first snapshot of a restored cluster as installed, because the log
+                    // holds no entries before it.
                     let mark = if replica.is_restoring() {
                         SnapshotMark::Installed(finished)
                     } else {
@@ -404,7 +405,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.upgrade
             .record_peer_release(from, boot, release, &self.local);
 
-        // Different releases may have computed different states.
+        // Compare the states once the peer runs this node's release, because different releases may
+        // have computed different states.
         if has_differed && !self.upgrade.runs_other_release(from) {
             self.divergence_check.request_scan();
         }
@@ -444,7 +446,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             {
                 self.receive_bootstrap(from, BootstrapMessage::Formed(formed));
             }
-            // A sole voter may have been rolled back to the time before the cluster grew.
+            // Check a non-member's message for split brain: this node may be a sole voter that was
+            // rolled back to the time before the cluster grew.
             PeerMessage::Raft(envelope) => {
                 if let Some(core) = self.local.raft_mut()
                     && core.membership().member(from.node).is_none()

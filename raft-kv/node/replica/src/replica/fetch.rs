@@ -24,8 +24,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             {
                 self.serve_fetch_request(from, request);
             }
-            // A download ignores the members that it has not asked. A member that it has asked may
-            // have been removed since.
+            // Accept a response even from a node that was removed after the request. A download
+            // ignores the nodes that it has not asked.
             FetchMessage::Response(response) if self.accepts_messages_from(from.node) => {
                 self.on_fetch_response(from, &response);
             }

@@ -15,8 +15,8 @@ use crate::unstarted_members::change_to_bind;
 use crate::{Action, Backend, NotApplied, Notice};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
-    /// comes as one [`Action::MembershipChangeEnded`] with the returned id.
+    /// Proposes a membership change, if the current membership is still that of the entry `expect`.
+    /// The outcome comes as one [`Action::MembershipChangeEnded`] with the returned id.
     ///
     /// # Errors
     /// If the change was not proposed. Then it never takes effect.
@@ -95,14 +95,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         })
     }
 
-    /// Sends the pings that are due. A leader then makes the transfer or the change that is due.
+    /// Sends the pings that are due. A leader then starts any due leadership transfer or automatic
+    /// membership change.
     pub(super) fn tick_membership(&mut self, elapsed_ticks: u32) {
         if !self.pings.tick(elapsed_ticks, &self.local) {
             return;
         }
         let Some(status) = self.status() else { return };
 
-        // Followers run this too, so that a new leader does not count the time before its election.
+        // Track preferred leaders on followers too, so that a new leader does not count the time
+        // before its election.
         let is_paused = are_replacements_paused(&status.membership);
         if let Some(to) = self
             .preferred_leader

@@ -66,7 +66,7 @@ pub struct Replica<B: Backend, W, R> {
     backend: B,
     actions: VecDeque<Action<B, W, R>>,
 
-    // Requests.
+    // The state for client requests.
     writes: PendingWrites<W>,
     reads: PendingReads<R>,
     /// Membership changes that are not decided yet.
@@ -75,7 +75,7 @@ pub struct Replica<B: Backend, W, R> {
     /// The graceful shutdown in progress. None until the node is told to stop.
     shutdown: Option<Shutdown>,
 
-    // The log and the state machine.
+    // The components that write the log and drive the state machine.
     backlog: LogBacklog,
     apply_lag: ApplyLag,
     /// Whether a hard state was passed to the log since the start, and the newest one has no claim.
@@ -85,7 +85,7 @@ pub struct Replica<B: Backend, W, R> {
     unapplied: ApplyQueue,
     machine_clock: StateMachineClock,
 
-    // The other members.
+    // The components that track the other members.
     addresses: PeerAddresses,
     membership_announcer: MembershipAnnouncer,
     wiped: WipedMembers,
@@ -95,7 +95,7 @@ pub struct Replica<B: Backend, W, R> {
     preferred_leader: PreferredLeader,
     divergence_check: DivergenceCheck,
 
-    // Snapshots, transfers and repairs.
+    // The components for snapshots, data transfers and repairs.
     snapshots: Snapshots,
     snapshot_announcements: SnapshotSender,
     snapshot_receiver: SnapshotReceiver,
@@ -255,7 +255,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.unapplied.end_round();
         self.backlog.update_stalled(self.has_backlog(), &self.local);
-        // A blocked or stalled leader rejects writes, so its clients cannot renew their leases.
+        // Stop the state machine's clock while a blocked or stalled leader rejects writes, because
+        // its clients cannot renew their leases.
         let rejects_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
             .record_round(self.accepts_requests() && !rejects_writes);

@@ -12,7 +12,8 @@ use crate::{Action, Backend, Notice, convert};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
-        // Truncating an entry undoes its membership (thesis §4.1).
+        // Count any truncation as a membership change, because removing an entry undoes its
+        // membership (thesis §4.1).
         let membership_changed = job.truncate_from.is_some()
             || job.snapshot.is_some()
             || job
@@ -47,12 +48,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             cluster, member, ..
         } = self.local.identity;
         let state = job.hard_state;
-        // With a claim, the membership may be outdated: the lost entries may have added voters.
+        // Do not record a sole voter while the log lacks lost entries (it has a claim), because
+        // those entries may have added voters.
         let is_only_voter = state.is_some_and(|state| state.claim.is_none())
             && (self.local.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
 
-        // Corrupt files may have the only copy of an entry, even after the claim has ended with
-        // another branch. Only a leader is certain to have all committed entries.
+        // Remove corrupt files only when the repair is over and there is a leader. They may have
+        // the only copy of an entry, and only a leader is certain to have all committed entries.
         if let Some(state) = state {
             self.is_hard_state_without_claim = state.claim.is_none();
         }
@@ -84,7 +86,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             let cluster = self.local.identity.cluster;
             self.actions.notify(Notice::ClusterFormed { cluster });
 
-            // A restored cluster has no entry for its first membership, so it applies none.
+            // Publish the first membership now, because a restored cluster has no log entry whose
+            // application would publish it.
             if let Some(first) = member.core.snapshot_at(self.local.applied) {
                 let at = first.membership_at.index;
                 publish_committed_membership(at, &first.membership, &mut self.actions);

@@ -29,7 +29,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let ClusterPhase::Formed(member) = &mut self.local.phase else {
             panic!("only the core asks for a snapshot");
         };
-        // The head of a snapshot contains the first membership.
+        // Fail the snapshot if the initial membership is still unknown, because the snapshot's head
+        // must contain it.
         let Some(initial_membership) = member.initial_membership.clone() else {
             let result = member.core.snapshot_failed(snapshot.last);
             return result.expect("the core has asked for this snapshot");
@@ -117,7 +118,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Begins to restore the state from a received snapshot. The core hands out no entries to apply
     /// until that is done.
     pub(super) fn on_install_snapshot(&mut self, snapshot: &Snapshot) {
-        // The snapshot covers the entries that are not applied yet.
+        // Drop the queued entries and snapshot requests, because the received snapshot covers them.
         for last in self.unapplied.clear() {
             self.end_snapshot(last, None);
         }
@@ -131,7 +132,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
 
-        // The snapshot may cover the entry of the membership, which is then never applied here.
+        // Publish the snapshot's membership now, because this node may never apply the entry of
+        // that membership.
         publish_committed_membership(
             snapshot.membership_at.index,
             &snapshot.membership,

@@ -69,7 +69,8 @@ impl ReplicaConfig {
     pub const fn new(mut core: Config) -> Self {
         let read_wait_ticks = core.election_timeout_ticks.saturating_mul(2);
         let heartbeat_ticks = core.heartbeat_ticks;
-        // A node always starts from its last snapshot, and applies the log from there.
+        // Tell the core that the state is in memory for every backend: a node always starts from
+        // its last snapshot, and applies the log from there.
         core.state_machine = StateMachineKind::InMemory;
 
         Self {
@@ -160,7 +161,7 @@ impl RecoveredDisk {
         newest.is_some_and(|(_, membership)| membership.voters().len() == 1)
     }
 
-    /// The membership in force, with its entry: the newest one, committed or not.
+    /// The newest membership, committed or not, with the id of its log entry.
     pub fn newest_membership(&self) -> Option<(LogId, Membership)> {
         let snapshot = self.snapshot.as_ref().map(|(_, snapshot)| snapshot);
         let covered = snapshot.map(|stored| (stored.membership_at, stored.membership.clone()));
@@ -279,7 +280,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let last = file.map_or(LogId::ZERO, |file| file.last);
         let mut local = LocalNode::new(config, identity, phase, last);
         local.recorded_membership = recorded;
-        // The state machine already holds the restored state.
+        // Count the entries of a restored backup as applied, because the state machine already
+        // holds its state.
         local.applied = local.applied.max(restored_up_to);
         local.hashes.begin_run(local.applied);
 
@@ -301,8 +303,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     fn start_from_snapshot(&mut self, file: SnapshotFile, snapshot: &Snapshot) {
         self.set_snapshot_interval_factor(file);
-        // The log no longer has the entry of this membership, so applying it will not announce the
-        // members.
+        // Publish the snapshot's membership now, because its entry is compacted and will not be
+        // applied again.
         let at = snapshot.membership_at.index;
         publish_committed_membership(at, &snapshot.membership, &mut self.actions);
     }

@@ -173,8 +173,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.upgrade.is_upgrade_pending(&self.local)
     }
 
-    /// Explains why a version in force is lower than this node supports. None if both are up to
-    /// date, or if this node is not the leader.
+    /// Explains why the cluster version or the toolkit version is lower than this node supports.
+    /// None if both are up to date, or if this node is not the leader.
     #[must_use]
     pub fn upgrade_blocker(&self) -> Option<String> {
         self.upgrade

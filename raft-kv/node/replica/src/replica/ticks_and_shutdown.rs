@@ -51,7 +51,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.log_repair
             .tick(local, &mut self.snapshot_receiver, actions);
         self.corruption.tick(local, actions);
-        // The log of a removed node may not show that, and no member would confirm its reports.
+        // Skip the divergence check on a removed node. Its log may not show the removal, and no
+        // member would acknowledge its hash reports.
         if self.catch_up.readability(local) != ReadAvailability::Removed {
             self.divergence_check.tick(&self.backend, local, actions);
         }
@@ -131,7 +132,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn can_stop(&self, now: Duration) -> bool {
         self.shutdown.is_some_and(|shutdown| {
-            // The next release may be unable to read anything older than the upgrade's snapshot.
+            // Also wait for the snapshot after a version upgrade, because the next release may be
+            // unable to read older data.
             let has_work = self.awaits_upgrade_snapshot()
                 || self.open_requests() > 0
                 || should_await_final_apply(&self.local);

@@ -16,7 +16,7 @@ const FORMAT_NAME: &str = "bootstrap message";
 
 const HELLO: u8 = 1;
 const FORMED: u8 = 2;
-/// Like `HELLO`, preceded by the initial state of a restored cluster.
+/// The message kind of a hello that also carries the initial state of a restored cluster.
 const RESTORED_HELLO: u8 = 3;
 
 #[derive(Serialize, Deserialize)]

@@ -325,7 +325,8 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             id,
             report: Box::new(read_log_report(reader)?),
         },
-        // A newer release sends new messages only to nodes that know them.
+        // Reject an unknown message kind. A newer release sends new kinds only to nodes that know
+        // them.
         kind => {
             return Err(DecodeError::UnknownKind {
                 what: FORMAT_NAME,

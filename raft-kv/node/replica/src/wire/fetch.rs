@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// Names a block within its object. The kind of the object says what the numbers mean.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct BlockId {
-    /// For example a log index, a revision or an offset.
+    /// The first part of the block's id, such as a log index, a revision or a file offset.
     pub major: u64,
-    /// For example a position within a revision, or 0.
+    /// The second part of the block's id, such as a position within a revision, or 0.
     pub minor: u32,
 }
 

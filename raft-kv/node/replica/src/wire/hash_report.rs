@@ -26,7 +26,8 @@ pub struct HashReport {
     /// The id of the sender's series of hashes. It changes when the sender starts, and when its
     /// state is replaced.
     pub run_id: u64,
-    /// Sums of the hashes of all outputs in this run.
+    /// Running sums of the hashes of command outputs, as `(log index, sum)`. They restart when
+    /// `run_id` changes.
     #[serde(deserialize_with = "packed::list")]
     pub output_sums: Vec<(u64, u64)>,
     /// Hashes of the whole state.

@@ -55,8 +55,8 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
         incarnation: Incarnation(reader.u64()?),
     };
 
-    // The encoder never writes a vote without its flag. Ignoring a vote could let the node vote
-    // twice in a term.
+    // Reject a vote without its flag, which the encoder never writes. Ignoring the vote could let
+    // the node vote twice in a term.
     if !voted && (vote.node.0, vote.incarnation.0) != (0, 0) {
         return Err(reader.malformed("it contains a vote, but is marked as having none"));
     }
@@ -80,7 +80,7 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     })
 }
 
-/// Encodes the fallback of a log.
+/// Encodes the metadata with which a node starts if the end of its log is corrupt.
 #[must_use]
 pub fn encode_fallback(fallback: &FallbackMetadata) -> Bytes {
     let head = [VERSION, u8::from(fallback.is_only_voter)];
@@ -201,7 +201,7 @@ pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     };
 
     let mut release = Release::new(release::truncate_release_name(&name), version_max);
-    // Release 0.1.0 sends nothing after the address.
+    // Default to the first toolkit version, because release 0.1.0 sends nothing after the address.
     release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
     Ok(NodeInfo {
         release,

@@ -61,7 +61,7 @@ pub struct Metadata {
 /// separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FallbackMetadata {
-    /// The metadata, with [`HardState::fallback`].
+    /// The log's metadata, whose hard state is the result of [`HardState::fallback`].
     pub metadata: Metadata,
     /// Whether this node is the only voter, so that no other leader could resend its lost entries.
     pub is_only_voter: bool,
@@ -93,7 +93,7 @@ pub enum BootstrapMessage {
 /// The bootstrap message that a node sends to every other initial member until the cluster exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The sender.
+    /// The member that sends the hello.
     pub from: MemberId,
     /// The initial members, as the sender's configuration lists them.
     pub initial_members: BTreeMap<NodeId, String>,

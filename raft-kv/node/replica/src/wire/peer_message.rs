@@ -85,7 +85,8 @@ impl PeerMessage {
 
 fn encode_envelope_for(envelope: &Envelope, protocol: ProtocolVersion) -> Vec<Bytes> {
     match (protocol, &envelope.message) {
-        // A node of 0.1.0 knows no survey, and so it never needs a survey response either.
+        // Send a `PreVote` in place of the survey request, which release 0.1.0 does not know. Such
+        // a node never sends a survey, so responses need no translation.
         (ProtocolVersion::V2, &Message::SurveyRequest { id }) => {
             let last = LogId::ZERO;
             encode_envelope(&Envelope {

@@ -60,7 +60,7 @@ pub(super) async fn run<S: Service>(
     })
     .await??;
 
-    // The read has shown that this node leads, so there is nothing to transfer.
+    // A transfer to this node is a no-op, because the read above has confirmed that it leads.
     let own_id = clients.observed().header.node;
     if admin == (Admin::TransferLeadership { to: own_id }) {
         return Ok(AdminReply::Transferring { to: own_id });
@@ -75,10 +75,10 @@ pub(super) async fn run<S: Service>(
 /// Writes the audit record for a membership change or a leadership transfer.
 fn write_audit_record(caller: &Caller, command: &Admin, reply: &AdminReply) {
     let (action, node, address) = match (command, reply) {
-        // There was nothing to change.
+        // Write no audit record for a command that has changed nothing.
         (_, AdminReply::Members { changed: false, .. }) => return,
         (Admin::AddMember { address, .. }, AdminReply::Members { members, .. }) => {
-            // The command need not name the node.
+            // Look up the new member by its address, because the command need not contain its id.
             let added = members.iter().find(|member| member.address == *address);
             ("add member", added.map_or(0, |node| node.id), Some(address))
         }
@@ -127,7 +127,8 @@ async fn execute<S: Service>(
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
         Admin::UpdateMember { id, address, force } => {
-            // A wrong address would cut the member off.
+            // Unless forced, probe the new address first, because a wrong one would cut the member
+            // off.
             let node = if force {
                 None
             } else {
@@ -182,7 +183,7 @@ async fn build_add_command<S: Service>(
     role: NewRole,
     force: bool,
 ) -> Result<MemberCommand, NotApplied> {
-    // Only the node itself knows the incarnation of its data directory.
+    // Probe the node, because only the node itself knows the incarnation of its data directory.
     Ok(match probe_node(clients, id, &address).await? {
         ProbeResult::Found(node) => MemberCommand::Add {
             node,
@@ -208,7 +209,7 @@ async fn probe_moved_node<S: Service>(
 ) -> Result<ContactedNode, NotApplied> {
     match probe_node(clients, id, address).await? {
         ProbeResult::Found(node) => Ok(node),
-        // The node may have just been started, so the client should try again.
+        // Return a retryable error, because the node may have just been started.
         ProbeResult::Unreachable(reason) => Err(NotApplied::NotNow(Box::new(
             ProblemKind::NeedsForce.with_text(format!(
                 "node {id} cannot be reached: {reason}; start it there first"
@@ -240,7 +241,8 @@ async fn probe_node<S: Service>(
     };
 
     let mut dialer = clients.dialer.get().ok_or(NotApplied::Stopping)?.clone();
-    // There is only one attempt, and the node may be far away.
+    // Use a separate connect timeout, because there is only one attempt, and the node may be far
+    // away.
     dialer.config.connect_timeout = NEW_NODE_CONNECT_TIMEOUT;
     // Connect as a client, because nodes refuse peers with their own id, and a leader may have to
     // connect to itself.
@@ -271,7 +273,8 @@ async fn probe_node<S: Service>(
         }
         // A node runs at the address, but may be overloaded at the moment.
         CloseReason::Remote(_) => Err(NotApplied::NotNow(error.to_string().into())),
-        // A proxy accepts connections even if nothing runs behind it.
+        // Treat other errors as "no node there": a proxy accepts connections even if nothing runs
+        // behind it.
         _ => Ok(ProbeResult::Unreachable(error.to_string())),
     }
 }
@@ -284,7 +287,8 @@ async fn change_members<S: Service>(
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT;
     loop {
         let (reply, changed) = oneshot::channel();
-        // Each attempt is planned again, on the membership that is in force then.
+        // Send the command anew for each attempt, so that it is planned on the then current
+        // membership.
         let change = change.clone();
         match call_node_loop(
             inbox,
@@ -299,7 +303,8 @@ async fn change_members<S: Service>(
                     members: member_statuses(&status),
                 });
             }
-            // Most changes end within moments, so wait for them here.
+            // An earlier change is still in progress. Retry here, because most changes end within
+            // moments.
             ChangeOutcome::InProgress if Instant::now() < deadline => {
                 sleep(Duration::from_millis(20)).await;
             }

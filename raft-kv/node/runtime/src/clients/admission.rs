@@ -116,7 +116,7 @@ pub struct ObservedState {
     pub header: Header,
     pub versions: FormatVersions,
     /// Whether the node is the leader and has applied an entry of its term. If so, it knows all
-    /// permissions in force.
+    /// current permissions.
     pub is_established_leader: bool,
     /// Whether the node is in contact with a leader. If not, it may have missed the revocation of
     /// permissions.
@@ -165,7 +165,8 @@ impl<A: Admit> Admission<'_, A> {
 
     /// Checks whether the user may send a request.
     pub fn authorize(&self, request: &Request<A::Protocol>) -> Result<(), AdmitError<A>> {
-        // The replicas check the permissions of the user that the command names.
+        // Reject a command that names another user, because the replicas apply it with the
+        // permissions of the named user.
         if let Request::Write(command) = request
             && command.principal != self.caller.principal()
         {
@@ -193,7 +194,8 @@ impl<A: Admit> Admission<'_, A> {
             required,
         }) = self.observed.versions.gap_to(needed)
         {
-            // A new leader may still have to apply the upgrade, so the client tries again.
+            // Return a retryable error, because a new leader may still have to apply the version
+            // upgrade.
             let problem = ProblemKind::NeedsUpgrade.with_text(format!(
                 "the command needs {name} {required}, but version {actual} is in force; upgrade every node first"
             ));

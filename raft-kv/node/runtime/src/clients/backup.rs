@@ -51,7 +51,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between attempts to get the state confirmed by a quorum.
 const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The fields of [`Request::Backup`](raft_node_protocol::Request::Backup).
+/// A client's request for a chunk of a backup: the fields of
+/// [`Request::Backup`](raft_node_protocol::Request::Backup).
 #[derive(Clone, Copy, Debug)]
 pub struct BackupRequest {
     pub(super) id: u64,
@@ -144,7 +145,8 @@ impl Backups {
         if id == 0 {
             let freshness = confirm_freshness(inbox, allow_local, is_auth_enabled).await?;
             let on_complete = move || {
-                // A possibly stale backup must not silence the alert about missing backups.
+                // Do not count a possibly stale backup in the metrics, or it would silence the
+                // alert about missing backups.
                 if freshness != Freshness::Stale {
                     traffic.record_backup();
                 }
@@ -152,7 +154,8 @@ impl Backups {
             let user = caller.user.clone();
             id = self.start_backup(inbox, caller, on_complete).await?;
 
-            // A backup discloses all data, even if the client does not fetch it to its end.
+            // Write the audit record now: a backup discloses data even if the client does not fetch
+            // all of it.
             info!(
                 target: AUDIT_TARGET,
                 user = %String::from_utf8_lossy(&user), action = "save backup"
@@ -187,7 +190,7 @@ impl Backups {
         caller: Caller,
         on_complete: impl FnOnce() + Send + 'static,
     ) -> Result<u64, ErrorOf<S>> {
-        // Each backup keeps a copy of the state in memory, so there may only be a few.
+        // Limit the concurrent backups, because each keeps a copy of the state in memory.
         let slot = self
             .slots
             .clone()
@@ -195,7 +198,7 @@ impl Backups {
             .map_err(|_| RequestError::Busy)?;
         let (head, image) = take_state_image(inbox, caller).await?;
 
-        // The id 0 would start another backup.
+        // Avoid the id 0, with which a request starts a new backup.
         let id = random_u64().max(1);
         let (encoder_events, chunks) = mpsc::channel(CHUNKS_AHEAD);
         // Encode on a separate thread, because a large state takes long.
@@ -241,7 +244,7 @@ async fn confirm_freshness<S: Service>(
         return Ok(Freshness::Linearizable);
     }
 
-    // During an election, a read fails at once.
+    // Retry the linearizable read, because it fails at once during an election.
     let confirmation = async {
         while read_state(inbox, Freshness::LinearizableHere, |_| ())
             .await
@@ -254,7 +257,7 @@ async fn confirm_freshness<S: Service>(
         return Ok(Freshness::Linearizable);
     }
 
-    // A stale state may contain permissions that have since been revoked.
+    // With authentication, allow no stale backup: a stale state may contain revoked permissions.
     if is_auth_enabled {
         return Err(RequestError::ReadFailed);
     }
@@ -269,7 +272,7 @@ async fn take_state_image<S: Service>(
     caller: Caller,
 ) -> Result<(SnapshotHead, StateSnapshot), ErrorOf<S>> {
     let (reply, image_receiver) = oneshot::channel();
-    // There is no state while a snapshot replaces it.
+    // The node loop returns no image while a snapshot replaces the state.
     let state =
         call_node_loop(inbox, LoopRequest::Backup { caller, reply }, image_receiver).await??;
     state.ok_or_else(|| not_applied_error(NotApplied::Unconfirmed))
@@ -443,7 +446,7 @@ impl Write for ChunkWriter {
             return Err(backup_abandoned_error());
         }
 
-        // If the queue is full, no client waits.
+        // Drop the progress event if the queue is full, because no client is waiting then.
         let _ = self.encoder_events.try_send(EncoderEvent::Progress);
         Ok(())
     }

@@ -92,7 +92,7 @@ async fn wait_for_lockout<A: Admit>(caller: Option<Caller>, mut rules: watch::Re
         return sleep(LOCKOUT_GRACE_PERIOD).await;
     };
 
-    // Whether this node had time to learn of the user.
+    // The grace period gives this node time to learn of a newly created user.
     let mut is_grace_period_over = false;
     loop {
         let is_known = {
@@ -111,7 +111,7 @@ async fn wait_for_lockout<A: Admit>(caller: Option<Caller>, mut rules: watch::Re
             }
             (false, _) if is_grace_period_over => return,
             (false, _) => {
-                // A follower may not know a new user yet.
+                // Wait once before the lockout, because a follower may not know a new user yet.
                 is_grace_period_over = true;
                 sleep(LOCKOUT_GRACE_PERIOD).await;
                 continue;
@@ -152,7 +152,7 @@ impl<S: Service> Connection<S> {
         let mut closing = clients.closing.clone();
         let mut rules = clients.rules.subscribe();
 
-        // The access rules are unknown until the first round of the node loop.
+        // Wait until the first round of the node loop has published the access rules.
         tokio::select! {
             _ = rules.wait_for(Option::is_some) => {}
             _ = closing.wait_for(|closing| *closing) => return None,
@@ -189,7 +189,8 @@ impl<S: Service> Connection<S> {
             let requests = tokio::select! {
                 requests = source.next() => requests,
                 _ = closing.wait_for(|closing| *closing) => return ConnectionEnd::Stopped,
-                // A lockout also ends the connection's streams.
+                // End the connection, with its streams, when the client's credentials become
+                // invalid.
                 () = &mut locked_out => return ConnectionEnd::LockedOut,
             };
             let Some(requests) = requests else {
@@ -218,7 +219,8 @@ impl<S: Service> Connection<S> {
             ..RequestBatch::default()
         };
         let now = Instant::now();
-        // Without a caller, a denial does not depend on the rules.
+        // While this node may lack users, denials become retryable, but only for a client that has
+        // identified itself. Other denials do not depend on the access rules.
         let may_lack_user = self.caller.is_some() && self.clients.may_lack_users();
 
         for IncomingRequest {

@@ -60,7 +60,7 @@ async fn forward<S: Service>(
     client: &mut Link,
     address: &str,
 ) -> Result<ForwardingOutcome, String> {
-    // The member trusts the certificate of this node, so this node must check who the client is.
+    // Authenticate the client here, because the target member trusts this node's certificate.
     let caller = identify_caller(client)
         .filter(|caller| clients.is_authenticated(caller))
         .ok_or("the client is not authenticated")?;

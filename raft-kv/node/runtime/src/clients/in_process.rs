@@ -168,7 +168,8 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
         mut requests: mpsc::UnboundedReceiver<(u64, Request<ProtocolOf<S>>)>,
         respond: Box<ResponseCallback<ProtocolOf<S>>>,
     ) {
-        // The node has stopped. Its own clients must not keep it alive, so they hold it weakly.
+        // Return if the node has stopped. The reference is weak, so that clients do not keep it
+        // alive.
         let Some(clients) = self.local.clients.upgrade() else {
             return;
         };

@@ -112,7 +112,7 @@ pub enum WriteWaiter<P: Protocol> {
     Internal(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
 }
 
-/// Counts the cost of a write as in progress. It is dropped when the write completes.
+/// A guard that adds the cost of a write to the total cost in progress, until the write completes.
 #[derive(Debug)]
 pub struct WorkPermit {
     in_progress: Arc<AtomicUsize>,
@@ -120,7 +120,7 @@ pub struct WorkPermit {
 }
 
 impl WorkPermit {
-    /// Creates a permit that adds `work` to the counter `in_progress` until it is dropped.
+    /// Creates a permit that adds the cost `work` to the counter `in_progress` until it is dropped.
     pub fn new(in_progress: Arc<AtomicUsize>, work: usize) -> Self {
         in_progress.fetch_add(work, Ordering::Relaxed);
         Self { in_progress, work }
@@ -218,7 +218,8 @@ impl<S: Service> ReadWaiter<S> {
             Self::Client(read) => {
                 let waiting = service.serve_read(read, context)?;
                 return Some(ReadRequest {
-                    // Leadership was already confirmed for this read.
+                    // Skip the quorum check when the read is retried, because leadership was
+                    // already confirmed.
                     freshness: Freshness::Stale,
                     min_applied: context.view().applied.plus(1),
                     waiter: Self::Client(waiting),

@@ -118,7 +118,7 @@ impl<S: Service> Subscription<S> {
             caller,
         };
         let mut announcements = clients.announcements();
-        // The client may only know old addresses.
+        // Send the current addresses at once, because the new client may only know old ones.
         if let Some(members) = &announcements.members {
             clients.send_addresses(&subscriber, members);
         }

@@ -85,7 +85,8 @@ impl MemberCommand {
         let current = &status.membership;
         let is_reachable = |node| is_recently_active(status, node, unreachable_after_ticks);
 
-        // A member that has just stopped was heard a moment ago, but is no longer connected.
+        // Require a connection too, because a member that has just stopped was still heard
+        // recently.
         let is_running = |node| is_reachable(node) && process_of(node).is_some();
 
         match self {
@@ -96,8 +97,9 @@ impl MemberCommand {
                 role,
                 force,
             } => {
-                // A removed member of etcd exits. So scripts add its address again, and only then
-                // delete its data. The old node must not become a voter in between.
+                // If a removed node still runs at the address, add an unstarted member instead, so
+                // that the old node does not become a voter. Scripts for etcd, whose removed
+                // members exit, add the address again before they delete the data.
                 let was_removed = node.has_cluster && current.removed().contains(&node.member.node);
                 if was_removed && !has_explicit_id {
                     let reason = "a removed node still runs there";
@@ -128,7 +130,7 @@ impl MemberCommand {
             Self::Promote { id } => plan_promote(current, *id),
             Self::Update { id, address, node } => {
                 let change = plan_address_update(current, *id, address)?;
-                // A member that already has this address need not be reachable there.
+                // Check the node at the new address only if the address really changes.
                 if let (Some(_), Some(node)) = (&change, node) {
                     let found = node.clone()?;
                     check_same_incarnation(current, found.member, address)?;

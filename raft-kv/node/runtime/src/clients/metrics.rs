@@ -129,7 +129,7 @@ impl ClientTraffic {
                 | RequestError::NotNow(_)
                 | RequestError::ReadFailed,
             ) => &requests.unavailable,
-            // All other errors are about the request itself.
+            // Count all other errors as rejections, because they are caused by the request itself.
             Some(_) => &requests.rejected,
         };
 

@@ -115,13 +115,15 @@ pub(crate) struct Clients<S: Service> {
 
 impl<S: Service> Clients<S> {
     /// Creates the shared state. `backend` provides the initial format versions, because clients
-    /// may connect before the first round of the node loop. The versions in force are never lower.
+    /// may connect before the first round of the node loop. The cluster's active versions are never
+    /// lower.
     pub(crate) fn new(
         config: &NodeConfig,
         backend: &BackendOf<S>,
         connections_max: usize,
     ) -> (Self, ConnectionCloser) {
-        // Without TLS, and with authentication disabled at the last stop, no permissions apply.
+        // Count as caught up from the start if no permissions apply: there is no TLS, and
+        // authentication was disabled at the last stop.
         let was_auth_enabled = was_auth_enabled_at_stop(&config.data_dir);
         let has_caught_up = !config.has_authenticated_connections() && !was_auth_enabled;
 
@@ -243,7 +245,8 @@ impl<S: Service> Clients<S> {
         self.readability
             .send_if_modified(|current| std::mem::replace(current, readability) != readability);
 
-        // If no user was ever defined, a replay of the log cannot miss any permissions.
+        // If no user was ever defined, the log replay cannot miss any permissions, so the node
+        // needs no leader to catch up.
         let has_no_users =
             S::Rules::HAS_USERS && !self.was_auth_enabled && polled.access.version == 0;
         let needs_no_leader = has_no_users && readability == ReadAvailability::Readable;
@@ -272,7 +275,8 @@ impl<S: Service> Clients<S> {
         }
 
         let is_auth_enabled = self.is_auth_enabled.load(Ordering::Relaxed);
-        // The node's snapshot may be older than the entry that enabled authentication.
+        // Trust "disabled" only after catching up: the node's snapshot may be older than the entry
+        // that enabled authentication.
         let is_known = is_auth_enabled || self.has_caught_up.load(Ordering::Relaxed);
         is_known.then_some(is_auth_enabled)
     }
@@ -293,7 +297,7 @@ impl<S: Service> Clients<S> {
     pub(crate) fn is_authenticated(&self, caller: &Caller) -> bool {
         match self.rules().map(|rules| rules.authenticate(caller)) {
             Some(Authentication::Known) => true,
-            // This node may not know a new user yet.
+            // Accept an unknown user until this node has caught up, because the user may be new.
             Some(Authentication::Unknown) => !self.has_caught_up.load(Ordering::Relaxed),
             Some(Authentication::Rejected) | None => false,
         }

@@ -57,7 +57,7 @@ struct UserQuota {
 }
 
 impl NodeQuota {
-    /// `connections_max` is the limit on the connections of all clients.
+    /// Creates the node's quotas. `connections_max` is the limit on the connections of all clients.
     pub(super) fn new(budgets: &Budgets, connections_max: usize) -> Self {
         Self {
             requests: budgets.add("requests", REQUEST_BUDGET_BYTES),

@@ -85,7 +85,8 @@ pub fn command_response<P: Protocol>(
 /// Builds the response to a command that was applied.
 pub fn applied_response<P: Protocol>(header: Header, outcome: EntryReply) -> PreparedResponse<P> {
     let reply = match outcome {
-        // An oversized output fits into no frame, and no retry would change that.
+        // Report an oversized output as forgotten: it fits into no frame, and no retry would change
+        // that.
         EntryReply::Machine(output)
             if P::OUTPUT_BYTES_MAX.is_some_and(|max| output.byte_count() > max) =>
         {
@@ -118,8 +119,8 @@ pub fn not_applied_error<E>(reason: NotApplied) -> RequestError<E> {
         NotApplied::Conflict(reason) => RequestError::Conflict(reason),
         NotApplied::NotNow(reason) => RequestError::NotNow(reason),
         NotApplied::Unconfirmed => RequestError::ReadFailed,
-        // The request was not processed, and the node will be gone soon. Without a hint, the client
-        // tries another node.
+        // Reply "not leader" without a hint, so that the client leaves this stopping node for
+        // another. The request was not processed.
         NotApplied::Stopping => RequestError::NotLeader { leader: None },
     }
 }

@@ -157,7 +157,7 @@ impl CommandBuffer {
         }
 
         if self.memory.capacity() < command.len() {
-            // One allocation for all small commands of the batch.
+            // Allocate one chunk for the remaining small commands of the batch.
             let bytes = self
                 .remaining_bytes
                 .min(Self::CHUNK_BYTES)
@@ -175,7 +175,7 @@ impl CommandBuffer {
 pub(super) fn identify_caller(link: &Link) -> Option<Caller> {
     let caller = Caller::identify(&link.hello.application, &link.security);
     match &caller {
-        // Without TLS, there are no users to log.
+        // Log nothing for an empty user name, which is all that a connection without TLS has.
         Some(caller) if caller.user.is_empty() => {}
         Some(caller) => {
             let proof = match caller.token {

@@ -41,8 +41,9 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
             return Err(self.control.reject_command().await);
         };
 
-        // The leader checks the size too. But once an attempt has had no response, the client
-        // cannot rule out that the command was applied.
+        // Check the size before sending, for a definite rejection. The leader checks it too, but
+        // once an attempt has had no response, the client cannot rule out that the command was
+        // applied.
         check_size_limit("the request", command.len(), COMMAND_BYTES_MAX)
             .map_err(NodeError::Rejected)?;
 

@@ -73,8 +73,8 @@ impl<S: Service> Handle<S> {
         application: Application<S>,
     ) -> Result<Self, StartError> {
         let mut options = Options::default();
-        // An application is the administrator of its own node. The exception is a migration to TLS,
-        // during which plaintext connections have no users.
+        // Connect as the administrator, except during a migration to TLS, in which plaintext
+        // connections have no users.
         if config.has_authenticated_connections() && !config.tls_migrate {
             options.machine.user = ADMIN.into();
         }
@@ -93,7 +93,7 @@ impl<S: Service> Handle<S> {
         } = launch(config, application).await?;
         tracing::info!(%member, listen = %local_addr, version = RELEASE, "node started");
 
-        // The node tells its clients the addresses of the others.
+        // Give the client only this node's address. The node announces the addresses of the others.
         let client = clients
             .connect(vec![clients.address.clone()], options)
             .expect("the address has a port");
@@ -195,8 +195,8 @@ impl<S: Service> Handle<S> {
             match attempt {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(Some((unused_inspect, reason)))) => {
-                    // There is no time for another attempt, and this reason says more than a
-                    // timeout would.
+                    // If no time is left for another attempt, return the reason, which says more
+                    // than a timeout.
                     if Instant::now() + RETRY_DELAY >= deadline {
                         return Err(NodeError::NotApplied(reason.to_string()));
                     }
@@ -222,7 +222,8 @@ impl<S: Service> Handle<S> {
     {
         let (sender, reply) = oneshot::channel();
         let waiter = ReadWaiter::<S>::Internal(Box::new(move |backend| {
-            // A panic in `inspect` belongs to the caller, and must not end the node.
+            // Catch a panic in `inspect` and pass it to the caller, so that it does not end the
+            // node.
             let _ = sender.send(match backend {
                 Ok(backend) => Ok(catch_unwind(AssertUnwindSafe(|| inspect(backend)))),
                 Err(reason) => Err((inspect, reason)),

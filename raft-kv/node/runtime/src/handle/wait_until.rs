@@ -33,7 +33,8 @@ where
     while !check(freshness).await? {
         let pause = Duration::from_millis(applied.receiver_count() as u64 / CHECKS_PER_MS);
         if !pause.is_zero() {
-            // A pause past the deadline would hide a condition that was met long before it.
+            // Shorten the pause near the deadline, or a condition that was met long before would be
+            // missed.
             let pause_max = (time_left() / 2).max(time_limit / 16);
             sleep(pause.min(pause_max)).await;
         }

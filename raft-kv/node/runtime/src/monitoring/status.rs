@@ -80,8 +80,8 @@ pub fn status_of_node<S: Backend, W, R>(inputs: &StatusInputs<'_, S, W, R>) -> N
 
     match replica.status() {
         Some(status) => {
-            // `raft-core` knows only the memberships in the log, so a voter that has lost entries
-            // may look like a learner.
+            // Report a voter that has lost its membership entries as a follower. `raft-core` knows
+            // only the memberships in the log, and takes it for a learner.
             let is_voter =
                 status.role == RoleName::Learner && replica.is_voter_by_lost_membership();
             let reported_role = if is_voter {
@@ -109,7 +109,7 @@ fn node_role(role: RoleName) -> NodeRole {
     match role {
         RoleName::Learner => NodeRole::Learner,
         RoleName::Follower => NodeRole::Follower,
-        // Operators need not tell a pre-vote from an election.
+        // Report a pre-candidate as a candidate, because operators need not tell the two apart.
         RoleName::PreCandidate | RoleName::Candidate => NodeRole::Candidate,
         RoleName::Leader => NodeRole::Leader,
     }
@@ -125,7 +125,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
             let peer: Option<&PeerStatus> = status.peers.iter().find(|peer| peer.member == member);
             let (match_index, silent_ms) = match peer {
                 Some(peer) => (peer.match_index.0, peer.silent_ticks.map(ticks_to_millis)),
-                // A leader sends no messages to itself.
+                // The leader has no progress record for itself, so report its own durable index.
                 None if member == me && status.role == RoleName::Leader => {
                     (status.durable.0, Some(0))
                 }

@@ -24,7 +24,7 @@ impl<S: Service> NodeLoop<S> {
             Action::Persist(job) => self.persist(job)?,
             Action::FetchLog(job) => self.node.threads.log_fetcher.submit(job),
             Action::RunJob(job) => self.node.threads.workers.submit(job),
-            // If the writer has stopped, the next start compacts the log.
+            // Ignore a stopped log writer, because the next start then compacts the log.
             Action::CompactLog { up_to } => {
                 let _ = self.node.threads.writer.compact(up_to.0);
             }
@@ -59,7 +59,7 @@ impl<S: Service> NodeLoop<S> {
         // Update the handshake policy first, because the new connections need the member list.
         handshake.update_identity_and_members(replica.identity(), Some(replica.member_addresses()));
 
-        // Only invalid settings can cause this error, and they were validated at the start.
+        // Only log an error here: it needs invalid settings, which the start has ruled out.
         if let Err(error) = peers.set_nodes(nodes) {
             tracing::error!(%error, "cannot connect to peers");
         }
@@ -79,7 +79,7 @@ impl<S: Service> NodeLoop<S> {
             }
         }
 
-        // Clients need the members to find another node if theirs is removed.
+        // Announce the members to clients, who need them to find another node if theirs is removed.
         self.node.clients.announce_members(members.for_clients());
         let view = &self.node.publisher.view;
         view.send_modify(|view| view.members = members.addresses);
@@ -105,7 +105,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn on_notice(&mut self, notice: &Notice) {
-        // The node may have just joined a cluster, which changes its identity in handshakes.
+        // Refresh the identity for handshakes, because the node may have just joined a cluster.
         self.node
             .handshake
             .update_identity_and_members(self.node.replica.identity(), None);
@@ -123,13 +123,13 @@ impl<S: Service> NodeLoop<S> {
         {
             self.node.has_restored_state = false;
             let dir = self.node.data_dir.clone();
-            // Removing a large file may take long.
+            // Remove the file on another thread, because removing a large file may take long.
             std::thread::spawn(move || restored_state::remove(&OsFiles, &dir));
         }
     }
 
     fn record_protocol_violation(&mut self, notice: &Notice) {
-        // A log line is not enough: operators must also see a protocol violation in the status.
+        // Record a protocol violation as a problem, so that operators also see it in the status.
         let Notice::Core(Event::ProtocolViolation { member, why }) = notice else {
             return;
         };

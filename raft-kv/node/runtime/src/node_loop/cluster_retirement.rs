@@ -20,8 +20,9 @@ impl<S: Service> NodeLoop<S> {
     /// Returns a fatal error if the successor of this node's cluster has responded at the address
     /// of a member.
     pub(super) fn check_for_successor(&self) -> Result<(), Exit> {
-        // Without TLS, anybody could have responded under a member's id. A refusal is remembered,
-        // so it may date from before authentication was enabled.
+        // Ignore refusals if plaintext is allowed, because anybody could have sent one under a
+        // member's id. A refusal is remembered, so it may date from before authentication was
+        // enabled.
         if self.node.port.security.allows_plaintext() {
             return Ok(());
         }
@@ -36,8 +37,8 @@ impl<S: Service> NodeLoop<S> {
             return Ok(());
         };
 
-        // A node that joins replays old memberships, and a repair may have cut off a removal. In
-        // both cases, the membership may list a removed node.
+        // Do not trust the membership alone, which may list a removed node: a joining node replays
+        // old memberships, and a repair may have cut off a removal.
         let membership = raft.membership();
         let has_joined = membership.contains(replica.identity().member);
         if has_joined && membership.member(by).is_some() && replica.accepts_messages_from(by) {

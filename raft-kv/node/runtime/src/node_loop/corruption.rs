@@ -183,8 +183,8 @@ impl<S: Service> NodeLoop<S> {
     /// event on to the replica.
     pub(super) fn observe_corruption(&mut self, event: &DiskEvent<S::Backend>) -> bool {
         match event {
-            // Each report makes the replica rewrite the file `members`, and these writes must not
-            // pile up behind a hanging disk call.
+            // While a disk call hangs, do not pass on repeated reports about the file `members`.
+            // Each makes the replica rewrite the file, and these writes would pile up.
             DiskEvent::Corruption(corruption) if corruption.kind == FileKind::Members => {
                 return self.corrupt_files.add(corruption.clone())
                     || self.disk_watchdog.problem().is_none();
@@ -208,7 +208,8 @@ impl<S: Service> NodeLoop<S> {
                 self.corrupt_files
                     .remove_repaired(|file| file.corruption.repair == Some(taken));
             }
-            // The backend's job may replace a file whose corruption was found since the last tick.
+            // Poll for corruption now, because the backend's job may replace a file whose
+            // corruption was found since the last tick.
             DiskEvent::Worker(WorkerResult::Backend(_)) => self.poll_corruption(),
             _ => {}
         }
@@ -216,7 +217,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn add_log_corruption(&mut self, corruption: Corruption) {
-        // A slow scrub may report a file that is already repaired.
+        // Skip a file that is already repaired, which a slow scrub may still report.
         if !is_replaced(&self.node, &corruption) {
             self.corrupt_files.add(corruption);
         }

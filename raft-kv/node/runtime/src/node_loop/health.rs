@@ -69,7 +69,7 @@ impl HealthTracker {
                     None => now.saturating_sub(self.leader_since),
                     Some(_) => 0,
                 };
-                // The time before the first leader is no outage, because this node has just
+                // Record no leaderless time before the first leader, because this node has just
                 // started.
                 let leaderless_ticks_before =
                     (!self.recent_leaders.is_empty()).then_some(leaderless_ticks);

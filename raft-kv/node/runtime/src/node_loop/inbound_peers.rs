@@ -144,7 +144,8 @@ fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
         return Problem::other(format!("{description}; otherwise, check the network"));
     }
 
-    // The IP address of a pod is temporary, so it must not replace the name.
+    // Suggest a DNS check instead of a new address: a pod's IP address is temporary, so it must not
+    // replace the name.
     let is_dns_name = !is_ip_address(expected) && !expected.starts_with("localhost:");
     if is_dns_name && is_ip_address(address) {
         return Problem::other(format!(

@@ -169,8 +169,7 @@ fn log_core_event(event: &Event) {
 }
 
 fn log_wiped_member(member: MemberId, now: MemberId) {
-    // The member has just started for the first time, and this node has not yet learned of its
-    // incarnation.
+    // Do not warn about a member's first start, whose incarnation this node has not learned yet.
     if member.incarnation == UNSTARTED {
         return;
     }

@@ -48,7 +48,8 @@ impl<S: Service> NodeLoop<S> {
         };
         let replica = &mut self.node.replica;
         if let MemberCommand::Add { node, .. } = change {
-            // The cluster version must not be upgraded beyond what the new member supports.
+            // Record the new member's release, so that the cluster version is not upgraded beyond
+            // it.
             replica.record_peer_release(node.member, node.boot, node.release.clone());
         }
 
@@ -63,7 +64,8 @@ impl<S: Service> NodeLoop<S> {
         if status.role != RoleName::Leader {
             return Err(ChangeOutcome::Rejected(replica.not_leader_error()));
         }
-        // Every member must support a pending version upgrade, so no member may be added meanwhile.
+        // Defer the change while another one or a version upgrade is pending. Every member must
+        // support that upgrade, so no member may be added meanwhile.
         if status.membership.is_joint()
             || !status.membership_committed
             || replica.is_version_upgrade_pending()
@@ -90,7 +92,7 @@ impl<S: Service> NodeLoop<S> {
         for started in self.started_nodes() {
             let replica = &mut self.node.replica;
             replica.record_peer_release(started.member, started.boot, started.release);
-            // All other errors are transient, and the next tick retries.
+            // Report only a rejection. All other errors are transient, and the next tick retries.
             if let Err(NotApplied::Rejected(reason)) = replica.bind_member(started.member) {
                 problem = Some(reason);
             }
@@ -102,13 +104,14 @@ impl<S: Service> NodeLoop<S> {
     /// Returns the nodes that respond at the addresses of unstarted members, if this node leads.
     /// The handshake has checked their ids, and that they belong to no other cluster.
     fn started_nodes(&mut self) -> Vec<ContactedNode> {
-        // A follower's log may be stale, and a member that it lists as unstarted may already lead.
+        // Only the leader looks for unstarted members. A follower's log may be stale, and a member
+        // that it lists as unstarted may already lead.
         let unstarted = match self.node.replica.raft() {
             Some(raft) if raft.role() == RoleName::Leader => unstarted_addresses(raft.membership()),
             _ => BTreeMap::new(),
         };
 
-        // Only invalid settings can cause this error, and they were validated at the start.
+        // Only log an error here: it needs invalid settings, which the start has ruled out.
         let peers = &mut self.node.peers;
         if let Err(error) = peers.set_unstarted(unstarted.keys().copied().collect()) {
             tracing::error!(%error, "cannot connect to peers");

@@ -212,7 +212,8 @@ impl<S: Service> NodeLoop<S> {
         // Accept no new connections. Open connections still send their last responses.
         self.node.port.stop_accepting();
         match result {
-            // Clients must not wait for the rest of the shutdown before they try another node.
+            // Close the connections concurrently with the shutdown, so that clients can try another
+            // node at once.
             Ok(()) => tokio::join!(connections.close(), self.close_gracefully()).1,
             Err(exit) => {
                 drop(connections);
@@ -320,7 +321,7 @@ impl<S: Service> NodeLoop<S> {
                     all_reads.append(&mut reads);
                 }
                 LoopRequest::WriteInTerm { term, write } => {
-                    // Nothing changes the term between here and the proposal below.
+                    // Check the term here. It cannot change before the proposal below.
                     let view = self.node.replica.view();
                     if view.role == RoleName::Leader && view.term == term {
                         all_writes.push(write);

@@ -224,7 +224,7 @@ impl Problems {
 
         let first = raft.last().index.next();
         let lost = match claim.index {
-            // The end of the log was lost too.
+            // The index of the last lost entry is unknown, because the end of the log was lost too.
             Index::ZERO => format!("after corruption, this node lacks the entries from {first} on"),
             _ => format!(
                 "after corruption, this node lacks the entries {first} to {}",
@@ -332,7 +332,8 @@ impl Problems {
         match &mut self.formation_wait {
             Some(waiting) if waiting.waits_for == waits_for => {
                 let waited = now_ticks - waiting.since_ticks;
-                // After a start, it is normal to wait for some time.
+                // Log nothing during the normal short wait after a start, or if the warning was
+                // already logged.
                 if waited < FORMATION_INFO_AFTER_TICKS || waiting.logged_level == LogLevel::Warning
                 {
                     return;

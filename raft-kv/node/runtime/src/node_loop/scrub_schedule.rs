@@ -84,7 +84,8 @@ impl ScrubSchedule {
     /// corrupt files found since the node's start.
     fn start_if_due(&mut self, corrupt_count: u64, now: u64) -> Option<ScrubTrigger> {
         let has_paused = |ticks| self.last_ended_at.is_none_or(|at| now >= at + ticks);
-        // A disk that has corrupted one file has often corrupted more.
+        // Scrub early after new corruption, because a disk that has corrupted one file has often
+        // corrupted more.
         let is_disk_suspect = corrupt_count > self.corrupt_count_at_last_end
             && has_paused(PAUSE_AFTER_CORRUPTION_TICKS);
 
@@ -130,7 +131,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     pub(super) fn start_scrub_if_due(&mut self) {
-        // A scrub would miss the backend's files until the backend has listed them.
+        // Wait until the backend has listed its files, or the scrub would miss them.
         let replica = &self.node.replica;
         if replica.raft().is_some() && !replica.backend().report().is_file_list_complete {
             return;

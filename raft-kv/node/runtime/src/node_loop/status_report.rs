@@ -28,7 +28,7 @@ impl<S: Service> NodeLoop<S> {
     pub(super) fn on_tick(&mut self, elapsed: u32) {
         let ticks = self.node.replica.ticks();
         self.silent_ticks = match self.member_expected_to_respond() {
-            // The time in which the process was paused does not count.
+            // Add the elapsed ticks, but not the time in which the process was paused.
             Some(_) => {
                 let awake_ticks = elapsed.min(self.node.replica.sleep_ticks_max());
                 self.silent_ticks + u64::from(awake_ticks)
@@ -366,7 +366,8 @@ impl<S: Service> NodeLoop<S> {
                 "this node was removed from the cluster; stop it",
             )];
         }
-        // A duplicate process explains all other problems, whose hints would mislead.
+        // Report only a duplicate process, because it explains all other problems, whose hints
+        // would mislead.
         if let Some(duplicate) = self.duplicate_process_problem() {
             return vec![duplicate];
         }
@@ -375,7 +376,8 @@ impl<S: Service> NodeLoop<S> {
             let member = replica.raft()?.membership().member(node)?;
             Some(member.incarnation)
         };
-        // A node that has just joined has no membership yet, but it knows addresses of members.
+        // Treat all peers as relevant on a node that has just joined: it knows addresses of
+        // members, but has no membership yet.
         let known_members = |raft: &Raft| started_members(raft.membership()).count();
         let members = replica.raft().map_or(0, known_members);
         let is_relevant = |node| members == 0 || incarnation_of(node).is_some();
@@ -412,7 +414,8 @@ impl<S: Service> NodeLoop<S> {
                 .node
                 .peers
                 .describe_wiped_member(wiped.node, is_standby(wiped.node));
-            // If the member itself is connected, a second node was started with its id.
+            // Skip the problem if the original member is connected: a second node was started with
+            // its id.
             let is_original_connected = incarnation_of(wiped.node).is_some_and(|incarnation| {
                 let node = wiped.node;
                 self.node.peers.is_connected(MemberId { node, incarnation })
@@ -457,8 +460,8 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.node.replica;
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
         slow.map(|(node, reason)| {
-            // A slow leader keeps its leadership if transfers have not helped, or if its own
-            // transfer has failed.
+            // The slow member may be this leader itself, which stays the leader if transfers have
+            // not helped, or if its own transfer has failed.
             let is_leader = node == replica.identity().member.node;
             let kind = if is_leader {
                 ProblemKind::SlowLeader
@@ -499,7 +502,7 @@ impl<S: Service> NodeLoop<S> {
     fn member_expected_to_respond(&self) -> Option<MemberId> {
         let raft = self.node.replica.raft()?;
         let membership = raft.membership();
-        // Learners respond only to the leader.
+        // Expect messages from learners only on the leader, because they respond to no other node.
         let is_leader = raft.role() == RoleName::Leader;
         self.node.peers.find_connected_member(|member| {
             membership.is_voter(member) || (is_leader && membership.contains(member))
@@ -517,7 +520,7 @@ impl<S: Service> NodeLoop<S> {
 
         let other = self.member_expected_to_respond()?.node;
         let raft = self.node.replica.raft()?;
-        // A removed node receives no messages, so its silence is expected.
+        // Report nothing on a removed node, which is expected to receive no messages.
         raft.status().member_role?;
         let me = self.node.replica.identity().member;
         let (_, context) = raft

@@ -180,7 +180,7 @@ impl TaskFailures {
     /// Describes the current failures as problems for the status.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.active.iter().map(|(task, failure)| match task {
-            // A node must not count as unhealthy because of a faulty follower.
+            // Do not use `TaskFailed` here: a faulty follower must not make a node unhealthy.
             BackgroundTask::TransferSnapshot => Problem::other(&failure.reason),
             // The state machine may be the cause, so do not blame the disk. A disk error has its
             // own hint.

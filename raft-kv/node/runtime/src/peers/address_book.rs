@@ -49,7 +49,8 @@ impl AddressBook {
                     previous.listed.get(node) != Some(address)
                         && !adopted.contains(&(*node, address.clone()))
                 }
-                // An entry cannot be older than the member's first address.
+                // Without saved addresses, the entry counts as newer only if the member still has
+                // its first address.
                 None => current.get(node) == initial.get(node),
             };
             saved.listed.insert(*node, address.clone());

@@ -162,7 +162,7 @@ fn connected_event(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent
 /// The address of a peer that listens on `address` and connected from `remote`.
 fn peer_address(address: String, remote: IpAddr) -> Option<String> {
     match address.parse::<SocketAddr>() {
-        // The peer listens on all of its addresses. Only the connection shows one of them.
+        // Replace a wildcard address by the IP address from which the peer has connected.
         Ok(wildcard) if wildcard.ip().is_unspecified() => {
             Some(SocketAddr::new(remote.to_canonical(), wildcard.port()).to_string())
         }

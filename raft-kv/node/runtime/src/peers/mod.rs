@@ -260,7 +260,8 @@ impl Peers {
             .policy(SharedHandshakePolicy(self.dialer.handshake.clone()));
 
         let peer = Peer::spawn(address, dial, Overflow::DropOldest, self.seed ^ node.0)?;
-        // Any node may become the leader, and then sends `AppendEntries` at once.
+        // Open the bulk connection now, because any node may become the leader and send
+        // `AppendEntries` at once.
         peer.open_bulk();
         tokio::spawn(record_verified_processes(
             peer.status(),
@@ -283,7 +284,8 @@ impl Peers {
 
         let protocol = match peer.version() {
             Some(version) => ProtocolVersion::negotiated(version),
-            // The message waits for a connection, which may lead to an older release.
+            // Use the oldest protocol for a message that waits for a connection, which may lead to
+            // an older release.
             None if message.may_wait_for_connection() => ProtocolVersion::OLDEST,
             None => return,
         };
@@ -332,7 +334,8 @@ impl Peers {
 
             let identity = last.hello.identity;
             let seen = self.seen_connections.insert(node, last.clone());
-            // Each connection has its own object, even if it leads to the same node.
+            // Compare by pointer to detect a reconnection, because each connection has its own
+            // object.
             let is_new = seen.is_none_or(|seen| !Arc::ptr_eq(&seen, &last));
             if is_new && !identity.has_cluster() {
                 nodes.push(ContactedNode::from_hello(&last.hello));
@@ -449,7 +452,8 @@ impl Peers {
         let refusing = self.peers.iter().filter(move |(_, peer)| {
             let receiver = peer.status();
             let status = receiver.borrow();
-            // The error is kept after a later attempt has succeeded.
+            // Check that the peer is disconnected, because `last_error` is kept after a successful
+            // attempt.
             status.connected.is_none()
                 && matches!(
                     &status.last_error,
@@ -569,13 +573,15 @@ async fn report_failures(
 
 /// Whether an attempt to connect has found no process, or one that did not respond in time.
 fn suggests_peer_is_down(error: &PeerError) -> bool {
-    // The end of a connection alone says nothing about the process.
+    // Only a failed attempt to connect counts. The end of a connection says nothing about the
+    // process.
     let PeerError::Connect(error) = error else {
         return false;
     };
     match error {
         ConnectError::Resolve { .. } => false,
-        // A proxy accepts the connection, and closes it if its target is down.
+        // A failed handshake counts unless it was refused: a proxy accepts the connection, and
+        // closes it if its target is down.
         ConnectError::Handshake { reason, .. } => {
             !matches!(reason, CloseReason::Refused(_) | CloseReason::Remote(_))
         }
@@ -598,7 +604,7 @@ fn connection_error(peer: &Peer) -> Option<Problem> {
         Some(_) => return None,
     };
 
-    // Without an error, the first attempt has not ended yet.
+    // Report nothing without an error, because the first attempt has not ended yet.
     let error = status.last_error.as_ref()?;
     let kind = match error {
         PeerError::Connect(ConnectError::Handshake {

@@ -288,8 +288,8 @@ impl Policy for SharedHandshakePolicy {
         // lag behind, and not know the current leader yet (thesis §4.2.3).
         let same_cluster = ours.has_cluster() && ours.cluster == remote.identity.cluster;
         let is_known_member = state.members.is_empty() || state.members.contains_key(&member.node);
-        // A node without a cluster may have lost its data directory. A member of its old cluster
-        // must be able to connect and tell it so.
+        // Accept a node whose cluster lists this node, if this node has no cluster. This node may
+        // have lost its data directory, and a member of its old cluster must be able to tell it so.
         let lists_this_node = !ours.has_cluster()
             && remote.identity.has_cluster()
             && remote.expected_node == Some(state.identity.member.node.0);
@@ -304,7 +304,8 @@ impl Policy for SharedHandshakePolicy {
             return Err(Refusal::Application { code, message });
         }
 
-        // Two nodes with the same id would confuse all others.
+        // Refuse a peer with this node's own id, because two nodes with one id would confuse all
+        // others.
         if member.node == state.identity.member.node {
             let message = format!(
                 "this is node {} already; another node was started with the same id",

@@ -119,7 +119,8 @@ fn bind(config: &NodeConfig, addresses: Vec<SocketAddr>) -> io::Result<TcpSocket
 fn bind_socket(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        // `[::]` means all addresses on every machine, so that one configuration suits all.
+        // Bind `[::]` for IPv6 and IPv4, or only IPv4 without IPv6, so that one configuration suits
+        // all machines.
         SocketAddr::V6(_) if address.ip().is_unspecified() => {
             let Ok(socket) = TcpSocket::new_v6() else {
                 return bind_socket((Ipv4Addr::UNSPECIFIED, address.port()).into());
@@ -148,7 +149,8 @@ fn listen(
         source,
     };
 
-    // A socket and its tasks belong to the runtime in which they are created.
+    // Enter the handshake runtime, because a socket and its tasks belong to the runtime that
+    // creates them.
     let _entered = dialer.runtime.enter();
     let socket = socket.and_then(|socket| socket.listen(BACKLOG));
     let policy = dialer.handshake.clone();
@@ -161,7 +163,7 @@ fn listen(
         http,
     )?;
 
-    // With port 0, only the listener knows the real port.
+    // Advertise the listener's address by default, because with port 0 only it knows the real port.
     let address = config
         .advertise
         .clone()

@@ -161,7 +161,7 @@ impl NodeSecurity {
     pub fn set_auth_enabled(&self, auth_enabled: bool, disk: &WatchedFiles) {
         self.auth_enabled_file.set(auth_enabled, disk);
 
-        // The node loop calls this after each round, but the setting rarely changes.
+        // Return early if nothing has changed, because the node loop calls this after each round.
         if auth_enabled == self.is_auth_enabled() {
             return;
         }
@@ -174,7 +174,7 @@ impl NodeSecurity {
     /// Records the membership, if it contains `me`. The members' certificates are also valid for
     /// client connections.
     pub fn set_members(&self, me: MemberId, members: &Membership) {
-        // A joining node replays memberships from before it was added.
+        // Ignore the memberships from before this node was added, which a joining node replays.
         if !members.contains(me) {
             return;
         }

@@ -116,7 +116,8 @@ impl Period {
     /// Adds one sleep of the measuring thread, during which it waited `queued` for a CPU.
     fn add_sleep(&mut self, planned: Duration, took: Duration, queued: Duration) {
         self.length += took;
-        // The wait for a CPU is measured on the node loop's thread, and must not count twice.
+        // Count a late wake-up as a process stop, unless the wait for a CPU explains it. That wait
+        // is measured on the node loop's thread, and must not count twice.
         if took > planned + queued + LATE_WAKEUP_THRESHOLD {
             self.stopped += took;
         }
@@ -125,7 +126,7 @@ impl Period {
     /// Whether the process had no work, and was neither stopped nor starved. `queued` is how long
     /// the node loops have waited for a CPU.
     fn is_idle(&self, queued: Duration) -> bool {
-        // Even a healthy machine has a late timer now and then.
+        // Tolerate short stops, because even a healthy machine has a late timer now and then.
         let is_stopped = self.stopped > self.length / 4;
         !is_stopped && self.process_cpu_time + queued < self.length / 50
     }
@@ -180,7 +181,7 @@ impl MeasuredNode {
             return;
         };
 
-        // A node that has started in this period has no times yet.
+        // Use zero times for a node that has started in this period, and so was not measured yet.
         let node_loop = loops.get(&self.loop_thread).copied().unwrap_or_default();
         self.window.add(Period {
             node_loop,

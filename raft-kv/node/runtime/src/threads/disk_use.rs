@@ -75,7 +75,8 @@ impl DiskUse {
 
 impl Measurement {
     fn is_current(&self) -> bool {
-        // On a disk that hangs, a second measurement would only block another thread.
+        // A running measurement counts as current: on a hanging disk, a second would only block
+        // another thread.
         let is_running = matches!(self.space.has_changed(), Ok(false));
         is_running || self.started_at.elapsed() < MEASUREMENT_TTL
     }

@@ -48,7 +48,8 @@ impl<T: Backend> DiskWorkers<T> {
 
             OnDemandThread::new(lane.thread_name(), events.clone(), move |job, _| {
                 ThreadRole::Worker(lane).set_for_current_thread();
-                // Taking a snapshot can wait, but requests cannot.
+                // Take snapshots at a low priority, because they can wait and client requests
+                // cannot.
                 if lane == Lane::SnapshotTake {
                     lower_priority();
                 }

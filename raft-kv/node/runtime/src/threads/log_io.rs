@@ -40,7 +40,8 @@ pub(crate) fn spawn_writer<T: Backend>(
         };
 
         let full = space.map(|space| space == Space::Full);
-        // Each sync reports the space, but the node only needs the changes.
+        // Report only changes between a full and a non-full disk, although each sync reports the
+        // space.
         let changed = full.filter(|&full| std::mem::replace(&mut was_full, full) != full);
         for event in event.into_iter().chain(changed.map(DiskEvent::Full)) {
             // Sending fails only if the node has stopped.

@@ -28,7 +28,8 @@ pub(crate) struct Engine {
 
 impl Engine {
     pub(crate) fn open_with(dir: &Path, extensions: &Extensions) -> Result<Self, Failure> {
-        // SQLite would take a relative path that starts with `file:` for a URI.
+        // Make the path absolute, because SQLite would take a relative path that starts with
+        // `file:` for a URI.
         let main_file = path::absolute(dir)?.join(MAIN_FILE);
         let temp_files = TempDirRegistration::register(&path::absolute(dir)?);
 
@@ -47,7 +48,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // If closing fails, the next start recovers the files as after a crash.
+        // Ignore a failure to close: the next start recovers the files as after a crash.
         self.files.close(&self.writer.connection).ok();
     }
 }

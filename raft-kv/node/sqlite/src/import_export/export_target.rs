@@ -34,7 +34,8 @@ impl ExportTarget {
         file.sync_all().at_path(path)?;
         let bytes = file.metadata().at_path(path)?.len();
 
-        // Another process may have taken the name meanwhile.
+        // Check again that the target does not exist, because another process may have created it
+        // meanwhile.
         check_path_unused(path)?;
         fs::rename(finished_file, path).at_path(path)?;
         let dir = path.parent().expect("a file is in a directory");

@@ -118,7 +118,8 @@ impl Source {
         let file = File::open(&compact).at_path(&compact)?;
         let bytes = file.metadata().at_path(&compact)?.len();
 
-        // The import needs an empty data directory. The open file stays readable after its removal.
+        // Remove the scratch directory, because the import needs an empty data directory. The open
+        // file stays readable.
         drop(scratch);
         let mut summary =
             import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;

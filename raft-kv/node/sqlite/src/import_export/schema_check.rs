@@ -170,7 +170,7 @@ impl<'a> SchemaChecker<'a> {
     }
 
     fn statements_that_fire(&self, trigger: &SchemaObject) -> Vec<String> {
-        // A view with an error has no columns.
+        // List the columns of the trigger's table or view. A broken view yields none.
         let select = "SELECT name FROM pragma_table_info(?)";
         let columns = query_strings(self.source, select, [&trigger.table]).unwrap_or_default();
         let columns =

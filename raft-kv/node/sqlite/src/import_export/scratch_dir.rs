@@ -30,7 +30,8 @@ impl ScratchDir {
     }
 
     pub(super) fn create(dir: &Path) -> Result<Self, FileError> {
-        // SQLite would take a relative path that starts with `file:` for a URI.
+        // Make the path absolute, because SQLite would take a relative path that starts with
+        // `file:` for a URI.
         let dir = path::absolute(dir).at_path(dir)?;
         fs::create_dir(&dir).at_path(&dir)?;
         Ok(Self {

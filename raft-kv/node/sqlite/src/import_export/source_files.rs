@@ -79,7 +79,7 @@ fn copy_files(main: &Path, scratch: &ScratchDir) -> Result<(), FileError> {
         io::copy(&mut original, &mut copy).at_path(&to)?;
     }
 
-    // If the source has changed meanwhile, the copy may mix different transactions.
+    // Fail if the source has changed meanwhile, because the copy may mix different transactions.
     if file_versions(main)? != before {
         return Err(FileError::InUse(main.to_owned()));
     }

@@ -62,7 +62,8 @@ impl<'a> WorkingCopy<'a> {
         let temp_files = TempDirRegistration::register(scratch.path());
         let (connection, panics) = open(&file, &source.extensions).at_path(path)?;
 
-        // A plain SQLite file has none of our internal tables, so these reads may fail.
+        // Ignore errors of these reads, because a plain SQLite file has none of our internal
+        // tables.
         let records = schema::load_records(&connection).unwrap_or_default();
         let last_applied = last_applied(records).at_path(path)?;
         let origin = if schema::applied_migrations(&connection).is_ok() {
@@ -159,7 +160,7 @@ impl<'a> WorkingCopy<'a> {
         let layout = format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = NONE");
         self.connection.execute_batch(&layout).at_path(path)?;
 
-        // A path need not be valid UTF-8.
+        // Pass the path as raw bytes, because it need not be valid UTF-8.
         let name = Value::Text(compact.as_os_str().as_encoded_bytes().to_vec().into());
         self.connection
             .execute(
@@ -219,7 +220,7 @@ fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
 fn use_single_quotes(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch("CREATE TABLE raft_sqlite_quotes (a); PRAGMA writable_schema = ON")?;
     match connection.execute_batch("ALTER TABLE raft_sqlite_quotes RENAME a TO b") {
-        // The schema check will report the object that causes this error.
+        // Ignore an error that a schema object causes. The schema check reports that object later.
         Err(error) if as_rejection(&error).is_some() => {}
         renamed => renamed?,
     }

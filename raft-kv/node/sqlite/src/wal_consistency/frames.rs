@@ -21,7 +21,8 @@ pub(super) fn verify_checksums(wal: &File, frames: Range<u64>) -> Result<(), Fai
     read_exact_at(wal, 0, &mut magic)?;
     let is_big_endian = u32::from_be_bytes(magic) & 1 == 1;
 
-    // Each checksum continues the one before it.
+    // Start from the checksum of the previous frame or of the header, because WAL checksums are
+    // cumulative.
     let mut previous_checksum = [0; 8];
     match frames.start.checked_sub(1) {
         Some(number) => read_exact_at(

@@ -162,8 +162,8 @@ impl MarkerFile {
             // Allocate the marker now, so that recording a checkpoint needs no further disk space.
             file.write_all_at(&[0; MARKER_BYTES], 0)?;
         } else {
-            // The next stamps rely on the marker, and the previous process may have ended before
-            // syncing it.
+            // Sync the existing marker, because the next stamps rely on it, and the previous
+            // process may have ended before syncing it.
             file.sync_data()?;
         }
 
@@ -194,7 +194,8 @@ impl MarkerFile {
             is_complete: false,
         };
         self.file.write_all_at(&marker.encode(), 0)?;
-        // The two base ids differ if a complete checkpoint is repeated after a restart.
+        // Give the next stamps the target's base id. The ids differ if a complete checkpoint is
+        // repeated after a restart.
         self.stamper.last_stamp().base_id = target.base_id;
         self.file.sync_data().map_err(checkpoint_failure)?;
         Ok(target)
@@ -207,7 +208,8 @@ impl MarkerFile {
             target,
             is_complete: true,
         };
-        // Even a full disk stops the node here, because the next commit would overwrite the WAL.
+        // Treat any failure to write the marker as fatal, even a full disk, because the next commit
+        // would overwrite the WAL.
         self.file
             .write_all_at(&marker.encode(), 0)
             .map_err(checkpoint_failure)?;

@@ -25,7 +25,8 @@ pub(crate) fn verify_files_match(main_file: &Path) -> Result<TransactionStamp, F
     let marker_bytes = unless_missing(fs::read(with_suffix(main_file, MARKER_SUFFIX)))?;
     let marker = marker_bytes.as_deref().and_then(CheckpointMarker::decode);
     let main_only = open_with_uri_parameter(main_file, "immutable=1")?;
-    // During a checkpoint, the main file alone may be unreadable.
+    // Read the stamp of the main file without the WAL. Tolerate an unreadable file, which a partial
+    // checkpoint can leave.
     let main_stamp = unless_unreadable(TransactionStamp::read(&main_only))?.unwrap_or_default();
     let wal_stamp = stamp_of_wal(main_file, main_stamp)?;
 
@@ -73,8 +74,8 @@ fn check_after_interrupted_checkpoint(
     main_only: &Connection,
 ) -> Result<TransactionStamp, Failure> {
     let last_stamp = wal_stamp.unwrap_or(main_stamp);
-    // The main file can be beyond the target only if another process has checkpointed the whole
-    // WAL.
+    // Require that the files contain the checkpoint's target transaction. The main file can be
+    // beyond it only if another process has checkpointed the whole WAL.
     let has_target = last_stamp.number > target.number || wal_stamp == Some(target);
     if !has_target || last_stamp.base_id != target.base_id {
         return Err(mismatch_failure(
@@ -83,7 +84,8 @@ fn check_after_interrupted_checkpoint(
         ));
     }
 
-    // A partly checkpointed main file may show no stamp, or an old stamp on a page that was free.
+    // Accept a missing or old stamp in a partly checkpointed main file, where the stamp may be on a
+    // page that was free.
     let stamps_match = main_stamp == TransactionStamp::default()
         || main_stamp.id == last_stamp.base_id
         || main_stamp.base_id == last_stamp.base_id;
@@ -156,7 +158,8 @@ fn open_with_uri_parameter(main_file: &Path, parameter: &str) -> rusqlite::Resul
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let connection = Connection::open_with_flags(uri, flags)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    // With a writable schema, SQLite also reads a file that is shorter than its header says.
+    // Enable the writable schema, so that SQLite also reads a file that is shorter than its header
+    // says.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
     Ok(connection)
 }

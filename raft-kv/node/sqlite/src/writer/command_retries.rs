@@ -59,7 +59,8 @@ impl Writer {
         loop {
             let output = self.try_command(&command, &mut attempt, succeeded)?;
 
-            // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole transaction.
+            // Replay the earlier commands if SQLite has rolled back the whole transaction, as an
+            // interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` do.
             if self.connection.is_autocommit() {
                 self.replay_transaction(succeeded)?;
             }
@@ -238,7 +239,8 @@ impl Writer {
             return Ok(self.guard.run_guarded_weighted(weight, steps_left, run)?);
         }
 
-        // FTS5 may also flush the pending terms of earlier statements.
+        // Ask whether any statement has used FTS5, because FTS5 may flush the pending terms of
+        // earlier statements during this one.
         let has_used_fts5 = self
             .guard
             .with_authorizer(|authorizer| authorizer.has_used_fts5);

@@ -83,7 +83,8 @@ fn first_search_token(tokens: &[&str]) -> usize {
         if is_one_of(token, &["SELECT", "WHERE"]) {
             return position;
         }
-        // `UPDATE … FROM` first copies the new values of all rows to a temporary file.
+        // Count all tokens as evaluated per row in `UPDATE … FROM`, which first copies the new
+        // values of all rows to a temporary file.
         if is_one_of(token, &["FROM"]) && !is_one_of(previous, &["DISTINCT"]) {
             return 0;
         }

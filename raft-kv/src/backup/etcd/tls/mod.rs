@@ -91,7 +91,8 @@ fn client_config(options: &EtcdOptions) -> Result<ClientConfig, BoxError> {
 /// The CAs of the system. If `SSL_CERT_FILE` or `SSL_CERT_DIR` is set, only those that they name.
 fn system_certificates() -> Result<Vec<CertificateDer<'static>>, BoxError> {
     let loaded = rustls_native_certs::load_native_certs();
-    // One unreadable file must not prevent the use of the others.
+    // Fail only if no certificate was loaded, so that one unreadable file does not block the
+    // others.
     if loaded.certs.is_empty()
         && let Some(error) = loaded.errors.first()
     {

@@ -52,8 +52,8 @@ impl EncodingComparer {
             (_, Token::Skipped) => Ok(()),
             (Token::Some, Token::Some) => self.compare(stored.0, read.0),
             (Token::List, Token::List) => self.compare_lists(&stored.values()?, &read.values()?),
-            // In a state, the stored order may differ between nodes, because each writes its own
-            // snapshot. A command has the same order on all nodes.
+            // Reject reading a state's unordered set or map as an ordered one: each node writes its
+            // own snapshot, so the order may differ. A command has the same order on all nodes.
             (Token::Set, Token::List) | (Token::UnorderedMap, Token::Map)
                 if matches!(self.subject, ValueKind::State | ValueKind::UntaggedState)
                     && !stored.starts_with(marker::BREAK) =>
@@ -76,7 +76,7 @@ impl EncodingComparer {
         }
     }
 
-    /// Whether one struct or enum has both names.
+    /// Whether `stored` may be an alias of `read`, because one struct or enum has both names.
     fn may_be_alias(&self, stored: &str, read: &str) -> bool {
         let has_both = |names: &Names| names.contains(&stored) && names.contains(&read);
         self.names.iter().flatten().any(has_both)
@@ -88,7 +88,8 @@ impl EncodingComparer {
         for (position, (old, new)) in stored.iter().zip(read).enumerate() {
             match self.compare(old, new) {
                 Ok(()) => {}
-                // The sets of other crates look like lists.
+                // Accept the same elements in another order, because sets from other crates are
+                // encoded as lists.
                 Err(_) if sorted(stored) == sorted(read) => break,
                 Err(error) => return Err(error.at_path_segment(position)),
             }
@@ -136,7 +137,8 @@ impl EncodingComparer {
             return self.check_renamed_fields(&missing, added);
         }
 
-        // The type of the keys was edited.
+        // The type of the map's keys has changed, so entries cannot be paired by key. Compare them
+        // as sets.
         compare_lengths(stored.len(), read.len())?;
         self.compare_sets(missing.as_flattened(), added.as_flattened())
     }
@@ -188,7 +190,8 @@ fn sorted_tokens<'a>(values: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, Error> {
             let start = reader;
             if !reader.consume(marker::BREAK) {
                 tokens.push(match reader.token()? {
-                    // A snapshot of toolkit version 1 lacks the tag.
+                    // Treat a tagged unordered map as a plain map, because snapshots of toolkit
+                    // version 1 lack the tag.
                     Token::UnorderedMap => &[MAP_START],
                     _ => reader.bytes_since(start),
                 });

@@ -87,7 +87,7 @@ impl<'de> Decoder<'de> {
             Token::None => visitor.visit_none(),
             Token::Unit => visitor.visit_unit(),
             Token::Bool(value) => visitor.visit_bool(value),
-            // Most visitors accept at most 64 bits.
+            // Pass the number as a `u64` if it fits, because most visitors accept at most 64 bits.
             Token::Unsigned(number) => match number.try_into() {
                 Ok(number) => visitor.visit_u64(number),
                 Err(_) => visitor.visit_u128(number),
@@ -159,7 +159,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
             return self.read_container(variants, |entry| visitor.visit_enum(entry));
         }
 
-        // With `#[serde(other)]`, the enum itself would accept any name, and forget it.
+        // Reject unknown variant names here. With `#[serde(other)]`, the enum itself would accept
+        // any name, and lose it.
         let Some(name) = self.reader.consume_name(variants) else {
             return Err(match self.reader.token()? {
                 Token::Text(name) => Error::unknown_variant(name, variants),

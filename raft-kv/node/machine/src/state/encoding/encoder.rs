@@ -127,7 +127,8 @@ fn is_set<T>() -> bool {
 /// Whether the map type `T` forgets the order in which its keys were inserted.
 fn is_unordered_map<T>() -> bool {
     let name = type_name::<T>();
-    // The compiler evaluates the checks for the standard maps at compile time.
+    // Test for the standard maps first, because the compiler evaluates those checks at compile
+    // time.
     name.starts_with("&alloc::collections::btree::map::")
         || name.starts_with("&std::collections::hash::map::")
         || is_unordered::<T>()

@@ -130,8 +130,8 @@ pub(super) fn encode<V: Serialize>(kind: ValueKind, value: &V) -> Result<Vec<u8>
         .map_err(|error| StateError::new(format!("the {kind} cannot be encoded: {error}")))
 }
 
-/// The size of the names that `skip_serializing_if` leaves out of a state. The shape of a type does
-/// not show that attribute.
+/// The total size of the field names that `skip_serializing_if` omits from a state. It reveals that
+/// attribute, which tracing the type cannot see.
 pub(super) fn skipped_field_bytes(state: &impl Serialize) -> usize {
     let encoder = || Encoder::new(INITIAL_BUFFER_BYTES, ValueKind::State);
     let size = |encoder: Encoder| encoder.encode(state).map_or(0, |bytes| bytes.len());

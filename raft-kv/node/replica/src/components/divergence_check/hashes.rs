@@ -8,8 +8,9 @@ use raft_node_protocol::wire::is_hash_state_command;
 
 use crate::{Applied, Backend};
 
-/// The index intervals at which recent sums of output hashes are kept. So two members have a sum
-/// for the same entry even if one is far ahead, and for each entry if they are close.
+/// The distances, in log entries, at which running sums of output hashes are kept. With several
+/// distances, two members share a sum even if one is far ahead, and share one for each entry if
+/// they are close.
 const SUM_INTERVALS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
 /// The number of sums that are kept for each index interval.
 const SUMS_PER_INTERVAL_MAX: usize = 32;
@@ -61,7 +62,7 @@ struct HashRun {
 }
 
 impl LocalHashes {
-    /// Forgets all hashes, and begins a new run after index `base`.
+    /// Forgets all hashes, and begins to hash a new series of entries (a *run*) after index `base`.
     pub(crate) fn begin_run(&mut self, base: Index) {
         self.run = HashRun {
             number: self.run.number + 1,
@@ -81,8 +82,8 @@ impl LocalHashes {
         let at = entry.id.index;
         match (applied, &entry.payload) {
             (Applied::Output { hash, .. }, _) => self.add_output(at, *hash),
-            // Begin a new run: the other members have summed an output that this node does not
-            // know.
+            // Restart the sum of output hashes: the other members have added an output that this
+            // node does not know.
             (Applied::NoOutput, Payload::Command(_)) => self.begin_run(at),
             (Applied::NoOutput, Payload::Noop | Payload::Membership(_)) => self.add_output(at, 0),
         }
@@ -168,7 +169,8 @@ impl LocalHashes {
 
         self.state_bytes = bytes;
         match hash {
-            // A later scan of an unstable state may succeed by chance.
+            // Discard the hash once equal states have had different hashes, because a later scan
+            // may succeed only by chance.
             Some(hash) if !self.is_hash_unstable => self.add_requested_state_hash(at, hash),
             _ => self.is_hash_unstable = true,
         }
@@ -190,7 +192,7 @@ impl LocalHashes {
         self.run.number
     }
 
-    /// The sum of the hashes of all outputs in the current run.
+    /// The sum of the hashes of all command outputs since the hashes were last reset.
     pub(super) fn output_sum(&self) -> u64 {
         self.run.sum.value()
     }

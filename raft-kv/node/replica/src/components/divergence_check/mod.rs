@@ -63,9 +63,10 @@ pub(crate) struct DivergenceCheck {
 #[derive(Debug, Default)]
 struct PeerExchange {
     comparison: PeerComparison,
-    /// The stamp of the last hash report from the peer.
+    /// The version ([`HashReport::stamp`]) of the last hash report from the peer.
     received_stamp: Option<u64>,
-    /// The stamp of this node's last hash report that the peer has acknowledged.
+    /// The version ([`HashReport::stamp`]) of this node's last report that the peer has
+    /// acknowledged.
     acked_stamp: Option<u64>,
     wants_reply: bool,
     /// The peer's applied index. `None` unless the peer's hashes have the same format as this
@@ -138,7 +139,8 @@ impl DivergenceCheck {
         self.send_reports(backend, local, out);
 
         if backend.state_hash().is_none() && self.is_scan_due(local) && self.needs_scan(local) {
-            // A rejected proposal is retried with the next reports.
+            // Propose the entry that makes all members hash their state. If the core rejects it, it
+            // is proposed again with the next reports.
             let proposed = local.core_mut().propose(vec![hash_state_command()]);
             if proposed.is_ok() {
                 self.is_scan_requested = false;
@@ -170,7 +172,8 @@ impl DivergenceCheck {
         };
         peer.comparison.compare(&own, report);
 
-        // Only the sender knows whether it still has a majority against this node.
+        // If this node is recorded as outvoted, adopt the sender's latest verdict. Only the sender
+        // knows whether a majority still agrees with it.
         if let (Some(recorded), Some(reported)) =
             (&mut peer.comparison.difference, report.difference)
             && recorded.outvoted_node == Some(local.me().node.0)
@@ -325,7 +328,8 @@ impl DivergenceCheck {
         }
 
         let is_uncompared = |peer: &PeerExchange| {
-            // A member that is down causes at most one scan.
+            // Ignore a peer that has not reached the last scan, so that a member that is down
+            // causes at most one scan.
             let is_present = peer
                 .applied
                 .is_some_and(|at| at >= local.hashes.last_scanned_index());

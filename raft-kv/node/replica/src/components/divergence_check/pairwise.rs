@@ -9,7 +9,8 @@ use crate::wire::{Difference, HashReport};
 /// The result of comparing this node's hashes with one peer's.
 #[derive(Debug, Default)]
 pub(super) struct PeerComparison {
-    /// The XOR of both members' run ids. The next three fields are reset when it changes.
+    /// The XOR of both members' [`HashReport::run_id`], which changes when either resets its
+    /// hashes. The next three fields are then reset too.
     run_ids_xor: u64,
     output_offset: Option<SumOffset>,
     /// The highest index at which the two members' states were compared.
@@ -118,7 +119,8 @@ impl PeerComparison {
         } else if recorded.output_runs_xor == Some(self.run_ids_xor)
             && new.output_runs_xor.is_none()
         {
-            // The states may have differed before any output did.
+            // Move the start of the divergence back, because the states may have differed before
+            // any output did.
             recorded.began_after = recorded.began_after.min(new.began_after);
         }
         recorded.last_seen = recorded.last_seen.max(new.last_seen);
@@ -129,8 +131,9 @@ impl PeerComparison {
         }
     }
 
-    /// Whether a difference is resolved, which takes equal states. Equal states do not explain
-    /// different outputs, whose cause remains until one of the two members begins another run.
+    /// Whether a divergence is over: the states have been equal since it was last seen. If command
+    /// outputs differed, one of the two members must also have restarted or replaced its state,
+    /// because the cause remains until then.
     fn is_resolved(&self, difference: Difference) -> bool {
         self.states_equal_at >= difference.last_seen
             && difference.output_runs_xor != Some(self.run_ids_xor)

@@ -50,8 +50,8 @@ enum BuildChange {
     /// not start. For entries that its own log lacks, it is too late for that, and it raises the
     /// alarm.
     NewBuild,
-    /// The output type has changed, so equal results may have other hashes now. The node only logs
-    /// a warning.
+    /// The Rust type of the state machine's command outputs has changed, so equal results may have
+    /// other hashes now. The node only logs a warning.
     NewOutputShape,
 }
 
@@ -73,7 +73,8 @@ impl ReplayCheck {
             _ => return Self::default(),
         };
 
-        // Only committed entries are applied, but perhaps before they are in this node's log.
+        // Treat the last recorded entry as committed, because it was applied. Check that the log
+        // has it: an entry may be applied before it is written locally.
         let expected_sums = VecDeque::from(recorded.sums);
         if let Some(&(index, _)) = expected_sums.back()
             && disk.has_entry(LogId::new(index, recorded.last_term))
@@ -105,10 +106,12 @@ impl ReplayCheck {
         self.divergence.as_ref()
     }
 
-    /// Compares the outputs up to the last applied entry, if the record has a sum for it.
+    /// Compares the replayed outputs with those from before the restart, if a sum of output hashes
+    /// was recorded for the last applied entry.
     #[inline]
     pub(crate) fn compare(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        // The remaining sums are for lost entries: a sole voter can lose its last write.
+        // Drop the remaining sums once a later term is applied. Their entries were lost, as can
+        // happen to the last write of a sole voter.
         if local.applied_term.0 > self.last_term {
             self.expected_sums.clear();
         }
@@ -118,7 +121,8 @@ impl ReplayCheck {
             .expected_sums
             .pop_front_if(|(index, _)| *index <= applied)
         {
-            // A snapshot may have skipped the entry.
+            // Compare only a sum for exactly this entry. A snapshot may have skipped the entries of
+            // earlier sums.
             if index == applied {
                 self.compare_sum(sum, local, out);
             }

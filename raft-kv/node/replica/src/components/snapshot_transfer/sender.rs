@@ -116,7 +116,7 @@ impl SnapshotSender {
             .expect("the follower has a transfer");
 
         if local.role() != RoleName::Leader || transfer.envelope.term < local.term() {
-            // The next leader continues the transfer.
+            // End the transfer after a loss of leadership. The next leader continues it.
             Some(TransferOutcome::Replaced)
         } else if local.now_ticks
             >= transfer.responded_at_ticks + local.timeouts_to_ticks(PEER_SILENCE_TIMEOUTS)
@@ -253,7 +253,8 @@ impl SnapshotSender {
         if snapshots.has_file(file) {
             self.last_verified = None;
         }
-        // The new file replaces a corrupt one, which is still held open for a transfer.
+        // Pin the new file for the running transfer, which still holds the corrupt file that it
+        // replaces.
         if self.is_being_sent(file) {
             out.start_job(WorkerJob::PinSnapshot { file });
         }
