@@ -21,7 +21,6 @@
 //! - `progress` draws progress bars.
 
 mod arg_parsers;
-mod batching;
 mod cluster_options;
 mod command_line;
 mod commands;
@@ -32,6 +31,7 @@ mod failure;
 mod import_directory;
 mod import_source;
 mod output;
+mod paging_and_batching;
 mod progress;
 mod shell;
 mod spool;

@@ -386,7 +386,7 @@ fn after_the_deadline_no_command_is_started() {
 }
 
 #[test]
-fn an_invalid_message_ends_the_command() {
+fn watchdog_ends_the_command_after_an_overlong_holder_message() {
     let mut watchdog = Watchdog::start("exec sleep 1000", FAR_FUTURE_MS, 2 * FAR_FUTURE_MS);
     let group = watchdog.wait_for_process_group();
     watchdog.send(&"x".repeat(10_000));

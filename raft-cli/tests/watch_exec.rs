@@ -31,7 +31,7 @@ fn the_command_gets_each_change_and_the_endpoints() {
 }
 
 #[test]
-fn a_batch_has_all_changes_of_a_revision() {
+fn watch_batch_passes_all_changes_of_a_revision_to_one_command_run() {
     let env = TestEnv::new(1);
     env.run_shell(
         &[],

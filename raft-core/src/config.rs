@@ -186,7 +186,7 @@ impl Config {
     }
 
     /// The survey timeout in ticks: the configured value, or five election timeouts.
-    pub(crate) fn survey_ticks(&self) -> u64 {
+    pub(crate) fn effective_survey_timeout_ticks(&self) -> u64 {
         let default = 5 * u64::from(self.election_timeout_ticks);
         self.survey_timeout_ticks.map_or(default, u64::from)
     }

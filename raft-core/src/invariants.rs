@@ -33,7 +33,7 @@ impl CheckedState {
             applied: raft.apply.applied,
             base: raft.log.base(),
             last: raft.log.last(),
-            membership_at: raft.memberships.current_at(),
+            membership_at: raft.memberships.current_log_id(),
             leader_peer_count: leader_peer_count(raft),
         }
     }
@@ -61,7 +61,7 @@ pub(crate) fn check_all(raft: &mut Raft) {
     raft.last_checked.applied = raft.apply.applied;
     raft.last_checked.base = raft.log.base();
     raft.last_checked.last = raft.log.last();
-    raft.last_checked.membership_at = raft.memberships.current_at();
+    raft.last_checked.membership_at = raft.memberships.current_log_id();
     raft.last_checked.leader_peer_count = leader_peer_count(raft);
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn check_after_persisted(raft: &mut Raft) {
 fn is_unchanged_since_check(raft: &Raft) -> bool {
     let before = &raft.last_checked;
     raft.log.last() == before.last
-        && raft.memberships.current_at() == before.membership_at
+        && raft.memberships.current_log_id() == before.membership_at
         && raft.term == before.term
         && raft.commit == before.commit
         && raft.log.base() == before.base
@@ -205,7 +205,7 @@ fn check_transition(before: &CheckedState, raft: &Raft) {
     }
 
     let same_log = base == before.base && last == before.last;
-    let same_membership = raft.memberships.current_at() == before.membership_at;
+    let same_membership = raft.memberships.current_log_id() == before.membership_at;
     // The membership check is slower, so it only runs when the log or the membership has changed.
     if !same_log || !same_membership {
         check_membership(raft);
@@ -278,7 +278,7 @@ fn check_append_only(before: &CheckedState, raft: &Raft) {
 /// Checks that the log contains the membership in force (thesis §4.1).
 #[inline(never)]
 fn check_membership(raft: &Raft) {
-    let at = raft.memberships.current_at();
+    let at = raft.memberships.current_log_id();
     assert!(
         at.index <= raft.log.base().index || raft.log.contains(at),
         "the membership in force is at {at}, which is not in the log"
@@ -320,7 +320,7 @@ fn check_leader(before: &CheckedState, raft: &Raft, leadership: &Leadership, sam
         check_append_only(before, raft);
     }
 
-    let at = raft.memberships.current_at();
+    let at = raft.memberships.current_log_id();
     // A leader runs one membership change at a time. But a new leader may have several uncommitted
     // memberships in its log.
     let uncommitted = raft.memberships.uncommitted_count(raft.commit);
@@ -377,7 +377,7 @@ fn check_peers(raft: &Raft, leadership: &Leadership) {
 /// Checks that a leader may append a membership now: the one in force is committed, and so is an
 /// entry of this term (thesis §4.1).
 pub(crate) fn check_may_append_membership(raft: &Raft) {
-    let current_at = raft.memberships.current_at();
+    let current_at = raft.memberships.current_log_id();
     assert!(
         current_at.index <= raft.commit,
         "the membership at {current_at} is not committed yet"

@@ -12,9 +12,9 @@ use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
 use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
-use crate::extensions::health::slow_leader_succession::Succession;
+use crate::extensions::health::slow_leader_succession::SlowLeaderSuccession;
 use crate::extensions::health::slow_members::OwnDelays;
-use crate::extensions::health::unreachable_by_clients::Usability;
+use crate::extensions::health::unreachable_by_clients::ClientReachability;
 use crate::extensions::rollback::fork::ForkState;
 use crate::extensions::rollback::lost_entry_claim::Claim;
 use crate::extensions::rollback::restart_survey::Survey;
@@ -116,8 +116,8 @@ pub struct Raft {
     pub(crate) disk_stall: DiskStall,
     pub(crate) step_downs: StepDowns,
     pub(crate) own_delays: OwnDelays,
-    pub(crate) succession: Succession,
-    pub(crate) usability: Usability,
+    pub(crate) succession: SlowLeaderSuccession,
+    pub(crate) usability: ClientReachability,
 }
 
 /// The content of an [`Event::RoleChanged`].
@@ -169,7 +169,10 @@ impl Raft {
             Role::Leader(leadership) => leadership.next_heartbeat_at,
             _ => self.next_election_at(),
         };
-        let at = self.survey.repeat_at().map_or(at, |repeat| repeat.min(at));
+        let at = self
+            .survey
+            .resend_requests_at()
+            .map_or(at, |repeat| repeat.min(at));
         u32::try_from(at.saturating_sub(self.now))
             .unwrap_or(u32::MAX)
             .clamp(1, self.config.heartbeat_ticks)
@@ -645,7 +648,7 @@ impl Raft {
             // A new membership can turn a follower into a learner, or back.
             Role::Follower => {
                 matches!(role, RoleName::Follower | RoleName::Learner)
-                    && self.reported_membership_at == self.memberships.current_at()
+                    && self.reported_membership_at == self.memberships.current_log_id()
             }
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
@@ -657,7 +660,7 @@ impl Raft {
 
     #[inline(never)]
     fn emit_role_change(&mut self) {
-        self.reported_membership_at = self.memberships.current_at();
+        self.reported_membership_at = self.memberships.current_log_id();
         let current = self.role_to_report();
         if current == self.reported_role {
             return;

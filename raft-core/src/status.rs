@@ -170,15 +170,15 @@ impl Raft {
                 .durable
                 .as_ref()
                 .map_or(LogId::ZERO, |snapshot| snapshot.last),
-            taking: self.snapshots.taking(),
-            installing: self.snapshots.installing(),
+            taking: self.snapshots.being_taken(),
+            installing: self.snapshots.being_installed(),
             durable: self.pending_writes.durable_index(last.index),
             commit: self.commit,
             applied: self.apply.applied,
             membership: self.membership().clone(),
             member_role: self.member_role(),
-            membership_at: self.memberships.current_at(),
-            membership_committed: self.memberships.current_at().index <= self.commit,
+            membership_at: self.memberships.current_log_id(),
+            membership_committed: self.memberships.current_log_id().index <= self.commit,
             transfer_to: leadership
                 .and_then(|leadership| leadership.transfer)
                 .map(|transfer| transfer.to.node),

@@ -340,7 +340,7 @@ impl Raft {
         // A candidate that hears from the winner of its term returns to follower (paper §5.2).
         if term > self.term || self.leader != Some(from) {
             self.become_follower(term, Some(from));
-            self.transfer_attempts.forget(from);
+            self.transfer_attempts.forget_target(from);
             // Leaders send nothing to removed nodes, so any reports of this node's removal are
             // wrong or outdated.
             self.removal_reports.clear();

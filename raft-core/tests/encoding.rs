@@ -172,7 +172,7 @@ fn the_encoding_is_stable() {
 }
 
 #[test]
-fn pinned_encodings_include_the_last_message_variant() {
+fn golden_encodings_include_the_last_message_variant() {
     let newest = to_stdvec(messages().last().unwrap()).unwrap()[0];
     let mut next = [0; 64];
     next[0] = newest + 1;

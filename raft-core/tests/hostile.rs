@@ -150,7 +150,7 @@ fn lagging_peer_inputs() -> Vec<Input> {
 /// Shows that the generator is useful. Some runs reach every part of the core, and attack a leader.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn generated_inputs_reach_leadership_and_every_milestone() {
+fn generated_inputs_cover_leadership_and_rare_protocol_states() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut led_runs = 0;
     let mut reached = BTreeSet::new();
@@ -177,7 +177,7 @@ fn generated_inputs_reach_leadership_and_every_milestone() {
 
 /// The corpus of the fuzzer reaches every part of the core.
 #[test]
-fn fuzz_corpus_is_deterministic_and_reaches_every_milestone() {
+fn fuzz_corpus_is_deterministic_and_covers_rare_protocol_states() {
     let mut reached = BTreeSet::new();
     let mut files = 0;
     for file in std::fs::read_dir("fuzz/corpus/attack").unwrap() {

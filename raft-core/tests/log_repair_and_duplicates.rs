@@ -81,7 +81,7 @@ fn assert_log_is_repaired(leader: &[u64], follower: &[u64]) {
 /// Repairs every combination of two logs, with up to four entries in three terms.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn every_small_log_is_repaired() {
+fn leader_repairs_every_short_follower_log() {
     let logs = all_logs(4, 3);
     let mut pairs = 0;
     for leader in &logs {

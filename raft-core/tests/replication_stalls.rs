@@ -79,7 +79,7 @@ fn leader_stays_after_one_connection_reset_on_a_slow_link() {
 }
 
 #[test]
-fn an_acknowledgement_ends_the_stall() {
+fn acknowledged_entry_ends_a_replication_stall() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
     for _ in 0..3 {
         time_out_connections(&mut cluster, &links_from(leader), 1);
@@ -108,7 +108,7 @@ fn a_stalled_leader_stays_if_the_others_are_no_quorum() {
 }
 
 #[test]
-fn step_downs_back_off_if_all_voters_share_the_fault() {
+fn leaders_step_down_less_often_if_no_voter_can_replicate() {
     let (mut cluster, _) = cluster_with_pending_entry(1);
     let all_links = [1, 2, 3].map(links_from).concat();
     time_out_connections(&mut cluster, &all_links, 50);
@@ -134,7 +134,7 @@ fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
 }
 
 #[test]
-fn a_later_step_down_of_the_same_node_is_as_fast_as_the_first() {
+fn stalled_leader_steps_down_without_backoff_long_after_its_last_stall() {
     let (mut cluster, old) = cluster_with_pending_entry(1);
     time_out_connections(&mut cluster, &links_from(old), 4);
     cluster.run(300 * TIMEOUT as u32);

@@ -110,7 +110,7 @@ fn leader_exceeds_cpu_quota(node: u64, leader: u64) -> CpuWait {
 }
 
 #[test]
-fn slow_leaders_keep_transferring_while_transfers_help() {
+fn slow_leaders_transfer_leadership_while_successors_are_faster() {
     let mut machines = Machines::new();
     for count in 1..=5 {
         machines.slow_down(&[machines.leader]);
@@ -144,7 +144,7 @@ fn second_slow_leader_transfers_to_the_remaining_fast_voter() {
 }
 
 #[test]
-fn each_voter_gets_one_chance_if_the_load_makes_every_leader_slow() {
+fn each_voter_leads_once_if_load_makes_every_leader_slow() {
     let mut machines = Machines::new();
     let first = machines.leader;
     machines.run(15, 10, leader_exceeds_cpu_quota);

@@ -19,7 +19,7 @@ use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, Watchers};
 #[doc(no_inline)]
 pub use raft_kv_store::Store;
-use raft_kv_store::large_value::without_evicted;
+use raft_kv_store::large_value::read_skipping_evicted;
 use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_net_tcp::{
     Frame, Hello, Link, Listener, Local, NetworkConfig, ProcessIdentity, Refusal, Sender,
@@ -503,7 +503,7 @@ impl FakeState {
                 .and_then(|()| Ok(KvReply::Query(self.store.query(&query, REPLY_BYTES_MAX)?))),
             KvRequest::ReadTransaction { transaction, .. } => {
                 let (reply, _) =
-                    without_evicted(|fetch| self.store.read_transaction(&transaction, fetch));
+                    read_skipping_evicted(|fetch| self.store.read_transaction(&transaction, fetch));
                 transaction
                     .validate_read()
                     .map(|()| KvReply::Transaction(reply))

@@ -167,7 +167,7 @@ fn a_backup_with_a_newer_header_is_rejected_before_its_state_is_read() {
 }
 
 #[test]
-fn a_backup_in_a_newer_file_format_is_kept_whatever_its_length() {
+fn a_backup_in_a_newer_file_format_is_saved_unverified() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
     // No file of this release ends right after its header.
@@ -588,7 +588,7 @@ async fn a_backup_whose_revision_is_ahead_of_the_clock_needs_a_revision_jump() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
+async fn fencing_tokens_keep_rising_after_a_restore_by_release_0_1_0() {
     let home = tempfile::tempdir().unwrap();
     let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
     std::fs::write(backup_of(0), backup_bytes()).unwrap();

@@ -404,7 +404,7 @@ async fn a_client_that_never_reads_harms_only_itself() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn backups_are_limited_and_independent() {
+async fn concurrent_backups_are_limited_and_do_not_block_each_other() {
     let (mut nodes, mut fast, mut bystander) = start().await;
     let mut slow = Connection::open(&nodes).await;
     // Random values cannot be compressed.
@@ -439,7 +439,7 @@ async fn backups_are_limited_and_independent() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn the_history_keeps_a_revision_for_as_many_bytes_as_the_status_reports() {
+async fn history_retention_matches_the_byte_limit_in_the_status() {
     for (history_max, mebibytes) in [(0, 15), (40 << 20, 39)] {
         let mut nodes = Nodes::new(1);
         let mut config = nodes.config(1);

@@ -105,7 +105,7 @@ async fn commands_are_replicated_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_are_checked_before_they_reach_the_log() {
+async fn oversized_and_invalid_commands_are_rejected_before_the_log() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
     let nodes = start(&configs, Counter::default).await;

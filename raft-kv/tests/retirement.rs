@@ -149,7 +149,7 @@ async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_successor_at_another_address_retires_running_nodes() {
+async fn a_restored_cluster_at_another_address_retires_the_running_old_nodes() {
     let mut disaster = Disaster::new(|config| config).await;
     let config = disaster.restore(&free_ports::addresses(1)[&1], &[disaster.id]);
     let successor = start(config).await;
@@ -198,7 +198,7 @@ async fn a_restore_with_retire_needs_a_node_id_of_the_old_cluster() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_cannot_tell_whether_it_has_halted_does_not_start() {
+async fn a_node_does_not_start_if_the_lookup_of_its_halted_file_fails() {
     let home = tempfile::tempdir().unwrap();
     let config = ServerConfig::new(1, home.path().join("node"), free_ports::addresses(1));
     stop(&start(config.clone()).await).await;
@@ -270,7 +270,7 @@ async fn send_notice(address: &str, certificates: &Path, cluster: ClusterId, nod
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn only_a_member_that_names_the_cluster_retires_a_node() {
+async fn a_retirement_notice_needs_a_member_certificate_and_the_cluster_id() {
     let mut disaster = Disaster::new(|config| config).await;
     let Disaster { old, id, .. } = &disaster;
     let address = &old.cluster[&2];

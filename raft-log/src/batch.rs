@@ -196,7 +196,7 @@ impl<'a> Batch<'a> {
 
     /// How much of a segment's reserve the batch may use. `replaces_log` says whether a snapshot in
     /// it replaces the log.
-    pub(crate) fn reserve_use(&self, replaces_log: bool) -> ReserveUse {
+    pub(crate) fn allowed_reserve_use(&self, replaces_log: bool) -> ReserveUse {
         let frees_space = |op: &RecordContent<'_>| {
             matches!(
                 op.record_type,

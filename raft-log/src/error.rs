@@ -274,7 +274,7 @@ impl Failure {
     }
 
     /// Creates the failure to read the content of a file, which may be a bad sector.
-    pub(crate) fn of_read(operation: &'static str, file: &Path, source: io::Error) -> Self {
+    pub(crate) fn from_read_error(operation: &'static str, file: &Path, source: io::Error) -> Self {
         Failure {
             is_read: true,
             ..Failure::new(operation, file, source)

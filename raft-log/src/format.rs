@@ -24,18 +24,18 @@ pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The highest valid index, boot number, segment number and sequence number. They count up from 1,
 /// so no log ever gets there. A higher number counts as corruption. Because of this limit, adding 1
 /// never overflows.
-pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 1;
+pub(crate) const INDEX_AND_COUNTER_MAX: u64 = u64::MAX >> 1;
 /// The minimum length of the terminator: the zeros that follow each write to a segment.
 const TERMINATOR_BYTES_MIN: u64 = 512;
 
 /// `len`, rounded up to the alignment of records.
-fn aligned(len: u64) -> u64 {
+fn aligned_record_len(len: u64) -> u64 {
     len.next_multiple_of(8)
 }
 
 /// The size on the disk of a record with this payload.
 pub(crate) fn record_bytes(payload: usize) -> u64 {
-    aligned(RECORD_HEADER_BYTES as u64 + payload as u64)
+    aligned_record_len(RECORD_HEADER_BYTES as u64 + payload as u64)
 }
 
 /// The end offset of the terminator, the zeros that follow a write that ends at `end`. It is the
@@ -126,7 +126,11 @@ impl SegmentHeader {
 
     pub(crate) fn decode(block: &[u8]) -> Result<SegmentHeader, BlockError> {
         let fields = verify_block(block, SEGMENT_MAGIC, FORMAT_VERSION)?;
-        let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
+        let number = |at| {
+            fields
+                .u64(at)
+                .filter(|&number| number <= INDEX_AND_COUNTER_MAX)
+        };
         let decode = || {
             Some(SegmentHeader {
                 number: number(16)?,
@@ -262,7 +266,7 @@ pub(crate) struct RecordHeader {
 
 /// The seed of the checksums of a record at `offset`. It differs for any two offsets in a segment,
 /// so a misplaced record is not valid.
-pub(crate) fn record_seed(salt: u32, offset: u32) -> u32 {
+pub(crate) fn record_checksum_seed(salt: u32, offset: u32) -> u32 {
     salt ^ offset
 }
 
@@ -304,7 +308,7 @@ impl RecordHeader {
         if flags & !(FLAG_END_OF_BATCH | FLAG_NEW_TERM) != 0
             || fields.u8(19)? != 0
             || crc32c::crc32c_append(seed, bytes.get(CRC_COVERED_BYTES)?) != crc
-            || fields.u64(32)? > NUMBER_MAX
+            || fields.u64(32)? > INDEX_AND_COUNTER_MAX
         {
             return None;
         }
@@ -386,7 +390,7 @@ impl BatchEncoder<'_> {
     ) {
         let record_start = self.buf.len();
         // The caller has checked that the batch fits into a segment, so 32 bits are enough.
-        let seed = record_seed(self.salt, self.start.offset + record_start as u32);
+        let seed = record_checksum_seed(self.salt, self.start.offset + record_start as u32);
         let mut flags = if last { FLAG_END_OF_BATCH } else { 0 };
         if term_before.is_some() {
             flags |= FLAG_NEW_TERM;
@@ -419,7 +423,7 @@ impl BatchEncoder<'_> {
         self.buf.extend_from_slice(&header);
         self.buf.extend_from_slice(content.payload);
         // Recovery looks for records only at multiples of 8.
-        let end = aligned(self.buf.len() as u64) as usize;
+        let end = aligned_record_len(self.buf.len() as u64) as usize;
         if end > self.buf.len() {
             self.buf.resize(end, 0);
         }
@@ -480,7 +484,11 @@ impl Checkpoint {
             _ => return None,
         };
 
-        let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
+        let number = |at| {
+            fields
+                .u64(at)
+                .filter(|&number| number <= INDEX_AND_COUNTER_MAX)
+        };
         let record_id = |at| {
             Some(RecordId {
                 index: number(at)?,
@@ -496,7 +504,7 @@ impl Checkpoint {
 
         let base = record_id(0)?;
         let last = record_id(16)?;
-        if !are_valid_bounds(base, last) {
+        if !are_valid_log_bounds(base, last) {
             return None;
         }
 
@@ -511,7 +519,7 @@ impl Checkpoint {
 }
 
 /// Whether a log can have `base` as its last compacted entry, and `last` as its last entry.
-pub(crate) fn are_valid_bounds(base: RecordId, last: RecordId) -> bool {
+pub(crate) fn are_valid_log_bounds(base: RecordId, last: RecordId) -> bool {
     // Compacted entries are the start of the log: their last index and term are not higher than
     // those of the log's last entry.
     let ordered = base == last || (base.index < last.index && base.term <= last.term);
@@ -621,10 +629,10 @@ mod tests {
         encoder.push(&content, None, true);
         assert_eq!(hex(&buf), GOLDEN_BATCH.concat());
 
-        let seed = record_seed(header.salt(), 512);
+        let seed = record_checksum_seed(header.salt(), 512);
         let first = RecordHeader::decode(&buf, seed, 7).unwrap();
         assert!(!first.ends_batch && first.previous_crc == 0xaabb_ccdd && first.disk_bytes() == 56);
-        let seed = record_seed(header.salt(), 512 + 56);
+        let seed = record_checksum_seed(header.salt(), 512 + 56);
         let second = RecordHeader::decode(&buf[56..], seed, 7).unwrap();
         assert!(
             second.ends_batch
@@ -663,7 +671,7 @@ mod tests {
         );
         assert_eq!(hex(&buf), GOLDEN_FIRST_ENTRY);
 
-        let entry = RecordHeader::decode(&buf, record_seed(salt, 512), 7).unwrap();
+        let entry = RecordHeader::decode(&buf, record_checksum_seed(salt, 512), 7).unwrap();
         assert_eq!((entry.term_before, entry.watermark), (Some(2), start));
         assert!(entry.ends_batch);
     }
@@ -712,10 +720,10 @@ mod tests {
             None,
             true,
         );
-        assert!(RecordHeader::decode(&buf, record_seed(salt, 512), 7).is_some());
+        assert!(RecordHeader::decode(&buf, record_checksum_seed(salt, 512), 7).is_some());
         let other_seeds = [
-            record_seed(salt, 520),
-            record_seed(
+            record_checksum_seed(salt, 520),
+            record_checksum_seed(
                 SegmentHeader {
                     identity_crc: identity_crc(b"you"),
                     ..header()
@@ -723,7 +731,7 @@ mod tests {
                 .salt(),
                 512,
             ),
-            record_seed(
+            record_checksum_seed(
                 SegmentHeader {
                     number: 8,
                     ..header()
@@ -731,7 +739,7 @@ mod tests {
                 .salt(),
                 512,
             ),
-            record_seed(
+            record_checksum_seed(
                 SegmentHeader {
                     epoch: 4,
                     ..header()
@@ -747,7 +755,7 @@ mod tests {
             let mut bad = buf.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             // The payload is empty, so its CRC equals that of the header.
-            let verifies = RecordHeader::decode(&bad, record_seed(salt, 512), 7)
+            let verifies = RecordHeader::decode(&bad, record_checksum_seed(salt, 512), 7)
                 .is_some_and(|header| header.body_crc == header.crc);
             assert!(!verifies, "bit {bit}");
         }

@@ -7,14 +7,16 @@
 use std::collections::VecDeque;
 
 use crate::error::InvalidBatch;
-use crate::format::{MARK_KEEPS_LOG, MARK_REPLACES_LOG, NUMBER_MAX, RecordContent, RecordType};
+use crate::format::{
+    INDEX_AND_COUNTER_MAX, MARK_KEEPS_LOG, MARK_REPLACES_LOG, RecordContent, RecordType,
+};
 use crate::position::RecordId;
 use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
 
 /// The distance between seek points within a segment, in bytes. A read may have to skip this much
 /// before its first entry.
-pub(crate) const SEEK_POINT_BYTES: u32 = 16 * 1024;
+pub(crate) const SEEK_POINT_INTERVAL_BYTES: u32 = 16 * 1024;
 
 /// The number of seek points that memory is reserved for. They take 1.5 MiB, and cover 1 GiB of
 /// log. When they are used up, every second one is removed where possible.
@@ -52,7 +54,7 @@ pub(crate) struct LogIndex {
 }
 
 impl LogIndex {
-    pub(crate) fn first(&self) -> u64 {
+    pub(crate) fn first_index(&self) -> u64 {
         self.base.index + 1
     }
 
@@ -129,7 +131,7 @@ impl LogIndex {
             {
                 // Drop the point if the previous one is near, so that small batches share a seek
                 // point.
-                if point.offset - previous.offset < SEEK_POINT_BYTES {
+                if point.offset - previous.offset < SEEK_POINT_INTERVAL_BYTES {
                     continue;
                 }
                 point.is_mergeable = true;
@@ -267,10 +269,10 @@ impl StagedChanges {
         }?;
 
         // Recovery would reject a higher number as invalid, and lose the record.
-        if content.index > NUMBER_MAX {
+        if content.index > INDEX_AND_COUNTER_MAX {
             return Err(InvalidBatch::IndexTooHigh {
                 index: content.index,
-                max: NUMBER_MAX,
+                max: INDEX_AND_COUNTER_MAX,
             });
         }
         Ok(())
@@ -298,7 +300,7 @@ impl StagedChanges {
 
     /// Returns the record as it is written at `offset`: the kind of a snapshot mark says whether it
     /// replaces the log.
-    pub(crate) fn as_written<'a>(
+    pub(crate) fn with_resolved_mark_kind<'a>(
         &self,
         content: &RecordContent<'a>,
         offset: usize,
@@ -357,7 +359,7 @@ impl StagedChanges {
         let is_far_from_last_point = self
             .seek_points
             .last()
-            .is_none_or(|point| offset - point.offset >= SEEK_POINT_BYTES);
+            .is_none_or(|point| offset - point.offset >= SEEK_POINT_INTERVAL_BYTES);
         // After a truncation, removed entries are between the last entry and this one on the disk.
         if is_far_from_last_point || self.after_truncation {
             self.seek_points.push(SeekPoint {

@@ -27,7 +27,7 @@ use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
 use crate::superblock::Superblock;
 
 /// The largest write buffer that is kept between commits. A larger one is freed.
-const BUFFER_KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
+const RETAINED_BUFFER_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An open write-ahead log (WAL).
 ///
@@ -195,7 +195,7 @@ impl<F: Files> Log<F> {
         }
 
         // Free an oversized write buffer, so that one large batch does not take memory forever.
-        if self.buf.capacity() > BUFFER_KEPT_BYTES_MAX {
+        if self.buf.capacity() > RETAINED_BUFFER_BYTES_MAX {
             self.buf = Vec::new();
         }
 
@@ -276,7 +276,7 @@ impl<F: Files> Log<F> {
         self.check_poison()?;
 
         let view = self.shared.view();
-        let first = view.index.first();
+        let first = view.index.first_index();
         let last = view.index.last;
         let term = view.index.term(up_to);
         // Release the lock on the view, because `commit` takes it too.
@@ -357,7 +357,7 @@ impl<F: Files> Log<F> {
     /// The first index. One more than [`Log::last_index`] if the log is empty.
     #[must_use]
     pub fn first_index(&self) -> u64 {
-        self.shared.view().index.first()
+        self.shared.view().index.first_index()
     }
 
     /// The last index. One less than [`Log::first_index`] if the log is empty.
@@ -485,12 +485,12 @@ impl<F: Files> Log<F> {
     ) -> Result<(), WriteError> {
         let size = u64::from(self.active.header.size);
         let end = u64::from(self.end.offset) + batch.bytes();
-        let reserve = reserve_bytes(size);
+        let reserve = full_disk_reserve_bytes(size);
         if end <= size - reserve {
             return Ok(());
         }
 
-        let kept_free_bytes = match batch.reserve_use(replaces_log) {
+        let kept_free_bytes = match batch.allowed_reserve_use(replaces_log) {
             ReserveUse::None => reserve,
             ReserveUse::ThreeQuarters => reserve / 4,
             ReserveUse::All => 0,
@@ -632,7 +632,7 @@ impl<F: Files> Log<F> {
             // Recovery accepts a batch only if its last record has the end flag.
             let is_last = nth + 1 == ops.len();
             encoder.push(
-                &staged.as_written(op, offset),
+                &staged.with_resolved_mark_kind(op, offset),
                 staged.term_before(offset),
                 is_last,
             );
@@ -708,7 +708,7 @@ impl<F: Files> Log<F> {
             let kept = view.segments.split_off(&new_first);
             std::mem::replace(&mut view.segments, kept)
         };
-        self.shared.segment_cache.close_below(new_first);
+        self.shared.segment_cache.close_segments_below(new_first);
 
         // A file that a reader still uses must not be overwritten. It is removed, and the reader
         // keeps its open handle. No new reader can find the other files.
@@ -728,7 +728,7 @@ impl<F: Files> Log<F> {
 }
 
 /// The number of bytes at the end of a segment that are reserved for a full disk.
-fn reserve_bytes(size: u64) -> u64 {
+fn full_disk_reserve_bytes(size: u64) -> u64 {
     (size / 8).min(64 * 1024)
 }
 

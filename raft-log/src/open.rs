@@ -9,7 +9,9 @@ use std::sync::Arc;
 use crate::batch::Batch;
 use crate::error::{Corruption, Failure, OpenError, WriteError};
 use crate::files::{FileHandle, Files, LOCK_FILE, OsFiles};
-use crate::format::{Checkpoint, NUMBER_MAX, RecordContent, RecordType, SEGMENT_HEADER_BYTES};
+use crate::format::{
+    Checkpoint, INDEX_AND_COUNTER_MAX, RecordContent, RecordType, SEGMENT_HEADER_BYTES,
+};
 use crate::index::LogIndex;
 use crate::log::{Log, write_checkpoint};
 use crate::options::Options;
@@ -19,13 +21,13 @@ use crate::read_ahead::ReadAhead;
 use crate::recovery::{
     RecoveredLog, TrimmedTail, check_compaction_point, read_checkpoint, recover,
 };
-use crate::salvage::interrupted_repair;
+use crate::salvage::interrupted_repair_segment;
 use crate::segment::{SegmentDir, segment_name, segment_number};
 use crate::segment_cache::{SegmentCache, SegmentInfo};
 use crate::shared_state::SharedState;
 use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
 use crate::spare_segments;
-use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockContent};
+use crate::superblock::{SUPERBLOCK, SUPERBLOCK_TEMP_NAME, Superblock, SuperblockContent};
 use crate::tail_repair::repair_tail;
 
 /// The state that [`Log::open`] has recovered from the disk.
@@ -182,7 +184,7 @@ impl<F: Files> Log<F> {
         // directory listing that recovery has used must survive a power failure.
         sync_dir(&files, dir)?;
 
-        let clean = is_clean(&superblock.content, recovered.as_ref());
+        let clean = is_new_or_ends_at_watermark(&superblock.content, recovered.as_ref());
         superblock.rewrite_current_copy()?;
         // Store the boot number before any record of this boot, so that it is never used twice.
         superblock.write(|content| content.boot = boot)?;
@@ -297,7 +299,7 @@ impl<F: Files> Log<F> {
         self.commit(&batch)?;
 
         if self.options.background {
-            self.preparer.use_threads();
+            self.preparer.enable_background_threads();
         }
         Ok(())
     }
@@ -398,7 +400,7 @@ pub(crate) fn recover_segments<F: Files>(
 ) -> Result<Option<(RecoveredLog<F>, RecordId)>, OpenError> {
     let content = &superblock.content;
     let counters = [content.boot, content.sequence, content.segment_last];
-    check_counters(&segment_dir.dir, &counters)?;
+    check_counter_limits(&segment_dir.dir, &counters)?;
 
     // Check the superblock before recovery, because an outdated one lists the wrong segments.
     check_superblock_is_current(segment_dir, segment_numbers, content)?;
@@ -407,7 +409,7 @@ pub(crate) fn recover_segments<F: Files>(
     }
 
     let (recovered, base) = recover(segment_dir, content, read_ahead)?;
-    check_counters(&segment_dir.dir, &[recovered.boot])?;
+    check_counter_limits(&segment_dir.dir, &[recovered.boot])?;
     check_boot_number(&segment_dir.dir, superblock, &recovered)?;
 
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
@@ -436,11 +438,11 @@ pub(crate) fn next_boot_number<F: Files>(
 }
 
 /// Whether the log ends at the superblock's watermark, or is new. See [`Recovery::clean`].
-pub(crate) fn is_clean<F: Files>(
+pub(crate) fn is_new_or_ends_at_watermark<F: Files>(
     content: &SuperblockContent,
     recovered: Option<&RecoveredLog<F>>,
 ) -> bool {
-    recovered.is_none_or(|recovered| recovered.is_clean(content.watermark))
+    recovered.is_none_or(|recovered| recovered.ends_at_watermark(content.watermark))
 }
 
 /// Whether a directory is empty or contains a log, judged by the names of its files.
@@ -491,7 +493,7 @@ pub(crate) fn classify_directory<F: Files>(
 
     // After an interrupted repair, the directory has segments of two logs. Only another repair can
     // separate them.
-    if interrupted_repair(&names).is_some() {
+    if interrupted_repair_segment(&names).is_some() {
         return Err(OpenError::corrupt(
             dir,
             0,
@@ -518,7 +520,13 @@ pub(crate) fn classify_directory<F: Files>(
 
     // A directory with only these files counts as empty: a superblock whose creation a crash
     // interrupted, the lock file, and the entries that file systems put into an empty volume.
-    let ignored = [SUPERBLOCK_NEW, LOCK_FILE, "lost+found", ".snapshot", ".zfs"];
+    let ignored = [
+        SUPERBLOCK_TEMP_NAME,
+        LOCK_FILE,
+        "lost+found",
+        ".snapshot",
+        ".zfs",
+    ];
     match names
         .into_iter()
         .find(|name| !ignored.contains(&name.as_str()))
@@ -550,7 +558,8 @@ fn check_superblock_is_current<F: Files>(
             continue;
         };
 
-        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error =
+            |source| Failure::from_read_error("read the segment", &segment.path, source);
         let mut window = segment.window();
         let Some((checkpoint, _)) = read_checkpoint(&mut window).map_err(read_error)? else {
             continue;
@@ -572,8 +581,11 @@ fn check_superblock_is_current<F: Files>(
 
 /// Checks that the boot, segment and sequence numbers are far enough below their limit. Otherwise
 /// the log could write a number that recovery rejects.
-pub(crate) fn check_counters(dir: &Path, counters: &[u64]) -> Result<(), OpenError> {
-    if counters.iter().any(|&counter| counter > NUMBER_MAX / 2) {
+pub(crate) fn check_counter_limits(dir: &Path, counters: &[u64]) -> Result<(), OpenError> {
+    if counters
+        .iter()
+        .any(|&counter| counter > INDEX_AND_COUNTER_MAX / 2)
+    {
         return Err(OpenError::corrupt(dir, 0, None, Corruption::Counter));
     }
     Ok(())
@@ -640,7 +652,7 @@ pub(crate) fn describe_recovery<F: Files>(
         boot,
         clean,
         metadata: recovered.metadata.clone(),
-        first_index: index.first(),
+        first_index: index.first_index(),
         last_index: index.last,
         term_before: index.base.term,
         snapshot: index.snapshot,

@@ -100,7 +100,7 @@ impl<F: Files> SegmentPreparer<F> {
     }
 
     /// Lets background threads prepare all further segments.
-    pub(crate) fn use_threads(&mut self) {
+    pub(crate) fn enable_background_threads(&mut self) {
         self.uses_threads = true;
     }
 
@@ -176,9 +176,9 @@ impl<F: Files> SegmentPreparer<F> {
         // Only files of the full size are reused, and none that a reader still needs.
         let with_reusability = |(number, size)| (number, size == Some(self.sizes.max));
         let released = compacted.into_iter().map(with_reusability).collect();
-        let removed = self
-            .spares
-            .keep_released(released, self.sizes.max, self.is_disk_full);
+        let removed =
+            self.spares
+                .keep_released_segments(released, self.sizes.max, self.is_disk_full);
         self.segment_dir.remove(removed)
     }
 
@@ -214,7 +214,7 @@ impl<F: Files> SegmentPreparer<F> {
     /// Collects the background thread's result if it has finished, and updates the disk-full flag.
     fn poll(&mut self) {
         if matches!(&self.next, NextSegment::InProgress(thread, _) if thread.is_finished())
-            && let Some(prepared) = self.take_result()
+            && let Some(prepared) = self.wait_for_prepared_segment()
         {
             self.next = NextSegment::Done(prepared);
         }
@@ -249,7 +249,8 @@ impl<F: Files> SegmentPreparer<F> {
         let prepared = match prepared {
             // A batch that is larger than a segment gets a segment of its own size.
             Ok(segment) if u64::from(segment.header.size) < bytes => {
-                return self.replace_by_larger(segment, bytes.next_multiple_of(4096) as u32);
+                return self
+                    .replace_by_larger_segment(segment, bytes.next_multiple_of(4096) as u32);
             }
             prepared => prepared,
         };
@@ -269,11 +270,12 @@ impl<F: Files> SegmentPreparer<F> {
     /// Starts preparing segment `number` if necessary, and waits for the result.
     fn prepare_and_wait(&mut self, number: u64) -> PreparedSegment<F> {
         self.start_preparing(number);
-        self.take_result().expect("a segment is ordered")
+        self.wait_for_prepared_segment()
+            .expect("a segment is ordered")
     }
 
     /// Waits for the current preparation, and takes its result. Returns `None` if none was started.
-    fn take_result(&mut self) -> Option<PreparedSegment<F>> {
+    fn wait_for_prepared_segment(&mut self) -> Option<PreparedSegment<F>> {
         match std::mem::replace(&mut self.next, NextSegment::None) {
             NextSegment::None => None,
             NextSegment::Done(prepared) => Some(prepared),
@@ -290,7 +292,7 @@ impl<F: Files> SegmentPreparer<F> {
     /// The prepared file is renamed to the next number, as a spare file. If there is no space for
     /// the larger one, even without the spare files, it gets its name back: smaller batches still
     /// fit into it. They may do so only after the name is durable.
-    fn replace_by_larger(&mut self, prepared: Segment<F>, size: u32) -> PreparedSegment<F> {
+    fn replace_by_larger_segment(&mut self, prepared: Segment<F>, size: u32) -> PreparedSegment<F> {
         let number = prepared.header.number;
         let spare_number = number.saturating_add(1);
         // If the rename succeeds but its sync fails, the name on the disk is unknown. That is a
@@ -323,7 +325,7 @@ impl<F: Files> SegmentPreparer<F> {
                 .remove([spare_number])
                 .map_err(Failure::into_permanent)?;
         } else if larger.is_ok() {
-            self.spares.keep_next(SpareSegment {
+            self.spares.keep_as_next_segment(SpareSegment {
                 number: spare_number,
                 size: prepared.header.size,
             });
@@ -390,7 +392,7 @@ mod tests {
     fn deleted_spare_file_is_replaced_by_a_new_segment() {
         let dir = tempfile::tempdir().unwrap();
         let mut spares = SpareSegments::default();
-        spares.keep_next(SpareSegment {
+        spares.keep_as_next_segment(SpareSegment {
             number: 1,
             size: 4096,
         });

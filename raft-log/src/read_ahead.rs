@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use crate::files::{FileHandle, Files};
 use crate::segment::{SegmentDir, segment_name};
 
-const READ_BYTES: usize = 256 * 1024;
+const READ_CHUNK_BYTES: usize = 256 * 1024;
 
 /// A thread that reads the current segment of recovery and the next one.
 pub(crate) struct ReadAhead {
@@ -31,7 +31,7 @@ impl ReadAhead {
         let segment_dir = segment_dir.clone();
         let stopped = Arc::clone(&stop);
         let work = move || {
-            let mut buf = vec![0; READ_BYTES];
+            let mut buf = vec![0; READ_CHUNK_BYTES];
             for number in inbox {
                 read_into_page_cache(&segment_dir, number, &mut buf, &stopped);
             }

@@ -12,14 +12,14 @@ use crate::counters::Counters;
 use crate::error::{Corruption, Failure, OpenError, ReadError};
 use crate::files::{Files, OsFiles};
 use crate::format::RecordType;
-use crate::index::{SEEK_POINT_BYTES, SeekPoint};
+use crate::index::{SEEK_POINT_INTERVAL_BYTES, SeekPoint};
 use crate::segment::SegmentWindow;
 use crate::segment_cache::SegmentInfo;
 use crate::shared_state::SharedState;
 use crate::snapshot::SnapshotId;
 
 /// The number of extents that one read visits at most.
-const EXTENTS_MAX: usize = 1024;
+const EXTENTS_PER_READ_MAX: usize = 1024;
 
 /// Reads records from any thread.
 ///
@@ -127,7 +127,7 @@ impl<F: Files> Reader<F> {
     /// The first index. One more than [`Reader::last_index`] if the log is empty.
     #[must_use]
     pub fn first_index(&self) -> u64 {
-        self.shared.view().index.first()
+        self.shared.view().index.first_index()
     }
 
     /// The last durable index. One less than [`Reader::first_index`] if the log is empty.
@@ -188,7 +188,7 @@ impl<F: Files> Reader<F> {
     /// cannot mix old and new records.
     fn locate_extents(&self, from: u64, bytes_max: usize) -> Result<Vec<Extent>, ReadError> {
         let view = self.shared.view();
-        let first = view.index.first();
+        let first = view.index.first_index();
         let last = view.index.last;
         if from < first {
             return Err(ReadError::Compacted { index: from, first });
@@ -199,7 +199,7 @@ impl<F: Files> Reader<F> {
 
         // Take two more extents than `bytes_max` fills: the first extent may begin long before
         // `from`, and the last one may be needed in part.
-        let count = (bytes_max / SEEK_POINT_BYTES as usize + 2).min(EXTENTS_MAX);
+        let count = (bytes_max / SEEK_POINT_INTERVAL_BYTES as usize + 2).min(EXTENTS_PER_READ_MAX);
         let points = view
             .index
             .seek_points
@@ -281,7 +281,7 @@ impl<F: Files> Reader<F> {
     /// segment now.
     fn compacted_error(&self, segment: &SegmentInfo, index: u64) -> Option<ReadError> {
         let view = self.shared.view();
-        let first = view.index.first();
+        let first = view.index.first_index();
         let number = segment.header.number;
         if index < first {
             return Some(ReadError::Compacted { index, first });
@@ -314,7 +314,8 @@ fn to_read_error(error: OpenError, index: u64) -> ReadError {
             file,
             what: Corruption::SegmentMissing,
             ..
-        } => Failure::of_read("read the segment", &file, io::ErrorKind::NotFound.into()).into(),
+        } => Failure::from_read_error("read the segment", &file, io::ErrorKind::NotFound.into())
+            .into(),
         OpenError::Corrupt { file, offset, .. } => ReadError::Corrupt {
             file,
             offset,
@@ -343,7 +344,7 @@ impl Extent {
         let mut index = self.entries.start;
         while index < self.entries.end {
             let read_error =
-                |source| Failure::of_read("read the segment", &self.segment.path, source);
+                |source| Failure::from_read_error("read the segment", &self.segment.path, source);
             let wanted = index.max(collected.next_index);
             let corrupt = || ReadError::Corrupt {
                 file: self.segment.path.clone(),

@@ -16,7 +16,7 @@ use crate::error::{Corruption, Failure, OpenError};
 use crate::files::Files;
 use crate::format::{
     Checkpoint, RECORD_HEADER_BYTES, RecordContent, RecordHeader, RecordType, SEGMENT_HEADER_BYTES,
-    SegmentHeader, are_valid_bounds, terminator_end,
+    SegmentHeader, are_valid_log_bounds, terminator_end,
 };
 use crate::index::{LogIndex, StagedChanges};
 use crate::position::{Position, RecordId};
@@ -67,7 +67,7 @@ pub(crate) struct RecoveredLog<F: Files> {
 
 impl<F: Files> RecoveredLog<F> {
     /// Whether the log ends exactly at the watermark of the superblock.
-    pub(crate) fn is_clean(&self, watermark: Position) -> bool {
+    pub(crate) fn ends_at_watermark(&self, watermark: Position) -> bool {
         self.end == watermark && self.trimmed.is_none()
     }
 
@@ -169,12 +169,12 @@ pub(crate) fn recover<F: Files>(
         let segment = Arc::new(segment_dir.open(number)?);
         let mut window = segment.window();
         scan.apply_checkpoint(&segment, &mut window, number == superblock.segment_first)?;
-        let chain_end = scan.follow_chain(&segment, &mut window)?;
+        let chain_end = scan.follow_checksum_chain(&segment, &mut window)?;
 
         // Check the tail only in the last segment. The end of each earlier one is verified by the
         // next segment's checkpoint.
         if number == superblock.segment_last {
-            scan.check_end(&segment, &mut window, chain_end)?;
+            scan.check_log_tail(&segment, &mut window, chain_end)?;
         }
 
         scan.state
@@ -210,7 +210,7 @@ pub(crate) fn check_compaction_point<F: Files>(
     }
 
     let next = index.term(from).map(|term| RecordId { index: from, term });
-    if !ids_match(found, stated) || !are_valid_bounds(stated, next.unwrap_or(stated)) {
+    if !record_ids_match(found, stated) || !are_valid_log_bounds(stated, next.unwrap_or(stated)) {
         let offset = SEGMENT_HEADER_BYTES.into();
         return Err(OpenError::corrupt(
             &file,
@@ -224,7 +224,7 @@ pub(crate) fn check_compaction_point<F: Files>(
 
 /// Whether two record ids match. In `found`, term 0 means that a truncation has made the term
 /// unknown, and matches any term.
-fn ids_match(found: RecordId, stated: RecordId) -> bool {
+fn record_ids_match(found: RecordId, stated: RecordId) -> bool {
     found.index == stated.index && (found.term == stated.term || found.term == 0)
 }
 
@@ -237,7 +237,8 @@ impl<F: Files> RecoveryScan<F> {
         window: &mut SegmentWindow<'_, F>,
         is_first_segment: bool,
     ) -> Result<(), OpenError> {
-        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error =
+            |source| Failure::from_read_error("read the segment", &segment.path, source);
         let next = self.state.index.last + 1;
         let corrupt_checkpoint = || {
             let offset = SEGMENT_HEADER_BYTES.into();
@@ -275,7 +276,7 @@ impl<F: Files> RecoveryScan<F> {
             ));
         } else if header.watermark != self.state.end
             || header.previous_crc != self.state.last_crc
-            || !ids_match(self.state.index.last_id(), checkpoint.last)
+            || !record_ids_match(self.state.index.last_id(), checkpoint.last)
             || checkpoint.base != self.base
             || checkpoint.snapshot != self.state.index.snapshot
             || checkpoint.metadata != self.state.metadata
@@ -297,12 +298,13 @@ impl<F: Files> RecoveryScan<F> {
     }
 
     /// Reads records until one is invalid or does not continue the chain. Returns its offset.
-    fn follow_chain(
+    fn follow_checksum_chain(
         &mut self,
         segment: &Segment<F>,
         window: &mut SegmentWindow<'_, F>,
     ) -> Result<u32, OpenError> {
-        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error =
+            |source| Failure::from_read_error("read the segment", &segment.path, source);
         let mut offset = self.state.end.offset;
         let mut chain = self.state.last_crc;
 
@@ -353,7 +355,8 @@ impl<F: Files> RecoveryScan<F> {
         let mut body = Vec::new();
         // The payloads of entries are verified, but not kept: a log can be larger than the memory.
         if matches!(record_type, RecordType::Metadata | RecordType::Snapshot) {
-            let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+            let read_error =
+                |source| Failure::from_read_error("read the segment", &segment.path, source);
             window
                 .read_body(offset, header, &mut body)
                 .map_err(read_error)?;
@@ -419,13 +422,14 @@ impl<F: Files> RecoveryScan<F> {
     }
 
     /// Examines what follows the last complete batch of the log. The chain ended at `chain_end`.
-    fn check_end(
+    fn check_log_tail(
         &mut self,
         segment: &Segment<F>,
         window: &mut SegmentWindow<'_, F>,
         chain_end: u32,
     ) -> Result<(), OpenError> {
-        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error =
+            |source| Failure::from_read_error("read the segment", &segment.path, source);
         let end = self.state.end.offset;
 
         let tail = read_tail(window, end, chain_end, &segment.header).map_err(read_error)?;
@@ -511,7 +515,7 @@ pub(crate) fn read_tail<F: Files>(
     let mut offset = chain_end;
     // Search up to the end of the segment, because valid records may follow corruption anywhere.
     while offset < size {
-        let raw = window.raw_at(offset)?;
+        let raw = window.non_record_bytes_at(offset)?;
         if raw.bytes == 0 {
             break;
         }

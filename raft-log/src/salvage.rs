@@ -22,20 +22,20 @@ use crate::files::{Files, OsFiles};
 use crate::format::{BlockError, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
 use crate::open::{
-    LogFileNames, Recovery, absolute_path, check_counters, describe_recovery, lock_log_dir,
+    LogFileNames, Recovery, absolute_path, check_counter_limits, describe_recovery, lock_log_dir,
     recover_segments,
 };
 use crate::position::RecordId;
 use crate::reader::Reader;
 use crate::recovery::RecoveredLog;
-use crate::segment::{SegmentDir, segment_name, unknown_version};
+use crate::segment::{SegmentDir, segment_name, unknown_version_error};
 use crate::segment_cache::SegmentCache;
 use crate::shared_state::SharedState;
 use crate::snapshot::{self, SnapshotId, SnapshotReader, snapshot_name};
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockContent, read_full};
 pub use flipped_bits::{FlippedBit, find_flipped_bit};
 pub use remains::{Remains, Run, SnapshotCopies};
-pub(crate) use repair::{interrupted_repair, remove_corrupt_files};
+pub(crate) use repair::{interrupted_repair_segment, remove_corrupt_files};
 use scan_records::SalvageScan;
 pub(crate) use scan_records::next_record;
 pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
@@ -156,7 +156,7 @@ impl<F: Files> Salvage<F> {
 
         // Choose the first segment number of the repaired log. Reuse that of an interrupted repair,
         // whose segments are only a partial copy.
-        let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
+        let segment_first = interrupted_repair_segment(&names).unwrap_or_else(|| {
             let in_use = superblock.as_ref().map(|found| found.content.segment_last);
             let highest = in_use
                 .into_iter()
@@ -182,7 +182,7 @@ impl<F: Files> Salvage<F> {
 
         let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
-        let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
+        let id = snapshot::newest_valid_snapshot(&read_only, dir, snapshots)?;
 
         let trimmed_end = superblock
             .as_ref()
@@ -205,7 +205,7 @@ impl<F: Files> Salvage<F> {
         let recovered = scan.into_recovered();
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let boot = recovered.boot + 2;
-        check_counters(dir, &[boot, segment_first])?;
+        check_counter_limits(dir, &[boot, segment_first])?;
 
         let kept = recovered.index.last_id();
         let recovery = describe_recovery(&recovered, boot, false);
@@ -298,12 +298,14 @@ impl ChecksumInputs {
             files
                 .open_read(&path)
                 .and_then(|file| read_full(&file, &mut block, 0))
-                .map_err(|source| Failure::of_read("read the segment", &path, source))?;
+                .map_err(|source| Failure::from_read_error("read the segment", &path, source))?;
 
             let boot = match SegmentHeader::decode(&block) {
                 Ok(header) => header.epoch,
                 Err(BlockError::Corrupt) => continue,
-                Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
+                Err(BlockError::UnknownVersion(found)) => {
+                    return Err(unknown_version_error(path, found));
+                }
             };
             if let Some(identity) = SegmentHeader::identity(&block) {
                 return Ok(Some(ChecksumInputs { identity, boot }));

@@ -30,7 +30,7 @@ impl<F: Files> Reader<F> {
         // Retry once, because a read that races with a write of the superblock can return a torn
         // copy.
         let superblock = || {
-            check_both_copies(
+            check_superblock_copies(
                 &self.shared.segment_cache.read_superblock()?,
                 &self.shared.dir,
             )
@@ -38,7 +38,7 @@ impl<F: Files> Reader<F> {
         let mut errors = Vec::from_iter(superblock().or_else(|_| superblock()).err());
 
         let end = self.shared.view().end;
-        let mut scrubber = SegmentScrubber::ending_at(end);
+        let mut scrubber = SegmentScrubber::for_open_log(end);
         for number in (0..=end.segment).rev() {
             let Some(info) = self.segment_info(number) else {
                 break;
@@ -80,10 +80,13 @@ impl<F: Files> Reader<F> {
 /// # Errors
 /// [`OpenError::Corrupt`], [`OpenError::UnknownVersion`] or [`OpenError::Io`].
 pub fn check_superblock<F: Files>(files: &F, dir: &Path) -> Result<(), OpenError> {
-    check_both_copies(&Superblock::open(&ReadOnly::new(files.clone()), dir)?, dir)
+    check_superblock_copies(&Superblock::open(&ReadOnly::new(files.clone()), dir)?, dir)
 }
 
-fn check_both_copies<F: Files>(superblock: &Superblock<F>, dir: &Path) -> Result<(), OpenError> {
+fn check_superblock_copies<F: Files>(
+    superblock: &Superblock<F>,
+    dir: &Path,
+) -> Result<(), OpenError> {
     if superblock.has_one_valid_copy {
         let file = dir.join(SUPERBLOCK);
         return Err(OpenError::corrupt(
@@ -110,7 +113,7 @@ pub(crate) struct SegmentScrubber {
 
 impl SegmentScrubber {
     /// Creates a scrubber for an open log, which ends at `end`.
-    fn ending_at(end: Position) -> Self {
+    fn for_open_log(end: Position) -> Self {
         Self {
             end,
             may_end_later: false,
@@ -119,10 +122,10 @@ impl SegmentScrubber {
     }
 
     /// Creates a scrubber for a log that is not open, which ends at or after `watermark`.
-    pub(crate) fn with_watermark(watermark: Position) -> Self {
+    pub(crate) fn for_closed_log(watermark: Position) -> Self {
         Self {
             may_end_later: true,
-            ..Self::ending_at(watermark)
+            ..Self::for_open_log(watermark)
         }
     }
 
@@ -132,7 +135,8 @@ impl SegmentScrubber {
         segment: &Segment<F>,
         pace: &mut impl FnMut(u64) -> bool,
     ) -> Result<bool, OpenError> {
-        let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+        let read_error =
+            |source| Failure::from_read_error("read the segment", &segment.path, source);
         let corrupt = |offset: u32, corruption| {
             OpenError::corrupt(&segment.path, offset.into(), None, corruption)
         };
@@ -152,7 +156,7 @@ impl SegmentScrubber {
         let (first, _) =
             checkpoint.ok_or_else(|| corrupt(SEGMENT_HEADER_BYTES, Corruption::Checkpoint))?;
         let is_complete = number < self.complete_below;
-        *self = Self::ending_at(first.watermark);
+        *self = Self::for_open_log(first.watermark);
         self.complete_below = number;
 
         let mut offset = SEGMENT_HEADER_BYTES + first.disk_bytes() as u32;

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::error::{Corruption, Failure, OpenError};
 use crate::files::{FileHandle, Files};
 use crate::format::{
-    BlockError, CHECKPOINT_FIXED_BYTES, FORMAT_VERSION, NUMBER_MAX, RECORD_HEADER_BYTES,
-    RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, identity_crc, record_seed, terminator_end,
+    BlockError, CHECKPOINT_FIXED_BYTES, FORMAT_VERSION, INDEX_AND_COUNTER_MAX, RECORD_HEADER_BYTES,
+    RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, identity_crc, record_checksum_seed,
+    terminator_end,
 };
 use crate::options::METADATA_BYTES_MAX;
 use crate::superblock::read_full;
@@ -17,17 +18,17 @@ use crate::superblock::read_full;
 const SEGMENT_SUFFIX: &str = ".seg";
 /// The size of each write that fills a new segment with zeros. Linux caches a write as one unit,
 /// and on ext4, each commit then visits all blocks of the unit that it changes.
-const ZERO_WRITE_BYTES: usize = 64 * 1024;
+const ZERO_FILL_WRITE_BYTES: usize = 64 * 1024;
 /// The number of zero bytes between two syncs while a segment is filled. It is small enough that a
 /// concurrent commit does not wait long for its own sync.
-const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
+const ZERO_FILL_SYNC_INTERVAL_BYTES: u32 = 8 * 1024 * 1024;
 /// The maximum size of the read buffer for a segment.
 const WINDOW_BYTES: usize = 64 * 1024;
 const WINDOW_BYTES_MIN: usize = 8 * 1024;
 /// How far the epoch of a lost header may be from the known boot number, in either direction.
-const EPOCH_DISTANCE_MAX: u64 = 1024;
+const EPOCH_GUESS_DISTANCE_MAX: u64 = 1024;
 /// The maximum number of offsets at which epochs are tried to rebuild a corrupt segment header.
-const REBUILD_OFFSETS_MAX: usize = 1024;
+const HEADER_REBUILD_OFFSETS_MAX: usize = 1024;
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -43,7 +44,10 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    digits.parse().ok().filter(|&number| number <= NUMBER_MAX)
+    digits
+        .parse()
+        .ok()
+        .filter(|&number| number <= INDEX_AND_COUNTER_MAX)
 }
 
 /// An open segment file.
@@ -187,7 +191,7 @@ impl<F: Files> SegmentDir<F> {
 
         // Writing zeros allocates the blocks. Commits then change no file metadata, so `fdatasync`
         // is fast and cannot fail for lack of space.
-        let zeros = vec![0; ZERO_WRITE_BYTES.min(header.size as usize)];
+        let zeros = vec![0; ZERO_FILL_WRITE_BYTES.min(header.size as usize)];
         let mut offset = 0;
         while offset < header.size {
             if stop.load(Ordering::Relaxed) {
@@ -201,7 +205,7 @@ impl<F: Files> SegmentDir<F> {
             offset += bytes.len() as u32;
 
             // Sync in small steps, because one large sync would delay the commits of the log.
-            if offset < header.size && offset.is_multiple_of(ZERO_SYNC_BYTES) {
+            if offset < header.size && offset.is_multiple_of(ZERO_FILL_SYNC_INTERVAL_BYTES) {
                 file.sync_data()?;
             }
         }
@@ -269,7 +273,7 @@ impl<F: Files> SegmentDir<F> {
     /// but its header may contain another number. See also [`for_salvage`](Self::for_salvage).
     pub(crate) fn open_file(&self, number: u64) -> Result<Segment<F>, OpenError> {
         let path = self.dir.join(segment_name(number));
-        let read_error = |source| Failure::of_read("read the segment", &path, source);
+        let read_error = |source| Failure::from_read_error("read the segment", &path, source);
         let file = match self.files.open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(OpenError::corrupt(
@@ -285,7 +289,9 @@ impl<F: Files> SegmentDir<F> {
         let stored = match read_header(&file).map_err(read_error)? {
             Ok(header) => Some(header),
             Err(BlockError::Corrupt) => None,
-            Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
+            Err(BlockError::UnknownVersion(found)) => {
+                return Err(unknown_version_error(path, found));
+            }
         };
         // Reject a segment of another log. Its name does not reveal it, because all logs name their
         // segments alike.
@@ -393,8 +399,8 @@ impl<F: Files> SegmentDir<F> {
 
         // Try epochs on both sides of the boot number, which may come from an old segment or an
         // outdated superblock.
-        let earlier = (boot.saturating_sub(EPOCH_DISTANCE_MAX)..=boot).rev();
-        let later = boot + 1..=NUMBER_MAX.min(boot + EPOCH_DISTANCE_MAX);
+        let earlier = (boot.saturating_sub(EPOCH_GUESS_DISTANCE_MAX)..=boot).rev();
+        let later = boot + 1..=INDEX_AND_COUNTER_MAX.min(boot + EPOCH_GUESS_DISTANCE_MAX);
         let guesses = earlier.chain(later).map(guess);
 
         let mut bytes = vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES];
@@ -412,11 +418,11 @@ impl<F: Files> SegmentDir<F> {
                 }
 
                 let found = guesses.clone().find(|header| {
-                    RecordHeader::decode(candidate, record_seed(header.salt(), at), number)
+                    RecordHeader::decode(candidate, record_checksum_seed(header.salt(), at), number)
                         .is_some()
                 });
                 tried_count += 1;
-                if found.is_some() || tried_count == REBUILD_OFFSETS_MAX {
+                if found.is_some() || tried_count == HEADER_REBUILD_OFFSETS_MAX {
                     return Ok(found);
                 }
             }
@@ -433,7 +439,7 @@ fn read_header(file: &impl FileHandle) -> io::Result<Result<SegmentHeader, Block
     Ok(SegmentHeader::decode(&block))
 }
 
-pub(crate) fn unknown_version(file: PathBuf, found: u32) -> OpenError {
+pub(crate) fn unknown_version_error(file: PathBuf, found: u32) -> OpenError {
     OpenError::UnknownVersion {
         file,
         found,
@@ -473,7 +479,7 @@ impl<F: Files> Segment<F> {
 
 /// Bytes of a segment that are not a valid record.
 #[derive(Default)]
-pub(crate) struct RawBytes {
+pub(crate) struct NonRecordBytes {
     /// The number of bytes. 0 at the end of the segment.
     pub(crate) bytes: u32,
     /// The number of bytes that are not zero.
@@ -523,19 +529,19 @@ impl<F: Files> SegmentWindow<'_, F> {
     }
 
     /// Describes the bytes at `offset` up to the next offset at which a record could begin.
-    pub(crate) fn raw_at(&mut self, offset: u32) -> io::Result<RawBytes> {
+    pub(crate) fn non_record_bytes_at(&mut self, offset: u32) -> io::Result<NonRecordBytes> {
         let bytes = self.bytes_at(offset, ZEROS.len())?;
         // The unused end of a segment is zero. Skip it quickly.
         if bytes == ZEROS {
-            return Ok(RawBytes {
+            return Ok(NonRecordBytes {
                 bytes: ZEROS.len() as u32,
-                ..RawBytes::default()
+                ..NonRecordBytes::default()
             });
         }
 
         let word = bytes.get(..8).unwrap_or(bytes);
         let last = word.iter().rposition(|&byte| byte != 0);
-        Ok(RawBytes {
+        Ok(NonRecordBytes {
             bytes: word.len() as u32,
             nonzero_count: word.iter().filter(|&&byte| byte != 0).count() as u32,
             nonzero_end: last.map_or(0, |at| at as u32 + 1),
@@ -562,7 +568,7 @@ impl<F: Files> SegmentWindow<'_, F> {
     /// Reads the header of the record at `offset`, if its checksum is correct and its payload fits
     /// into the segment.
     pub(crate) fn header(&mut self, offset: u32) -> io::Result<Option<RecordHeader>> {
-        let seed = record_seed(self.segment.salt, offset);
+        let seed = record_checksum_seed(self.segment.salt, offset);
         let number = self.segment.header.number;
         let bytes = self.bytes_at(offset, RECORD_HEADER_BYTES)?;
         let Some(header) = RecordHeader::decode(bytes, seed, number) else {

@@ -113,7 +113,7 @@ impl<F: Files> SegmentCache<F> {
     }
 
     /// Closes all segments below `first`.
-    pub(crate) fn close_below(&self, first: u64) {
+    pub(crate) fn close_segments_below(&self, first: u64) {
         let mut closed = VecDeque::new();
         {
             let mut cached = self.cached();
@@ -185,7 +185,7 @@ mod tests {
             .map(|number| create_segment(&segment_dir, number))
             .collect();
         let files = SegmentCache::new(segment_dir);
-        files.close_below(3);
+        files.close_segments_below(3);
         for info in &segments {
             files.get(info).unwrap();
         }

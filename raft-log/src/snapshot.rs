@@ -20,10 +20,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use crate::files::{Files, OsFiles};
-use crate::format::NUMBER_MAX;
+use crate::format::INDEX_AND_COUNTER_MAX;
 use crate::position::RecordId;
 use format::{Layout, MARK_BYTES, encode_mark};
-pub(crate) use recover::{newest_valid, open, plan_recovery, remove, verify};
+pub(crate) use recover::{newest_valid_snapshot, open, plan_recovery, remove, verify};
 pub(crate) use registry::SnapshotRegistry;
 
 pub use encode::SnapshotEncoder;
@@ -70,7 +70,7 @@ impl SnapshotId {
 
     /// Whether the index, the term and the file length are valid for a snapshot.
     pub(crate) fn is_valid(&self) -> bool {
-        is_valid_id(self.index, self.term) && Layout::of_file(self.bytes).is_some()
+        is_valid_last_record(self.index, self.term) && Layout::of_file(self.bytes).is_some()
     }
 }
 
@@ -187,15 +187,15 @@ impl PartialEq for FinishedSnapshot {
 impl Eq for FinishedSnapshot {}
 
 /// Whether a snapshot can end with this record. The log must be able to continue after it.
-fn is_valid_id(index: u64, term: u64) -> bool {
-    (1..NUMBER_MAX).contains(&index) && term > 0
+fn is_valid_last_record(index: u64, term: u64) -> bool {
+    (1..INDEX_AND_COUNTER_MAX).contains(&index) && term > 0
 }
 
 impl SnapshotId {
     /// The name of the snapshot's file in the directory of the log.
     #[must_use]
     pub fn file_name(&self) -> String {
-        name_of(self)
+        snapshot_file_name(self)
     }
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn snapshot_name(index: u64, term: u64) -> String {
     format!("{index:020}-{term:020}{SNAPSHOT_SUFFIX}")
 }
 
-pub(crate) fn name_of(id: &SnapshotId) -> String {
+pub(crate) fn snapshot_file_name(id: &SnapshotId) -> String {
     snapshot_name(id.index, id.term)
 }
 

@@ -39,7 +39,7 @@ impl SpareSegments {
     ///
     /// The log will probably fill as many segments before the next compaction as before the last
     /// one. Without a spare file for each, it would write them twice: zeros, then records.
-    pub(crate) fn keep_released(
+    pub(crate) fn keep_released_segments(
         &mut self,
         released: Vec<(u64, bool)>,
         size: u32,
@@ -72,7 +72,7 @@ impl SpareSegments {
     }
 
     /// Adds a spare file that already has the name of the next segment.
-    pub(crate) fn keep_next(&mut self, spare: SpareSegment) {
+    pub(crate) fn keep_as_next_segment(&mut self, spare: SpareSegment) {
         self.files.push_front(spare);
     }
 
@@ -148,7 +148,7 @@ pub(crate) fn choose_spares<F: Files>(
         let has_capacity = compacted.count() < SPARES_MAX;
         match size {
             Some(size) if number == next && (size == sizes.max || size == sizes.size_of(next)) => {
-                spares.keep_next(SpareSegment { number, size });
+                spares.keep_as_next_segment(SpareSegment { number, size });
             }
             Some(size) if size == sizes.max && has_capacity => {
                 spares.files.push_back(SpareSegment { number, size });

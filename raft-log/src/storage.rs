@@ -53,7 +53,7 @@ type Result<T, E = StorageError> = std::result::Result<T, E>;
 const MAGIC: &[u8] = b"RCS1";
 const ALWAYS_ENCODABLE: &str = "postcard can encode all types of raft-core";
 /// The number of bytes that `load` reads from the log at a time.
-const LOAD_BYTES: usize = 1 << 20;
+const LOAD_CHUNK_BYTES: usize = 1 << 20;
 
 /// The durable state of a raft-core node whose state machine is in memory.
 ///
@@ -179,7 +179,7 @@ impl Storage for LogStorage {
         let mut recovered = Recovered::new(identity, hard_state, snapshot);
         let mut next = self.log.first_index();
         while next <= self.log.last_index() {
-            for entry in self.read(next, LOAD_BYTES)? {
+            for entry in self.read(next, LOAD_CHUNK_BYTES)? {
                 recovered.push(&entry)?;
                 next += 1;
             }

@@ -9,20 +9,22 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Corruption, Failure, OpenError};
 use crate::files::{FileHandle, Files};
-use crate::format::{BlockError, FORMAT_VERSION, NUMBER_MAX, set_block_checksum, verify_block};
+use crate::format::{
+    BlockError, FORMAT_VERSION, INDEX_AND_COUNTER_MAX, set_block_checksum, verify_block,
+};
 use crate::options::{FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX};
 use crate::position::{Position, RecordId};
-use crate::segment::unknown_version;
+use crate::segment::unknown_version_error;
 
 /// The file name of the superblock, which exists in a log's directory from its creation on. Only a
 /// repair replaces the file.
 pub const SUPERBLOCK: &str = "superblock";
 /// The temporary name of a superblock that is being created. [`Log::open`](crate::Log::open)
 /// ignores this file.
-pub(crate) const SUPERBLOCK_NEW: &str = "superblock.new";
+pub(crate) const SUPERBLOCK_TEMP_NAME: &str = "superblock.new";
 pub(crate) const MAGIC: &[u8; 8] = b"RLOG-SUP";
 const COPY_BYTES: usize = 512;
-pub(crate) const COPY_DISTANCE: u64 = 4096;
+pub(crate) const COPY_DISTANCE_BYTES: u64 = 4096;
 
 /// The content of a superblock copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,7 +92,11 @@ impl SuperblockContent {
 
     pub(crate) fn decode(block: &[u8]) -> Result<SuperblockContent, BlockError> {
         let fields = verify_block(block, MAGIC, FORMAT_VERSION)?;
-        let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
+        let number = |at| {
+            fields
+                .u64(at)
+                .filter(|&number| number <= INDEX_AND_COUNTER_MAX)
+        };
         let decode = || {
             let identity_bytes = fields.u32(60)? as usize;
             let fallback_bytes = fields.u32(328)? as usize;
@@ -148,7 +154,7 @@ impl<F: Files> Superblock<F> {
         dir: &Path,
         content: SuperblockContent,
     ) -> Result<Self, Failure> {
-        let temporary = dir.join(SUPERBLOCK_NEW);
+        let temporary = dir.join(SUPERBLOCK_TEMP_NAME);
         let path = dir.join(SUPERBLOCK);
         let superblock = Self::create_at(files, &temporary, content)?;
 
@@ -175,9 +181,9 @@ impl<F: Files> Superblock<F> {
             ..content.clone()
         }
         .encode();
-        bytes.resize(COPY_DISTANCE as usize, 0);
+        bytes.resize(COPY_DISTANCE_BYTES as usize, 0);
         bytes.extend_from_slice(&content.encode());
-        bytes.resize(2 * COPY_DISTANCE as usize, 0);
+        bytes.resize(2 * COPY_DISTANCE_BYTES as usize, 0);
 
         let create_file = || -> io::Result<F::Handle> {
             let file = files.create(path)?;
@@ -202,14 +208,15 @@ impl<F: Files> Superblock<F> {
     /// Opens the superblock, and reads its newer valid copy.
     pub(crate) fn open(files: &F, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(SUPERBLOCK);
-        let read_error = |source| Failure::of_read("read the superblock", &path, source);
+        let read_error = |source| Failure::from_read_error("read the superblock", &path, source);
         let file = files.open(&path).map_err(read_error)?;
 
         let mut newest: Option<SuperblockContent> = None;
         let mut corrupt_copies = 0;
         for copy in 0..2 {
             let mut block = vec![0; COPY_BYTES];
-            let filled = read_full(&file, &mut block, copy * COPY_DISTANCE).map_err(read_error)?;
+            let filled =
+                read_full(&file, &mut block, copy * COPY_DISTANCE_BYTES).map_err(read_error)?;
             match SuperblockContent::decode(block.get(..filled).unwrap_or_default()) {
                 // The older copy only counts if the newer one is corrupt.
                 Ok(content) => {
@@ -222,7 +229,9 @@ impl<F: Files> Superblock<F> {
                 }
                 // Fail even if the other copy is valid, because the copy with the unknown version
                 // may be newer.
-                Err(BlockError::UnknownVersion(found)) => return Err(unknown_version(path, found)),
+                Err(BlockError::UnknownVersion(found)) => {
+                    return Err(unknown_version_error(path, found));
+                }
                 // A crash may have interrupted the write of this copy. One valid copy is enough.
                 Err(BlockError::Corrupt) => corrupt_copies += 1,
             }
@@ -266,7 +275,7 @@ impl<F: Files> Superblock<F> {
         let offset = if content.sequence % 2 == 1 {
             0
         } else {
-            COPY_DISTANCE
+            COPY_DISTANCE_BYTES
         };
 
         self.file
@@ -368,7 +377,7 @@ mod tests {
             |content| content.corrupt_below = 3,
             |content| content.fallback = vec![1; FALLBACK_BYTES_MAX + 1],
             |content| content.sequence = u64::MAX,
-            |content| content.boot = NUMBER_MAX + 1,
+            |content| content.boot = INDEX_AND_COUNTER_MAX + 1,
             |content| content.segment_last = u64::MAX,
             |content| content.segment_first = 0,
             |content| content.segment_first = 4,

@@ -41,8 +41,8 @@ pub(crate) fn repair_tail<F: Files>(
     let repair = || -> io::Result<()> {
         rewrite_range(segment, from, end)?;
         // After a clean close there is nothing to clear.
-        if !recovered.is_clean(watermark) {
-            zero_from(segment, end)?;
+        if !recovered.ends_at_watermark(watermark) {
+            fill_with_zeros_from(segment, end)?;
         }
         segment.file.sync_data()
     };
@@ -69,7 +69,7 @@ fn rewrite_range<F: Files>(segment: &Segment<F>, from: u64, to: u64) -> io::Resu
 
 /// Fills the segment with zeros from `from` on, so that no later recovery finds the bytes of a torn
 /// write. Chunks that are already zero are not written.
-fn zero_from<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
+fn fill_with_zeros_from<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
     let mut buf = vec![0; REPAIR_CHUNK_BYTES];
     let zeros = vec![0; REPAIR_CHUNK_BYTES];
     let size = u64::from(segment.header.size);

@@ -582,7 +582,10 @@ impl<F: Files> WriterThread<F> {
                 has_reported_full = true;
             }
 
-            match self.queue.take_compaction(self.options.retry_full_after) {
+            match self
+                .queue
+                .wait_for_compaction(self.options.retry_full_after)
+            {
                 WriterTask::Compact(up_to) => self.compact(up_to)?,
                 WriterTask::Closed => {
                     return Err(StopReason::Full {

@@ -39,7 +39,7 @@ fn files_of_other_logs_and_old_copies_are_distinguished() {
 /// After a clean close, both copies of the superblock contain the end of the log. So losing one
 /// hides no other corruption. F-L20.
 #[test]
-fn one_copy_of_the_superblock_is_enough() {
+fn log_opens_with_one_intact_superblock_copy() {
     let (disk, history) = closed_log();
     let newest = disk
         .files()

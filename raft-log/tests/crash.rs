@@ -235,7 +235,7 @@ fn files_of_a_replaced_log_are_recycled() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn files_of_an_earlier_opening_are_recycled() {
+fn segment_files_from_before_a_reopen_are_recycled() {
     let tally = run_sweep("reopened-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale_cases > 50);
 }

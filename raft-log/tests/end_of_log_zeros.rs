@@ -49,7 +49,7 @@ fn terminator(end: usize) -> std::ops::Range<usize> {
 /// The zeros extend to the end of a page, at least 512 bytes, and not beyond the segment. This
 /// applies to checkpoints too.
 #[test]
-fn zeros_follow_every_write() {
+fn every_segment_write_is_terminated_by_zeros() {
     for bytes in [10usize, 2900, 3000, 3024, 3100, 6000, 7000] {
         let disk = SimDisk::new();
         let (mut log, _) = open(&disk);
@@ -86,7 +86,7 @@ fn zeros_follow_every_write() {
 
 /// The power fails after the checkpoint and the superblock were written.
 #[test]
-fn zeros_follow_a_checkpoint() {
+fn segment_checkpoint_is_terminated_by_zeros() {
     let disk = SimDisk::new();
     let (mut log, _) = open(&disk);
     append(&mut log, 10_000).unwrap();

@@ -196,7 +196,7 @@ fn batch_with_use_reserve_gets_only_its_share_of_the_reserve() {
 /// On a full disk, votes do not try to create a segment, which would fill the remaining space with
 /// zeros each time. They leave space for a compaction, and for openings before it.
 #[test]
-fn votes_leave_space_for_compactions() {
+fn votes_on_a_full_disk_leave_reserve_space_for_compactions() {
     let (disk, mut log) = full_log();
     let mut votes = 0;
     loop {
@@ -250,7 +250,7 @@ fn batch_that_frees_space_may_include_votes_or_records_on_a_full_disk() {
 /// tried again.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_failure_while_preparing_a_segment_is_final() {
+fn segment_preparation_failure_poisons_the_log() {
     for background in [false, true] {
         for operation in [
             Operation::Create,

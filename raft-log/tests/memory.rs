@@ -103,7 +103,7 @@ fn read_all(log: &Log) {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn the_peak_does_not_grow_with_the_log() {
+fn peak_memory_does_not_grow_with_the_log_size() {
     let root = tempfile::tempdir().unwrap();
     let dirs = [SMALL_LOG_RECORDS, LARGE_LOG_RECORDS]
         .map(|records| (root.path().join(records.to_string()), records));

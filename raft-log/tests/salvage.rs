@@ -335,7 +335,7 @@ fn repair_on_a_full_disk_fails_without_losing_a_file() {
 }
 
 #[test]
-fn segments_replace_a_lost_superblock_only_if_none_can_be_missing() {
+fn log_end_without_superblock_is_known_only_if_no_segment_can_be_missing() {
     let disk = SimDisk::new();
     let last = three_segments(&disk);
     disk.lose(&superblock());
@@ -501,7 +501,7 @@ fn local_corruption_loses_only_the_affected_records() {
 }
 
 #[test]
-fn without_any_metadata_the_end_is_known_only_before_the_first_repair() {
+fn log_end_without_metadata_is_known_only_if_never_repaired() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     log.commit(Batch::new().fallback(b"far").metadata(b"vote"))

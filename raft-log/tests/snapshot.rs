@@ -380,7 +380,7 @@ fn snapshot_that_contradicts_the_newest_mark_is_rejected() {
 /// A `FinishedSnapshot` proves that its file is durable and unchanged. It is valid only in the same
 /// opening of the same log. F-L17.
 #[test]
-fn only_a_durable_snapshot_of_this_opening_can_be_marked() {
+fn only_a_durable_snapshot_of_the_open_log_can_be_marked() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let stale = write_snapshot(&log, 3, 1, b"three");
@@ -471,7 +471,7 @@ fn load_returns_what_save_has_written() {
 /// Opening marks an unmarked snapshot if the whole file is valid and the log has its last record.
 /// Otherwise it removes the file.
 #[test]
-fn an_opening_marks_or_removes_unmarked_snapshots() {
+fn opening_the_log_adopts_or_removes_unmarked_snapshots() {
     let (disk, mut log) = log_with(8, 2);
     let snapshots = log.snapshots();
     let marked = write_snapshot(&log, 2, 2, b"marked");
@@ -636,7 +636,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
 
 /// A full disk prevents only the snapshot. A mark fits into the reserve.
 #[test]
-fn a_full_disk_stops_the_snapshot_only() {
+fn full_disk_fails_the_snapshot_but_not_the_log() {
     let (disk, mut log) = log_with(3, 1);
     let finished = write_snapshot(&log, 2, 1, &[1; 500]);
     let used = disk.files().len() as u64 * 4096 + 8192;

@@ -106,7 +106,7 @@ fn the_watermark_is_updated_while_a_batch_waits_for_space() {
 /// Closing does not wait for space. The log ends cleanly before the waiting batch, and the error
 /// names its job.
 #[test]
-fn closing_does_not_wait_for_space() {
+fn closing_the_writer_does_not_wait_for_disk_space() {
     let (disk, writer, completions) = spawn(options_without_timers());
     let waits = fill_until_a_batch_waits(&writer, &completions);
     writer.submit(entry(waits + 1)).unwrap();
@@ -195,7 +195,7 @@ fn blocked_submit_returns_its_batch_when_the_disk_fills_up() {
 /// A caller that stops submitting when the disk is full learns when there is space, although
 /// nothing is written. It is not told earlier.
 #[test]
-fn an_idle_writer_reports_when_there_is_space() {
+fn idle_writer_reports_when_disk_space_is_freed() {
     for background in [false, true] {
         let mut limits = WriterOptions::default();
         // One batch for each commit, because a larger one might need its own segment.

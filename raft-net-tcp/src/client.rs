@@ -10,14 +10,14 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use tracing::{debug, trace};
 
-use crate::connection_task::Delivery;
+use crate::connection_task::FrameDestination;
 use crate::dial::Dial;
 use crate::error::{CloseReason, ConnectError, NotSent, RequestError, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
 use crate::link::EstablishedConnection;
+use crate::lock_and_waker::lock;
 use crate::send_queue::{Overflow, SendQueue};
-use crate::sync::lock;
 
 /// A connection for requests (RPC). Each request gets one response, in any order. Clones are cheap
 /// and share the connection, which closes with the last of them.
@@ -119,7 +119,7 @@ impl Client {
             requests,
         };
         tokio::spawn(async move {
-            let delivery = Delivery::Requests(guard.requests.clone());
+            let delivery = FrameDestination::Requests(guard.requests.clone());
             let reason = task.run(&guard.send_queue, &delivery).await;
             debug!(%remote, %reason, "disconnected");
 

@@ -85,7 +85,7 @@ pub struct Connection {
     config: Arc<NetworkConfig>,
     state: State,
     /// The result of a successful handshake. It is kept when the connection closes.
-    negotiated: Option<Negotiated>,
+    negotiated: Option<NegotiatedSettings>,
     decoder: Decoder,
     encoder: Encoder,
     events: VecDeque<Event>,
@@ -122,7 +122,7 @@ enum State {
 
 /// The protocol version and the frame size limit that the handshake has negotiated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Negotiated {
+pub(crate) struct NegotiatedSettings {
     pub(crate) version: u16,
     /// The largest body that the other side accepts.
     pub(crate) send_bytes_max: u32,
@@ -209,7 +209,7 @@ impl Connection {
 
     /// The result of the handshake, which must have succeeded. The connection may have closed
     /// since.
-    pub(crate) fn negotiated(&self) -> Negotiated {
+    pub(crate) fn negotiated(&self) -> NegotiatedSettings {
         self.negotiated.expect("the handshake has succeeded")
     }
 
@@ -455,7 +455,7 @@ impl Connection {
         // The role's frame size limit replaces the small limit of the handshake.
         self.decoder.set_body_bytes_max(limits.frame_bytes_max);
 
-        self.negotiated = Some(Negotiated {
+        self.negotiated = Some(NegotiatedSettings {
             version,
             send_bytes_max: limits.frame_bytes_max.min(hello.frame_bytes_max),
         });

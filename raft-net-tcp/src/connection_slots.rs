@@ -12,13 +12,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::config::NetworkConfig;
 use crate::handshake::{Hello, Policy, Role};
+use crate::lock_and_waker::lock;
 use crate::refusal::Refusal;
-use crate::sync::lock;
 
 /// The number of incarnations (data directories) of a node that may be connected with the same
 /// role. After a disk was replaced, the earlier process may still run, and must not displace the
 /// new one.
-const INCARNATIONS_MAX: usize = 2;
+const INCARNATIONS_PER_NODE_MAX: usize = 2;
 
 /// A connection's slot in the quota of its role. Dropping it frees the slot.
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl ConnectionSlots {
         let unknown_node_slots = nodes
             .iter()
             .filter(|slot| slot.hello.role == role && !slot.is_known);
-        if incarnation_count >= INCARNATIONS_MAX {
+        if incarnation_count >= INCARNATIONS_PER_NODE_MAX {
             // A node can make up any number of incarnations. Its oldest connection is evicted, so
             // that the node cannot take the slots of other nodes.
             if let Some(oldest) = nodes

@@ -40,7 +40,7 @@ const LINGER_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where received frames go.
-pub(crate) enum Delivery {
+pub(crate) enum FrameDestination {
     Queue(Arc<ReceiveQueue>),
     /// Responses go directly to a client's pending requests, without another task.
     Requests(Arc<PendingRequests>),
@@ -138,7 +138,11 @@ impl ConnectionTask {
 
     /// Moves frames in both directions until the connection is closed. Call
     /// [`ConnectionTask::linger`] afterwards.
-    pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
+    pub(crate) async fn run(
+        &mut self,
+        queue: &SendQueue,
+        delivery: &FrameDestination,
+    ) -> CloseReason {
         // Peers yield less often than clients, so that many clients cannot slow replication.
         if matches!(self.connection.role(), Some(Role::Peer | Role::PeerBulk)) {
             self.stream.socket().exempt_from_byte_budget();
@@ -150,7 +154,7 @@ impl ConnectionTask {
         &mut self,
         cx: &mut Context<'_>,
         queue: &SendQueue,
-        delivery: &Delivery,
+        delivery: &FrameDestination,
     ) -> Poll<CloseReason> {
         loop {
             // Deliver first, because frames may have arrived together with the hello.
@@ -164,8 +168,10 @@ impl ConnectionTask {
 
             // While the caller is slow, nothing is read. TCP then slows the other side down.
             let reading = match delivery {
-                Delivery::Queue(receive_queue) => receive_queue.poll_capacity(cx).is_ready(),
-                Delivery::Requests(_) | Delivery::Discard => true,
+                FrameDestination::Queue(receive_queue) => {
+                    receive_queue.poll_capacity(cx).is_ready()
+                }
+                FrameDestination::Requests(_) | FrameDestination::Discard => true,
             };
             self.connection
                 .set_reading(reading, self.time_origin.elapsed());
@@ -184,10 +190,10 @@ impl ConnectionTask {
         &mut self,
         cx: &Context<'_>,
         queue: &SendQueue,
-        delivery: &Delivery,
+        delivery: &FrameDestination,
     ) -> bool {
         self.is_send_postponed = !self.is_send_postponed
-            && matches!(delivery, Delivery::Queue(_))
+            && matches!(delivery, FrameDestination::Queue(_))
             && self.connection.transmit_bytes() == 0
             && queue.has_frames();
         if self.is_send_postponed {
@@ -220,7 +226,7 @@ impl ConnectionTask {
     }
 
     /// Passes the received frames to `delivery`. Returns the close reason if the connection closed.
-    fn deliver_received_frames(&mut self, delivery: &Delivery) -> Option<CloseReason> {
+    fn deliver_received_frames(&mut self, delivery: &FrameDestination) -> Option<CloseReason> {
         let mut close_reason = None;
         while let Some(event) = self.connection.next_event() {
             match event {
@@ -239,9 +245,11 @@ impl ConnectionTask {
         if !self.received_frames.is_empty() {
             self.last_batch_len = self.received_frames.len();
             match delivery {
-                Delivery::Queue(receive_queue) => receive_queue.deliver(&mut self.received_frames),
-                Delivery::Requests(requests) => requests.deliver(&mut self.received_frames),
-                Delivery::Discard => self.received_frames.clear(),
+                FrameDestination::Queue(receive_queue) => {
+                    receive_queue.deliver(&mut self.received_frames);
+                }
+                FrameDestination::Requests(requests) => requests.deliver(&mut self.received_frames),
+                FrameDestination::Discard => self.received_frames.clear(),
             }
         }
         close_reason

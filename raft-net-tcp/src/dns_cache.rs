@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::sync::lock;
+use crate::lock_and_waker::lock;
 
 /// How long a connection attempt waits for a DNS lookup before it uses the cached addresses.
 const REFRESH_WAIT_MAX: Duration = Duration::from_millis(100);

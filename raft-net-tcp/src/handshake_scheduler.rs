@@ -9,22 +9,22 @@ use std::task::Poll;
 
 use tokio::task::yield_now;
 
+use crate::lock_and_waker::lock;
 use crate::socket::SilenceTimer;
-use crate::sync::lock;
 
 /// The number of initial handshake steps whose wait for the lock does not count as silence. A TLS
 /// handshake has about three. Without a limit, an occasional byte would keep a handshake's slot.
-const SILENCE_EXEMPT_STEPS: usize = 8;
+const STEPS_WITH_PAUSED_SILENCE_TIMER: usize = 8;
 
 /// The lock of one IP address, which a handshake holds during a step. It is granted in FIFO order.
-type StepLock = tokio::sync::Mutex<()>;
+type PerAddressLock = tokio::sync::Mutex<()>;
 
 /// Schedules handshakes fairly, with one lock for each IP address that has handshakes in progress.
 ///
 /// Before the handshake, only the address identifies the other side. A flood of handshakes usually
 /// comes from a few addresses, which differ from those of nodes and health checks.
 #[derive(Debug, Default)]
-pub(crate) struct HandshakeScheduler(Mutex<BTreeMap<IpAddr, Weak<StepLock>>>);
+pub(crate) struct HandshakeScheduler(Mutex<BTreeMap<IpAddr, Weak<PerAddressLock>>>);
 
 impl HandshakeScheduler {
     /// Runs a handshake step by step, where a step is one poll. Between two steps of handshakes
@@ -35,9 +35,9 @@ impl HandshakeScheduler {
         progress: &SilenceTimer,
         handshake: impl Future<Output = T>,
     ) -> T {
-        let step_lock = self.step_lock_for(remote_ip);
+        let step_lock = self.lock_for_address(remote_ip);
         let mut handshake = pin!(handshake);
-        let mut exempt_steps = 0..SILENCE_EXEMPT_STEPS;
+        let mut exempt_steps = 0..STEPS_WITH_PAUSED_SILENCE_TIMER;
 
         loop {
             // Waiting for the lock is not the other side's fault, so it does not count as silence
@@ -73,7 +73,7 @@ impl HandshakeScheduler {
         }
     }
 
-    fn step_lock_for(&self, remote_ip: IpAddr) -> Arc<StepLock> {
+    fn lock_for_address(&self, remote_ip: IpAddr) -> Arc<PerAddressLock> {
         let remote_ip = match remote_ip.to_canonical() {
             // One machine can use all addresses of an IPv6 /64 network, so they share a lock.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

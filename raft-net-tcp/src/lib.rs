@@ -29,15 +29,15 @@ mod handshake_scheduler;
 mod inbox;
 mod link;
 mod listener;
+mod lock_and_waker;
 mod only_tls;
 mod peer;
 mod peer_log;
+mod platform;
 mod receive_queue;
 mod refusal;
 mod send_queue;
 mod socket;
-mod sync;
-mod system;
 #[cfg(feature = "tls")]
 pub mod tls;
 mod tls_mismatch;

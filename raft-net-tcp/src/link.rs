@@ -11,7 +11,7 @@ use futures_core::Stream;
 use tracing::debug;
 
 use crate::config::RoleConfig;
-use crate::connection_task::{ConnectionTask, Delivery};
+use crate::connection_task::{ConnectionTask, FrameDestination};
 use crate::error::{CloseReason, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
@@ -241,7 +241,7 @@ pub(crate) fn spawn(
     };
     tokio::spawn(async move {
         let mut replaced = pin!(replaced);
-        let delivery = Delivery::Queue(guard.receive_queue.clone());
+        let delivery = FrameDestination::Queue(guard.receive_queue.clone());
         let reason = tokio::select! {
             biased;
             reason = task.run(&guard.send_queue, &delivery) => reason,

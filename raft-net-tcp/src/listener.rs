@@ -32,9 +32,9 @@ use crate::error::{BindError, CloseReason};
 use crate::handshake::{Hello, Local, Policy, Role};
 use crate::handshake_scheduler::HandshakeScheduler;
 use crate::link::{self, EstablishedConnection, Link};
+use crate::lock_and_waker::lock;
 use crate::refusal::Refusal;
 use crate::socket::{SilenceTimer, Socket};
-use crate::sync::lock;
 use crate::transport::{Plain, Secured, Security, Transport, node_name};
 use crate::tunnel::Tunnel;
 
@@ -375,7 +375,7 @@ enum ConnectionSource {
 impl Drop for ConnectionSource {
     fn drop(&mut self) {
         if let ConnectionSource::Tcp(socket) = self {
-            crate::system::stop_listening(socket);
+            crate::platform::stop_listening(socket);
         }
     }
 }
@@ -389,7 +389,7 @@ impl ConnectionSource {
     }
 
     /// Waits for a connection. Returns it with the address of the other side.
-    async fn next(&mut self) -> (Socket, SocketAddr) {
+    async fn next_connection(&mut self) -> (Socket, SocketAddr) {
         match self {
             ConnectionSource::Tcp(socket) => {
                 let (stream, remote) = accept_tcp(socket).await;
@@ -411,7 +411,7 @@ async fn accept_loop(
     mut source: ConnectionSource,
 ) {
     for id in 0.. {
-        let (socket, remote) = source.next().await;
+        let (socket, remote) = source.next_connection().await;
         let Ok(permit) = acceptor.socket_permits.clone().try_acquire_owned() else {
             // Dropping the connection closes it.
             acceptor.record_refusal(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));

@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::config::{Backoff, NetworkConfigError};
-use crate::connection_task::{ConnectionTask, Delivery};
+use crate::connection_task::{ConnectionTask, FrameDestination};
 use crate::dial::Dial;
 use crate::dns_cache::DNS_CACHE;
 use crate::error::{CloseReason, ConnectError, SendError};
 use crate::frame::Body;
 use crate::handshake::{Hello, Role};
 use crate::link::EstablishedConnection;
-use crate::peer_log::{PeerLog, STABLE_AFTER};
+use crate::peer_log::{PeerLog, STABLE_CONNECTION_AGE};
 use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
@@ -382,8 +382,8 @@ impl Reconnector {
         });
 
         // The futures are created outside of the loop, because each iteration would restart them.
-        let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
-        let mut stable = std::pin::pin!(sleep(STABLE_AFTER));
+        let mut run = std::pin::pin!(task.run(&self.queue, &FrameDestination::Discard));
+        let mut stable = std::pin::pin!(sleep(STABLE_CONNECTION_AGE));
         let mut is_stable = false;
         let dial = self.dial.clone();
         let mut outdated = std::pin::pin!(dial.transport.outdated(&info.security));
@@ -421,7 +421,7 @@ impl Reconnector {
                 CloseReason::Local
             }
             // Dropping the `Peer` has closed the queue. Send the frames that are still in it.
-            DisconnectCause::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
+            DisconnectCause::PeerDropped => task.run(&self.queue, &FrameDestination::Discard).await,
         };
 
         // Linger in a separate task, so that the next attempt does not wait for the close.
@@ -474,7 +474,7 @@ impl Reconnector {
     async fn wait_before_retry(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             // The result is an error if the `Peer` was dropped during the delay.
-            () = sleep(self.retry_delay.next()) => self.address.has_changed().map(drop),
+            () = sleep(self.retry_delay.next_delay()) => self.address.has_changed().map(drop),
             changed = self.address.changed() => {
                 // Reset the backoff, because the failures were for the old address.
                 self.retry_delay.reset();
@@ -566,26 +566,26 @@ enum DisconnectCause {
 /// do not all connect at the same moments.
 struct RetryDelay {
     backoff: Backoff,
-    next: Duration,
+    next_delay: Duration,
     random: fastrand::Rng,
 }
 
 impl RetryDelay {
     fn new(backoff: Backoff, seed: u64) -> RetryDelay {
         RetryDelay {
-            next: backoff.min,
+            next_delay: backoff.min,
             backoff,
             random: fastrand::Rng::with_seed(seed),
         }
     }
 
     fn reset(&mut self) {
-        self.next = self.backoff.min;
+        self.next_delay = self.backoff.min;
     }
 
-    fn next(&mut self) -> Duration {
-        let full_delay = self.next;
-        self.next = (full_delay * 2).min(self.backoff.max);
+    fn next_delay(&mut self) -> Duration {
+        let full_delay = self.next_delay;
+        self.next_delay = (full_delay * 2).min(self.backoff.max);
         full_delay.mul_f64(0.5 + self.random.f64() / 2.0)
     }
 }
@@ -602,7 +602,9 @@ mod tests {
         };
         let draw = |seed| {
             let mut retry_delay = RetryDelay::new(backoff.clone(), seed);
-            (0..20).map(|_| retry_delay.next()).collect::<Vec<_>>()
+            (0..20)
+                .map(|_| retry_delay.next_delay())
+                .collect::<Vec<_>>()
         };
         let one = draw(1);
         assert!(one[0] >= Duration::from_millis(5) && one[0] <= Duration::from_millis(10));

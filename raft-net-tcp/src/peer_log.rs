@@ -6,7 +6,8 @@
 //! - A refusal tells the operator what to do. So each kind of refusal is logged once a minute too,
 //!   even after other failures.
 //! - If a connection breaks right after it was opened, the outage continues. From then on, only a
-//!   connection that lasts for [`STABLE_AFTER`] is logged. So the last message is always true.
+//!   connection that lasts for [`STABLE_CONNECTION_AGE`] is logged. So the last message is always
+//!   true.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::refusal::Refusal;
 /// The interval between log messages about a lasting outage.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a connection to a flapping peer must last to end the outage.
-pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 /// Rate-limits the log messages about the connection to one peer.
 #[derive(Debug, Default)]
@@ -57,7 +58,8 @@ impl PeerLog {
         !self.is_flapping
     }
 
-    /// Records that the connection has lasted for [`STABLE_AFTER`]. Returns whether to log it now.
+    /// Records that the connection has lasted for [`STABLE_CONNECTION_AGE`]. Returns whether to log
+    /// it now.
     pub(crate) fn record_stable(&mut self) -> bool {
         self.is_flapping = false;
         self.suppressed_failures = 0;
@@ -75,7 +77,7 @@ impl PeerLog {
     ) -> Option<u64> {
         if let Some(connected_at) = self.connected_at.take() {
             // A connection that breaks right after it was opened belongs to the same outage.
-            self.is_flapping = now.duration_since(connected_at) < STABLE_AFTER;
+            self.is_flapping = now.duration_since(connected_at) < STABLE_CONNECTION_AGE;
         }
 
         let refusal = refusal.map(discriminant);

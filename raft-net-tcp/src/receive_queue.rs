@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use crate::error::CloseReason;
 use crate::frame::{Frame, HEADER_BYTES};
-use crate::sync::{WakerSlot, lock};
+use crate::lock_and_waker::{WakerSlot, lock};
 
 #[derive(Debug)]
 pub(crate) struct ReceiveQueue {

@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 use crate::config::RoleConfig;
 use crate::error::SendError;
 use crate::frame::{Body, HEADER_BYTES, KIND_MAX};
+use crate::lock_and_waker::{WakerSlot, lock};
 use crate::refusal::Refusal;
-use crate::sync::{WakerSlot, lock};
 
 /// What a full queue does with a new frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl SendQueue {
             }
         }
 
-        enqueue(inner, kind, request_id, body);
+        push_frame_and_wake(inner, kind, request_id, body);
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl SendQueue {
     ) -> Result<(), SendError> {
         let inner = lock(&self.inner);
         inner.check_frame(kind, body.len())?;
-        enqueue(inner, kind, request_id, body);
+        push_frame_and_wake(inner, kind, request_id, body);
         Ok(())
     }
 
@@ -269,7 +269,12 @@ impl SendQueue {
 }
 
 /// Adds a frame, and wakes the connection's task after unlocking the queue.
-fn enqueue(mut inner: MutexGuard<'_, SendQueueState>, kind: u8, request_id: u64, body: Body) {
+fn push_frame_and_wake(
+    mut inner: MutexGuard<'_, SendQueueState>,
+    kind: u8,
+    request_id: u64,
+    body: Body,
+) {
     let body_bytes = body.len();
     inner.queued_bytes += HEADER_BYTES + body_bytes;
     inner.frames.push_back(QueuedFrame {

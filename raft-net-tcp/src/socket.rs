@@ -13,15 +13,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop;
 use tokio::time::Instant;
 
-use crate::system;
+use crate::platform;
 use crate::tunnel::{ByteStream, Remote, Tunnel};
 
 /// The approximate number of bytes that a connection's task reads and writes before it yields to
 /// other tasks, which may include the node loop.
-const BUDGET_BYTES: usize = 64 * 1024;
+const BYTES_BEFORE_YIELD: usize = 64 * 1024;
 
 /// tokio's cooperative scheduling budget: a task yields after this many operations of any size.
-const BUDGET_OPERATIONS: usize = 128;
+const OPERATIONS_BEFORE_YIELD: usize = 128;
 
 /// A TCP connection that can change its runtime, or a [`Tunnel`].
 ///
@@ -32,7 +32,7 @@ pub struct Socket {
     kind: SocketKind,
     /// Measures the other side's silence. Only set during the handshake of an accepted connection.
     silence_timer: Option<Arc<SilenceTimer>>,
-    /// Whether the task may transfer more than [`BUDGET_BYTES`] without yielding.
+    /// Whether the task may transfer more than [`BYTES_BEFORE_YIELD`] without yielding.
     is_exempt_from_byte_budget: bool,
     /// The permit that counts an accepted connection towards `sockets_max`.
     _permit: Option<OwnedSemaphorePermit>,
@@ -162,10 +162,10 @@ impl Socket {
     /// # Errors
     /// Any error of the socket. A tunnel does not support this.
     pub fn end_after_silence(&mut self, silence_max: Duration) -> io::Result<()> {
-        system::enable_keepalive(self.tcp()?, silence_max)
+        platform::enable_keepalive(self.tcp()?, silence_max)
     }
 
-    /// Lets the connection's task transfer more than [`BUDGET_BYTES`] before it yields.
+    /// Lets the connection's task transfer more than [`BYTES_BEFORE_YIELD`] before it yields.
     pub(crate) fn exempt_from_byte_budget(&mut self) {
         self.is_exempt_from_byte_budget = true;
     }
@@ -178,7 +178,7 @@ impl Socket {
             return;
         }
 
-        for _ in 0..bytes / (BUDGET_BYTES / BUDGET_OPERATIONS) {
+        for _ in 0..bytes / (BYTES_BEFORE_YIELD / OPERATIONS_BEFORE_YIELD) {
             match coop::poll_proceed(cx) {
                 Poll::Ready(operation) => operation.made_progress(),
                 Poll::Pending => return,

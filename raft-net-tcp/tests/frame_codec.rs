@@ -72,7 +72,7 @@ proptest! {
     /// After a partial write, sending continues where it stopped.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn partial_writes_lose_nothing(frames in frames(), writes in prop::collection::vec(1..50_000usize, 1..20)) {
+    fn partial_socket_writes_lose_no_bytes(frames in frames(), writes in prop::collection::vec(1..50_000usize, 1..20)) {
         let (mut sender, mut receiver) = open_pair();
         let mut writes = writes.iter().cycle();
         for &(kind, id, bytes) in &frames {
@@ -138,7 +138,7 @@ proptest! {
 
     /// Arbitrary bytes never cause a panic, in any state.
     #[test]
-    fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..5000), prefix in 0..3usize) {
+    fn decoding_random_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..5000), prefix in 0..3usize) {
         let (mut open_dialer, mut open_acceptor) = open_pair();
         open_dialer.receive(&bytes, START);
         open_acceptor.receive(&bytes, START);

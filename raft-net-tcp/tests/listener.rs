@@ -313,7 +313,7 @@ async fn assert_delivers((near, far): &mut (Link, Link)) {
 }
 
 #[tokio::test]
-async fn a_socket_beyond_the_limit_is_closed() {
+async fn listener_closes_connections_beyond_the_socket_limit() {
     let mut config = network_with_long_timeouts();
     config.sockets_max = 2;
     let mut listener = listen(1, config).await;

@@ -276,7 +276,7 @@ async fn complete_handshake(stream: &mut tokio::net::TcpStream) {
 /// Bulk frames have their own connection, whose full queue makes the sender wait. Heartbeats are
 /// not delayed.
 #[tokio::test]
-async fn bulk_does_not_delay_heartbeats() {
+async fn bulk_frames_do_not_delay_heartbeats() {
     let mut listener = listen(1, network_with_long_timeouts()).await;
     let peer = spawn_peer_for_node(address(&listener), 1);
     let mut urgent_link = with_timeout(listener.accept()).await;

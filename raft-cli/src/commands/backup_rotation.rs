@@ -10,7 +10,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
 
 /// The file name of a backup, with `#` for each digit. These names sort by time.
-const NAME_PATTERN: &str = "raft-kv-########T######Z.snap";
+const BACKUP_NAME_PATTERN: &str = "raft-kv-########T######Z.snap";
 
 pub(super) struct BackupDirectory {
     /// The path for the backup that is saved now.
@@ -73,7 +73,7 @@ fn backup_name(time: OffsetDateTime) -> String {
 
 /// Strips a leading backup name from a file name. None if it does not begin with one.
 fn strip_backup_name(name: &str) -> Option<&str> {
-    let (start, rest) = name.split_at_checked(NAME_PATTERN.len())?;
+    let (start, rest) = name.split_at_checked(BACKUP_NAME_PATTERN.len())?;
     let pattern = start.replace(|c: char| c.is_ascii_digit(), "#");
-    (pattern == NAME_PATTERN && !start.contains('#')).then_some(rest)
+    (pattern == BACKUP_NAME_PATTERN && !start.contains('#')).then_some(rest)
 }

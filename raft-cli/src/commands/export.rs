@@ -9,10 +9,10 @@ use raft_kv_client::api::{KeyRange, Revision};
 use raft_kv_client::{Client, Range};
 
 use crate::arg_parsers::{optional_prefix_parser, parse_revision, print_no_match_hint};
-use crate::batching::RangePages;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
+use crate::paging_and_batching::RangePages;
 use crate::{export_format, progress};
 
 /// Print keys and values as JSON lines, for `import`
@@ -65,7 +65,7 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
 
     let mut count = 0;
     let mut pages = RangePages::new(range_request(&client, keys.clone(), revision, args.stale));
-    while let Some(page) = pages.next().await.map_err(incomplete_export_failure)? {
+    while let Some(page) = pages.next_page().await.map_err(incomplete_export_failure)? {
         for kv in &page.kvs {
             context
                 .output

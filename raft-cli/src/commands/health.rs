@@ -122,7 +122,7 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
             // With `--all`, silent or lagging members are reported below, as problems instead of
             // warnings.
             if committed.is_none() {
-                warnings = find_warnings(context, &overview, leader).await;
+                warnings = collect_health_warnings(context, &overview, leader).await;
             }
         }
     }
@@ -162,7 +162,11 @@ async fn fetch_leader_status(context: &Context, overview: &Overview) -> Option<N
 
 /// Collects warnings about members that do not respond to the leader or lag behind it, and about a
 /// nearly full store.
-async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatus) -> Vec<String> {
+async fn collect_health_warnings(
+    context: &Context,
+    overview: &Overview,
+    leader: NodeStatus,
+) -> Vec<String> {
     let committed = overview.leader().map_or(0, |leader| leader.commit);
     let find_lagging = |leader: &NodeStatus| {
         let responsive = leader

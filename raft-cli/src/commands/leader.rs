@@ -38,12 +38,12 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
             let overview = wait_for_leader(context).await?;
             print_leader(context, &overview)
         }
-        Some(LeaderCommand::Move { id }) => transfer(context, id).await,
+        Some(LeaderCommand::Move { id }) => transfer_leadership(context, id).await,
     }
 }
 
 /// Transfers leadership, and waits until the new leader says that it leads.
-async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
+async fn transfer_leadership(context: &mut Context, to: Option<u64>) -> Outcome {
     let to = context.client().transfer_leadership(to).await?;
 
     loop {

@@ -23,7 +23,7 @@ use crate::output::{DisplayKey, bytes_json, format_table, print_note, truncate_v
 /// The maximum number of lock queues that are read at the same time.
 const CONCURRENT_READS_MAX: usize = 256;
 /// The maximum number of clients of one lock that are listed. The others are only counted.
-const QUEUE_SHOWN_MAX: usize = 1000;
+const LISTED_CLIENTS_PER_LOCK_MAX: usize = 1000;
 /// The most bytes of a value in the table. That is enough for a long host name, a user and a time.
 const VALUE_SHOWN_BYTES: usize = 150;
 
@@ -99,7 +99,7 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
     } else if let (Some(name), [queue]) = (&args.name, &queues[..])
         && !queue.has_client()
     {
-        note_unrelated_keys(name, queue);
+        print_unrelated_keys_note(name, queue);
         suggest_prefix(name);
     } else {
         let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
@@ -113,7 +113,7 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
 
 /// Prints a note about a queue that has only unrelated keys. Usually, the user has named a folder
 /// instead of a lock.
-fn note_unrelated_keys(name: &OsStr, queue: &LockQueue) {
+fn print_unrelated_keys_note(name: &OsStr, queue: &LockQueue) {
     let name = quote(name);
     let count = counted(
         queue.waiting_count + queue.holders.len() as u64,
@@ -162,7 +162,7 @@ async fn find_lock_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Byte
 /// Reads the clients of a lock. None if it is free.
 async fn read_queue(context: &Context, name: Bytes) -> Result<Option<LockQueue>, Failure> {
     // Read only the front of the queue. The reply still counts the clients that it leaves out.
-    let query = lock_queue::front_query(&name, QUEUE_SHOWN_MAX);
+    let query = lock_queue::front_query(&name, LISTED_CLIENTS_PER_LOCK_MAX);
     let (_, listed) = raw::read(&context.client_without_deadline(), query, false).await?;
     let Some(oldest) = listed.kvs.first() else {
         return Ok(None);

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::leader::wait_for_leader;
-use super::status::{describe_problem, fetch_overview, fetch_overview_until, replacement_notes};
+use super::status::{
+    describe_problem, fetch_overview, fetch_overview_until, voter_replacement_notes,
+};
 use crate::arg_parsers::parse_nonzero_duration;
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
@@ -151,7 +153,7 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             };
             let add = MemberChange::add(id, address, role).force(force);
             let (changed, members) = change_membership(context, add).await?;
-            let (members, advice) = wait_for_start(context, id, members).await;
+            let (members, advice) = wait_for_node_start(context, id, members).await;
             if let Some(advice) = advice {
                 print_members(context, Some(changed), &members)?;
                 return print_notes(context, [format!("node {id}: {advice}")]);
@@ -220,7 +222,7 @@ async fn list_members(context: &mut Context, changed: Option<bool>) -> Outcome {
             describe_problem(&overview, overview.unstarted_problem(member))
         )
     });
-    let replacements = replacement_notes(&overview);
+    let replacements = voter_replacement_notes(&overview);
     print_notes(context, advice.chain(replacements))
 }
 
@@ -340,7 +342,7 @@ async fn change_membership(
 
 /// Waits a moment for the node of an unstarted member. Returns the members, and how to start the
 /// node if it still does not run.
-async fn wait_for_start(
+async fn wait_for_node_start(
     context: &Context,
     id: u64,
     mut members: Vec<MemberInfo>,

@@ -72,7 +72,7 @@ pub(crate) enum SnapshotCommand {
 }
 
 /// How much of a backup was verified, with the facts that the verification found.
-enum Verified {
+enum VerificationResult {
     Content(Summary),
     Checksums(SnapshotFile),
     Nothing,
@@ -89,7 +89,7 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
             let saved = save(context, &directory.new_file, false).await?;
             print_note(format_args!("saved {}", directory.new_file.display()));
             // Delete old backups only if the new one could be verified.
-            if !matches!(saved, Verified::Nothing) {
+            if !matches!(saved, VerificationResult::Nothing) {
                 directory.keep_newest(keep)?;
             }
             print_backup_summary(context, &saved)
@@ -110,7 +110,7 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
                 Err(BackupError::Newer(newer)) if newer.intact.is_some() => {
                     report_newer_backup(&newer)
                 }
-                backup => Verified::Content(backup?.summary()),
+                backup => VerificationResult::Content(backup?.summary()),
             };
             print_backup_summary(context, &report)
         }
@@ -121,7 +121,11 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
     }
 }
 
-async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verified, Failure> {
+async fn save(
+    context: &mut Context,
+    file: &Path,
+    force: bool,
+) -> Result<VerificationResult, Failure> {
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
     let mut writer = BackupWriter::create(file, force)?;
@@ -154,15 +158,18 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verifie
 
     match backup {
         Err(BackupWriteError::SavedUnverified(newer)) => Ok(report_newer_backup(&newer)),
-        backup => Ok(Verified::Content(backup?.summary())),
+        backup => Ok(VerificationResult::Content(backup?.summary())),
     }
 }
 
 /// Tells the user what could not be verified in the backup of a newer release.
-fn report_newer_backup(newer: &NewerBackup) -> Verified {
+fn report_newer_backup(newer: &NewerBackup) -> VerificationResult {
     let (report, verified) = match newer.intact {
-        Some(id) => (Verified::Checksums(id), "only its checksums were verified"),
-        None => (Verified::Nothing, "it was not verified"),
+        Some(id) => (
+            VerificationResult::Checksums(id),
+            "only its checksums were verified",
+        ),
+        None => (VerificationResult::Nothing, "it was not verified"),
     };
     print_note(format_args!(
         "the backup is newer than this raft-cli ({}), so {verified}; upgrade raft-cli to verify its content",
@@ -216,9 +223,9 @@ async fn run_blocking<T: Send + 'static>(
     })
 }
 
-fn print_backup_summary(context: &mut Context, report: &Verified) -> Outcome {
+fn print_backup_summary(context: &mut Context, report: &VerificationResult) -> Outcome {
     let (verified, file, content) = match report {
-        Verified::Content(summary) => {
+        VerificationResult::Content(summary) => {
             let Summary {
                 last,
                 bytes,
@@ -232,8 +239,8 @@ fn print_backup_summary(context: &mut Context, report: &Verified) -> Outcome {
             };
             ("content", Some(file), Some(summary))
         }
-        Verified::Checksums(file) => ("checksums", Some(*file), None),
-        Verified::Nothing => ("nothing", None, None),
+        VerificationResult::Checksums(file) => ("checksums", Some(*file), None),
+        VerificationResult::Nothing => ("nothing", None, None),
     };
 
     let cluster = content.map(|summary| summary.cluster.to_string());

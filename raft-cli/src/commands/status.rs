@@ -132,7 +132,7 @@ pub(super) fn describe_problem(overview: &Overview, problem: Problem) -> String 
 }
 
 /// The leader's notes on the replacement of voters by standbys, one line each.
-pub(super) fn replacement_notes(overview: &Overview) -> impl Iterator<Item = String> {
+pub(super) fn voter_replacement_notes(overview: &Overview) -> impl Iterator<Item = String> {
     overview
         .standby_replacement_problems()
         .map(|problem| describe_problem(overview, problem))
@@ -165,7 +165,7 @@ fn overview_json(overview: &Overview) -> Value {
         "cluster_version": overview.leader().map(|status| status.cluster_version),
         "cluster_version_held_back": overview.blocked_upgrade().map(|(_, reason)| reason),
         "split_brain": overview.split_brain(),
-        "replacements": replacement_notes(overview).collect::<Vec<_>>(),
+        "replacements": voter_replacement_notes(overview).collect::<Vec<_>>(),
     })
 }
 

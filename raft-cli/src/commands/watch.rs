@@ -17,12 +17,12 @@ use super::watch_exec::{self, ChangeBatch};
 use crate::arg_parsers::{
     args_end_with_double_hyphen, key_range, parse_revision, print_no_match_hint,
 };
-use crate::batching::RangePages;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::output::{
     DisplayKey, add_json_field, bytes_json, kv_json, print_note, print_note_at_terminal,
 };
+use crate::paging_and_batching::RangePages;
 use crate::value_diff::TextChange;
 
 /// Bounds on the interval at which a watch checks that the cluster responds. Within them, the
@@ -31,8 +31,8 @@ const OUTAGE_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const OUTAGE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The hint for a forgotten `--`: `watch config ./reload` names a range of keys.
-const COMMAND_HINT: &str = "to run a command, put -- before it";
-const INITIAL_HINT: &str = "run the same command again; it starts with the first key";
+const MISSING_SEPARATOR_HINT: &str = "to run a command, put -- before it";
+const RESTART_INITIAL_HINT: &str = "run the same command again; it starts with the first key";
 
 /// Print changes as they happen
 ///
@@ -95,14 +95,14 @@ pub(crate) struct WatchArgs {
 impl WatchArgs {
     /// Whether the first word after `--` is the key. A key that starts with a hyphen can only come
     /// there, and no executable has such a name.
-    fn is_key_in_command(&self) -> bool {
+    fn is_key_after_double_hyphen(&self) -> bool {
         let has_keys = self.key.is_some() || self.prefix.is_some() || self.all;
         let first = self.command.first();
         !has_keys && first.is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"))
     }
 
     pub(super) fn has_command(&self) -> bool {
-        self.command.len() > usize::from(self.is_key_in_command())
+        self.command.len() > usize::from(self.is_key_after_double_hyphen())
     }
 
     /// Adds a hint to the failure of COMMAND: the command line that resumes the watch with the
@@ -141,16 +141,15 @@ impl WatchArgs {
             return Ok(KeyRange::Prefix(bytes(prefix)));
         }
 
-        if self.is_key_in_command() {
+        if self.is_key_after_double_hyphen() {
             self.key = Some(self.command.remove(0));
         }
 
         match (self.key.take().map(bytes), self.end.take()) {
             (None, _) => Err(Failure::usage("KEY is missing")
                 .hint("name it before the command: watch KEY -- COMMAND")),
-            (Some(key), Some(end)) => {
-                key_range(key, Some(bytes(end))).map_err(|failure| failure.hint(COMMAND_HINT))
-            }
+            (Some(key), Some(end)) => key_range(key, Some(bytes(end)))
+                .map_err(|failure| failure.hint(MISSING_SEPARATOR_HINT)),
             (Some(key), None) if key.is_empty() => {
                 Err(Failure::usage("a key must not be empty").hint("to watch every key, use --all"))
             }
@@ -173,7 +172,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
         let from = DisplayKey(from);
         let to = DisplayKey(to);
         print_note_at_terminal(format!(
-            "watching the keys from {from} up to {to}; {COMMAND_HINT}"
+            "watching the keys from {from} up to {to}; {MISSING_SEPARATOR_HINT}"
         ));
     }
 
@@ -183,7 +182,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     }
     if args.initial {
         let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             // Start the watch right after the revision of this listing, which all pages share.
             args.rev.get_or_insert(page.header.revision + 1);
 
@@ -191,7 +190,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
                 let revision = kv.mod_revision;
                 let event = Event::Put { kv, previous: None };
                 let delivered = deliver_event(context, &args, revision, &event).await;
-                delivered.map_err(|failure| failure.hint(INITIAL_HINT))?;
+                delivered.map_err(|failure| failure.hint(RESTART_INITIAL_HINT))?;
 
                 remaining -= 1;
                 if remaining == 0 {
@@ -254,7 +253,7 @@ async fn follow_batches(
         let mut batch = ChangeBatch::new()?;
         let mut pages = RangePages::new(context.client_without_deadline().range(keys.clone()));
         let mut revision = 0;
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             // Start the watch right after the revision of this listing, which all pages share.
             revision = *args.rev.get_or_insert(page.header.revision + 1) - 1;
             for kv in page.kvs {
@@ -267,7 +266,7 @@ async fn follow_batches(
         }
 
         let ran = batch.run(context, &args.command, revision).await;
-        ran.map_err(|failure| failure.hint(INITIAL_HINT))?;
+        ran.map_err(|failure| failure.hint(RESTART_INITIAL_HINT))?;
         remaining -= 1;
         if remaining == 0 {
             return Ok(());
@@ -338,7 +337,7 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
                 .hint("check that your variable is set"));
         }
         if args.batch {
-            return Err(Failure::usage("--batch needs a command").hint(COMMAND_HINT));
+            return Err(Failure::usage("--batch needs a command").hint(MISSING_SEPARATOR_HINT));
         }
         return Ok(());
     };

@@ -66,7 +66,7 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
         }
 
         let text = str::from_utf8(&line).map(|line| line.trim_end_matches(['\r', '\n']));
-        if text.is_ok_and(word_splitting::is_unfinished) {
+        if text.is_ok_and(word_splitting::ends_inside_word) {
             // Stop at an unfinished line, because the next lines may be the rest of a value, not
             // commands.
             let message = "unclosed quotation mark or final backslash; no later line was run";

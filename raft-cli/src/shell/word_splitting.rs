@@ -38,7 +38,7 @@ pub(super) fn split(line: &str) -> Result<Vec<OsString>, Failure> {
 }
 
 /// Whether a line ends within a word, so that the next line may be the rest of a value.
-pub(super) fn is_unfinished(line: &str) -> bool {
+pub(super) fn ends_inside_word(line: &str) -> bool {
     let last = raw_words(split_first_command(line).0)
         .last()
         .unwrap_or_default();

@@ -12,31 +12,31 @@ use crate::{
 };
 
 /// A call that changes a storage.
-pub(super) enum Step {
+pub(super) enum StorageCall {
     Start(Identity),
     Persist(PersistJob),
     SaveSnapshot(Snapshot),
     Compact(LogId),
 }
 
-impl Step {
+impl StorageCall {
     pub(super) fn apply<S: Storage>(&self, storage: &mut S) -> Result<(), S::Error> {
         match self {
             Self::Start(identity) => storage.save_identity(*identity),
             Self::Persist(job) => storage.persist(job),
             Self::SaveSnapshot(snapshot) => {
-                storage.save_snapshot(snapshot, state_of(snapshot).as_bytes())
+                storage.save_snapshot(snapshot, snapshot_state_text(snapshot).as_bytes())
             }
             Self::Compact(up_to) => storage.compact(*up_to),
         }
     }
 }
 
-pub(super) fn state_of(snapshot: &Snapshot) -> String {
+pub(super) fn snapshot_state_text(snapshot: &Snapshot) -> String {
     format!("the state after {}", snapshot.last)
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for StorageCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Start(identity) => write!(f, "`save_identity` for boot {}", identity.boot),
@@ -58,7 +58,7 @@ impl fmt::Display for Step {
 /// A generator of storage calls: the steps so far, and the state that the core would have after
 /// them.
 pub(super) struct CallGenerator {
-    steps: Vec<Step>,
+    steps: Vec<StorageCall>,
     rng: Rng,
     identity: Identity,
     last_job: JobId,
@@ -71,7 +71,7 @@ pub(super) struct CallGenerator {
 impl CallGenerator {
     /// Generates the storage calls for `changes` random changes to a node's state. Odd groups begin
     /// with an entry, and even groups with a snapshot.
-    pub(super) fn generate(group: u64, changes: usize) -> Vec<Step> {
+    pub(super) fn generate(group: u64, changes: usize) -> Vec<StorageCall> {
         let mut history = Self::new(group);
         // Begin with a restart before any job is stored.
         history.restart();
@@ -96,7 +96,7 @@ impl CallGenerator {
                     history.receive_snapshot(distance.into());
                 }
                 8..=10 => {
-                    history.hard_state.commit = history.random_position().last.index;
+                    history.hard_state.commit = history.random_snapshot().last.index;
                     history.append(None);
                 }
                 _ => history.append(None),
@@ -126,14 +126,14 @@ impl CallGenerator {
             last_job: JobId::ZERO,
             hard_state: HardState::default(),
             stored_hard_state: HardState::default(),
-            positions: vec![snapshot_of_membership(LogId::ZERO)],
+            positions: vec![snapshot_with_new_membership(LogId::ZERO)],
         }
     }
 
     fn restart(&mut self) {
         self.identity.boot = self.identity.boot.next();
         self.last_job = JobId::ZERO;
-        self.steps.push(Step::Start(self.identity));
+        self.steps.push(StorageCall::Start(self.identity));
     }
 
     fn sometimes_restart(&mut self) {
@@ -152,14 +152,15 @@ impl CallGenerator {
     fn vote(&mut self) {
         self.enter_term();
         let job = self.next_job();
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
 
         self.hard_state.voted_for = Some(member(1 + u64::from(self.rng.below(3))));
         if self.rng.below(2) == 0 {
-            self.hard_state.claim = Some(self.id_at(self.last_position().last.index.plus(1000)));
+            self.hard_state.claim =
+                Some(self.id_at(self.snapshot_at_log_end().last.index.plus(1000)));
         }
         let job = self.next_job();
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
     }
 
     fn append(&mut self, truncate_from: Option<Index>) {
@@ -169,7 +170,7 @@ impl CallGenerator {
             entries: self.next_entries(count),
             ..self.next_job()
         };
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
     }
 
     fn append_many(&mut self, count: u32) {
@@ -177,13 +178,13 @@ impl CallGenerator {
             entries: self.next_entries(count),
             ..self.next_job()
         };
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
     }
 
     /// Simulates a new leader that replaces uncommitted entries, perhaps with fewer ones.
     fn overwrite_uncommitted(&mut self) {
-        let kept = self.random_position().last.index;
-        if kept == self.last_position().last.index {
+        let kept = self.random_snapshot().last.index;
+        if kept == self.snapshot_at_log_end().last.index {
             return;
         }
 
@@ -194,24 +195,24 @@ impl CallGenerator {
     }
 
     fn take_snapshot(&mut self) {
-        let snapshot = self.random_position();
+        let snapshot = self.random_snapshot();
         let last = snapshot.last;
         if last.index == self.hard_state.commit {
             return;
         }
         self.hard_state.commit = last.index;
-        self.steps.push(Step::SaveSnapshot(snapshot.clone()));
+        self.steps.push(StorageCall::SaveSnapshot(snapshot.clone()));
 
         // Sometimes simulate a crash after the snapshot is saved, but before a job records it.
         if self.rng.below(4) == 0 {
             return self.restart();
         }
         // Usually save a later snapshot too, before a job records the first one.
-        let later = self.random_position();
+        let later = self.random_snapshot();
         let has_later = later != snapshot;
         if has_later {
             self.hard_state.commit = later.last.index;
-            self.steps.push(Step::SaveSnapshot(later.clone()));
+            self.steps.push(StorageCall::SaveSnapshot(later.clone()));
         }
 
         self.record_snapshot(snapshot.clone());
@@ -220,7 +221,7 @@ impl CallGenerator {
         }
         // Sometimes save the same snapshot again, as if it arrived from the leader late or twice.
         if self.rng.below(2) == 0 {
-            self.steps.push(Step::SaveSnapshot(snapshot));
+            self.steps.push(StorageCall::SaveSnapshot(snapshot));
         }
         self.sometimes_restart();
 
@@ -230,7 +231,7 @@ impl CallGenerator {
             .filter(|position| position.last.index <= last.index);
         let retained = self.rng.below(3) as usize;
         if let Some(up_to) = covered.rev().nth(retained) {
-            self.steps.push(Step::Compact(up_to.last));
+            self.steps.push(StorageCall::Compact(up_to.last));
         }
         self.positions
             .retain(|position| position.last.index >= last.index);
@@ -239,7 +240,7 @@ impl CallGenerator {
     /// Records a snapshot that keeps the log. The same job may append entries, or replace the last.
     fn record_snapshot(&mut self, snapshot: Snapshot) {
         let count = self.rng.below(3);
-        let last = self.last_position().last.index;
+        let last = self.snapshot_at_log_end().last.index;
         let truncates = count == 2 && last > self.hard_state.commit;
         if truncates {
             self.positions.pop();
@@ -252,7 +253,7 @@ impl CallGenerator {
             entries: self.next_entries(count),
             ..self.next_job()
         };
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
     }
 
     /// Simulates a received snapshot that replaces the log. It ends `distance` entries after the
@@ -260,13 +261,13 @@ impl CallGenerator {
     fn receive_snapshot(&mut self, distance: u64) {
         self.enter_term();
         self.hard_state.commit = self.hard_state.commit.plus(distance);
-        let snapshot = snapshot_of_membership(self.id_at(self.hard_state.commit));
-        self.steps.push(Step::SaveSnapshot(snapshot.clone()));
+        let snapshot = snapshot_with_new_membership(self.id_at(self.hard_state.commit));
+        self.steps.push(StorageCall::SaveSnapshot(snapshot.clone()));
         // Sometimes simulate a crash before the snapshot is recorded. The leader then sends it
         // again.
         if self.rng.below(3) == 0 {
             self.restart();
-            self.steps.push(Step::SaveSnapshot(snapshot.clone()));
+            self.steps.push(StorageCall::SaveSnapshot(snapshot.clone()));
         }
         self.positions = vec![snapshot.clone()];
 
@@ -278,7 +279,7 @@ impl CallGenerator {
             entries: self.next_entries(count),
             ..self.next_job()
         };
-        self.steps.push(Step::Persist(job));
+        self.steps.push(StorageCall::Persist(job));
     }
 
     /// The next job, without entries or a snapshot. It has the hard state only if that has changed.
@@ -303,14 +304,14 @@ impl CallGenerator {
     }
 
     fn next_entry(&mut self) -> Entry {
-        let id = self.id_at(self.last_position().last.index.next());
+        let id = self.id_at(self.snapshot_at_log_end().last.index.next());
         let mut position = Snapshot {
             last: id,
-            ..self.last_position().clone()
+            ..self.snapshot_at_log_end().clone()
         };
 
         let payload = if id.index == Index(1) || self.rng.below(8) == 0 {
-            position = snapshot_of_membership(id);
+            position = snapshot_with_new_membership(id);
             Payload::Membership(position.membership.clone())
         } else {
             match self.rng.below(64) {
@@ -337,15 +338,15 @@ impl CallGenerator {
         }
     }
 
-    fn last_position(&self) -> &Snapshot {
+    fn snapshot_at_log_end(&self) -> &Snapshot {
         self.positions
             .last()
             .expect("the first position always stays")
     }
 
     /// A snapshot that ends at a random index between the commit index and the end of the log.
-    fn random_position(&mut self) -> Snapshot {
-        let uncommitted = self.last_position().last.index.0 - self.hard_state.commit.0;
+    fn random_snapshot(&mut self) -> Snapshot {
+        let uncommitted = self.snapshot_at_log_end().last.index.0 - self.hard_state.commit.0;
         let back = self.rng.below(uncommitted as u32 + 1) as usize;
         let position = self.positions.iter().nth_back(back);
         position
@@ -362,7 +363,7 @@ fn member(node: u64) -> MemberId {
 }
 
 /// A snapshot that ends with the entry of a new membership. That membership uses all fields.
-fn snapshot_of_membership(at: LogId) -> Snapshot {
+fn snapshot_with_new_membership(at: LogId) -> Snapshot {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     let with_details = |node| {
         let context = format!("node {node} since {at}");

@@ -32,7 +32,7 @@ use crate::{
     Config, Entry, FetchId, FetchJob, Identity, Index, LogId, MemoryStorage, Raft, Recovered,
     Snapshot, Storage,
 };
-use call_generator::{CallGenerator, Step, state_of};
+use call_generator::{CallGenerator, StorageCall, snapshot_state_text};
 
 /// The numbers of the Raft groups to test. They are not ascending, so that a key range that lacks a
 /// bound on either side hits another group.
@@ -79,7 +79,7 @@ impl Checker {
     fn run<S: Storage>(&mut self, open: &mut impl FnMut(u64) -> Result<S, S::Error>) {
         let mut storage = self.reopen(open);
         for step in CallGenerator::generate(self.group, CHANGES_PER_GROUP) {
-            if let Step::Start(_) = step {
+            if let StorageCall::Start(_) = step {
                 drop(storage);
                 storage = self.reopen(open);
             }
@@ -87,7 +87,7 @@ impl Checker {
             self.last_step = format!("{step}");
             self.expect_ok("that step", step.apply(&mut storage));
             step.apply(&mut self.model).expect("the model never fails");
-            if let Step::SaveSnapshot(snapshot) = step {
+            if let StorageCall::SaveSnapshot(snapshot) = step {
                 self.saved_snapshots.push(snapshot);
             }
             self.compare_reads(&mut storage);
@@ -110,7 +110,7 @@ impl Checker {
         );
         if let (Some(found), Some(expected)) = (found, expected) {
             self.compare_recovered(&found, &expected);
-            self.compare_with_log(&mut storage, &found);
+            self.compare_loaded_with_fetched(&mut storage, &found);
         }
 
         self.compare_reads(&mut storage);
@@ -175,7 +175,7 @@ impl Checker {
 
     /// Checks that `load` has passed the entries that `fetch` returns. The log may begin earlier
     /// than that of the model, because compaction is optional.
-    fn compare_with_log(&self, storage: &mut impl Storage, found: &Recovered) {
+    fn compare_loaded_with_fetched(&self, storage: &mut impl Storage, found: &Recovered) {
         let ends = found.log_ends();
         let mut fetched = Recovered::new(found.identity, found.hard_state, found.snapshot.clone());
         fetched.log = Some(LogEnds::empty_after(ends.base));
@@ -203,7 +203,7 @@ impl Checker {
             // Accept a missing snapshot, unless it is the one that a job has recorded last.
             if found.is_some() || self.model.snapshot.as_ref() == Some(snapshot) {
                 let found = found.map(|state| String::from_utf8_lossy(&state).into_owned());
-                self.expect_eq(&call, found, Some(state_of(snapshot)));
+                self.expect_eq(&call, found, Some(snapshot_state_text(snapshot)));
             }
         }
     }
@@ -226,9 +226,9 @@ impl Checker {
 
         // Fetch outside of the log's range too, because a log may be compacted or truncated after
         // the core has asked for entries.
-        self.fetch(storage, Index(1), last.id.index, usize::MAX);
+        self.fetch_and_check(storage, Index(1), last.id.index, usize::MAX);
         let beyond = last.id.index.next();
-        let found = self.fetch(storage, beyond, beyond, usize::MAX);
+        let found = self.fetch_and_check(storage, beyond, beyond, usize::MAX);
         self.expect_eq(
             "the result of `fetch` after the end of the log",
             found,
@@ -244,7 +244,7 @@ impl Checker {
                 break;
             }
 
-            let part = self.fetch(
+            let part = self.fetch_and_check(
                 storage,
                 from,
                 from.plus(entries.len() as u64 + 5).min(to),
@@ -261,7 +261,7 @@ impl Checker {
         entries
     }
 
-    fn fetch(
+    fn fetch_and_check(
         &self,
         storage: &mut impl Storage,
         from: Index,

@@ -49,12 +49,12 @@ impl TransferAttempts {
     }
 
     /// Forgets the attempts for `leader`, which has shown that it can win an election.
-    pub(crate) fn forget(&mut self, leader: MemberId) {
+    pub(crate) fn forget_target(&mut self, leader: MemberId) {
         self.by_target.remove(&leader);
     }
 
     /// Whether any attempt was less than `backoff_ticks` ago.
-    pub(crate) fn has_recent(&self, now: u64, backoff_ticks: u64) -> bool {
+    pub(crate) fn has_recent_attempt(&self, now: u64, backoff_ticks: u64) -> bool {
         self.by_target
             .values()
             .any(|last| now - last.started_at < backoff_ticks)

@@ -47,7 +47,7 @@ fn total_bytes(entries: &[Entry]) -> usize {
 
 impl Chunk {
     /// The number of the chunk's entries before `index`.
-    fn count_before(&self, index: Index) -> usize {
+    fn count_entries_before(&self, index: Index) -> usize {
         let count = usize::try_from(index.0.saturating_sub(self.first.0));
         count.map_or(self.entries.count(), |count| {
             count.min(self.entries.count())
@@ -55,14 +55,14 @@ impl Chunk {
     }
 
     /// The index after the chunk's last entry.
-    fn end(&self) -> Index {
+    fn end_index(&self) -> Index {
         Index(self.first.0 + self.entries.count() as u64)
     }
 
     /// Whether the chunk starts at `from`, and neither exceeds `to` nor `bytes_max`.
     #[inline]
-    fn is_start_of_slice(&self, from: Index, to: Index, bytes_max: usize) -> bool {
-        self.first == from && self.end().0 <= to.0 + 1 && self.bytes <= bytes_max
+    fn starts_at_and_fits_in(&self, from: Index, to: Index, bytes_max: usize) -> bool {
+        self.first == from && self.end_index().0 <= to.0 + 1 && self.bytes <= bytes_max
     }
 
     /// Removes the chunk's first `count` entries, and returns their size.
@@ -145,7 +145,7 @@ impl LogCache {
         for at in (count.saturating_sub(LINEAR_SEARCH_CHUNKS)..count).rev() {
             let chunk = self.chunks.get(at)?;
             if chunk.first <= index {
-                return (index < chunk.end()).then_some(at);
+                return (index < chunk.end_index()).then_some(at);
             }
         }
 
@@ -166,27 +166,32 @@ impl LogCache {
 
         // Fast path: the slice is usually the newest chunk.
         let newest = self.chunks.back()?;
-        if newest.is_start_of_slice(from, to, bytes_max) {
+        if newest.starts_at_and_fits_in(from, to, bytes_max) {
             return Some((newest.entries.clone(), newest.bytes));
         }
 
-        self.slice_older(from, to, bytes_max)
+        self.slice_from_older_chunks(from, to, bytes_max)
     }
 
     #[inline(never)]
-    fn slice_older(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Entries, usize)> {
+    fn slice_from_older_chunks(
+        &self,
+        from: Index,
+        to: Index,
+        bytes_max: usize,
+    ) -> Option<(Entries, usize)> {
         // The slice is often the second newest chunk: each `AppendEntries` tells a follower that
         // the entries of the previous one are committed.
         let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
         if let Some(before) = before
-            && before.end() > to
-            && before.is_start_of_slice(from, to, bytes_max)
+            && before.end_index() > to
+            && before.starts_at_and_fits_in(from, to, bytes_max)
         {
             return Some((before.entries.clone(), before.bytes));
         }
 
         let combined;
-        let chunk = match self.exact_chunk(from, to, bytes_max) {
+        let chunk = match self.chunk_equal_to_slice(from, to, bytes_max) {
             Some(chunk) => chunk,
             None => {
                 combined = self.combine_chunks(from, to, bytes_max)?;
@@ -198,15 +203,15 @@ impl LogCache {
 
     /// The chunk that is exactly the requested slice, unless it is the newest one.
     #[inline(never)]
-    fn exact_chunk(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
+    fn chunk_equal_to_slice(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
         let at = self.chunk_position(from)?;
         let chunk = self.chunks.get(at)?;
-        if !chunk.is_start_of_slice(from, to, bytes_max) {
+        if !chunk.starts_at_and_fits_in(from, to, bytes_max) {
             return None;
         }
 
         // The chunk ends with `to`, so it is the whole slice.
-        if chunk.end() > to {
+        if chunk.end_index() > to {
             return Some(chunk);
         }
 
@@ -234,7 +239,7 @@ impl LogCache {
             fits
         };
 
-        let skip = chunk.count_before(from);
+        let skip = chunk.count_entries_before(from);
         let matching = chunk.entries.iter().skip(skip).take_while(&mut fits);
         let count = matching.count();
         let part = chunk.entries.clone().skip(skip).take(count);
@@ -269,7 +274,7 @@ impl LogCache {
     pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
         if let Some(at) = self.chunk_position(index) {
             let chunk = self.chunks.get(at)?;
-            return chunk.entries.get(chunk.count_before(index));
+            return chunk.entries.get(chunk.count_entries_before(index));
         }
 
         // The entry may not belong to a chunk yet.
@@ -282,7 +287,9 @@ impl LogCache {
         let mut bytes = 0;
         for chunk in self.chunks.iter().rev() {
             if chunk.first <= index {
-                let after = chunk.entries.get(chunk.count_before(index.next())..);
+                let after = chunk
+                    .entries
+                    .get(chunk.count_entries_before(index.next())..);
                 bytes += total_bytes(after.unwrap_or_default());
                 break;
             }
@@ -310,7 +317,7 @@ impl LogCache {
 
         // The index may be in the middle of the last remaining chunk.
         if let Some(chunk) = self.chunks.back_mut() {
-            let kept = chunk.count_before(from);
+            let kept = chunk.count_entries_before(from);
             let removed = total_bytes(chunk.entries.get(kept..).unwrap_or_default());
             chunk.entries = core::mem::take(&mut chunk.entries).take(kept);
             chunk.bytes -= removed;
@@ -337,7 +344,7 @@ impl LogCache {
         {
             // Dropping a whole chunk is cheaper than counting its entries.
             let drops_all = self.bytes - oldest.bytes >= bytes_max || oldest.entries.count() == 1;
-            if drops_all && oldest.end() <= up_to.next() {
+            if drops_all && oldest.end_index() <= up_to.next() {
                 self.bytes -= oldest.bytes;
                 self.chunks.pop_front();
                 continue;

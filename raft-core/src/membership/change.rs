@@ -261,7 +261,7 @@ impl Raft {
             return Err(ChangeError::NotReady);
         }
 
-        let actual = self.memberships.current_at();
+        let actual = self.memberships.current_log_id();
         let in_progress = self.membership().is_joint() || actual.index > self.commit;
         // Allow one change at a time, so that the next one never starts from a joint configuration.
         if in_progress {
@@ -322,7 +322,7 @@ impl Raft {
             return Ok(());
         };
 
-        let at = self.memberships.current_at().index;
+        let at = self.memberships.current_log_id().index;
         let knows_membership = |id: MemberId| {
             let peer = leadership.peers.get(&id.node);
             self.membership().is_voter(id)
@@ -414,7 +414,7 @@ impl Raft {
     pub(crate) fn continue_membership_change(&mut self) {
         let commit = self.commit;
         let boot = self.identity.boot;
-        let at = self.memberships.current_at();
+        let at = self.memberships.current_log_id();
         let joint = self.membership().is_joint();
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -489,7 +489,7 @@ impl Raft {
 
     /// Whether this node belonged to the membership in force at `index`.
     pub(crate) fn was_member_at(&self, index: Index) -> bool {
-        let in_force = self.memberships.in_force_at(index);
+        let in_force = self.memberships.membership_at_index(index);
         in_force.is_some_and(|(_, membership)| membership.contains(self.me()))
     }
 
@@ -498,7 +498,7 @@ impl Raft {
     pub(crate) fn report_if_removed(&mut self, was_member: bool) {
         if was_member
             && !self.was_member_at(self.commit)
-            && let Some(&(at, _)) = self.memberships.in_force_at(self.commit)
+            && let Some(&(at, _)) = self.memberships.membership_at_index(self.commit)
         {
             self.outbox.push(Effect::Event(Event::Removed { at }));
         }

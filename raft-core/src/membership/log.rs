@@ -40,39 +40,46 @@ impl MembershipLog {
     }
 
     /// The id of the newest membership's log entry.
-    pub(crate) fn current_at(&self) -> LogId {
+    pub(crate) fn current_log_id(&self) -> LogId {
         self.current.0
     }
 
     /// Whether `id` votes in the last committed membership or a later one. A voter that is being
     /// removed may still have to lead, so that its removal can be committed (thesis §4.2.2).
     pub(crate) fn may_campaign(&self, id: MemberId, commit: Index) -> bool {
-        self.may_be_in_force(commit)
+        self.latest_committed_and_newer(commit)
             .any(|(_, membership)| membership.is_voter(id))
     }
 
     /// Whether `id` belongs to the last committed membership or a later one.
     pub(crate) fn may_contain(&self, id: MemberId, commit: Index) -> bool {
-        self.may_be_in_force(commit)
+        self.latest_committed_and_newer(commit)
             .any(|(_, membership)| membership.contains(id))
     }
 
     /// Whether the last committed membership or a later one has a member with this node id.
     pub(crate) fn may_have_node(&self, node: NodeId, commit: Index) -> bool {
-        self.may_be_in_force(commit)
+        self.latest_committed_and_newer(commit)
             .any(|(_, membership)| membership.member(node).is_some())
     }
 
     /// The entry of the newest committed membership, if `id` belongs neither to it nor to a later
     /// one.
-    pub(crate) fn excluded_at(&self, id: MemberId, commit: Index) -> Option<LogId> {
-        let &(at, _) = self.in_force_at(commit)?;
+    pub(crate) fn committed_log_id_without_member(
+        &self,
+        id: MemberId,
+        commit: Index,
+    ) -> Option<LogId> {
+        let &(at, _) = self.membership_at_index(commit)?;
         (!self.may_contain(id, commit)).then_some(at)
     }
 
     /// The newest committed membership, and all later ones. Other nodes may have truncated the
     /// later ones.
-    fn may_be_in_force(&self, commit: Index) -> impl Iterator<Item = &(LogId, Membership)> {
+    fn latest_committed_and_newer(
+        &self,
+        commit: Index,
+    ) -> impl Iterator<Item = &(LogId, Membership)> {
         let committed = self.entries.partition_point(|(at, _)| at.index <= commit);
         self.entries.iter().skip(committed.saturating_sub(1))
     }
@@ -89,7 +96,7 @@ impl MembershipLog {
 
     pub(crate) fn append(&mut self, at: LogId, membership: Membership) {
         assert!(
-            at.index > self.current_at().index || self.entries.is_empty(),
+            at.index > self.current_log_id().index || self.entries.is_empty(),
             "the membership at {at} is out of order"
         );
         self.entries.push((at, membership));
@@ -110,7 +117,7 @@ impl MembershipLog {
     }
 
     /// The newest membership at or before `index`, with the id of its log entry.
-    pub(crate) fn in_force_at(&self, index: Index) -> Option<&(LogId, Membership)> {
+    pub(crate) fn membership_at_index(&self, index: Index) -> Option<&(LogId, Membership)> {
         self.entries.iter().rev().find(|(at, _)| at.index <= index)
     }
 

@@ -87,7 +87,7 @@ impl Raft {
         }
 
         // A promotion is a membership change, with the same conditions.
-        let current_at = self.memberships.current_at();
+        let current_at = self.memberships.current_log_id();
         if steps.is_empty() || self.check_may_change(current_at).is_err() {
             return;
         }

@@ -53,7 +53,10 @@ impl RemovalReports {
 impl Raft {
     /// Sends `NotAMember` to a candidate that a committed membership no longer contains.
     pub(crate) fn notify_if_removed(&mut self, from: MemberId, id: RequestId) {
-        if let Some(at) = self.memberships.excluded_at(from, self.commit) {
+        if let Some(at) = self
+            .memberships
+            .committed_log_id_without_member(from, self.commit)
+        {
             self.send(from, Message::NotAMember { id, at }, None);
         }
     }

@@ -11,9 +11,9 @@ use crate::error::StartError;
 use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
-use crate::extensions::health::slow_leader_succession::Succession;
+use crate::extensions::health::slow_leader_succession::SlowLeaderSuccession;
 use crate::extensions::health::slow_members::OwnDelays;
-use crate::extensions::health::unreachable_by_clients::Usability;
+use crate::extensions::health::unreachable_by_clients::ClientReachability;
 use crate::extensions::rollback::fork::ForkState;
 use crate::extensions::rollback::lost_entry_claim::Claim;
 use crate::extensions::rollback::restart_survey::Survey;
@@ -219,8 +219,8 @@ impl Raft {
             disk_stall: DiskStall::default(),
             step_downs: StepDowns::default(),
             own_delays: OwnDelays::default(),
-            succession: Succession::default(),
-            usability: Usability::default(),
+            succession: SlowLeaderSuccession::default(),
+            usability: ClientReachability::default(),
         };
 
         raft.reported_role.role = raft.role_name();

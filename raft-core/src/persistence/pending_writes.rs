@@ -8,7 +8,7 @@ use alloc::collections::VecDeque;
 
 use crate::snapshot::Snapshot;
 use crate::types::{Index, JobId, MemberId, Term};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// A write that the driver has received, and not completed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

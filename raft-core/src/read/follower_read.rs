@@ -18,7 +18,7 @@ use crate::raft::Raft;
 use crate::read::read_index::ReadOrigin;
 use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, Term};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// The pending reads of a follower or learner, which needs a read index from the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

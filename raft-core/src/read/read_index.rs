@@ -18,7 +18,7 @@ use crate::message::{Message, RequestId};
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
 use crate::types::{Index, MemberId, NodeId};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// Where a read comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

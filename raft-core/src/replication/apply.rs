@@ -9,7 +9,7 @@ use crate::log::entries::Entries;
 use crate::log::entry::Entry;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// The progress of the state machine (`lastApplied`), and the driver's pending reads of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

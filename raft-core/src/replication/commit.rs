@@ -5,7 +5,7 @@ use crate::membership::quorum;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, LogId, NodeId};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 impl Raft {
     /// Commits all entries up to the newest one of the current term that a majority has on disk.

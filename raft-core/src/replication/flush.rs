@@ -7,7 +7,7 @@ use crate::raft::Raft;
 use crate::role::{Leadership, Role};
 
 /// The largest log cache, in bytes, for which the debug check [`Raft::is_flushed`] clones the node.
-const FLUSH_CHECK_BYTES_MAX: usize = 1 << 14;
+const DEBUG_CHECK_CACHE_BYTES_MAX: usize = 1 << 14;
 
 impl Raft {
     /// Whether [`Raft::flush`] may have work to do. Usually it has none, and this check is much
@@ -48,7 +48,7 @@ impl Raft {
         // three of four calls, and states with many entries in memory. An error remains visible
         // while time passes. The choice depends only on the state, so that a run can be repeated.
         let number = self.now ^ self.log.last().index.0;
-        if !number.is_multiple_of(4) || self.log.cache_bytes() > FLUSH_CHECK_BYTES_MAX {
+        if !number.is_multiple_of(4) || self.log.cache_bytes() > DEBUG_CHECK_CACHE_BYTES_MAX {
             return true;
         }
 
@@ -148,7 +148,8 @@ impl Raft {
         // Remember which write records the snapshot, because the log may only be compacted after
         // that write.
         if let Some(snapshot) = &write.snapshot {
-            self.snapshots.track_record_job(write.id, snapshot.clone());
+            self.snapshots
+                .track_snapshot_write(write.id, snapshot.clone());
         }
 
         let job = PersistJob {

@@ -58,7 +58,7 @@ impl Raft {
         entries: Entries,
         commit: Index,
     ) {
-        self.end_dispute_if_continued(prev);
+        self.end_dispute_if_history_kept(prev);
 
         // The consistency check. The hint lets the leader skip a whole term instead of one entry
         // (paper §5.3).
@@ -131,7 +131,7 @@ impl Raft {
         }
 
         self.append_all(new);
-        self.end_claim_if_reached();
+        self.end_claim_if_log_restored();
     }
 
     /// Whether the log still contains a membership if it continues with `first`. A node could not
@@ -139,7 +139,7 @@ impl Raft {
     fn keeps_membership(&self, first: &Entry) -> bool {
         let before = first.id.index.previous();
         matches!(first.payload, Payload::Membership(_))
-            || self.memberships.in_force_at(before).is_some()
+            || self.memberships.membership_at_index(before).is_some()
     }
 
     /// Handles a heartbeat of the current leader. Commits only entries that are known to match the

@@ -376,7 +376,7 @@ impl Raft {
         if self.membership().contains(self.me()) {
             self.commit
         } else {
-            let before_change = self.memberships.current_at().index.previous();
+            let before_change = self.memberships.current_log_id().index.previous();
             self.commit.min(before_change)
         }
     }

@@ -10,7 +10,7 @@ use crate::extensions::health::disk_stall::Stalls;
 use crate::extensions::health::replication_stall::ConnectionLosses;
 use crate::extensions::health::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// An `AppendEntries` request that the peer has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

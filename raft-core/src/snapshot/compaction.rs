@@ -5,12 +5,12 @@ use crate::raft::Raft;
 use crate::replication::progress::{Mode, SnapshotCatchUp};
 use crate::role::Role;
 use crate::types::{Index, JobId};
-use crate::util::queue::Dequeue;
+use crate::util::dequeue_if::Dequeue;
 
 /// How much longer than its snapshot transfer a follower may take to catch up afterwards, as a
 /// factor on the entries that were written meanwhile. That is enough if it receives entries one and
 /// a half times as fast as clients write them.
-const CATCH_UP_FACTOR: u64 = 2;
+const CATCH_UP_TO_TRANSFER_TIME_RATIO: u64 = 2;
 
 impl Raft {
     /// Compacts the log if one of the writes up to `job`, which are durable now, has recorded a
@@ -59,7 +59,7 @@ impl Raft {
         let sizes = &self.snapshots.log_sizes;
         let retained_from = |end: Index| {
             let by_entries = Index(end.0.saturating_sub(policy.retained_entries));
-            by_entries.max(sizes.lowest_index_within(end, policy.retained_bytes))
+            by_entries.max(sizes.lowest_index_within_bytes(end, policy.retained_bytes))
         };
         let end = snapshot.last.index;
         let mut up_to = retained_from(end);
@@ -94,7 +94,7 @@ impl Raft {
                 if let Mode::Snapshot { last, .. } = peer.mode {
                     up_to = up_to.min(last);
                     let backlog = end.0.saturating_sub(last.0);
-                    let deadline_index = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                    let deadline_index = Index(end.0 + CATCH_UP_TO_TRANSFER_TIME_RATIO * backlog);
                     peer.catch_up = Some(SnapshotCatchUp {
                         snapshot_index: last,
                         deadline_index,

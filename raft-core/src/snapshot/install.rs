@@ -25,7 +25,7 @@ impl Raft {
         // than the committed one.
         let committed_membership = self
             .memberships
-            .in_force_at(self.commit)
+            .membership_at_index(self.commit)
             .map_or(LogId::ZERO, |&(at, _)| at);
         let at = snapshot.membership_at;
         let fits = at == committed_membership || at.index > self.commit;
@@ -51,7 +51,7 @@ impl Raft {
                 return self.report_contradiction(from);
             }
             self.replace_log(snapshot);
-            self.end_claim_if_reached();
+            self.end_claim_if_log_restored();
         }
 
         // Everything that a snapshot covers is committed, so it matches the leader's log.
@@ -117,7 +117,7 @@ impl Raft {
     /// Asks the driver to install a received snapshot.
     pub(crate) fn flush_install_snapshot(&mut self) {
         // Install one snapshot at a time. A newer snapshot that has arrived meanwhile comes next.
-        if self.snapshots.installing.is_some() || self.snapshots.to_install.is_none() {
+        if self.snapshots.being_installed.is_some() || self.snapshots.to_install.is_none() {
             return;
         }
 
@@ -126,7 +126,7 @@ impl Raft {
         let durable = self.durable_index();
         let recorded = |snapshot: &mut Snapshot| snapshot.last.index <= durable;
         if let Some(snapshot) = self.snapshots.to_install.take_if(recorded) {
-            self.snapshots.installing = Some(snapshot.last);
+            self.snapshots.being_installed = Some(snapshot.last);
             // Applying continues after the snapshot.
             self.apply.handed_out = snapshot.last.index;
             self.outbox.push(Effect::InstallSnapshot(snapshot));
@@ -135,11 +135,11 @@ impl Raft {
 
     pub(crate) fn on_snapshot_installed(&mut self, last: LogId) -> Result<(), CompletionError> {
         // The core did not ask for this snapshot.
-        if self.snapshots.installing != Some(last) {
+        if self.snapshots.being_installed != Some(last) {
             return Err(CompletionError::UnknownSnapshot(last));
         }
 
-        self.snapshots.installing = None;
+        self.snapshots.being_installed = None;
         // A local snapshot that the driver has abandoned for this installation need not be retried.
         self.snapshots.is_wanted = false;
         self.apply.reset_to_snapshot(last.index);

@@ -25,7 +25,7 @@ use crate::types::{Index, JobId, LogId};
 
 /// How many times the log's size is sampled per [`SnapshotPolicy::retained_bytes`], which sets the
 /// precision of that limit.
-const RETAINED_BYTES_STEPS: usize = 16;
+const SAMPLES_PER_RETAINED_BYTES: usize = 16;
 
 /// The metadata of a snapshot. The snapshot holds the state machine after the entry `last`, and
 /// replaces the log up to that entry.
@@ -64,7 +64,7 @@ pub(crate) struct Snapshots {
     newest_index: Index,
     /// The snapshot that the driver is taking, and the part of `bytes_since_snapshot` that it
     /// covers.
-    taking: Option<(Snapshot, usize)>,
+    being_taken: Option<(Snapshot, usize)>,
     /// The number of consecutive failures to take a snapshot.
     failed_attempts: u32,
     /// Whether a snapshot is due before the next snapshot point: the driver has asked for one, or
@@ -84,7 +84,7 @@ pub(crate) struct Snapshots {
     /// A received snapshot that replaces the state machine as soon as it is recorded.
     to_install: Option<Snapshot>,
     /// The snapshot that the driver is installing.
-    installing: Option<LogId>,
+    being_installed: Option<LogId>,
 }
 
 impl Snapshots {
@@ -105,14 +105,14 @@ impl Snapshots {
     }
 
     /// The last entry of the snapshot that the driver is taking.
-    pub(crate) fn taking(&self) -> Option<LogId> {
-        self.taking.as_ref().map(|(snapshot, _)| snapshot.last)
+    pub(crate) fn being_taken(&self) -> Option<LogId> {
+        self.being_taken.as_ref().map(|(snapshot, _)| snapshot.last)
     }
 
     /// The last entry of the snapshot that is about to replace the state machine.
-    pub(crate) fn installing(&self) -> Option<LogId> {
+    pub(crate) fn being_installed(&self) -> Option<LogId> {
         let waiting = self.to_install.as_ref().map(|snapshot| snapshot.last);
-        waiting.or(self.installing)
+        waiting.or(self.being_installed)
     }
 
     /// Counts entries up to `last` that were handed out to apply.
@@ -123,8 +123,11 @@ impl Snapshots {
         policy: &SnapshotPolicy,
     ) {
         self.bytes_since_snapshot = self.bytes_since_snapshot.saturating_add(bytes);
-        self.log_sizes
-            .add(last, bytes, policy.retained_bytes / RETAINED_BYTES_STEPS);
+        self.log_sizes.add(
+            last,
+            bytes,
+            policy.retained_bytes / SAMPLES_PER_RETAINED_BYTES,
+        );
     }
 
     /// Cancels the backoff after a failed snapshot, because the cause of the failure is gone.
@@ -135,7 +138,7 @@ impl Snapshots {
 
     /// Whether a snapshot is about to replace the state machine. Nothing is applied until then.
     pub(crate) fn is_replacing_state(&self) -> bool {
-        self.to_install.is_some() || self.installing.is_some()
+        self.to_install.is_some() || self.being_installed.is_some()
     }
 
     #[inline]
@@ -144,7 +147,7 @@ impl Snapshots {
     }
 
     /// Remembers that the pending write `job` records `snapshot`.
-    pub(crate) fn track_record_job(&mut self, job: JobId, snapshot: Snapshot) {
+    pub(crate) fn track_snapshot_write(&mut self, job: JobId, snapshot: Snapshot) {
         self.recording.push_back((job, snapshot));
     }
 }

@@ -19,7 +19,7 @@ impl Raft {
         let policy = self.config.snapshots.as_ref()?;
         let snapshots = &self.snapshots;
         let factor = snapshots.interval_factor.max(1);
-        let may_begin = snapshots.taking.is_none()
+        let may_begin = snapshots.being_taken.is_none()
             && !snapshots.is_replacing_state()
             && self.now >= snapshots.retry_at;
 
@@ -105,7 +105,7 @@ impl Raft {
         let term = self.log.term_at(index)?;
 
         // Use the membership at `index`, because the entry of a newer one may still be truncated.
-        let (membership_at, membership) = self.memberships.in_force_at(index)?;
+        let (membership_at, membership) = self.memberships.membership_at_index(index)?;
         Some(Snapshot {
             last: LogId { index, term },
             membership: membership.clone(),
@@ -127,8 +127,8 @@ impl Raft {
 
         // Sample the log's size here, because compaction measures the retained bytes from the end
         // of this snapshot.
-        self.snapshots.log_sizes.store_position();
-        self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since_snapshot));
+        self.snapshots.log_sizes.store_sample();
+        self.snapshots.being_taken = Some((snapshot.clone(), self.snapshots.bytes_since_snapshot));
         self.outbox.push(Effect::TakeSnapshot(snapshot));
     }
 
@@ -138,7 +138,7 @@ impl Raft {
         &mut self,
         last: LogId,
     ) -> Result<(Snapshot, usize), CompletionError> {
-        let taking = &mut self.snapshots.taking;
+        let taking = &mut self.snapshots.being_taken;
         let ended = taking.take_if(|(snapshot, _)| snapshot.last == last);
         ended.ok_or(CompletionError::UnknownSnapshot(last))
     }

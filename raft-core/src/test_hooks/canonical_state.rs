@@ -148,14 +148,14 @@ impl Raft {
         // The unsupported states contain times, numbers and node ids that are not renamed.
         let supported = self.outbox.is_drained()
             && self.apply.fetches.is_empty()
-            && self.snapshots.taking().is_none()
-            && self.snapshots.installing().is_none()
+            && self.snapshots.being_taken().is_none()
+            && self.snapshots.being_installed().is_none()
             && !self.fork_state.is_disputed()
             && !transfers;
         assert!(supported, "this state has no canonical form");
 
         // The role is reported again only if this node may have gained or lost its vote since.
-        self.reported_membership_at = self.memberships.current_at();
+        self.reported_membership_at = self.memberships.current_log_id();
         self.normalize_times();
         self.survey.canonicalize(CANONICAL_NOW, self.term);
         self.renumber_writes();

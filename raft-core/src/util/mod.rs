@@ -4,6 +4,6 @@
 //! - `rng.rs`: a seeded pseudo-random generator.
 //! - `small_map.rs`: a sorted map for a few keys.
 
-pub(crate) mod queue;
+pub(crate) mod dequeue_if;
 pub(crate) mod rng;
 pub(crate) mod small_map;

@@ -37,7 +37,7 @@ fn recovered_commit_index_covers_the_applied_index() {
 /// A recovered node has nothing to write. It surveys the voters, and asks once for the entries that
 /// are committed and not applied.
 #[test]
-fn a_recovered_node_only_surveys_and_applies() {
+fn restarted_node_only_queries_voters_and_applies_entries() {
     let mut raft = recovered(|disk| {
         log(disk, &[(1, 1)], 2);
         disk.hard_state.commit = Index(1);

@@ -29,8 +29,8 @@ pub type Response = raft_node_protocol::Response<Kv>;
 pub type RequestError = raft_node_protocol::RequestError<KvError>;
 
 // The request kinds of the store, as indexes into `Protocol::SERVICE_REQUEST_KINDS`.
-const WATCH_KIND: RequestKind = RequestKind::Service(0);
-const LEASE_KIND: RequestKind = RequestKind::Service(1);
+const WATCH_REQUEST_KIND: RequestKind = RequestKind::Service(0);
+const LEASE_REQUEST_KIND: RequestKind = RequestKind::Service(1);
 
 impl Protocol for Kv {
     const ID: u8 = 1;
@@ -56,16 +56,16 @@ impl Protocol for Kv {
     fn request_kind(request: &Request) -> RequestKind {
         match request {
             Request::Write(command) => match command.operation {
-                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE_KIND,
+                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE_REQUEST_KIND,
                 _ => RequestKind::Write,
             },
             Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => {
                 RequestKind::Read
             }
-            Request::App(KvRequest::Lease(_)) => LEASE_KIND,
+            Request::App(KvRequest::Lease(_)) => LEASE_REQUEST_KIND,
             Request::App(
                 KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
-            ) => WATCH_KIND,
+            ) => WATCH_REQUEST_KIND,
             Request::App(KvRequest::Access) => RequestKind::Admin,
             _ => RequestKind::of(request),
         }

@@ -141,9 +141,9 @@ impl Query {
         // Use a stable sort, so that keys with equal sort fields stay in key order.
         kvs.sort_by(|a, b| {
             if self.reverse {
-                compare_by_field(b, a, self.sort_by)
+                compare_by_sort_field(b, a, self.sort_by)
             } else {
-                compare_by_field(a, b, self.sort_by)
+                compare_by_sort_field(a, b, self.sort_by)
             }
         });
 
@@ -160,7 +160,7 @@ impl Query {
     }
 }
 
-fn compare_by_field(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
+fn compare_by_sort_field(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
     match field {
         SortBy::Key => a.key.cmp(&b.key),
         SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),

@@ -245,7 +245,7 @@ impl LeaseClock {
 
     /// Records a renewal. Returns false if the lease was already lost: it stays lost, because a
     /// caller may have observed the loss.
-    fn extend(&self, until: Duration) -> bool {
+    fn extend_validity(&self, until: Duration) -> bool {
         let mut is_alive = false;
         self.0.send_modify(|state| {
             is_alive = !state.remaining().is_zero();
@@ -328,7 +328,7 @@ async fn renew_until_dropped(
         let is_lost = match renewed {
             // If the lease counted as lost before this reply, it stays lost, because the caller
             // may have acted on that.
-            Ok(ttl) => !clock.extend(requested_at + ttl_minus_drift_margin(ttl)),
+            Ok(ttl) => !clock.extend_validity(requested_at + ttl_minus_drift_margin(ttl)),
             Err(LeaseError::Ended) => return clock.mark_lost(),
             // Another cluster has replaced the cluster that granted the lease.
             Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,

@@ -41,7 +41,7 @@ use raft_kv_api::{
 pub const LIMIT_MAX: usize = 200;
 /// The number of waiters at the front of the queue that know all keys before their own. While a
 /// client reads its position again, the clients before it can acquire the lock.
-const FRONT_WAITERS: usize = 3;
+const WAITERS_WITH_FULL_VIEW: usize = 3;
 /// The highest semaphore limit at which a waiter far from the front watches single keys ahead of
 /// it. Above this limit, one watch of the whole queue costs less.
 const WATCHED_KEYS_MAX: usize = 8;
@@ -165,7 +165,7 @@ fn position_query(name: &[u8], limit: usize, token: Token) -> Query {
         sort_by: SortBy::CreateRevision,
         reverse: true,
         max_create_revision: token,
-        limit: (limit + FRONT_WAITERS) as u64,
+        limit: (limit + WAITERS_WITH_FULL_VIEW) as u64,
         // The values can be large, and are not needed here.
         keys_only: true,
         ..Query::new(queue_range(name))
@@ -247,7 +247,7 @@ impl EnqueueRequest {
             ..Put::new(self.key.clone(), self.value.clone())
         };
         // Query without a fencing token (0), because the new key is the newest one in the queue.
-        let position = position_query(&self.lock_name, self.own_limit(), 0);
+        let position = position_query(&self.lock_name, self.semaphore_limit(), 0);
         let own = Query::new(KeyRange::Key(self.key.clone()));
         Transaction {
             conditions,
@@ -267,7 +267,7 @@ impl EnqueueRequest {
         let own = Query::new(KeyRange::Key(self.key.clone()));
         let holders = Query {
             keys_only: true,
-            ..front_query(&self.lock_name, self.own_limit())
+            ..front_query(&self.lock_name, self.semaphore_limit())
         };
 
         Transaction {
@@ -289,7 +289,7 @@ impl EnqueueRequest {
                     .kvs
                     .first()
                     .filter(|own| own.key == self.key)?;
-                let mut position = Position::unknown(&self.lock_name, self.own_limit(), own);
+                let mut position = Position::unknown(&self.lock_name, self.semaphore_limit(), own);
                 position.on_read(position_reply, reply.revision);
                 Some(EnqueueOutcome::Created(position))
             }
@@ -298,7 +298,7 @@ impl EnqueueRequest {
                     return Some(self.rejection_outcome(front.kvs.first()?.clone()));
                 };
 
-                let mut position = Position::unknown(&self.lock_name, self.own_limit(), own);
+                let mut position = Position::unknown(&self.lock_name, self.semaphore_limit(), own);
                 if let Some(older) = front.kvs.iter().position(|kv| kv.key == own.key) {
                     let ahead = front.kvs.iter().take(older).rev().cloned().collect();
                     position.seen_revision = reply.revision;
@@ -314,7 +314,7 @@ impl EnqueueRequest {
     /// Determines why the key was not created, given the first key of the queue.
     fn rejection_outcome(&self, holder: KeyValue) -> EnqueueOutcome {
         let limit = limit(&self.lock_name, &holder.key);
-        if limit != self.own_limit() {
+        if limit != self.semaphore_limit() {
             EnqueueOutcome::OtherLimit { holder, limit }
         } else if self.only_if_free {
             EnqueueOutcome::Taken { holder }
@@ -325,7 +325,7 @@ impl EnqueueRequest {
         }
     }
 
-    fn own_limit(&self) -> usize {
+    fn semaphore_limit(&self) -> usize {
         self.limit.unwrap_or(1)
     }
 }
@@ -527,14 +527,17 @@ impl Position {
                 self.detect_own_key_rewrite(kv);
             }
         }
-        if events.iter().any(|event| displaces(event, &self.own_kv)) {
+        if events
+            .iter()
+            .any(|event| event_displaces_key(event, &self.own_kv))
+        {
             self.view = QueueView::Gone;
         }
 
         match &mut self.view {
             QueueView::Unknown | QueueView::Gone => {}
             QueueView::Back { ahead } => {
-                let has_changed = |kv| events.iter().any(|event| displaces(event, kv));
+                let has_changed = |kv| events.iter().any(|event| event_displaces_key(event, kv));
                 if ahead.iter().any(has_changed) {
                     self.view = QueueView::Unknown;
                 }
@@ -545,7 +548,7 @@ impl Position {
             } => {
                 *is_within_revision = !is_complete;
                 for event in events {
-                    ahead.retain_mut(|kv| stays_ahead(kv, event));
+                    ahead.retain_mut(|kv| apply_event_to_key_ahead(kv, event));
                 }
             }
         }
@@ -589,7 +592,7 @@ pub fn delete_unless_rewritten(kv: &KeyValue) -> Operation {
 }
 
 /// Whether an event deletes or re-creates a queue key, or changes its lease.
-fn displaces(event: &Event, key: &KeyValue) -> bool {
+fn event_displaces_key(event: &Event, key: &KeyValue) -> bool {
     match event {
         Event::Put { kv, .. } => kv.key == key.key && !has_same_position_and_lease(key, kv),
         Event::Deleted { previous } => previous.key == key.key,
@@ -598,7 +601,7 @@ fn displaces(event: &Event, key: &KeyValue) -> bool {
 
 /// Applies an event to a key before the client's key. Returns whether the key keeps its position,
 /// which it also does with another lease.
-fn stays_ahead(key: &mut KeyValue, event: &Event) -> bool {
+fn apply_event_to_key_ahead(key: &mut KeyValue, event: &Event) -> bool {
     match event {
         Event::Put { kv, .. } if kv.key == key.key => {
             key.lease = kv.lease;
@@ -823,7 +826,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_at_the_back_of_a_semaphore_watches_as_many_keys_as_the_limit() {
+    fn distant_semaphore_waiter_watches_one_key_ahead_per_permit() {
         let position = position_with_limit(2, &[9, 8, 7, 6, 5], true);
         let watched: Vec<_> = position
             .watches()

@@ -14,7 +14,7 @@ use crate::Failure;
 
 /// A watch ends after this many rejections. It is retried because a follower may not know a new
 /// permission yet, and another node may have capacity.
-const REJECTIONS_MAX: u32 = 3;
+const WATCH_REJECTIONS_MAX: u32 = 3;
 
 /// A message that the request machine delivers to the owner of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,22 +47,22 @@ impl WatchMessage {
     pub fn bytes(&self) -> usize {
         match self {
             WatchMessage::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
-            WatchMessage::Progress { .. } => OVERHEAD_BYTES,
+            WatchMessage::Progress { .. } => ITEM_OVERHEAD_BYTES,
             WatchMessage::Started | WatchMessage::Ended(_) => 0,
         }
     }
 }
 
 /// The approximate size of a message, a change or a key-value without its content, in bytes.
-const OVERHEAD_BYTES: usize = 64;
+const ITEM_OVERHEAD_BYTES: usize = 64;
 
 fn change_bytes(change: &Change) -> usize {
-    let kv = |kv: &KeyValue| OVERHEAD_BYTES + kv.key.len() + kv.value.len();
+    let kv = |kv: &KeyValue| ITEM_OVERHEAD_BYTES + kv.key.len() + kv.value.len();
     let event = |event: &Event| match event {
         Event::Put { kv: now, previous } => kv(now) + previous.as_ref().map_or(0, kv),
         Event::Deleted { previous } => kv(previous),
     };
-    OVERHEAD_BYTES + change.events.iter().map(event).sum::<usize>()
+    ITEM_OVERHEAD_BYTES + change.events.iter().map(event).sum::<usize>()
 }
 
 /// The position of a watch in the history, from which the watch can resume on any node.
@@ -185,8 +185,8 @@ impl Stream<Kv> for WatchCursor {
             // Keep retrying an accepted watch if a node has too many watches: the caller relies on
             // it.
             RequestError::App(KvError::TooManyWatches) if is_confirmed => None,
-            RequestError::App(KvError::TooManyWatches) => Some(REJECTIONS_MAX),
-            _ if error.is_denial() => Some(REJECTIONS_MAX),
+            RequestError::App(KvError::TooManyWatches) => Some(WATCH_REJECTIONS_MAX),
+            _ if error.is_denial() => Some(WATCH_REJECTIONS_MAX),
             // Another error is a problem of the node, and not of the watch.
             _ => None,
         }

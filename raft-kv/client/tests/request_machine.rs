@@ -475,7 +475,7 @@ fn a_read_that_finds_the_leader_busy_delays_no_other_request() {
 /// The driver of the machine asks for the next deadline shortly after the last input. If a wait has
 /// ended in between, the request is still due.
 #[test]
-fn a_delayed_request_is_due_even_if_the_deadline_is_read_late() {
+fn write_rejected_as_busy_is_resent_at_the_next_timer_deadline() {
     let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
     script.put(5000);
     let (id, _) = script.take_write(a);

@@ -264,14 +264,14 @@ impl Call {
             ..self.clone()
         };
         let asked_at = Instant::now();
-        admin.catch_up().await?;
+        admin.catch_up_with_leader().await?;
         *synced_at = Some(asked_at);
         Ok(())
     }
 
     /// Like [`linearizable_header`](Self::linearizable_header), but also waits until this node has
     /// applied the log up to that state.
-    async fn catch_up(&self) -> Result<Header, Status> {
+    async fn catch_up_with_leader(&self) -> Result<Header, Status> {
         let header = self.linearizable_header().await?;
 
         let node = &self.front_end.clients.node.client;
@@ -320,7 +320,7 @@ async fn log_in(
         Some(token) if token.user() == name && (login.is_token_valid)(&token) => Some(token),
         Some(_) if may_lack_users => return Err(CATCHING_UP),
         Some(_) => None,
-        None => password::verify(&call, name, password).await?,
+        None => password::verify_password(&call, name, password).await?,
     };
 
     let Some(token) = token else {
@@ -365,7 +365,7 @@ pub(crate) async fn auth_status(
         }
         Some(ResponseHeader::default())
     } else {
-        let now = call.catch_up().await?;
+        let now = call.catch_up_with_leader().await?;
         call.response_header(&now, now.revision)
     };
 

@@ -40,7 +40,7 @@ impl ConnectionGroup {
     fn queue_for_read(&self) -> oneshot::Receiver<()> {
         let mut by_thread = lock(&self.queues_by_thread);
         let queue = by_thread.entry(thread::current().id());
-        queue.or_insert_with(ReadQueue::new).enqueue()
+        queue.or_insert_with(ReadQueue::new).request_read_permit()
     }
 }
 
@@ -65,7 +65,7 @@ impl ReadQueue {
     }
 
     /// Queues a connection. The returned receiver completes when the connection may read.
-    fn enqueue(&self) -> oneshot::Receiver<()> {
+    fn request_read_permit(&self) -> oneshot::Receiver<()> {
         let (read_permit, next) = oneshot::channel();
         // Sending fails only if the thread is shutting down.
         let _ = self.0.send(read_permit);

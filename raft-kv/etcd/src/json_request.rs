@@ -22,7 +22,7 @@ pub(crate) struct MessageEncoder<'a> {
 
 /// A serde visitor that encodes a JSON value as a protobuf field.
 struct FieldEncoder<'a> {
-    number: u32,
+    encode_varint_field: u32,
     kind: &'a Kind,
     shape: ValueShape,
     out: &'a mut Vec<u8>,
@@ -77,7 +77,7 @@ impl<'de> Visitor<'de> for MessageEncoder<'_> {
 
             let start = self.out.len();
             fields.next_value_seed(FieldEncoder {
-                number: field.number(),
+                encode_varint_field: field.number(),
                 kind: &field.kind(),
                 shape: if field.is_list() {
                     ValueShape::List
@@ -129,14 +129,18 @@ impl<'de> DeserializeSeed<'de> for FieldEncoder<'_> {
 }
 
 impl FieldEncoder<'_> {
-    fn number<E: Error>(self, value: u64) -> Result<(), E> {
-        encode_key(self.number, WireType::Varint, self.out);
+    fn encode_varint_field<E: Error>(self, value: u64) -> Result<(), E> {
+        encode_key(self.encode_varint_field, WireType::Varint, self.out);
         encode_varint(value, self.out);
         Ok(())
     }
 
     fn encode_bytes<E: Error>(self, bytes: &[u8]) -> Result<(), E> {
-        encode_key(self.number, WireType::LengthDelimited, self.out);
+        encode_key(
+            self.encode_varint_field,
+            WireType::LengthDelimited,
+            self.out,
+        );
         encode_varint(bytes.len() as u64, self.out);
         self.out.extend_from_slice(bytes);
         Ok(())
@@ -160,7 +164,7 @@ impl FieldEncoder<'_> {
             clippy::cast_sign_loss,
             reason = "negative numbers have the same encoding as a number of 64 bits"
         )]
-        self.number(value as u64)
+        self.encode_varint_field(value as u64)
     }
 
     fn type_error<E: Error>(self) -> Result<(), E> {
@@ -193,7 +197,9 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match (self.shape, self.kind) {
-            (ValueShape::Single | ValueShape::Element, Kind::Bool) => self.number(value.into()),
+            (ValueShape::Single | ValueShape::Element, Kind::Bool) => {
+                self.encode_varint_field(value.into())
+            }
             _ => self.type_error(),
         }
     }
@@ -247,7 +253,7 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
 
         loop {
             let element = FieldEncoder {
-                number: self.number,
+                encode_varint_field: self.encode_varint_field,
                 kind: self.kind,
                 shape: ValueShape::Element,
                 out: &mut *self.out,
@@ -266,7 +272,7 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
         };
 
         let out = self.out;
-        encode_key(self.number, WireType::LengthDelimited, out);
+        encode_key(self.encode_varint_field, WireType::LengthDelimited, out);
         // The length is known only at the end, so reserve bytes for it.
         let start = out.len() + NESTED_LENGTH_BYTES;
         out.resize(start, 0);

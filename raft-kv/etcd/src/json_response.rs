@@ -12,13 +12,13 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 #[derive(Default)]
 pub(crate) struct JsonDocument {
     /// The stack of unfinished messages: the outer one, and the nested ones that have begun.
-    open_messages: Vec<OpenMessage>,
+    open_messages: Vec<PartlyWrittenMessage>,
     /// Whether further fields of the message will be added.
     expects_more_fields: bool,
 }
 
 /// A protobuf message whose JSON object is not yet closed.
-struct OpenMessage {
+struct PartlyWrittenMessage {
     descriptor: MessageDescriptor,
     remaining_fields: Bytes,
     /// The field that was written last.
@@ -61,7 +61,7 @@ impl JsonDocument {
     /// Writes the next fields, until `out` has `length` bytes or no field is left.
     pub(crate) fn write(&mut self, out: &mut Vec<u8>, length: usize) {
         while out.len() < length && !self.is_complete() && !self.needs_fields() {
-            if self.write_next(out).is_none() {
+            if self.write_next_field(out).is_none() {
                 // End the document after a decoding error. None is expected, because this process
                 // has encoded the message.
                 self.open_messages.clear();
@@ -70,7 +70,7 @@ impl JsonDocument {
     }
 
     fn begin_message(&mut self, descriptor: MessageDescriptor, remaining_fields: Bytes) {
-        self.open_messages.push(OpenMessage {
+        self.open_messages.push(PartlyWrittenMessage {
             descriptor,
             remaining_fields,
             last_field: None,
@@ -78,7 +78,7 @@ impl JsonDocument {
     }
 
     /// Writes the next field, or the end of a message.
-    fn write_next(&mut self, out: &mut Vec<u8>) -> Option<()> {
+    fn write_next_field(&mut self, out: &mut Vec<u8>) -> Option<()> {
         let open = self.open_messages.last_mut()?;
         let is_in_list = open
             .last_field

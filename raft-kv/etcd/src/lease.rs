@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::{
     NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED_REPLY,
 };
-use crate::kv_writes::clamp_to_unsigned;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::range::IN_MEMORY_BYTES_MAX;
+use crate::put_delete_compact::clamp_to_unsigned;
+use crate::range::IN_MEMORY_RESULT_BYTES_MAX;
 use crate::stream_outbox::Outbox;
 use crate::stream_pipeline::Pipeline;
 use crate::{Call, RequestReader, ResponseSender, lock};
@@ -33,10 +33,10 @@ const TTL_SECONDS_MIN: i64 = 2;
 const RENEWALS_PER_FULL_ROUND: usize = 64;
 /// How much each concurrent renewal adds to the time between two rounds. If renewals arrive at
 /// shorter intervals than this, the rounds grow. Otherwise they shrink.
-const INTERVAL_PER_RENEWAL: Duration = Duration::from_millis(1);
+const ROUND_DELAY_PER_RENEWAL: Duration = Duration::from_millis(1);
 /// The longest that a renewal waits for its round. It limits the throughput of a client that renews
 /// its leases one after the other, while other clients renew too.
-const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(4);
+const RENEWAL_ROUND_INTERVAL_MAX: Duration = Duration::from_millis(4);
 /// The memory overhead of each key in a `LeaseTimeToLive` response.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -106,22 +106,22 @@ pub(crate) async fn keep_alive(
 
     let result = loop {
         // The responses that are ready are sent together.
-        let next = match poll_immediate(renewals.next()).await {
+        let next = match poll_immediate(renewals.next_result()).await {
             Some(next) => next,
             None => {
-                renewals.receive_during(outbox.flush()).await;
-                renewals.next().await
+                renewals.buffer_while_awaiting(outbox.flush()).await;
+                renewals.next_result().await
             }
         };
 
         match next {
-            Ok(Some(renewed)) => renewals.receive_during(outbox.push(&renewed)).await,
+            Ok(Some(renewed)) => renewals.buffer_while_awaiting(outbox.push(&renewed)).await,
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),
         }
     };
 
-    renewals.receive_during(outbox.flush()).await;
+    renewals.buffer_while_awaiting(outbox.flush()).await;
     result
 }
 
@@ -150,7 +150,7 @@ struct RenewalRound {
 impl RenewalRounds {
     /// Waits until the round of a renewal starts. The renewal counts as in progress until the
     /// result is dropped.
-    async fn wait_for_round(&self) -> Arc<()> {
+    async fn wait_for_renewal_round(&self) -> Arc<()> {
         let others = Arc::strong_count(&self.in_progress) - 1;
         let in_progress = self.in_progress.clone();
 
@@ -170,7 +170,7 @@ impl RenewalRounds {
             // this renewal arrived.
             let concurrent = others.max(newest.renewal_count.saturating_sub(1));
             let factor = u32::try_from(concurrent).unwrap_or(u32::MAX);
-            let interval = ROUND_INTERVAL_MAX.min(INTERVAL_PER_RENEWAL * factor);
+            let interval = RENEWAL_ROUND_INTERVAL_MAX.min(ROUND_DELAY_PER_RENEWAL * factor);
             let earliest = newest.start.map_or(now, |started| started + interval);
             *newest = RenewalRound {
                 start: Some(earliest.max(now)),
@@ -191,7 +191,7 @@ impl RenewalRounds {
 /// needs a separate read of the store.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
-    let _in_progress = call.front_end.renewal_rounds.wait_for_round().await;
+    let _in_progress = call.front_end.renewal_rounds.wait_for_renewal_round().await;
 
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
@@ -240,7 +240,7 @@ pub(crate) async fn time_to_live(
         if request.keys {
             let sizes = info.keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES);
             bytes += sizes.sum::<usize>();
-            if bytes > IN_MEMORY_BYTES_MAX {
+            if bytes > IN_MEMORY_RESULT_BYTES_MAX {
                 return Err(READ_TOO_LARGE);
             }
             keys.extend(info.keys);
@@ -286,14 +286,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_concurrent_renewals_wait_for_a_round() {
+    async fn only_concurrent_lease_renewals_are_delayed_for_batching() {
         let rounds = RenewalRounds::default();
         for _ in 0..1000 {
-            assert!(poll_immediate(rounds.wait_for_round()).await.is_some());
+            assert!(
+                poll_immediate(rounds.wait_for_renewal_round())
+                    .await
+                    .is_some()
+            );
         }
 
-        let _in_progress = rounds.wait_for_round().await;
-        assert!(poll_immediate(rounds.wait_for_round()).await.is_none());
+        let _in_progress = rounds.wait_for_renewal_round().await;
+        assert!(
+            poll_immediate(rounds.wait_for_renewal_round())
+                .await
+                .is_none()
+        );
     }
 
     #[test]
@@ -307,19 +315,19 @@ mod tests {
             now += Duration::from_micros(500);
             let ended = starts.partition_point(|&start| start + ROUND_TRIP <= now);
             let start = rounds.join_round(now, starts.len() - ended).unwrap_or(now);
-            assert!(start <= now + ROUND_INTERVAL_MAX);
+            assert!(start <= now + RENEWAL_ROUND_INTERVAL_MAX);
             starts.push(start);
         }
         starts.dedup();
         assert!(starts.len() < 270, "{} rounds in a second", starts.len());
 
-        now += 2 * ROUND_INTERVAL_MAX;
+        now += 2 * RENEWAL_ROUND_INTERVAL_MAX;
         assert_eq!(rounds.join_round(now, 0), None);
         assert_eq!(rounds.join_round(now + ROUND_TRIP, 0), None);
     }
 
     #[test]
-    fn full_renewal_round_starts_at_once() {
+    fn full_batch_of_lease_renewals_is_sent_at_once() {
         let rounds = RenewalRounds::default();
         let now = Instant::now();
         rounds.join_round(now, 0);

@@ -21,15 +21,15 @@ mod error;
 mod json_gateway;
 mod json_request;
 mod json_response;
-mod kv_writes;
 mod lease;
 mod locks_and_elections;
 mod maintenance;
 mod members;
 mod memory_budgets;
-mod methods;
+mod method_dispatch;
 mod password;
 pub mod proto;
+mod put_delete_compact;
 mod range;
 mod range_encoding;
 mod request_batches;
@@ -40,7 +40,7 @@ mod stream_pipeline;
 mod streaming_calls;
 mod transaction;
 mod unary_calls;
-mod users;
+mod users_and_roles;
 mod watch;
 mod watch_events;
 mod watch_feeds;
@@ -72,7 +72,9 @@ use error::{
     CATCHING_UP, INVALID_TOKEN, REMOVED, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS,
     USER_NAME_EMPTY,
 };
-use memory_budgets::{ConnectionAccounts, MessageMemory, OPEN_REQUEST_BYTES, OPEN_STREAM_BYTES};
+use memory_budgets::{
+    ConnectionAccounts, MessageMemory, OPEN_REQUEST_MEMORY_BYTES, OPEN_STREAM_MEMORY_BYTES,
+};
 use proto::etcdserverpb::ResponseHeader;
 use range::ReadMode;
 use request_body::RequestReader;
@@ -84,7 +86,7 @@ pub use connection_fairness::{ConnectionGroups, ConnectionSlot, FairIo};
 pub use memory_budgets::EtcdBudgets;
 pub use request_batches::{BatchExecutor, BufferedSocket, RequestBatches};
 pub use response_body::{Body, GRPC_PREFIX_BYTES, encode_grpc_message};
-pub use users::permission_to_grant;
+pub use users_and_roles::permission_to_grant;
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -97,7 +99,7 @@ const VERSION: &str = "3.7.0";
 /// limit keeps the writes of other connections from queueing behind all of them.
 const LARGE_REQUESTS_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of concurrent reads that assemble a response from several pages.
-const LARGE_READS_MAX: usize = 4;
+const CONCURRENT_LARGE_READS_MAX: usize = 4;
 /// The gRPC method that issues a token, and therefore requires none.
 const AUTHENTICATE_METHOD: &str = "etcdserverpb.Auth/Authenticate";
 /// The gRPC method that tells a client whether it needs a token, and therefore requires none.
@@ -138,7 +140,7 @@ async fn respond_without_decoding(
     if head.version == Version::HTTP_2 && !response.body().is_end_stream() {
         return response;
     }
-    response.map(|body| body.keeping_request(request))
+    response.map(|body| body.keep_request_alive(request))
 }
 
 /// A callback that makes the node free the disk space of all history that is compacted as of a log
@@ -201,8 +203,8 @@ pub struct ClientConnection {
     /// Held by the connection's only large read that waits in the node's queue, so that connections
     /// are queued fairly.
     large_read_queue_lock: tokio::sync::Mutex<()>,
-    /// The slots for pipelined requests of all streams, [`stream_pipeline::IN_FLIGHT_MAX`] in
-    /// total.
+    /// The slots for pipelined requests of all streams, [`stream_pipeline::PIPELINED_REQUESTS_MAX`]
+    /// in total.
     pipeline_slots: Arc<Semaphore>,
     /// The user of the client certificate, computed on first use.
     cached_certificate_user: OnceLock<Option<(String, Caller)>>,
@@ -229,7 +231,7 @@ impl ClientConnection {
             memory_accounts: ConnectionAccounts::new(budgets),
             large_request_permits: Semaphore::new(LARGE_REQUESTS_BYTES_MAX),
             large_read_queue_lock: tokio::sync::Mutex::new(()),
-            pipeline_slots: Arc::new(Semaphore::new(stream_pipeline::IN_FLIGHT_MAX)),
+            pipeline_slots: Arc::new(Semaphore::new(stream_pipeline::PIPELINED_REQUESTS_MAX)),
             cached_certificate_user: OnceLock::new(),
             is_authenticated,
             group,
@@ -256,7 +258,7 @@ impl ClientConnection {
     /// exhausted.
     pub fn try_reserve_unauthenticated_request(&self) -> Option<Permit> {
         let account = self.memory_accounts.requests.for_user(UNAUTHENTICATED_USER);
-        account.try_take(OPEN_REQUEST_BYTES)
+        account.try_take(OPEN_REQUEST_MEMORY_BYTES)
     }
 
     /// Waits until the client has stopped reading a large message. `written` is from
@@ -317,9 +319,9 @@ impl FrontEnd {
             defragment,
             highest_sent_term: AtomicU64::new(0),
             highest_sent_revision: AtomicU64::new(0),
-            large_read_permits: Semaphore::new(LARGE_READS_MAX),
+            large_read_permits: Semaphore::new(CONCURRENT_LARGE_READS_MAX),
             renewal_rounds: lease::RenewalRounds::default(),
-            feed_sharing_permits: Arc::new(Semaphore::new(watch_feeds::SHARING_WATCHES_MAX)),
+            feed_sharing_permits: Arc::new(Semaphore::new(watch_feeds::FEED_SHARING_WATCHES_MAX)),
             password_hashing: password::PasswordHashing::new(),
             users_synced_at: tokio::sync::Mutex::new(None),
             access_change_lock: tokio::sync::Mutex::new(()),
@@ -368,14 +370,14 @@ impl FrontEnd {
 
         let account = memory.account().clone();
         let mut requests = RequestReader::new(body, format.clone(), account, call.user.clone());
-        requests.is_long_lived = methods::is_long_lived(method);
+        requests.is_long_lived = method_dispatch::is_long_lived(method);
         // These methods need no authentication, so their requests must not take much memory.
         if method == AUTHENTICATE_METHOD || method == AUTH_STATUS_METHOD {
             requests.limit_to_small_messages();
         }
 
         let has_token = matches!(call.user.identity, Identity::Token(_));
-        let response = methods::dispatch(call, method, requests);
+        let response = method_dispatch::dispatch(call, method, requests);
         Either::Right(async move {
             format.response(match response.await {
                 Ok(response) => Ok((response, memory)),
@@ -445,7 +447,7 @@ impl FrontEnd {
             return Err(text_response(StatusCode::METHOD_NOT_ALLOWED, reason));
         }
 
-        match self.admit(method, headers, connection) {
+        match self.admit_request(method, headers, connection) {
             Ok((call, memory)) => Ok(AdmittedRequest {
                 method,
                 format,
@@ -457,7 +459,7 @@ impl FrontEnd {
     }
 
     /// Authenticates the sender of a request, and reserves the memory for the open request.
-    fn admit(
+    fn admit_request(
         self: Arc<Self>,
         method: &str,
         headers: &HeaderMap,
@@ -472,15 +474,15 @@ impl FrontEnd {
 
         let call = self.new_call(&sender, headers, connection)?;
         let accounts = &connection.memory_accounts;
-        let memory = if methods::is_long_lived(method) {
+        let memory = if method_dispatch::is_long_lived(method) {
             let memory = call
                 .sender_account(&accounts.streams)
-                .try_take(OPEN_STREAM_BYTES);
+                .try_take(OPEN_STREAM_MEMORY_BYTES);
             memory.ok_or(STREAM_OVERLOADED)?
         } else {
             let memory = call
                 .sender_account(&accounts.requests)
-                .try_take(OPEN_REQUEST_BYTES);
+                .try_take(OPEN_REQUEST_MEMORY_BYTES);
             memory.ok_or(TOO_MANY_REQUESTS)?
         };
         Ok((call, memory))
@@ -508,7 +510,7 @@ impl FrontEnd {
                 Ok(None)
             }
             Err(rejection) if rejection == CATCHING_UP => {
-                Err(methods::retry_elsewhere_error(method, rejection))
+                Err(method_dispatch::retry_elsewhere_error(method, rejection))
             }
             Err(rejection) => Err(rejection),
         }
@@ -604,7 +606,7 @@ impl Call {
     /// A revision that the store has reached, as far as this node knows without waiting.
     async fn known_revision(&self) -> Revision {
         let sent_revision = self.front_end.highest_sent_revision.load(Ordering::Relaxed);
-        if self.readability() != ReadAvailability::Readable {
+        if self.read_availability() != ReadAvailability::Readable {
             return sent_revision;
         }
 
@@ -707,7 +709,7 @@ impl Call {
     }
 
     /// Returns whether this node serves stale reads and streams from its local state.
-    fn readability(&self) -> ReadAvailability {
+    fn read_availability(&self) -> ReadAvailability {
         *self.front_end.readability.borrow()
     }
 

@@ -55,13 +55,13 @@ use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
     NO_SUCH_LEASE, REMOVED, SHARED_LOCK_KEY_DELETED, STOPPING, Status, TIMED_OUT, UNEXPECTED_REPLY,
 };
-use crate::kv_writes::{clamp_to_unsigned, to_etcd_key_value};
 use crate::lease::grant_lease;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use crate::put_delete_compact::{clamp_to_unsigned, to_etcd_key_value};
 use crate::{Call, RequestReader, ResponseSender};
 
 /// The time to live of the lease that is granted to a client that brings none.
@@ -112,18 +112,18 @@ impl QueuedKey {
         &mut self,
         renewals: watch::Receiver<LeaseRenewal>,
     ) -> Result<(), Status> {
-        self.wait_until_first(renewals.clone()).await?;
+        self.wait_until_first_in_queue(renewals.clone()).await?;
         if self.contender.position().is_rewritten() {
-            self.rewrite().await?;
+            self.rewrite_key().await?;
             // Check again, because the lease may have expired while the reply was on its way.
-            self.wait_until_first(renewals).await?;
+            self.wait_until_first_in_queue(renewals).await?;
         }
         Ok(())
     }
 
     /// Writes the queue key again, so that no call that entered the queue earlier can delete it in
     /// its cleanup (rule 3).
-    async fn rewrite(&self) -> Result<(), Status> {
+    async fn rewrite_key(&self) -> Result<(), Status> {
         let own = self.own_key_value();
         let is_same_key = Condition::create_revision(own.key.clone(), own.create_revision);
         let put = Step::Put(lock_queue::rewrite_put(&own.key, own.lease));
@@ -140,7 +140,7 @@ impl QueuedKey {
     }
 
     /// Waits until all keys before this key are deleted.
-    async fn wait_until_first(
+    async fn wait_until_first_in_queue(
         &mut self,
         mut renewals: watch::Receiver<LeaseRenewal>,
     ) -> Result<(), Status> {
@@ -346,7 +346,7 @@ pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
         return Err(KEY_NOT_PROVIDED);
     }
 
-    let header = release(&call, &request.key, Vec::new()).await?;
+    let header = delete_queue_key(&call, &request.key, Vec::new()).await?;
     Ok(UnlockResponse {
         header: call.response_header(&header, header.revision),
     })
@@ -354,7 +354,11 @@ pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
 
 /// Deletes the key of a lock or an election if the conditions hold. Never deletes a version of the
 /// key that is written after the call has ended.
-async fn release(call: &Call, key: &Bytes, conditions: Vec<Condition>) -> Result<Header, Status> {
+async fn delete_queue_key(
+    call: &Call,
+    key: &Bytes,
+    conditions: Vec<Condition>,
+) -> Result<Header, Status> {
     let mut known_revision = call.known_revision().await;
     loop {
         let is_not_rewritten = Condition::new(
@@ -471,7 +475,7 @@ pub(crate) async fn proclaim(
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
     // As in etcd, resigning is no error if the client does not lead any more.
-    let header = release(&call, &leader.key, still_leader_conditions(&leader)?).await?;
+    let header = delete_queue_key(&call, &leader.key, still_leader_conditions(&leader)?).await?;
     Ok(ResignResponse {
         header: call.response_header(&header, header.revision),
     })
@@ -578,7 +582,7 @@ mod tests {
             valid_until: Some(Instant::now() + Duration::from_secs(remaining_seconds)),
             revision: renewed_at,
         });
-        let reached = poll_immediate(first_key().wait_until_first(renewals)).await;
+        let reached = poll_immediate(first_key().wait_until_first_in_queue(renewals)).await;
         matches!(reached, Some(Ok(())))
     }
 

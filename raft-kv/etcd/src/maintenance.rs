@@ -24,7 +24,6 @@ use crate::error::{
     NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, REMOVED, STOPPING, Status,
     TRANSFER_TIMED_OUT, UNEXPECTED_REPLY,
 };
-use crate::kv_writes::{clamp_to_unsigned, to_etcd_key_value};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{
@@ -35,6 +34,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
+use crate::put_delete_compact::{clamp_to_unsigned, to_etcd_key_value};
 use crate::range::{RangePages, ReadMode};
 use crate::response_body::ResponseMessages;
 use crate::{Call, ResponseSender, VERSION, spawn_stream};
@@ -98,7 +98,7 @@ pub(crate) async fn wait_until_readable_or_stuck(call: &Call) -> Result<(), Stat
 
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     wait_until_readable_or_stuck(&call).await?;
-    let is_behind = call.readability() == ReadAvailability::CatchingUp;
+    let is_behind = call.read_availability() == ReadAvailability::CatchingUp;
     let (header, status) = local_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
 
@@ -253,7 +253,7 @@ pub(crate) async fn hash_keys(
         _ => -1,
     };
 
-    let (header, _) = pages.reply_with(Vec::new());
+    let (header, _) = pages.build_reply(Vec::new());
     Ok(HashKvResponse {
         header: call.response_header(&header, header.revision),
         hash,

@@ -9,15 +9,15 @@ use raft_node_budget::{Account, Budget, Budgets, Permit};
 use tokio::time::sleep;
 
 /// About how much memory an open request takes, with a small message and a small response.
-pub(crate) const OPEN_REQUEST_BYTES: usize = 8 << 10;
+pub(crate) const OPEN_REQUEST_MEMORY_BYTES: usize = 8 << 10;
 /// About how much memory an open stream takes, with its task and one watch.
-pub(crate) const OPEN_STREAM_BYTES: usize = 28 << 10;
+pub(crate) const OPEN_STREAM_MEMORY_BYTES: usize = 28 << 10;
 
 /// How often a connection is checked for a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The bytes that a client must read between two checks to count as slow, and not as stalled.
 /// HTTP/2 pings alone are much less.
-const PROGRESS_BYTES_MIN: u64 = 16 << 10;
+const READ_BYTES_PER_STALL_CHECK_MIN: u64 = 16 << 10;
 
 /// The node-wide memory budgets of the etcd API.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct ConnectionAccounts {
     pub(crate) requests: Account,
     pub(crate) replies: Account,
     pub(crate) streams: Account,
-    pub(crate) unread: Arc<UnreadCounter>,
+    pub(crate) unread: Arc<UnreadMessageCounter>,
 }
 
 impl ConnectionAccounts {
@@ -59,12 +59,12 @@ impl ConnectionAccounts {
 
 /// Counts the large messages of a connection, to notice when its client has stalled.
 #[derive(Debug, Default)]
-pub(crate) struct UnreadCounter {
+pub(crate) struct UnreadMessageCounter {
     queued_count: AtomicU64,
     finished_count: AtomicU64,
 }
 
-impl UnreadCounter {
+impl UnreadMessageCounter {
     /// Waits until the client has stalled: a large message stayed unread from one check to the
     /// next, and the client read almost nothing. `written` counts the bytes written to the socket.
     pub(crate) async fn wait_until_stalled(&self, written: &AtomicU64) {
@@ -77,7 +77,8 @@ impl UnreadCounter {
             sleep(STALL_CHECK_INTERVAL).await;
 
             let is_waiting = queued > finished && self.finished_count.load(Relaxed) == finished;
-            if is_waiting && written.load(Relaxed) - written_before < PROGRESS_BYTES_MIN {
+            if is_waiting && written.load(Relaxed) - written_before < READ_BYTES_PER_STALL_CHECK_MIN
+            {
                 return;
             }
         }
@@ -85,9 +86,9 @@ impl UnreadCounter {
 }
 
 /// A guard that counts a large message as unread until it is dropped.
-pub(crate) struct UnreadGuard(Arc<UnreadCounter>);
+pub(crate) struct UnreadMessageGuard(Arc<UnreadMessageCounter>);
 
-impl Drop for UnreadGuard {
+impl Drop for UnreadMessageGuard {
     fn drop(&mut self) {
         self.0.finished_count.fetch_add(1, Relaxed);
     }
@@ -97,7 +98,7 @@ impl Drop for UnreadGuard {
 #[derive(Clone)]
 pub(crate) struct MessageMemory {
     pub(crate) account: Account,
-    pub(crate) unread: Arc<UnreadCounter>,
+    pub(crate) unread: Arc<UnreadMessageCounter>,
 }
 
 impl MessageMemory {
@@ -114,16 +115,16 @@ impl MessageMemory {
     }
 
     /// Counts a large message as unread, without reserving memory for it.
-    pub(crate) fn count_unread(&self) -> UnreadGuard {
+    pub(crate) fn count_unread(&self) -> UnreadMessageGuard {
         self.unread.queued_count.fetch_add(1, Relaxed);
-        UnreadGuard(self.unread.clone())
+        UnreadMessageGuard(self.unread.clone())
     }
 }
 
 /// The memory reserved for a large message.
 pub(crate) struct Reservation {
     permit: Permit,
-    unread: Arc<UnreadCounter>,
+    unread: Arc<UnreadMessageCounter>,
 }
 
 impl Reservation {
@@ -134,7 +135,7 @@ impl Reservation {
     /// Attaches the reservation to a message, so that it lasts until the whole message is sent.
     pub(crate) fn attach_to(self, message: Bytes) -> Bytes {
         self.unread.queued_count.fetch_add(1, Relaxed);
-        with_guard(message, (self.permit, UnreadGuard(self.unread)))
+        with_guard(message, (self.permit, UnreadMessageGuard(self.unread)))
     }
 }
 
@@ -166,7 +167,7 @@ pub(crate) mod tests {
     }
 
     /// Whether a client that reads `rate` bytes per second is detected as stalled.
-    async fn stalls(memory: &MessageMemory, rate: u64) -> bool {
+    async fn is_detected_as_stalled(memory: &MessageMemory, rate: u64) -> bool {
         let written = AtomicU64::new(0);
         let reading = async {
             loop {
@@ -187,19 +188,22 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_stalls_only_if_it_barely_reads_a_large_message() {
         let memory = reply_memory();
-        assert!(!stalls(&memory, 0).await, "an idle client has not stalled");
+        assert!(
+            !is_detected_as_stalled(&memory, 0).await,
+            "an idle client has not stalled"
+        );
 
         let message = memory.reserve(1 << 20).await.attach_to(Bytes::new());
         assert!(
-            !stalls(&memory, 1000).await,
+            !is_detected_as_stalled(&memory, 1000).await,
             "a slow client has not stalled"
         );
         assert!(
-            stalls(&memory, 17).await,
+            is_detected_as_stalled(&memory, 17).await,
             "a client that only reads pings has stalled"
         );
 
         drop(message);
-        assert!(!stalls(&memory, 0).await);
+        assert!(!is_detected_as_stalled(&memory, 0).await);
     }
 }

@@ -61,7 +61,7 @@ pub(crate) async fn new_token(
 
 /// Verifies a user's password, and returns the token. None if the password is wrong, or the user
 /// has none.
-pub(crate) async fn verify(
+pub(crate) async fn verify_password(
     call: &Call,
     user: String,
     password: String,

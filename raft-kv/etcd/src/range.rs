@@ -21,19 +21,19 @@ use crate::error::{
     COMPACTED, COMPACTED_DURING_READ, MESSAGE_TOO_LARGE, RANGE_STREAM_FILTER_UNSUPPORTED,
     RANGE_STREAM_SORT_UNSUPPORTED, READ_TOO_LARGE, Status,
 };
-use crate::kv_writes::{range_response, to_etcd_key_value, to_query};
 use crate::memory_budgets::Reservation;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use crate::put_delete_compact::{range_response, to_etcd_key_value, to_query};
 use crate::response_body::{
-    GRPC_PREFIX_BYTES, MessageChunks, ResponseMessages, encode_first_part, encode_grpc_message,
-    put_grpc_message, strip_grpc_prefix,
+    GRPC_PREFIX_BYTES, MessageChunks, ResponseMessages, encode_first_message_part,
+    encode_grpc_message, put_grpc_message, strip_grpc_prefix,
 };
 use crate::unary_calls::{UnaryResponse, attach_reservation};
 use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
 /// The limit on a response that has to be in memory as a whole, in bytes of keys and values.
-pub(crate) const IN_MEMORY_BYTES_MAX: usize = 64 << 20;
+pub(crate) const IN_MEMORY_RESULT_BYTES_MAX: usize = 64 << 20;
 /// The largest `Range` response in key order that is buffered. Larger ones are sent page by page.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
@@ -90,7 +90,7 @@ impl ReadMode {
     ) -> Result<(Header, R::Reply), ReadError> {
         // Until this node has caught up, read linearizably: another follower may be behind what
         // this node had served before its restart.
-        if call.readability() != ReadAvailability::Readable {
+        if call.read_availability() != ReadAvailability::Readable {
             tokio::select! {
                 result = read(&call.client, query.clone(), false) => return result,
                 Ok(()) = call.wait_until_readable() => {}
@@ -261,7 +261,7 @@ impl RangePages {
     }
 
     /// Builds the reply from these keys, after all pages are read.
-    pub(crate) fn reply_with(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
+    pub(crate) fn build_reply(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
         let (header, count) = self.first_header_and_count.unwrap_or_default();
         let more = self.has_more;
         (header, QueryReply { kvs, count, more })
@@ -332,7 +332,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<RangeResu
 async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeResult, Status> {
     let result = match query.sort_by {
         SortBy::Key => try_sort_and_filter_in_store(&call, &query, mode).await?,
-        _ => Some(read_all(&call, &query, mode).await?),
+        _ => Some(read_whole_result(&call, &query, mode).await?),
     };
 
     match result {
@@ -348,7 +348,7 @@ async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeRes
 async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeResult, Status> {
     let (mut kvs, permit) = pages.first_page(&call).await?;
     if pages.is_complete() {
-        return Ok(buffered_result(&call, pages.reply_with(kvs)));
+        return Ok(buffered_result(&call, pages.build_reply(kvs)));
     }
 
     let mut bytes = response_without_header(kvs.clone()).encoded_len();
@@ -360,7 +360,7 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
     }
 
     if bytes <= BUFFERED_RESPONSE_BYTES_MAX {
-        return Ok(buffered_result(&call, pages.reply_with(kvs)));
+        return Ok(buffered_result(&call, pages.build_reply(kvs)));
     }
     drop((kvs, permit));
 
@@ -375,9 +375,9 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
 
-    let result = response_with_header(&call, pages.reply_with(Vec::new()));
+    let result = response_with_header(&call, pages.build_reply(Vec::new()));
     // Encode the header and the count first. The pages follow as further fields of that message.
-    let first = encode_first_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
+    let first = encode_first_message_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
     let memory = call.reply_memory();
     let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
         send_pages(
@@ -424,21 +424,21 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Ra
     if query.sort_by != SortBy::Key {
         return Ok(split_into_stream_messages(
             &call,
-            read_all(&call, &query, mode).await?,
+            read_whole_result(&call, &query, mode).await?,
         ));
     }
 
     let mut pages = RangePages::new(query, mode);
     let kvs = pages.next_page(&call).await?.unwrap_or_default();
     if pages.is_complete() {
-        return Ok(split_into_stream_messages(&call, pages.reply_with(kvs)));
+        return Ok(split_into_stream_messages(&call, pages.build_reply(kvs)));
     }
 
     let memory = call.reply_memory();
     let messages = spawn_stream(call, memory, 1, move |call, replies| async move {
         let page_message = |kvs| stream_message(response_without_header(kvs));
         send_pages(&call, &mut pages, &replies, page_message, |encoded| encoded).await?;
-        let last = response_with_header(&call, pages.reply_with(Vec::new()));
+        let last = response_with_header(&call, pages.build_reply(Vec::new()));
         replies.send(&stream_message(last)).await;
         Ok(())
     });
@@ -494,8 +494,8 @@ async fn send_pages<M: Message>(
     }
 }
 
-/// Reads the whole result of a query into memory, up to [`IN_MEMORY_BYTES_MAX`].
-pub(crate) async fn read_all(
+/// Reads the whole result of a query into memory, up to [`IN_MEMORY_RESULT_BYTES_MAX`].
+pub(crate) async fn read_whole_result(
     call: &Call,
     query: &Query,
     mode: ReadMode,
@@ -518,13 +518,13 @@ pub(crate) async fn read_all(
     let mut bytes = key_value_bytes(&kvs);
     while let Some(page) = pages.next_page(call).await.map_err(map_error)? {
         bytes += key_value_bytes(&page);
-        if bytes > IN_MEMORY_BYTES_MAX {
+        if bytes > IN_MEMORY_RESULT_BYTES_MAX {
             return Err(READ_TOO_LARGE);
         }
         kvs.extend(page);
     }
 
-    let (header, mut reply) = pages.reply_with(kvs);
+    let (header, mut reply) = pages.build_reply(kvs);
     if sorts {
         query.sort_and_limit(&mut reply);
     }

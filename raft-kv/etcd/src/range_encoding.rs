@@ -19,7 +19,7 @@ pub(crate) fn encode_range_response(mut response: RangeResponse, length: usize) 
     put_grpc_message(&mut out, &response, length);
 
     for kv in &kvs {
-        put_field(
+        put_tag_and_varint(
             &mut out,
             KVS_FIELD,
             WireType::LengthDelimited,
@@ -47,20 +47,20 @@ fn put_key_value(out: &mut Vec<u8>, kv: &KeyValue) {
 #[inline]
 fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
-        put_field(out, field, WireType::LengthDelimited, bytes.len() as u64);
+        put_tag_and_varint(out, field, WireType::LengthDelimited, bytes.len() as u64);
         out.extend_from_slice(bytes);
     }
 }
 
 fn put_number(out: &mut Vec<u8>, field: u8, number: i64) {
     if number != 0 {
-        put_field(out, field, WireType::Varint, number.cast_unsigned());
+        put_tag_and_varint(out, field, WireType::Varint, number.cast_unsigned());
     }
 }
 
 /// Appends the tag of a field whose number is below 16, and a varint: its value or its length.
 #[inline]
-fn put_field(out: &mut Vec<u8>, field: u8, wire_type: WireType, mut number: u64) {
+fn put_tag_and_varint(out: &mut Vec<u8>, field: u8, wire_type: WireType, mut number: u64) {
     out.push(field << 3 | wire_type as u8);
     while number >= 0x80 {
         out.push(number as u8 | 0x80);

@@ -60,7 +60,7 @@ pub(crate) struct RequestReader {
     unary_message_bytes: usize,
     /// Whether the body is read as a stream of messages.
     is_stream: bool,
-    /// An error from [`receive_during`](Self::receive_during), to report after the buffered
+    /// An error from [`buffer_while_awaiting`](Self::buffer_while_awaiting), to report after the buffered
     /// messages.
     deferred_error: Option<Status>,
 }
@@ -123,7 +123,7 @@ impl RequestReader {
         if !self.is_ended {
             // Limit the wait for the rest, or a slow client would keep its memory from other
             // clients.
-            let arrival = Box::pin(timeout(RECEIVE_TIMEOUT, self.receive_all()));
+            let arrival = Box::pin(timeout(RECEIVE_TIMEOUT, self.receive_whole_body()));
             arrival.await.map_err(|_| TIMED_OUT)??;
         }
 
@@ -163,10 +163,12 @@ impl RequestReader {
     }
 
     /// Receives and decodes the next message of a stream. None if the client has sent all of them.
-    pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
+    pub(crate) async fn next_stream_message<R: Message + Default>(
+        &mut self,
+    ) -> Result<Option<R>, Status> {
         // Drain HTTP/2 first, so that newer messages do not wait there while older ones are
         // buffered.
-        self.receive_during(ready(())).await;
+        self.buffer_while_awaiting(ready(())).await;
 
         let mut deadline = Instant::now() + RECEIVE_TIMEOUT;
         loop {
@@ -211,10 +213,10 @@ impl RequestReader {
             }
 
             if is_idle {
-                self.receive().await?;
+                self.receive_frames().await?;
                 deadline = Instant::now() + RECEIVE_TIMEOUT;
             } else {
-                let arrival = timeout_at(deadline, self.receive()).await;
+                let arrival = timeout_at(deadline, self.receive_frames()).await;
                 arrival.map_err(|_| TIMED_OUT)??;
             }
         }
@@ -222,11 +224,11 @@ impl RequestReader {
 
     /// Awaits `other`, and buffers the messages of the stream meanwhile. The body is polled first,
     /// so that it is also read if `other` is ready at once.
-    pub(crate) async fn receive_during<T>(&mut self, other: impl Future<Output = T>) -> T {
+    pub(crate) async fn buffer_while_awaiting<T>(&mut self, other: impl Future<Output = T>) -> T {
         self.is_stream = true;
         let receiving = async {
             while !self.is_ended {
-                if let Err(error) = self.receive().await {
+                if let Err(error) = self.receive_frames().await {
                     // `next` reports the error later, so that the work in progress ends first.
                     self.deferred_error.get_or_insert(error);
                 }
@@ -245,15 +247,15 @@ impl RequestReader {
         discard_body(&mut self.body).await;
     }
 
-    async fn receive_all(&mut self) -> Result<(), Status> {
+    async fn receive_whole_body(&mut self) -> Result<(), Status> {
         while !self.is_ended {
-            self.receive().await?;
+            self.receive_frames().await?;
         }
         Ok(())
     }
 
     /// Waits for the next frame of the body, and buffers all frames that have arrived.
-    async fn receive(&mut self) -> Result<(), Status> {
+    async fn receive_frames(&mut self) -> Result<(), Status> {
         let mut next_frame = Some(self.body.frame().await);
         while let Some(frame) = next_frame {
             self.buffer_frame(frame).await?;

@@ -40,8 +40,8 @@ pub(crate) enum WireFormat {
 /// The messages of a response, encoded for gRPC.
 pub(crate) enum ResponseMessages {
     One(Bytes),
-    /// One large message that is sent in parts. `first` is from [`encode_first_part`], and the
-    /// other parts have no gRPC prefix.
+    /// One large message that is sent in parts. `first` is from [`encode_first_message_part`], and
+    /// the other parts have no gRPC prefix.
     OneInParts {
         first: Bytes,
         rest: EncodedReceiver,
@@ -82,7 +82,7 @@ pub(crate) fn encode_grpc_message_with_length(message: &impl Message, length: us
 
 /// Encodes the gRPC prefix and the first fields of a message, of which `rest_bytes` more will
 /// follow. None if the message is too long for gRPC.
-pub(crate) fn encode_first_part(fields: &impl Message, rest_bytes: usize) -> Option<Bytes> {
+pub(crate) fn encode_first_message_part(fields: &impl Message, rest_bytes: usize) -> Option<Bytes> {
     let length = fields.encoded_len();
     u32::try_from(length + rest_bytes).ok()?;
 
@@ -147,7 +147,7 @@ impl Body {
 
     /// Keeps a request alive until its response is sent. Dropping an HTTP/2 request that has not
     /// arrived completely would cancel the response too.
-    pub(crate) fn keeping_request(self, request: Incoming) -> Self {
+    pub(crate) fn keep_request_alive(self, request: Incoming) -> Self {
         Self {
             _request: Some(request),
             ..self

@@ -17,14 +17,14 @@ use crate::request_body::RequestReader;
 
 /// The most requests that the streams of a connection have in progress, besides one of each stream.
 /// Other connections wait for at most that many.
-pub(crate) const IN_FLIGHT_MAX: usize = 4096;
+pub(crate) const PIPELINED_REQUESTS_MAX: usize = 4096;
 
 /// Executes the requests of one stream concurrently. `start` creates the future for a request.
 pub(crate) struct Pipeline<R, S, F: Future> {
     requests: RequestReader,
     start: S,
     running: FuturesOrdered<F>,
-    /// The connection's slots for requests in progress. See [`IN_FLIGHT_MAX`].
+    /// The connection's slots for requests in progress. See [`PIPELINED_REQUESTS_MAX`].
     connection_slots: Arc<Semaphore>,
     /// The slot and the memory of each running request. None for one that started alone, which the
     /// stream's own reservation covers.
@@ -55,12 +55,16 @@ where
 
     /// Returns the next result. None if the client has sent all of its requests, and has all
     /// results. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<T>, Status> {
+    pub(crate) async fn next_result(&mut self) -> Result<Option<T>, Status> {
         let result = loop {
             self.try_start_waiting_request();
 
             if self.waiting_request.is_some() || self.end_of_requests.is_some() {
-                match self.requests.receive_during(self.running.next()).await {
+                match self
+                    .requests
+                    .buffer_while_awaiting(self.running.next())
+                    .await
+                {
                     Some(result) => break result,
                     None => {
                         return self
@@ -75,7 +79,7 @@ where
             tokio::select! {
                 biased;
                 Some(result) = self.running.next() => break result,
-                request = self.requests.next() => match request {
+                request = self.requests.next_stream_message() => match request {
                     Ok(Some(request)) => self.waiting_request = Some(request),
                     Ok(None) => self.end_of_requests = Some(Ok(())),
                     Err(error) => self.end_of_requests = Some(Err(error)),
@@ -88,8 +92,8 @@ where
     }
 
     /// Awaits `other`, and buffers the requests that arrive meanwhile.
-    pub(crate) async fn receive_during<U>(&mut self, other: impl Future<Output = U>) -> U {
-        self.requests.receive_during(other).await
+    pub(crate) async fn buffer_while_awaiting<U>(&mut self, other: impl Future<Output = U>) -> U {
+        self.requests.buffer_while_awaiting(other).await
     }
 
     fn try_start_waiting_request(&mut self) {
@@ -99,7 +103,9 @@ where
 
         let is_first = self.running.is_empty();
         let mut reservation = None;
-        if !is_first && let Some(slot) = take_slot(&self.connection_slots, self.running.len()) {
+        if !is_first
+            && let Some(slot) = try_take_request_slot(&self.connection_slots, self.running.len())
+        {
             let bytes = size_of::<F>() + request.encoded_len();
             reservation = Some(slot).zip(self.requests.account().try_take(bytes));
         }
@@ -114,9 +120,12 @@ where
 }
 
 /// Takes a slot of a connection, for a stream that has `running` requests in progress.
-fn take_slot(connection_slots: &Arc<Semaphore>, running: usize) -> Option<OwnedSemaphorePermit> {
+fn try_take_request_slot(
+    connection_slots: &Arc<Semaphore>,
+    running: usize,
+) -> Option<OwnedSemaphorePermit> {
     // A stream whose client does not read keeps its slots, so it must leave some for others.
-    if running >= IN_FLIGHT_MAX / 2 {
+    if running >= PIPELINED_REQUESTS_MAX / 2 {
         return None;
     }
     connection_slots.clone().try_acquire_owned().ok()
@@ -148,7 +157,7 @@ mod tests {
 
         // The first request of a stream needs no slot.
         let streams = [&busy, &busy, &busy, &bystander].map(|connection| {
-            let take = |running| take_slot(&connection.pipeline_slots, running);
+            let take = |running| try_take_request_slot(&connection.pipeline_slots, running);
             Vec::from_iter((1..10_000).map_while(take))
         });
 

@@ -18,9 +18,6 @@ use crate::error::{
     APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
     TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED_REPLY,
 };
-use crate::kv_writes::{
-    delete_command, put_command, range_response, to_etcd_key_value, to_key_range, to_query,
-};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -28,8 +25,12 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
+use crate::put_delete_compact::{
+    delete_command, put_command, range_response, to_etcd_key_value, to_key_range, to_query,
+};
 use crate::range::{
-    IN_MEMORY_BYTES_MAX, ReadMode, key_value_bytes, make_compaction_retryable, read_all,
+    IN_MEMORY_RESULT_BYTES_MAX, ReadMode, key_value_bytes, make_compaction_retryable,
+    read_whole_result,
 };
 
 /// The most comparisons of a transaction, and the most steps in each of its branches.
@@ -45,12 +46,12 @@ pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
     let mut transactions = vec![transaction];
     let mut operation_count = 0;
     while let Some(mut transaction) = transactions.pop() {
-        while let Some((_, mut operation)) = next_field(&mut transaction) {
+        while let Some((_, mut operation)) = take_protobuf_field(&mut transaction) {
             operation_count += 1;
             if operation_count > TOTAL_OPERATIONS_MAX {
                 return Err(TOO_MANY_OPERATIONS);
             }
-            while let Some((field, nested)) = next_field(&mut operation) {
+            while let Some((field, nested)) = take_protobuf_field(&mut operation) {
                 // Field 4 of a step is `request_txn`. In a comparison, field 4 is a number.
                 if field == 4 {
                     transactions.push(nested);
@@ -63,7 +64,7 @@ pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
 
 /// Consumes the first field of a protobuf message. Returns its number and, if it is
 /// length-delimited, its bytes. None at the end, or if the field is malformed.
-fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+fn take_protobuf_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (field, wire_type) = decode_key(message).ok()?;
     let length = match wire_type {
         WireType::LengthDelimited => decode_varint(message).ok()?,
@@ -130,10 +131,16 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
             read_result?;
         }
         let defers_all_reads = reads_precede_writes(&transaction, &mut WriteSet::default());
-        return Box::pin(txn_then_read(&call, transaction, mode, defers_all_reads)).await;
+        return Box::pin(txn_with_deferred_reads(
+            &call,
+            transaction,
+            mode,
+            defers_all_reads,
+        ))
+        .await;
     }
 
-    match execute(&call, transaction.clone(), mode).await? {
+    match execute_in_store(&call, transaction.clone(), mode).await? {
         Ok((header, reply)) => Ok(txn_response(
             call.response_header(&header, reply.revision),
             reply,
@@ -143,7 +150,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
         Err(Rejection::ReplyTooLarge | Rejection::TooManyKeys | Rejection::ValuesTooLarge)
             if reads_precede_writes(&transaction, &mut WriteSet::default()) =>
         {
-            Box::pin(txn_then_read(&call, transaction, mode, true)).await
+            Box::pin(txn_with_deferred_reads(&call, transaction, mode, true)).await
         }
         Err(rejection) => Err(rejection.into()),
     }
@@ -151,7 +158,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
 
 /// Lets the store execute or reject a transaction. A read-only transaction is served according to
 /// `mode`, without a log entry.
-async fn execute(
+async fn execute_in_store(
     call: &Call,
     transaction: Transaction,
     mode: ReadMode,
@@ -172,7 +179,7 @@ async fn execute(
 
 /// Executes a transaction without its reads of old revisions, and runs those reads afterwards. With
 /// `defers_all_reads`, the other reads also run afterwards, at the revision before the transaction.
-async fn txn_then_read(
+async fn txn_with_deferred_reads(
     call: &Call,
     transaction: Transaction,
     mode: ReadMode,
@@ -181,7 +188,7 @@ async fn txn_then_read(
     let is_deferred = |query: &Query| defers_all_reads || query.revision != 0;
     let mut without_reads = transaction.clone();
     replace_reads_with_counts(&mut without_reads, &is_deferred);
-    let (header, mut reply) = execute(call, without_reads, mode).await??;
+    let (header, mut reply) = execute_in_store(call, without_reads, mode).await??;
 
     let has_changed = has_changes(&reply.steps);
     // Compute the revision before the transaction, which only creates one if it changes something.
@@ -208,7 +215,7 @@ async fn txn_then_read(
             },
             ..query.clone()
         };
-        *read_result = match read_all(call, &query, mode).await {
+        *read_result = match read_whole_result(call, &query, mode).await {
             Ok((_, read_result)) => read_result,
             // If the writes were applied, return the error that tells the client so.
             Err(_) if has_changed => return Err(too_large),
@@ -216,7 +223,7 @@ async fn txn_then_read(
         };
 
         bytes += key_value_bytes(&read_result.kvs);
-        if bytes > IN_MEMORY_BYTES_MAX {
+        if bytes > IN_MEMORY_RESULT_BYTES_MAX {
             return Err(too_large);
         }
 

@@ -16,7 +16,7 @@ use crate::response_body::{
 use crate::{Call, ResponseFuture};
 
 /// Serves a read-only request, which may be executed again if its response gets no memory.
-pub(crate) fn serve_read<R, A, F>(
+pub(crate) fn serve_retryable_read<R, A, F>(
     call: Call,
     requests: RequestReader,
     method: impl Fn(Call, R) -> F + Send + 'static,
@@ -30,7 +30,7 @@ where
 }
 
 /// Serves a request that must be executed only once.
-pub(crate) fn serve_once<R, A, F>(
+pub(crate) fn serve_without_retry<R, A, F>(
     call: Call,
     requests: RequestReader,
     method: impl Fn(Call, R) -> F + Send + 'static,

@@ -26,9 +26,9 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
-use crate::kv_writes::to_key_range;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::put_delete_compact::to_key_range;
 use crate::stream_outbox::Outbox;
 use crate::stream_pipeline::Pipeline;
 use crate::watch_events::{
@@ -39,7 +39,7 @@ use crate::watch_progress::WatchProgress;
 use crate::{Call, RETRY_PAUSE, RequestReader, ResponseSender};
 
 /// The most feeds that a watch stream serves between two requests of its client.
-const FEEDS_PER_ROUND_MAX: usize = 64;
+const FEEDS_BETWEEN_REQUESTS_MAX: usize = 64;
 
 const PERMISSION_DENIED_REASON: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -75,15 +75,15 @@ pub(crate) async fn watch(
     // ends at that point, and frees its memory.
     while has_requests || !stream.feeds.is_empty() {
         let request = tokio::select! {
-            request = requests.next(), if has_requests => {
+            request = requests.next_result(), if has_requests => {
                 let request = request?;
                 has_requests = request.is_some();
                 request.flatten()
             }
-            _ = ready_receiver.recv_many(&mut ready_feeds, FEEDS_PER_ROUND_MAX) => None,
+            _ = ready_receiver.recv_many(&mut ready_feeds, FEEDS_BETWEEN_REQUESTS_MAX) => None,
         };
         requests
-            .receive_during(stream.serve_round(request, &mut ready_feeds))
+            .buffer_while_awaiting(stream.serve_request_and_feeds(request, &mut ready_feeds))
             .await;
     }
     Ok(())
@@ -121,7 +121,7 @@ async fn prepare_request(
             let selection = WatchSelection::new(&keys, &request);
             let reader = match rejection_reason(&request, &keys, is_allowed) {
                 Some(reason) => Err(reason),
-                None => start_reader(call, &request, &selection, &mut header.revision)
+                None => start_feed_reader(call, &request, &selection, &mut header.revision)
                     .await
                     .map_err(|error| Status::from(error).text.into_owned()),
             };
@@ -167,7 +167,7 @@ fn rejection_reason(
 
 /// Starts a watch of the client library, and waits until a node has accepted it. Advances
 /// `current_revision` if a compaction has passed it meanwhile.
-async fn start_reader(
+async fn start_feed_reader(
     call: &Call,
     request: &WatchCreateRequest,
     selection: &WatchSelection,
@@ -328,7 +328,7 @@ struct WatchStream {
 
 impl WatchStream {
     /// Serves a request and the feeds that have updates, and sends all of their messages.
-    async fn serve_round(
+    async fn serve_request_and_feeds(
         &mut self,
         request: Option<PreparedRequest>,
         ready_feeds: &mut Vec<FeedId>,
@@ -371,7 +371,7 @@ impl WatchStream {
                 }
             }
             WatchAction::ReportProgress => {
-                self.sender.progress.start_request(header.revision);
+                self.sender.progress.start_progress_request(header.revision);
                 self.sender.try_send_progress_response().await;
             }
         }
@@ -446,7 +446,7 @@ impl WatchStream {
         };
         let requested_revision = self.sender.progress.requested_revision();
         let batch = feed.read_batch(&self.sender.call.client, requested_revision);
-        self.send_batch(id, &batch).await;
+        self.send_event_batch(id, &batch).await;
 
         match batch.interruption {
             None if batch.seen_revision.is_some() => self.feeds.share_if_caught_up(id),
@@ -462,7 +462,7 @@ impl WatchStream {
 
     /// Sends whole revisions to the watches of a feed. Watches without events get a progress
     /// notification instead, when one is due.
-    async fn send_batch(&mut self, id: FeedId, batch: &EventBatch) {
+    async fn send_event_batch(&mut self, id: FeedId, batch: &EventBatch) {
         let (Some(feed), Some(seen_revision)) = (self.feeds.get_mut(id), batch.seen_revision)
         else {
             return;
@@ -541,7 +541,7 @@ impl WatchStream {
             sender.outbox.flush().await;
             // Free the memory of this part while the next one arrives.
             drop(part);
-            part = feed.next_part().await?;
+            part = feed.next_revision_part().await?;
         }
 
         feed.seen_revision = revision;

@@ -16,24 +16,24 @@ use raft_kv_client::raw::machine::WatchCursor;
 use raft_kv_client::raw::{open_watch, poll_watch, watch_started};
 use raft_kv_client::{Client, Update, Watch, WatchError};
 
-use crate::kv_writes::to_etcd_key_value;
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, ResponseHeader, WatchCreateRequest,
 };
-use crate::response_body::{SMALL_MESSAGE_BYTES_MAX, encode_first_part};
+use crate::put_delete_compact::to_etcd_key_value;
+use crate::response_body::{SMALL_MESSAGE_BYTES_MAX, encode_first_message_part};
 
 /// The size up to which the events of a revision are buffered for one message. Beyond it, they are
 /// sent as fragments, even to a client that has not asked for fragments.
-const REVISION_BYTES_MAX: usize = 16 << 20;
+const BUFFERED_REVISION_BYTES_MAX: usize = 16 << 20;
 /// The size above which a message is split into fragments, for clients that allow it.
 const FRAGMENT_BYTES_MAX: usize = 3 << 19;
 /// The size up to which revisions share a message. With its other fields, such a message still
 /// needs no memory reservation.
-const COALESCED_BYTES_MAX: usize = SMALL_MESSAGE_BYTES_MAX - 128;
+const COALESCED_EVENTS_BYTES_MAX: usize = SMALL_MESSAGE_BYTES_MAX - 128;
 /// About how many bytes of events a feed reads, before the other feeds are served.
-const BATCH_BYTES: usize = 64 << 10;
+const EVENT_BATCH_BYTES: usize = 64 << 10;
 /// The most bytes that the tag and the length of an event take in a message.
 const EVENT_PREFIX_BYTES: usize = 5;
 
@@ -126,7 +126,7 @@ impl WatchSelection {
         let mut bytes = 0;
         for change in changes {
             bytes += change.bytes;
-            if bytes <= COALESCED_BYTES_MAX
+            if bytes <= COALESCED_EVENTS_BYTES_MAX
                 && let Some(last) = messages.last_mut()
             {
                 last.header = header(change.revision);
@@ -186,7 +186,7 @@ pub(crate) struct EventsResponse {
 impl EventsResponse {
     /// Whether the message is small enough to need no memory reservation.
     pub(crate) fn is_small(&self) -> bool {
-        self.events.iter().map(Message::encoded_len).sum::<usize>() <= COALESCED_BYTES_MAX
+        self.events.iter().map(Message::encoded_len).sum::<usize>() <= COALESCED_EVENTS_BYTES_MAX
     }
 
     /// Encodes the message for gRPC lazily, chunk by chunk. Large values are not copied.
@@ -196,7 +196,7 @@ impl EventsResponse {
             ..*self
         };
         let events_bytes = message::encoded_len_repeated(EVENTS_FIELD, &self.events);
-        let first = encode_first_part(&without_events, events_bytes);
+        let first = encode_first_message_part(&without_events, events_bytes);
 
         let mut encoder = ChunkEncoder::default();
         encoder.put(first.expect("a message of events is shorter than 4 GiB"));
@@ -342,7 +342,7 @@ impl EncodedChange {
         for event in update.events {
             if let Some(event) = selection.to_etcd_event(event, update.revision) {
                 self.bytes += EVENT_PREFIX_BYTES + event.encoded_len();
-                self.events.push(if self.bytes <= BATCH_BYTES {
+                self.events.push(if self.bytes <= EVENT_BATCH_BYTES {
                     SharedEvent::Encoded(event.encode_to_vec().into())
                 } else {
                     SharedEvent::Large(Arc::new(event))
@@ -350,7 +350,7 @@ impl EncodedChange {
             }
         }
 
-        self.is_complete || self.bytes > REVISION_BYTES_MAX
+        self.is_complete || self.bytes > BUFFERED_REVISION_BYTES_MAX
     }
 }
 
@@ -368,7 +368,8 @@ pub(crate) struct EventBatch {
 }
 
 pub(crate) enum BatchInterruption {
-    /// The first part of a revision that is too large to buffer. See [`FeedReader::next_part`].
+    /// The first part of a revision that is too large to buffer. See
+    /// [`FeedReader::next_revision_part`].
     LargeRevision(EncodedChange),
     Ended(WatchError),
 }
@@ -433,7 +434,7 @@ impl FeedReader {
         let mut batch = EventBatch::default();
         let mut bytes = 0;
 
-        while bytes < BATCH_BYTES {
+        while bytes < EVENT_BATCH_BYTES {
             let update = match poll_watch(&mut self.watch, &mut context) {
                 Poll::Ready(Ok(update)) => update,
                 Poll::Ready(Err(error)) => {
@@ -466,7 +467,7 @@ impl FeedReader {
     }
 
     /// Waits for the next part of a large revision.
-    pub(crate) async fn next_part(
+    pub(crate) async fn next_revision_part(
         &mut self,
         selection: &WatchSelection,
     ) -> Result<EncodedChange, WatchError> {
@@ -559,7 +560,7 @@ mod tests {
             let copies = events
                 .iter()
                 .filter(|event| matches!(event, SharedEvent::Encoded(_)));
-            assert!(copies.map(Message::encoded_len).sum::<usize>() <= BATCH_BYTES);
+            assert!(copies.map(Message::encoded_len).sum::<usize>() <= EVENT_BATCH_BYTES);
         }
     }
 

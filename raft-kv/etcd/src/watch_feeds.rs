@@ -27,9 +27,9 @@ use crate::watch_events::{
 
 /// The most watches of a node that may share feeds. Each further watch has its own feed, so the
 /// node's limits on watches apply to it.
-pub(crate) const SHARING_WATCHES_MAX: usize = 50_000;
+pub(crate) const FEED_SHARING_WATCHES_MAX: usize = 50_000;
 /// The revision below which a store counts as new, so that its early progress reports are ignored.
-const NEW_STORE_REVISIONS: Revision = 64;
+const EARLY_PROGRESS_REVISION_MIN: Revision = 64;
 
 /// Identifies a feed within a watch stream. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -46,8 +46,8 @@ pub(crate) struct Watcher {
     wants_progress: bool,
     /// Whether the watch has joined an existing feed.
     has_joined_feed: bool,
-    /// The permit to share a feed, one of [`SHARING_WATCHES_MAX`]. Without it, the watch has its
-    /// own feed.
+    /// The permit to share a feed, one of [`FEED_SHARING_WATCHES_MAX`]. Without it, the watch has
+    /// its own feed.
     sharing_permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -89,7 +89,7 @@ impl Watcher {
         // relative to its history, but etcd's clients do not expect that: Kubernetes' tests would
         // find their cache ahead.
         let idle_time = self.last_sent_at.elapsed();
-        if seen_revision < NEW_STORE_REVISIONS && idle_time < interval / 2 {
+        if seen_revision < EARLY_PROGRESS_REVISION_MIN && idle_time < interval / 2 {
             return false;
         }
 
@@ -150,9 +150,9 @@ impl Feed {
     }
 
     /// Waits for the next part of a large revision. After the last part, the feed is queued again.
-    pub(crate) async fn next_part(&mut self) -> Result<EncodedChange, WatchError> {
+    pub(crate) async fn next_revision_part(&mut self) -> Result<EncodedChange, WatchError> {
         let reader = self.reader.as_mut().expect("the first part was read");
-        let part = reader.next_part(&self.selection).await?;
+        let part = reader.next_revision_part(&self.selection).await?;
         if part.is_complete {
             self.waker.wake_by_ref();
         }
@@ -323,7 +323,7 @@ impl Feeds {
     /// Moves the watches of a feed to the shared feed, unless that is ahead of them. Returns
     /// whether they were moved.
     fn try_join_shared_feed(&mut self, id: FeedId) -> bool {
-        let Some(feed) = self.feeds.get(&id).filter(|feed| may_share(feed)) else {
+        let Some(feed) = self.feeds.get(&id).filter(|feed| is_feed_shareable(feed)) else {
             return false;
         };
         let Some(&shared_id) = self
@@ -353,7 +353,7 @@ impl Feeds {
     /// Makes a feed the shared feed of its selection, if the selection has none.
     fn offer_as_shared_feed(&mut self, id: FeedId) {
         if let Some(feed) = self.feeds.get(&id)
-            && may_share(feed)
+            && is_feed_shareable(feed)
             && !self.shared_feeds.contains_key(&feed.selection)
         {
             self.shared_feeds.insert(feed.selection.clone(), id);
@@ -422,7 +422,7 @@ impl Feeds {
 
 /// Whether a feed may be shared. A watch without a permit is alone in its feed, so checking the
 /// first watch is enough.
-fn may_share(feed: &Feed) -> bool {
+fn is_feed_shareable(feed: &Feed) -> bool {
     let first = feed.watchers.values().next();
     first.is_some_and(|watcher| watcher.sharing_permit.is_some())
 }

@@ -83,7 +83,7 @@ impl WatchProgress {
     }
 
     /// Starts a progress request for `revision`, or for the newest revision sent if that is higher.
-    pub(crate) fn start_request(&mut self, revision: Revision) {
+    pub(crate) fn start_progress_request(&mut self, revision: Revision) {
         let revision = revision.max(self.newest_sent_revision);
         self.lagging_watches = self
             .watches
@@ -111,7 +111,7 @@ impl WatchProgress {
 
         // One watch has sent newer events meanwhile, so the other watches have to catch up with it.
         if self.newest_sent_revision > requested {
-            self.start_request(requested);
+            self.start_progress_request(requested);
             return self.take_response_revision();
         }
 
@@ -140,7 +140,7 @@ mod tests {
     fn progress_response_waits_for_all_watches_and_never_regresses() {
         let mut progress = WatchProgress::new();
         progress.add_watch(1, 2);
-        progress.start_request(5);
+        progress.start_progress_request(5);
         progress.add_watch(2, 3);
         progress.add_watch(3, 3);
         assert_eq!(progress.take_revision_to_request(), Some(5));
@@ -166,7 +166,7 @@ mod tests {
         let mut progress = WatchProgress::new();
         progress.add_watch(1, 10);
         for (revision, expected) in [(1, None), (8, None), (9, Some(9))] {
-            progress.start_request(revision);
+            progress.start_progress_request(revision);
             assert_eq!(progress.take_response_revision(), expected);
         }
     }
@@ -177,7 +177,7 @@ mod tests {
         const WATCHES: i64 = 200_000;
         let mut progress = WatchProgress::new();
         progress.add_watch(0, 1);
-        progress.start_request(5);
+        progress.start_progress_request(5);
 
         for id in 1..WATCHES {
             progress.add_watch(id, 1);

@@ -44,7 +44,7 @@ const PAGE_BYTES: u64 = 4096;
 /// files also limits the memory for their content.
 const COMPRESSION_RATIO_MAX: usize = 8;
 /// A block is stored compressed only if that saves at least its length divided by this.
-const SAVING_MIN_DIVISOR: usize = 8;
+const COMPRESSION_SAVING_MIN_DIVISOR: usize = 8;
 /// How many blocks are written uncompressed after one that did not compress well.
 const COMPRESSION_BACKOFF_BLOCKS: u32 = 15;
 /// The limit on the decompressed length of a block, so that files from other nodes cannot fill the
@@ -125,7 +125,7 @@ impl<'a> BlockWriter<'a> {
         }
     }
 
-    /// Resumes a file at the length that [`pause`](Self::pause) has returned.
+    /// Resumes a file at the length that [`flush_and_pause`](Self::flush_and_pause) has returned.
     pub(super) fn resume_at(self, written_bytes: u64) -> Self {
         Self {
             written_bytes,
@@ -134,7 +134,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     /// Writes all ended blocks, and returns the length of the file so far.
-    pub(super) fn pause(mut self) -> io::Result<u64> {
+    pub(super) fn flush_and_pause(mut self) -> io::Result<u64> {
         self.flush()?;
         Ok(self.written_bytes)
     }
@@ -164,7 +164,9 @@ impl<'a> BlockWriter<'a> {
 
         let mut compressed_length = 0;
         match (self.uncompressed_blocks_left == 0).then(|| lz4_flex::block::compress(&content)) {
-            Some(compressed) if compressed.len() <= length - length / SAVING_MIN_DIVISOR => {
+            Some(compressed)
+                if compressed.len() <= length - length / COMPRESSION_SAVING_MIN_DIVISOR =>
+            {
                 compressed_length = compressed.len();
                 content = compressed;
                 content.resize(
@@ -204,7 +206,7 @@ impl<'a> BlockWriter<'a> {
         self.append_encoded(&(FORMAT_VERSION, table))?;
         let table = self.end_block()?;
         self.write_block(&table.offset.to_le_bytes())?;
-        self.pause()
+        self.flush_and_pause()
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -348,7 +350,10 @@ impl BlockFile {
     }
 
     /// Reads the content of a block in which exactly one bit is wrong, and corrects it.
-    pub(super) fn read_corrected(&self, block: BlockLocation) -> Option<(Vec<u8>, FlippedBit)> {
+    pub(super) fn read_correcting_bit_flip(
+        &self,
+        block: BlockLocation,
+    ) -> Option<(Vec<u8>, FlippedBit)> {
         let mut bytes = self.read_at(block.offset..block.end(), |_| true).ok()?;
         let (content, stored) = bytes.split_last_chunk()?;
         let length = content.len();

@@ -99,7 +99,7 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
                 // files, before the backup file is removed.
                 let (values, mut content) =
                     reader_leaving_values_on_disk(content, offset, *file, data.config.value_memory);
-                machine.store_mut().leave_values_in(values);
+                machine.store_mut().leave_values_in_file(values);
                 machine.restore(last, &mut content)?;
             }
         }

@@ -53,7 +53,7 @@ pub enum Landmark {
 
 impl Landmark {
     /// Encodes the landmark as the kind, number and step of a signpost.
-    fn fields(self) -> (u8, u64, u32) {
+    fn to_signpost_fields(self) -> (u8, u64, u32) {
         match self {
             Self::Id { after } => (1, after.revision, after.step),
             Self::Store { is_checkpoint } => (2, is_checkpoint.into(), 0),
@@ -61,7 +61,7 @@ impl Landmark {
         }
     }
 
-    fn from_fields(kind: u8, number: u64, step: u32) -> Option<Self> {
+    fn from_signpost_fields(kind: u8, number: u64, step: u32) -> Option<Self> {
         let after = ItemId {
             revision: number,
             step,
@@ -195,7 +195,7 @@ impl Landmarks {
     fn encode(&self, block: usize) -> Vec<u8> {
         let found = self.0.get(block).copied().flatten();
         let (offset, (kind, number, step)) = found.map_or((0, (0, 0, 0)), |(offset, landmark)| {
-            (offset, landmark.fields())
+            (offset, landmark.to_signpost_fields())
         });
 
         let mut bytes = vec![kind];
@@ -360,7 +360,8 @@ impl Payload {
             };
             let kind = fields.get_u8();
             let offset = fields.get_u16_le();
-            let landmark = Landmark::from_fields(kind, fields.get_u64_le(), fields.get_u32_le());
+            let landmark =
+                Landmark::from_signpost_fields(kind, fields.get_u64_le(), fields.get_u32_le());
 
             let offset = block * BLOCK_BYTES + usize::from(offset);
             self.landmarks

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use raft_core::Incarnation;
 use raft_kv_store::ItemIds;
 use raft_log::{Files, OsFiles};
-use raft_node_disk::verify::BackendFindings;
+use raft_node_disk::offline_verification::BackendFindings;
 use raft_node_protocol::FileKind;
 use raft_node_replica::Corruption;
 

@@ -241,12 +241,12 @@ impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<
         })
     }
 
-    fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>) {
+    fn keep_snapshots_readable(&mut self, snapshots: &BTreeSet<SnapshotFile>) {
         self.held_files.retain(|file, _| snapshots.contains(file));
         for &file in snapshots {
             self.held_files
                 .entry(file)
-                .or_insert_with(|| self.data.catalog.hold_files());
+                .or_insert_with(|| self.data.catalog.keep_files_readable());
         }
     }
 
@@ -278,7 +278,7 @@ pub fn take_snapshot<F: Files>(
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<FinishedSnapshot> {
     let last = head.snapshot.last;
-    let required = data.catalog.required_form(last.index);
+    let required = data.catalog.required_snapshot_form(last.index);
     let plan = data.plan_checkpoint(image.store(), garbage, required)?;
     let form = required.unwrap_or(match plan {
         Some(_) => SnapshotForm::Checkpoint,

@@ -25,13 +25,13 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::handle_methods::common_methods;
+use crate::common_handle_methods::common_methods;
 use crate::{ClusterInfo, NodeId, Release, Term};
 
-pub use crate::import::{Import, unpack};
+pub use crate::database_import::{Import, unpack};
 pub use raft_log::FileHandle;
 pub use raft_node_database::DATABASE_DIR;
-pub use raft_node_database::offline::last_applied;
+pub use raft_node_database::offline_backup::last_applied;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
 pub use raft_node_disk::file_system_bytes;
 

@@ -45,13 +45,13 @@
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 #![warn(missing_debug_implementations)]
 
+#[cfg(any(feature = "memory", feature = "database"))]
+mod common_handle_methods;
 #[cfg(feature = "database")]
 pub mod database;
-pub mod error;
-#[cfg(any(feature = "memory", feature = "database"))]
-mod handle_methods;
 #[cfg(feature = "database")]
-mod import;
+mod database_import;
+pub mod error;
 #[cfg(feature = "memory")]
 mod node_handle;
 #[cfg(feature = "memory")]

@@ -17,7 +17,7 @@ use raft_node_runtime::{
 };
 
 use crate::Term;
-use crate::handle_methods::common_methods;
+use crate::common_handle_methods::common_methods;
 
 /// A running node. Clones refer to the same node. It stops when the last one is dropped. Before you
 /// start a node on the same directory again, call [`stop`](NodeControl::stop), and wait for

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use raft_node_runtime::{AnyService, Handle};
 
-use crate::handle_methods::common_methods;
+use crate::common_handle_methods::common_methods;
 use crate::{
     Changes, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, RequestError, StartError,
     State, Summary, Term,

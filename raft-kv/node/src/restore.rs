@@ -6,8 +6,8 @@ use std::path::Path;
 use raft_core::NodeId;
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, INDEX_JUMP, NotRestored, RestoreParams, generate_incarnation, log_options,
-    restore_data_dir,
+    DirectoryError, NotRestored, RESTORE_INDEX_JUMP_MIN, RestoreParams, generate_incarnation,
+    log_options, restore_data_dir,
 };
 use raft_node_machine::backup_file::{
     Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
@@ -91,7 +91,7 @@ fn check_and_restore(
         log_options: log_options(config.segment_bytes),
         initial_members: &members,
         predecessors: None,
-        jump: INDEX_JUMP,
+        jump: RESTORE_INDEX_JUMP_MIN,
     };
     let restored = restore_data_dir(&OsFiles, &config.data_dir, backup, params);
 

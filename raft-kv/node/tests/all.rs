@@ -8,11 +8,11 @@
 
 mod helpers;
 
+mod as_leader_and_wait_until;
 mod copied_data_directory;
 #[cfg(feature = "database")]
 mod database;
 mod divergence;
-mod leader_work_and_waits;
 mod lifecycle;
 mod one_port;
 mod replay_changed_outputs;

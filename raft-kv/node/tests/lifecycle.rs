@@ -132,7 +132,7 @@ async fn a_leader_that_has_failed_neither_leads_nor_writes() {
 }
 
 #[test]
-fn a_node_ends_with_its_runtime() {
+fn a_node_exits_when_its_tokio_runtime_shuts_down() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let (_cluster, nodes) = runtime().block_on(start_counter_cluster(1));
 
@@ -200,7 +200,7 @@ async fn extreme_arguments_to_a_handle_cause_no_panic() {
 }
 
 #[tokio::test]
-async fn an_extreme_setting_is_rejected_or_works() {
+async fn extreme_config_values_are_rejected_or_give_a_working_node() {
     let settings: [fn(&mut NodeConfig, u64); 11] = [
         |config, n| config.request_timeout = Duration::from_secs(n),
         |config, n| config.election_timeout = Duration::from_secs(n),

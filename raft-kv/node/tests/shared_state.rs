@@ -78,7 +78,7 @@ impl StateMachine for SharesLiveState {
 }
 
 #[tokio::test]
-async fn an_empty_method_that_shares_the_live_state_is_reported_and_loses_no_data() {
+async fn an_empty_state_that_aliases_the_live_state_is_reported_without_data_loss() {
     let mut cluster = Cluster::new(1);
     let start = |config| NodeHandle::start(config, SharesLiveState::default());
     let node = cluster.start(1, start).await.unwrap();

@@ -80,25 +80,25 @@ impl<'a, F: Files> ItemFinder<'a, F> {
     ) -> FoundItems {
         let mut search = ItemSearch::new(ids);
         for file in &self.data_files {
-            search.add(file.items(&|id| search.wants(id)));
+            search.add(file.items(&|id| search.is_still_missing(id)));
         }
         search.add(
             known
-                .filter(|item| search.wants(item.id()))
+                .filter(|item| search.is_still_missing(item.id()))
                 .cloned()
                 .collect(),
         );
 
-        if let Some(oldest) = search.oldest_wanted() {
+        if let Some(oldest) = search.oldest_missing_revision() {
             for path in &self.other_paths {
-                search.add(self.read_history_file(path, oldest, &|id| search.wants(id)));
+                search.add(self.read_history_file(path, oldest, &|id| search.is_still_missing(id)));
             }
         }
 
         // Last, try to correct flipped bits in the data files, which may give a wrong result.
         let mut corrected_bits = Vec::new();
         for file in &self.data_files {
-            for (flipped, items) in file.corrected_items(&|id| search.wants(id)) {
+            for (flipped, items) in file.corrected_items(&|id| search.is_still_missing(id)) {
                 corrected_bits.extend((!items.is_empty()).then_some(flipped));
                 search.add(items);
             }
@@ -185,7 +185,7 @@ impl<'a> ItemSearch<'a> {
         Self { ids, best_copies }
     }
 
-    fn wants(&self, id: ItemId) -> bool {
+    fn is_still_missing(&self, id: ItemId) -> bool {
         let best_copy = self
             .ids
             .binary_search(&id)
@@ -197,7 +197,7 @@ impl<'a> ItemSearch<'a> {
         )
     }
 
-    fn oldest_wanted(&self) -> Option<Revision> {
+    fn oldest_missing_revision(&self) -> Option<Revision> {
         let mut slots = self.ids.iter().zip(&self.best_copies);
         let (id, _) = slots.find(|(_, best_copy)| !matches!(best_copy, BestCopy::Complete(_)))?;
         Some(id.revision)

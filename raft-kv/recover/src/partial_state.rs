@@ -71,7 +71,7 @@ impl PartialState {
         // Take the first `count` items: the checkpoint lists current items before those of the
         // history.
         let items = self.store.checkpoint_items().take(count);
-        items.filter(|item| self.losses.is_key_exact(item.key()))
+        items.filter(|item| self.losses.is_key_metadata_reliable(item.key()))
     }
 
     /// Applies the next entries, until one depends on lost data. `term_ends` has the last entry to

@@ -139,13 +139,13 @@ impl SalvagedSnapshot {
                 losses.restore_current_item(store, item.clone());
             }
 
-            let revisions = losses.named_revisions();
+            let revisions = losses.revisions_of_named_lost_keys();
             let earlier_items = earlier_items()
                 .filter(|item| revisions.contains(&item.id().revision))
                 .filter(is_readable)
                 .cloned();
             for item in earlier_items.chain(item_finder.find_by_revisions(&revisions)) {
-                losses.restore_if_named(store, item);
+                losses.restore_named_lost_key(store, item);
             }
         }
         Ok(Ok(state))
@@ -190,7 +190,7 @@ impl SalvagedSnapshot {
         let first = start.map_or(&[][..], |start| self.payload.intact_from(start));
 
         let salvaged = if !is_checkpoint {
-            let runs = self.key_runs(start.unwrap_or(0) + first.len());
+            let runs = self.intact_key_runs(start.unwrap_or(0) + first.len());
             Store::salvage(self.last.index, first, &runs)
         } else if self.item_ids.is_some() {
             Store::salvage_checkpoint(self.last.index, first, items)
@@ -231,7 +231,7 @@ impl SalvagedSnapshot {
     }
 
     /// Returns the runs of intact keys that follow the holes, starting at the offset `from`.
-    fn key_runs(&self, from: usize) -> Vec<IntactKeyRun<'_>> {
+    fn intact_key_runs(&self, from: usize) -> Vec<IntactKeyRun<'_>> {
         let starts = self
             .payload
             .landmarks()

@@ -88,7 +88,7 @@ impl Admit for KvRules {
         // before they enable authentication.
         if !observed.is_established_leader
             && !rules.is_auth_enabled()
-            && !rules.has_nothing_to_check()
+            && !rules.has_no_access_control()
             && is_follower_read(request)
         {
             let reason =
@@ -112,7 +112,7 @@ impl Admit for KvRules {
             Request::Write(command) => &command.principal,
             _ => &caller.user,
         };
-        if is_authorized_at_admission(rules, observed, request) && !rules.has_nothing_to_check() {
+        if is_authorized_at_admission(rules, observed, request) && !rules.has_no_access_control() {
             rules.authorize(user, &owns_lease, |check| {
                 required_permissions::of_request(request, check)
             })?;

@@ -7,7 +7,7 @@ use raft_kv_files::history::HISTORY_BYTES_MAX;
 use raft_node_replica::ticks::TICK;
 
 /// How often an idle watcher receives its progress by default, in milliseconds.
-pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
+pub(crate) const WATCH_PROGRESS_INTERVAL_MS: u64 = 5_000;
 
 /// The settings of the store on one node. They are not replicated, and may differ between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Default for StoreConfig {
             state_max: 2 << 30,
             value_memory: VALUE_MEMORY_BYTES,
             history_max: HISTORY_BYTES_MAX,
-            watch_progress_notify_interval: Duration::from_millis(PROGRESS_EVERY_MS),
+            watch_progress_notify_interval: Duration::from_millis(WATCH_PROGRESS_INTERVAL_MS),
         }
     }
 }

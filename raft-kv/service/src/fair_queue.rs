@@ -62,7 +62,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes the next item, and returns it with its user. Report the cost of serving it with
-    /// [`add_work`](Self::add_work).
+    /// [`charge_user`](Self::charge_user).
     pub(super) fn pop(&mut self) -> Option<(Bytes, T)> {
         self.peek()?;
         let (work, user) = self.users_by_work.first()?.clone();
@@ -73,7 +73,7 @@ impl<T> FairQueue<T> {
 
     /// Charges a user for the cost of a served item, in any unit. Users with a lower total are
     /// served first.
-    pub(super) fn add_work(&mut self, user: &Bytes, work: u64) {
+    pub(super) fn charge_user(&mut self, user: &Bytes, work: u64) {
         if let Some(user_queue) = self.queues_by_user.get_mut(user) {
             self.users_by_work.remove(&(user_queue.work, user.clone()));
             user_queue.work += work;
@@ -95,7 +95,7 @@ mod tests {
         let mut served_users = Vec::new();
         let mut serve_next = |queue: &mut FairQueue<u64>| {
             let (user, work) = queue.pop().unwrap();
-            queue.add_work(&user, work);
+            queue.charge_user(&user, work);
             served_users.push(user);
         };
         for _ in 0..100 {

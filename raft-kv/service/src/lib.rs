@@ -19,10 +19,10 @@
 mod access_tests;
 mod admission;
 mod config;
-mod evicted_reads;
+mod evicted_value_reads;
 mod fair_queue;
-mod long_reads;
-mod long_writes;
+mod long_running_reads;
+mod long_running_writes;
 mod metrics;
 pub mod reads;
 mod service;

@@ -8,7 +8,7 @@ use raft_kv_api::{
 };
 use raft_kv_files::history::{Archive, read_with_evicted};
 use raft_kv_store::access::required_permissions;
-use raft_kv_store::large_value::{FetchValue, without_evicted};
+use raft_kv_store::large_value::{FetchValue, read_skipping_evicted};
 use raft_kv_store::{Item, Store};
 use raft_node_runtime::PendingRead;
 
@@ -21,14 +21,14 @@ use crate::KvRules;
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Limit on the number of leases in one reply.
-const LEASES_MAX: usize = 50_000;
+const LEASES_PER_REPLY_MAX: usize = 50_000;
 
 /// The maximum number of keys, changes or leases that the node loop visits for one read, which
 /// takes up to about 0.1 ms. A background thread serves longer reads.
-const VISITED_MAX: usize = 1000;
+const NODE_LOOP_READ_KEYS_MAX: usize = 1000;
 /// The maximum number of keys, changes or leases that the node loop visits for one read after its
 /// current round has run out of time.
-const VISITED_WHEN_LATE_MAX: usize = 128;
+const BUSY_LOOP_READ_KEYS_MAX: usize = 128;
 
 /// A request that reads from the store.
 #[derive(Clone, Debug)]
@@ -42,21 +42,22 @@ pub enum StoreRead {
 impl StoreRead {
     /// Whether the read is too slow to serve in the node loop. `has_time` tells whether the current
     /// round has time left.
-    pub(super) fn is_long(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
+    pub(super) fn is_long_running(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
         let visited = match self {
             // Count the keys that the query visits. Sorting by value counts as many keys, so it
             // runs on a thread, which can wait for evicted values.
-            Self::Query(query) => store.visited_by_query(query),
+            Self::Query(query) => store.keys_visited_by_query(query),
             Self::Transaction(transaction) => {
-                let exceeds = |keys_max| store.may_visit_more_than(transaction, keys_max);
-                return exceeds(VISITED_WHEN_LATE_MAX) && (exceeds(VISITED_MAX) || !has_time());
+                let exceeds = |keys_max| store.may_visit_more_keys_than(transaction, keys_max);
+                return exceeds(BUSY_LOOP_READ_KEYS_MAX)
+                    && (exceeds(NODE_LOOP_READ_KEYS_MAX) || !has_time());
             }
             Self::Lease(LeaseRequest::Info { lease, .. }) => store.lease_key_count(*lease),
             Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
         };
 
-        visited > VISITED_MAX || visited > VISITED_WHEN_LATE_MAX && !has_time()
+        visited > NODE_LOOP_READ_KEYS_MAX || visited > BUSY_LOOP_READ_KEYS_MAX && !has_time()
     }
 }
 
@@ -82,7 +83,9 @@ pub(crate) fn read_from_memory(
     archive: &Archive,
 ) -> (Result<KvReply, RequestError>, Vec<Item>) {
     let user = &read.caller.user;
-    without_evicted(|fetch| read_store_with_fetch(term, store, archive, user, &read.request, fetch))
+    read_skipping_evicted(|fetch| {
+        read_store_with_fetch(term, store, archive, user, &read.request, fetch)
+    })
 }
 
 /// Like [`read_store`], but lets the caller supply evicted values.
@@ -122,7 +125,7 @@ fn read_store_with_fetch(
 
 /// Checks a user's permissions for a read, against the state that serves the read.
 fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), RequestError> {
-    if store.rules().has_nothing_to_check() {
+    if store.rules().has_no_access_control() {
         return Ok(());
     }
     let allowed = store.authorize(user, |check| match request {
@@ -155,7 +158,7 @@ fn serve_lease_request(
             LeaseReply::Info(store.lease_info_for_user(user, *lease, after, REPLY_BYTES_MAX))
         }
         LeaseRequest::List { after, limit } => {
-            let limit = effective_limit(*limit, LEASES_MAX);
+            let limit = effective_limit(*limit, LEASES_PER_REPLY_MAX);
             let leases = store.leases_visible_to(user, *after);
             // One lease beyond the limit shows whether more follow.
             let mut leases: Vec<_> = leases.take(limit + 1).collect();
@@ -271,7 +274,7 @@ mod tests {
         };
 
         let is_long_in = |query: &Query, has_time: bool| {
-            StoreRead::Query(query.clone()).is_long(&store, || has_time)
+            StoreRead::Query(query.clone()).is_long_running(&store, || has_time)
         };
         let is_long = |query: &Query| is_long_in(query, true);
 
@@ -314,16 +317,16 @@ mod tests {
                 then: vec![Step::Transaction(nested)],
                 ..Transaction::default()
             };
-            StoreRead::Transaction(transaction).is_long(&store, || true)
+            StoreRead::Transaction(transaction).is_long_running(&store, || true)
         };
         assert!(!is_long_together(&key, 128) && !is_long_together(&page, 1));
         assert!(is_long_together(&page, 3) && is_long_together(&all, 1));
 
         let leases = LeaseRequest::List { after: 0, limit: 1 };
-        assert!(!StoreRead::Lease(leases).is_long(&store, || true));
+        assert!(!StoreRead::Lease(leases).is_long_running(&store, || true));
         // When the round has no time left, the limit is lower.
         assert!(is_long_in(&page, false) && !is_long_in(&few, false));
         let renewal = StoreRead::Lease(LeaseRequest::KeepAlive { lease: 1 });
-        assert!(!renewal.is_long(&store, || false));
+        assert!(!renewal.is_long_running(&store, || false));
     }
 }

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 
 use crate::admission::{KvRules, WatchRequest};
 use crate::config::StoreConfig;
-use crate::evicted_reads::{EvictedRead, EvictedReads};
-use crate::long_reads::LongReads;
-use crate::long_writes::LongWrites;
+use crate::evicted_value_reads::{EvictedRead, EvictedReads};
+use crate::long_running_reads::LongReads;
+use crate::long_running_writes::LongWrites;
 use crate::metrics::StoreMetrics;
 use crate::reads;
 use crate::status::{self, header};
@@ -112,9 +112,9 @@ impl<M: HoldsStore> KvService<M> {
 
         if pending
             .request
-            .is_long(store, || scheduler.now() < deadline)
+            .is_long_running(store, || scheduler.now() < deadline)
         {
-            self.long_reads.enqueue(pending);
+            self.long_reads.enqueue_read(pending);
             return None;
         }
 
@@ -129,11 +129,13 @@ impl<M: HoldsStore> KvService<M> {
                     reply,
                     evicted,
                 };
-                self.evicted_reads.enqueue(read, scheduler);
+                self.evicted_reads.enqueue_read(read, scheduler);
             }
             // The evicted values may decide which branch is executed, so a thread runs the whole
             // transaction again.
-            Ok(KvReply::Transaction(_)) if !evicted.is_empty() => self.long_reads.enqueue(pending),
+            Ok(KvReply::Transaction(_)) if !evicted.is_empty() => {
+                self.long_reads.enqueue_read(pending);
+            }
             body => pending.responder.send(header, body.map(Reply::App)),
         }
         None
@@ -163,7 +165,7 @@ where
         store.rules().check_credentials(caller)?;
 
         let required = match permission {
-            NodePermission::User if store.rules().has_nothing_to_check() => return Ok(()),
+            NodePermission::User if store.rules().has_no_access_control() => return Ok(()),
             NodePermission::User => Requirement::KnownUser,
             // While authentication is disabled, denials are only counted, and admission has already
             // counted this one.
@@ -256,7 +258,7 @@ where
         let may_have_stale_permissions = rules.is_auth_enabled() && !view.has_live_leader;
         let header = header(&view, store);
         if may_have_stale_permissions || context.is_leaving() {
-            self.watch_streams.end_all(header);
+            self.watch_streams.end_all_watches(header);
         }
         let has_more_changes = self
             .watch_streams
@@ -269,7 +271,7 @@ where
                 is_auth_enabled: rules.is_auth_enabled(),
             },
             is_established_leader: store.is_established_leader(),
-            has_work: has_more_changes || self.long_writes.can_admit_next(),
+            has_work: has_more_changes || self.long_writes.can_propose_next_write(),
         };
 
         let watched_from = self.watch_streams.oldest_needed_revision();

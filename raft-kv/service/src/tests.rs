@@ -34,7 +34,7 @@ fn admission_reserves_no_memory_for_the_reply_of_a_range_read() {
     let admitted = KvRules::admit(read).unwrap_or_else(|error| panic!("{error:?}"));
 
     assert!(matches!(admitted, Admitted::Read { .. }));
-    assert_eq!(admitted.extra_bytes(), 0);
+    assert_eq!(admitted.extra_memory_bytes(), 0);
 }
 
 /// Otherwise, small commands that return large values could fill the memory of the node.

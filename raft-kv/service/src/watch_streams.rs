@@ -9,8 +9,8 @@ use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchRe
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_node_runtime::{
-    HeldResources, InFlight, OnSent, OutgoingResponse, PreparedResponse, Responder, ResponseSender,
-    Scheduler,
+    HeldResources, InFlight, OnSentCallback, OutgoingResponse, PreparedResponse, Responder,
+    ResponseSender, Scheduler,
 };
 
 use crate::watchers::{Notification, WatchId, WatchLimits, Watchers};
@@ -35,7 +35,7 @@ struct SharedWatchState {
 struct ClientConnection {
     outlet: ResponseSender<Kv>,
     protocol: ProtocolVersion,
-    on_sent: OnSent,
+    on_sent: OnSentCallback,
 }
 
 fn lock(shared: &Mutex<SharedWatchState>) -> MutexGuard<'_, SharedWatchState> {
@@ -66,7 +66,7 @@ impl WatchStreams {
 
         let shared = self.shared.clone();
         let scheduler = scheduler.clone();
-        let on_sent: OnSent = Arc::new(move |bytes| {
+        let on_sent: OnSentCallback = Arc::new(move |bytes| {
             if lock(&shared).watches.on_message_sent(connection, bytes) {
                 scheduler.wake();
             }
@@ -98,16 +98,16 @@ impl WatchStreams {
     }
 
     /// Ends all watches. Clients continue them on other nodes.
-    pub(super) fn end_all(&self, header: Header) {
+    pub(super) fn end_all_watches(&self, header: Header) {
         let mut shared = lock(&self.shared);
-        for watch in shared.watches.end_all() {
+        for watch in shared.watches.end_all_watches() {
             // Exempt the final message of a watch from flow control, because it is small and sent
             // only once.
             let ended = Notification {
                 body: Ok(WatchReply::Ended),
                 bytes: 0,
             };
-            shared.send(watch, header, ended);
+            shared.send_notification(watch, header, ended);
         }
     }
 
@@ -123,25 +123,25 @@ impl WatchStreams {
         let mut shared = lock(&self.shared);
         let (notifications, has_more_work) = shared.watches.poll(store, archive, now_ms);
 
-        if let Some(read) = shared.watches.take_read() {
+        if let Some(read) = shared.watches.take_background_read() {
             let shared = self.shared.clone();
             let waker = scheduler.clone();
             scheduler.spawn(move || {
                 let result = read.run();
-                lock(&shared).watches.finish_read(result);
+                lock(&shared).watches.finish_background_read(result);
                 waker.wake();
             });
         }
 
         for (watch, notification) in notifications {
-            shared.send(watch, header, notification);
+            shared.send_notification(watch, header, notification);
         }
         has_more_work
     }
 }
 
 impl SharedWatchState {
-    fn send(
+    fn send_notification(
         &mut self,
         (connection, request_id): WatchId<u64>,
         header: Header,
@@ -164,7 +164,7 @@ impl SharedWatchState {
                     }),
                     bytes: if nth == watches.len() { bytes } else { 0 },
                 };
-                self.send((connection, request_id), header, progress);
+                self.send_notification((connection, request_id), header, progress);
             }
             return;
         }

@@ -36,7 +36,7 @@ use raft_kv_store::Store;
 use raft_kv_store::access::{UserCounts, required_permissions};
 use raft_kv_store::history::{FoundChanges, History};
 
-use crate::config::PROGRESS_EVERY_MS;
+use crate::config::WATCH_PROGRESS_INTERVAL_MS;
 pub use background_reads::BackgroundRead;
 use background_reads::BackgroundReadQueue;
 use flow_control::FlowControl;
@@ -51,26 +51,26 @@ const WATCHERS_MAX: usize = 50_000;
 const RANGE_WATCHERS_MAX: usize = 2000;
 /// The longest prefix that is indexed as a prefix; longer ones count as ranges. Each changed key is
 /// looked up once for each prefix length.
-const PREFIX_BYTES_MAX: usize = 128;
+const INDEXED_PREFIX_BYTES_MAX: usize = 128;
 /// The flow control window: the limit on the bytes in flight to one connection, though one revision
 /// is always allowed.
-const WINDOW_BYTES: u64 = 1 << 20;
+const FLOW_CONTROL_WINDOW_BYTES: u64 = 1 << 20;
 /// The limit on the bytes in flight to all connections together. When it is reached, each
 /// connection receives one revision at a time.
 const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// About how much memory a message takes in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: u64 = 512;
 /// The maximum size of the changes that an unsynced watcher receives at once.
-const CHUNK_BYTES: u64 = 128 << 10;
+const CATCH_UP_CHUNK_BYTES: u64 = 128 << 10;
 /// The budget of one round, in scanned changes of the history. Synced watchers, unsynced watchers
 /// and progress notifications each have this budget, and together take about 5 ms.
-const WORK_MAX: usize = 10_000;
+const SCANNED_CHANGES_PER_ROUND_MAX: usize = 10_000;
 /// The estimated cost of one message to a watcher, as a number of scanned changes.
-const MESSAGE_WORK: usize = 20;
+const MESSAGE_COST_IN_CHANGES: usize = 20;
 /// How often to let the history free the changes that watchers have received, in milliseconds.
 /// After a compaction, an unsynced watcher has one to two of these intervals to read the compacted
 /// changes.
-const RELEASE_EVERY_MS: u64 = 1000;
+const HISTORY_RELEASE_INTERVAL_MS: u64 = 1000;
 
 /// Limits for watchers. The simulator uses lower ones than a node, so that small changes reach
 /// them.
@@ -95,12 +95,12 @@ pub struct WatchLimits {
 impl Default for WatchLimits {
     fn default() -> Self {
         Self {
-            window_bytes: WINDOW_BYTES,
+            window_bytes: FLOW_CONTROL_WINDOW_BYTES,
             in_flight_bytes_max: IN_FLIGHT_BYTES_MAX,
-            chunk_bytes: CHUNK_BYTES,
+            chunk_bytes: CATCH_UP_CHUNK_BYTES,
             message_bytes_max: MESSAGE_BYTES_MAX,
-            work_max: WORK_MAX,
-            progress_every_ms: PROGRESS_EVERY_MS,
+            work_max: SCANNED_CHANGES_PER_ROUND_MAX,
+            progress_every_ms: WATCH_PROGRESS_INTERVAL_MS,
         }
     }
 }
@@ -147,7 +147,7 @@ struct Watcher {
 
 impl Watcher {
     /// Whether the watcher is synced at `synced_revision`, and does not start at a future revision.
-    fn has_reached(&self, synced_revision: Revision) -> bool {
+    fn is_synced_up_to(&self, synced_revision: Revision) -> bool {
         self.is_synced && self.next_revision <= synced_revision + 1
     }
 
@@ -285,14 +285,14 @@ impl<C: Ord + Copy> Watchers<C> {
             self.range_watchers_per_user.add(user);
         }
         self.watchers.insert(id, watcher);
-        self.flow_control.add_unsynced(id, user);
-        self.sync_if_possible(id);
+        self.flow_control.add_unsynced_watcher(id, user);
+        self.mark_synced_if_caught_up(id);
         Ok(())
     }
 
     /// Makes a watcher synced if it has received everything that the synced watchers have. Returns
     /// whether it is synced now.
-    fn sync_if_possible(&mut self, id: WatchId<C>) -> bool {
+    fn mark_synced_if_caught_up(&mut self, id: WatchId<C>) -> bool {
         let candidate = self.watchers.get_mut(&id);
         let is_current = |watcher: &&mut Watcher| {
             watcher.next_revision > self.synced_revision && !watcher.started_at_compacted_revision
@@ -302,7 +302,7 @@ impl<C: Ord + Copy> Watchers<C> {
         };
         watcher.is_synced = true;
         self.index.insert(id, &watcher.keys);
-        self.flow_control.remove_unsynced(id);
+        self.flow_control.remove_unsynced_watcher(id);
         true
     }
 
@@ -323,7 +323,7 @@ impl<C: Ord + Copy> Watchers<C> {
         }
 
         self.index.remove(id, &keys);
-        self.flow_control.remove_unsynced(id);
+        self.flow_control.remove_unsynced_watcher(id);
         true
     }
 
@@ -338,7 +338,7 @@ impl<C: Ord + Copy> Watchers<C> {
     }
 
     /// Ends all watches, and returns them.
-    pub fn end_all(&mut self) -> Vec<WatchId<C>> {
+    pub fn end_all_watches(&mut self) -> Vec<WatchId<C>> {
         let ids: Vec<WatchId<C>> = self.watchers.keys().copied().collect();
         for &id in &ids {
             self.end_watch(id);
@@ -370,15 +370,15 @@ impl<C: Ord + Copy> Watchers<C> {
         // Check permissions first, so that a watcher receives no change that follows their
         // revocation.
         self.end_forbidden_watches(store, &mut notifications);
-        self.notify_synced(store, &mut notifications);
+        self.notify_synced_watchers(store, &mut notifications);
         self.deliver_background_read(now_ms, &mut notifications);
-        self.notify_unsynced(store, &mut notifications);
+        self.notify_unsynced_watchers(store, &mut notifications);
         self.prepare_background_read(store, archive, &mut notifications);
 
         let has_more_progress = self.notify_progress(store, now_ms, &mut notifications);
 
         if now_ms >= self.release_at_ms {
-            self.release_at_ms = now_ms + RELEASE_EVERY_MS;
+            self.release_at_ms = now_ms + HISTORY_RELEASE_INTERVAL_MS;
             self.release_history(store.history());
         }
 
@@ -440,7 +440,7 @@ impl<C: Ord + Copy> Watchers<C> {
     }
 
     /// Creates messages with new changes for the synced watchers.
-    fn notify_synced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
+    fn notify_synced_watchers(&mut self, store: &Store, notifications: &mut Notifications<C>) {
         // Without synced watchers, skip the new changes. Unsynced watchers read them from the
         // history.
         if self.index.is_empty() {
@@ -463,7 +463,7 @@ impl<C: Ord + Copy> Watchers<C> {
         else {
             // The next changes are not in the history, because a snapshot was restored. Mark all
             // watchers as unsynced.
-            return self.unsync_all(store);
+            return self.mark_all_unsynced(store);
         };
 
         self.synced_revision = next_revision - 1;
@@ -478,7 +478,7 @@ impl<C: Ord + Copy> Watchers<C> {
             } else {
                 // The change is too expensive for this round, or has evicted values. Its watchers
                 // read it from the history, with fair queueing.
-                self.unsync_candidates(&change, &mut batches);
+                self.unsync_watchers_of_change(&change, &mut batches);
             }
         }
 
@@ -498,7 +498,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.push_changes(id, batch, false, notifications);
             } else {
                 // The client reads too slowly. The watcher continues from the history later.
-                self.unsync(id, first.revision);
+                self.mark_unsynced(id, first.revision);
             }
         }
     }
@@ -523,36 +523,37 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Marks every watcher that may match `change` as unsynced. Each resumes from the history, at
     /// its first undelivered revision.
-    fn unsync_candidates(&mut self, change: &Change, batches: &mut PendingBatches<C>) {
+    fn unsync_watchers_of_change(&mut self, change: &Change, batches: &mut PendingBatches<C>) {
         for event in &change.events {
-            for id in self.index.candidates(event) {
+            for id in self.index.candidate_watchers(event) {
                 let batch = batches.remove(&id).unwrap_or_default();
                 let first = batch.first().unwrap_or(change);
-                self.unsync(id, first.revision);
+                self.mark_unsynced(id, first.revision);
             }
         }
     }
 
     /// Marks a watcher as unsynced. It resumes from the history at `from`, or at its next revision
     /// if that is later.
-    fn unsync(&mut self, id: WatchId<C>, from: Revision) {
+    fn mark_unsynced(&mut self, id: WatchId<C>, from: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.next_revision = watcher.next_revision.max(from);
             watcher.is_synced = false;
             self.index.remove(id, &watcher.keys);
-            self.flow_control.add_unsynced(id, &watcher.caller.user);
+            self.flow_control
+                .add_unsynced_watcher(id, &watcher.caller.user);
         }
     }
 
     /// Creates messages with older changes for the unsynced watchers.
-    fn notify_unsynced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
+    fn notify_unsynced_watchers(&mut self, store: &Store, notifications: &mut Notifications<C>) {
         let mut work_left = self.limits.work_max;
         while work_left > 0
             && let Some((user, id)) = self.flow_control.next_watcher()
         {
             let scanned = self.catch_up(id, store, work_left, notifications);
-            let work = scanned + MESSAGE_WORK;
-            self.flow_control.add_work(&user, work);
+            let work = scanned + MESSAGE_COST_IN_CHANGES;
+            self.flow_control.charge_user(&user, work);
             work_left = work_left.saturating_sub(work);
         }
     }
@@ -566,12 +567,12 @@ impl<C: Ord + Copy> Watchers<C> {
         scanned_max: usize,
         notifications: &mut Notifications<C>,
     ) -> usize {
-        if self.sync_if_possible(id) {
+        if self.mark_synced_if_caught_up(id) {
             return 0;
         }
         let chunk_bytes = self.chunk_bytes();
         let Some(watcher) = self.watchers.get_mut(&id) else {
-            self.flow_control.remove_unsynced(id);
+            self.flow_control.remove_unsynced_watcher(id);
             return 0;
         };
 
@@ -581,7 +582,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let want_previous = watcher.watch.want_previous;
         // A background thread reads a large revision in chunks. Otherwise, each watcher would block
         // the node loop for the whole revision, and need memory for all of it.
-        let is_large = history.change_count_at(first) > WORK_MAX;
+        let is_large = history.change_count_at(first) > SCANNED_CHANGES_PER_ROUND_MAX;
         let found = (watcher.next_change_index == 0
             && !is_large
             && watcher.can_catch_up_from_memory(history))
@@ -598,7 +599,7 @@ impl<C: Ord + Copy> Watchers<C> {
         else {
             // Hand the watcher to a background read: its next changes are too many, or they or
             // their values are no longer in memory.
-            self.flow_control.remove_unsynced(id);
+            self.flow_control.remove_unsynced_watcher(id);
             self.background.add(id, watcher);
             return scanned;
         };
@@ -609,10 +610,10 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.synced_revision.min(revision - 1)
             });
         // Stop at the revision of the synced watchers, and receive later ones together with them.
-        let (changes, next_revision) = truncate_after(changes, next_unscanned, last);
+        let (changes, next_revision) = drop_changes_after(changes, next_unscanned, last);
         watcher.next_revision = next_revision;
         self.push_changes(id, changes, false, notifications);
-        self.sync_if_possible(id);
+        self.mark_synced_if_caught_up(id);
         scanned
     }
 
@@ -649,13 +650,14 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    fn unsync_all(&mut self, store: &Store) {
+    fn mark_all_unsynced(&mut self, store: &Store) {
         for (&id, watcher) in &mut self.watchers {
             if watcher.is_synced {
                 watcher.is_synced = false;
                 // A synced watcher has received everything up to `synced_revision`.
                 watcher.next_revision = watcher.next_revision.max(self.synced_revision + 1);
-                self.flow_control.add_unsynced(id, &watcher.caller.user);
+                self.flow_control
+                    .add_unsynced_watcher(id, &watcher.caller.user);
             }
         }
 
@@ -671,11 +673,11 @@ fn keys_for_index(keys: &KeyRange) -> KeyRange {
     match (keys, range_ends(keys)) {
         (KeyRange::Range(from, None), _) if **from == [0] => KeyRange::Prefix(Bytes::new()),
         (KeyRange::Range(from, to), _)
-            if from.len() <= PREFIX_BYTES_MAX && is_prefix(from, to.as_deref()) =>
+            if from.len() <= INDEXED_PREFIX_BYTES_MAX && is_prefix(from, to.as_deref()) =>
         {
             KeyRange::Prefix(from.clone()).copied()
         }
-        (KeyRange::Prefix(prefix), Some(ends)) if prefix.len() > PREFIX_BYTES_MAX => {
+        (KeyRange::Prefix(prefix), Some(ends)) if prefix.len() > INDEXED_PREFIX_BYTES_MAX => {
             KeyRange::Range(prefix.clone(), ends.to.map(ExclusiveEnd::to_bytes)).copied()
         }
         _ => keys.copied(),
@@ -685,7 +687,7 @@ fn keys_for_index(keys: &KeyRange) -> KeyRange {
 /// Checks whether a user may watch these keys.
 fn authorize(caller: &Caller, watch: &Watch, store: &Store) -> Result<(), RequestError> {
     store.rules().check_credentials(caller)?;
-    if !store.rules().has_nothing_to_check() {
+    if !store.rules().has_no_access_control() {
         store.authorize(&caller.user, |check| {
             required_permissions::of_watch(watch, check)
         })?;
@@ -694,7 +696,7 @@ fn authorize(caller: &Caller, watch: &Watch, store: &Store) -> Result<(), Reques
 }
 
 /// Drops the changes after revision `last`, and adjusts the revision to continue from.
-fn truncate_after(
+fn drop_changes_after(
     mut changes: Vec<Change>,
     next: Revision,
     last: Revision,

@@ -180,7 +180,7 @@ fn unresponsive_member_does_not_block_the_repair_of_other_history_files() {
 }
 
 #[test]
-fn a_lost_file_that_no_member_has_counts_as_compacted() {
+fn history_file_that_no_member_has_counts_as_compacted() {
     let mut cluster = Cluster::with_puts(1, SMALL_FILES, 30);
     let node = &cluster.nodes[0];
     node.disk.lose(&node.disk.files()[1]);

@@ -379,7 +379,7 @@ fn large_deletion_is_read_from_history_files_in_chunks() {
     }
     let mut reads = (0..5).filter_map(|_| {
         watchers.poll(&node.store, node.keeper.archive(), 0);
-        watchers.take_read()
+        watchers.take_background_read()
     });
     let chunk = reads.next().unwrap().run().unwrap();
     assert!(chunk.changes[0].events.len() < 200);
@@ -422,10 +422,10 @@ fn large_revision_in_memory_is_sent_to_a_watcher_in_chunks() {
             replies.push(message.body.unwrap());
         }
 
-        let read = watchers.take_read();
+        let read = watchers.take_background_read();
         has_more = more || read.is_some();
         if let Some(read) = read {
-            watchers.finish_read(read.run());
+            watchers.finish_background_read(read.run());
         }
     }
     assert!(join_changes(replies) == cluster.expected_changes(&all_keys(), 12_002));
@@ -505,9 +505,9 @@ fn background_read_is_discarded_if_its_watch_was_replaced() {
         watchers.poll(store, archive, 0);
     };
     begin(&mut watchers, all_keys());
-    let read = watchers.take_read().unwrap();
+    let read = watchers.take_background_read().unwrap();
     begin(&mut watchers, KeyRange::Key("other".into()));
-    watchers.finish_read(read.run());
+    watchers.finish_background_read(read.run());
     assert_eq!(watchers.poll(store, archive, 0).0, []);
 }
 

@@ -188,8 +188,8 @@ impl Node {
                 watchers.on_message_sent(1, message.bytes);
                 replies.push(message.body?);
             }
-            match watchers.take_read() {
-                Some(read) => watchers.finish_read(read.run()),
+            match watchers.take_background_read() {
+                Some(read) => watchers.finish_background_read(read.run()),
                 None if !more => return Ok(replies),
                 None => {}
             }

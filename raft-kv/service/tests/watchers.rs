@@ -456,7 +456,7 @@ fn count_progress_reports<'a>(sent: impl IntoIterator<Item = &'a Notification>) 
 }
 
 #[test]
-fn a_round_reports_the_progress_of_a_limited_number_of_connections() {
+fn watcher_poll_reports_progress_to_a_limited_number_of_connections() {
     let mut world = WatchedStore::new(Settings::default());
     (0..5000).for_each(|connection| world.watch(connection, key("a"), 0));
     world.poll();

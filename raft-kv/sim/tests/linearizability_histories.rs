@@ -298,7 +298,7 @@ fn fencing_tokens_increase() {
 }
 
 #[test]
-fn an_old_token_does_not_free_the_lock() {
+fn unlock_with_a_stale_fencing_token_must_not_release_the_lock() {
     assert_not_linearizable::<Lock>(
         "A take -> 1      [0..1]
          A free 1 -> ok   [2..3]
@@ -511,7 +511,7 @@ fn condition_on_another_key_must_hold_when_the_write_is_applied() {
 }
 
 #[test]
-fn a_forgotten_reply_means_that_the_write_was_applied() {
+fn write_whose_cached_reply_is_gone_must_count_as_applied() {
     assert_store_linearizable(
         "A put x 1 -> forgotten             [0..5]
          B get x -> x=1(1,1,v1) @1          [7..8]",

@@ -366,7 +366,7 @@ fn node_that_lost_its_state_serves_no_stale_read_until_a_snapshot_is_restored() 
 
 /// Clients cannot renew their leases while the leader waits.
 #[test]
-fn no_lease_expires_while_the_leader_waits_for_a_lost_value() {
+fn leases_do_not_expire_while_the_leader_is_blocked_on_a_lost_value() {
     let mut node = Node::with_corrupt_value(1);
     node.run(3 * ELECTION_TICKS);
     node.scripted.replica.write(vec![(compare_and_swap(), ())]);
@@ -469,7 +469,7 @@ fn corrupt_files_are_kept_until_there_is_a_leader() {
 /// The lost entries may have added voters. A node that believes it is the only voter would reject
 /// another repair.
 #[test]
-fn a_node_with_a_claim_does_not_record_that_it_is_the_only_voter() {
+fn node_with_lost_entries_does_not_persist_the_sole_voter_flag() {
     for claim in [None, Some(LEADER_SNAPSHOT_END)] {
         let mut disk = disk(1);
         disk.hard_state.claim = claim;

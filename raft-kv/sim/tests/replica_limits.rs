@@ -31,7 +31,7 @@ fn write_overload_does_not_block_reads() {
 
     assert_eq!(world.response_to(writes[WRITES_MAX]), Some(&BUSY));
     assert_eq!(world.response_to(read), Some(&Response::Read(0)));
-    assert_eq!(world.replica(leader).open_requests(), WRITES_MAX);
+    assert_eq!(world.replica(leader).open_request_count(), WRITES_MAX);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn read_overload_does_not_block_writes() {
     assert_eq!(world.response_to(excess), Some(&Response::ReadFailed));
     assert_eq!(world.response_to(stale), Some(&Response::Read(0)));
     assert!(is_written(&world, write));
-    assert_eq!(world.replica(leader).open_requests(), READS_MAX);
+    assert_eq!(world.replica(leader).open_request_count(), READS_MAX);
 }
 
 #[test]

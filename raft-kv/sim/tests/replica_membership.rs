@@ -372,7 +372,7 @@ fn a_removed_node_that_was_down_stops_sending() {
 
 /// The advice for a sole voter, to restore a backup, would discard a healthy cluster.
 #[test]
-fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
+fn repair_reads_voters_from_the_members_file_if_their_entries_are_corrupt() {
     let (mut world, first) = cluster_with_leader(1);
     for node in [2, 3] {
         let member = world.join(node);

@@ -47,7 +47,7 @@ fn clusters_of_one_three_and_five_nodes_serve_writes_and_reads() {
                 10,
                 "node {node} of {nodes}"
             );
-            assert_eq!(world.replica(node).open_requests(), 0);
+            assert_eq!(world.replica(node).open_request_count(), 0);
         }
         world.assert_invariants();
     }
@@ -95,7 +95,7 @@ fn busy_leader_rejects_only_the_writes_beyond_its_capacity() {
 
 /// Otherwise, a node that applies many entries after a restart would miss its heartbeats.
 #[test]
-fn a_round_applies_only_the_entries_for_which_it_has_time() {
+fn node_loop_stops_applying_entries_when_its_time_budget_is_spent() {
     let (mut world, leader) = cluster_with_leader(1);
     world.apply_time_per_entry = Duration::from_millis(1);
     let tickets = world.write(leader, WRITES_MAX);
@@ -156,7 +156,7 @@ fn read_times_out_if_its_minimum_index_is_never_applied() {
         world.response_to(unreachable_read),
         Some(&Response::ReadFailed)
     );
-    assert_eq!(world.replica(follower).open_requests(), 0);
+    assert_eq!(world.replica(follower).open_request_count(), 0);
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn stopping_a_node_fails_all_open_requests() {
         .running
         .as_mut()
         .unwrap();
-    assert_eq!(live.replica.open_requests(), 3);
+    assert_eq!(live.replica.open_request_count(), 3);
     live.replica.stop();
     let late = world.write(leader, 1)[0];
     world.settle();

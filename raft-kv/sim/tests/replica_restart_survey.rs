@@ -49,7 +49,7 @@ fn a_voter_that_has_long_been_dead_delays_a_restart_by_one_election_timeout() {
 }
 
 #[test]
-fn a_voter_that_has_just_died_gets_the_whole_survey_timeout() {
+fn restart_survey_waits_its_whole_timeout_for_a_voter_that_just_died() {
     let (mut world, running) = cluster_with_dead_voter(3);
     assert_eq!(survey_timeouts(&mut world, running[1]), 5);
 }

@@ -29,7 +29,10 @@ fn cluster(voters: u64, standbys: u64) -> World {
         change_membership(&mut world, vec![add]);
     }
     world.run(REPLACE_AFTER_TICKS / 2);
-    assert_eq!(world.replica(1).ready_standbys(), Some(standbys as usize));
+    assert_eq!(
+        world.replica(1).ready_standby_count(),
+        Some(standbys as usize)
+    );
     world
 }
 
@@ -131,10 +134,10 @@ fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
     assert_eq!(status(&world).last.index, before.index.plus(2));
     assert_eq!(standby_members(&world), [dead]);
     assert_eq!(warning_count(&world), 0);
-    assert_eq!(world.replica(1).ready_standbys(), Some(0));
+    assert_eq!(world.replica(1).ready_standby_count(), Some(0));
     world.start(3);
     world.run(REPLACE_AFTER_TICKS);
-    assert_eq!(world.replica(1).ready_standbys(), Some(1));
+    assert_eq!(world.replica(1).ready_standby_count(), Some(1));
     assert_eq!(replacement_notes(&world), "");
 }
 
@@ -287,7 +290,7 @@ fn replacement_waits_until_a_majority_has_reached_the_standby_for_some_time() {
 }
 
 #[test]
-fn a_standby_that_lags_is_passed_over() {
+fn lagging_standby_is_not_chosen_to_replace_a_voter() {
     let mut world = cluster(3, 2);
     world.without_appends.insert(4);
     world.write(1, 5);
@@ -297,7 +300,7 @@ fn a_standby_that_lags_is_passed_over() {
 
 /// Known fault F-O19.
 #[test]
-fn the_wait_after_a_replacement_survives_new_leaders_and_restarts() {
+fn replacement_cooldown_survives_elections_and_restarts() {
     let mut world = cluster(3, 2);
     world.crash(3);
     assert_voters_become(&mut world, REPLACE_AFTER_TICKS + SETTLE_TICKS, &[1, 2, 4]);
@@ -368,7 +371,7 @@ fn replacement_pause_can_be_renewed_and_ended() {
 }
 
 #[test]
-fn nothing_is_replaced_while_a_promotion_is_pending() {
+fn no_voter_is_replaced_while_a_learner_promotion_is_pending() {
     let mut world = cluster(3, 1);
     let new = world.join(5);
     world.crash(5);
@@ -385,7 +388,7 @@ fn nothing_is_replaced_while_a_promotion_is_pending() {
 }
 
 #[test]
-fn nothing_is_replaced_during_an_upgrade() {
+fn no_voter_is_replaced_during_an_upgrade() {
     let mut world = cluster(3, 1);
     world.version_max = (1..=4).map(|node| (node, 2)).collect();
     restart(&mut world, &[4]);

@@ -64,7 +64,7 @@ fn new_cluster_gets_the_newest_version_that_all_initial_members_support() {
 
 /// Known fault F-O1.
 #[test]
-fn an_old_node_holds_the_version_back_and_is_reported() {
+fn node_with_an_old_release_blocks_the_version_upgrade_and_is_reported() {
     let mut world = cluster_supporting([2, 2, 1]);
     move_leadership(&mut world, 1);
     world.run(SETTLE_TICKS);
@@ -85,7 +85,7 @@ fn an_old_node_holds_the_version_back_and_is_reported() {
 
 /// A silent node may come back with another release. F-O1.
 #[test]
-fn a_silent_node_holds_the_version_back() {
+fn unresponsive_node_blocks_the_cluster_version_upgrade() {
     let mut world = cluster_supporting([1, 2, 2]);
     move_leadership(&mut world, 2);
     world.crash(3);

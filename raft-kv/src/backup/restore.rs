@@ -10,7 +10,7 @@ use raft_node_disk::{
     DirectoryError, NotRestored, Predecessors, RestoreParams, generate_incarnation, log_options,
     restore_data_dir,
 };
-use raft_node_machine::creation_time;
+use raft_node_machine::cluster_creation_time;
 use raft_node_replica::addresses;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
@@ -179,8 +179,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let is_auth_enabled = store.is_some_and(|store| store.rules().is_auth_enabled());
 
     let incarnation = generate_incarnation();
-    let time = creation_time::of_directory(incarnation);
-    let revision_from_clock = |revision| creation_time::to_revision(time, revision);
+    let time = cluster_creation_time::directory_created_micros(incarnation);
+    let revision_from_clock = |revision| cluster_creation_time::time_to_revision(time, revision);
     if let Some(store) = store
         && store.revision() >= revision_from_clock(store.revision())
         && options.revision_jump.is_none()

@@ -40,7 +40,7 @@ use tracing::{debug, info};
 /// Clients keep connections open between requests; Patroni does so for 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent HTTP/2 streams on one connection. Further requests wait.
-const STREAMS_MAX: u32 = 1_000;
+const STREAMS_PER_CONNECTION_MAX: u32 = 1_000;
 /// A connection is closed after this many unauthenticated requests. An unauthenticated flood then
 /// needs many connections, which cost the client more time than the node. Health checkers
 /// reconnect.
@@ -56,7 +56,7 @@ const FLOW_CONTROL_WINDOW_BYTES: u32 = 4 << 20;
 const UNSENT_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of one user's requests in flight to the leader. The rest of the 4,096 that a
 /// node allows is for the requests that it serves locally.
-const IN_FLIGHT_MAX: usize = 3000;
+const USER_REQUESTS_IN_FLIGHT_MAX: usize = 3000;
 
 /// Creates a library client for the given endpoints. Returns None if that fails.
 type ClientFactory = dyn Fn(Vec<String>, Options) -> Option<Client> + Send + Sync;
@@ -192,8 +192,8 @@ fn client_options() -> Options {
     let mut options = Options::default();
     // Set a very high limit on requests, because the memory budgets already limit each connection.
     options.machine.requests_max = 1 << 20;
-    options.machine.in_flight_max = IN_FLIGHT_MAX;
-    options.machine.session_window = IN_FLIGHT_MAX as u64;
+    options.machine.in_flight_max = USER_REQUESTS_IN_FLIGHT_MAX;
+    options.machine.session_window = USER_REQUESTS_IN_FLIGHT_MAX as u64;
     options
 }
 
@@ -406,11 +406,11 @@ fn connection_builder(executor: BatchExecutor) -> auto::Builder<BatchExecutor> {
         .timer(TokioTimer::new())
         // No gRPC client reads the `Date` header.
         .auto_date_header(false)
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .max_header_list_size(REQUEST_HEAD_BYTES_MAX as u32)
         // Tolerate resets of all streams, because clients may time out on many of them during a
         // short pause of this process.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_pending_accept_reset_streams(STREAMS_PER_CONNECTION_MAX as usize)
         .max_send_buf_size(UNSENT_BYTES_MAX)
         .initial_stream_window_size(FLOW_CONTROL_WINDOW_BYTES)
         .initial_connection_window_size(FLOW_CONTROL_WINDOW_BYTES);

@@ -127,13 +127,13 @@ async fn list_folder_page(
         next_page_start: None,
     };
 
-    let mut remaining = Span::of_prefix(folder).starting_at(from);
+    let mut remaining = Span::of_prefix(folder).part_from_key(from);
     while let Some(span) = remaining {
         let chunk = reader
             .read_keys(&span, ROWS_PER_PAGE_MAX as u64 + 1)
             .await?;
         for kv in chunk.kvs {
-            let row = row_of(folder, &kv.key);
+            let row = row_containing_key(folder, &kv.key);
             if page.rows.last() == Some(&row) {
                 continue;
             }
@@ -148,7 +148,7 @@ async fn list_folder_page(
         remaining = chunk.remaining;
         if let Some(last) = page.rows.last().filter(|row| row.is_folder) {
             remaining =
-                remaining.and_then(|remaining| remaining.after(&Span::of_prefix(&last.path)));
+                remaining.and_then(|remaining| remaining.part_after(&Span::of_prefix(&last.path)));
         }
     }
     Ok(page)
@@ -156,7 +156,7 @@ async fn list_folder_page(
 
 /// The row under which `key` appears in `folder`: the key itself, or the subfolder that contains
 /// it.
-fn row_of(folder: &[u8], key: &[u8]) -> Row {
+fn row_containing_key(folder: &[u8], key: &[u8]) -> Row {
     let mut name = key.iter().skip(folder.len());
     let slash = name.position(|&byte| byte == b'/');
     let end = slash.map_or(key.len(), |slash| folder.len() + slash + 1);

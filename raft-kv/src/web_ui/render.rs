@@ -9,12 +9,12 @@ use raft_kv_api::{bytes_text, escape};
 use raft_node_http::html::{copyable_command, escape_html};
 
 /// The most bytes of a key or a value in a row of a list.
-const SHORT_BYTES_MAX: usize = 160;
+const PREVIEW_BYTES_MAX: usize = 160;
 /// The most bytes of a value that are shown as text.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of a value that are shown as hexadecimal numbers.
-const BINARY_BYTES_MAX: usize = 4 << 10;
-const BYTES_PER_ROW: usize = 16;
+const HEX_DUMP_BYTES_MAX: usize = 4 << 10;
+const HEX_DUMP_BYTES_PER_ROW: usize = 16;
 
 /// Renders bytes as one line of HTML. Unprintable and invisible characters become `\xNN`.
 pub(super) fn escaped_line(bytes: &[u8]) -> String {
@@ -39,10 +39,10 @@ pub(super) fn escaped_key_name(bytes: &[u8]) -> String {
     visible.to_owned() + &r"\x20".repeat(html.len() - visible.len())
 }
 
-/// Renders a key or a value on one line, truncated to [`SHORT_BYTES_MAX`]. Right-to-left letters in
-/// it cannot reorder the surrounding text.
+/// Renders a key or a value on one line, truncated to [`PREVIEW_BYTES_MAX`]. Right-to-left letters
+/// in it cannot reorder the surrounding text.
 pub(super) fn truncated_line(bytes: &[u8]) -> String {
-    let start = truncate_at_char_boundary(bytes, SHORT_BYTES_MAX);
+    let start = truncate_at_char_boundary(bytes, PREVIEW_BYTES_MAX);
     if start.len() < bytes.len() {
         format!("<bdi>{}…</bdi>", escaped_line(start))
     } else {
@@ -57,7 +57,7 @@ pub(super) fn value_preview(value: &[u8]) -> String {
     }
 
     // Take enough bytes to fill a row, even if most of them are indentation.
-    match as_text(truncate_at_char_boundary(value, 4 * SHORT_BYTES_MAX)) {
+    match as_text(truncate_at_char_boundary(value, 4 * PREVIEW_BYTES_MAX)) {
         Some(start) => {
             let words: Vec<&str> = start.split_ascii_whitespace().collect();
             truncated_line(words.join(" ").as_bytes())
@@ -80,7 +80,7 @@ pub(super) fn preview_from_first_change(value: &[u8], previous: &[u8]) -> String
     let (before, _) = text.split_at(text.floor_char_boundary(common_prefix_bytes));
     let line_start = before.rfind('\n').map_or(0, |end| end + 1);
     let context_start =
-        text.floor_char_boundary(common_prefix_bytes.saturating_sub(SHORT_BYTES_MAX / 2));
+        text.floor_char_boundary(common_prefix_bytes.saturating_sub(PREVIEW_BYTES_MAX / 2));
     let (skipped, shown) = text.split_at(line_start.max(context_start));
 
     let line = skipped.matches('\n').count() + 1;
@@ -105,7 +105,7 @@ pub(super) fn value_block(key: &[u8], value: &[u8]) -> String {
     let (class, shown, html) = match as_text(start) {
         Some(text) => ("value", start, escaped_lines(text)),
         None => {
-            let start = value.get(..BINARY_BYTES_MAX).unwrap_or(value);
+            let start = value.get(..HEX_DUMP_BYTES_MAX).unwrap_or(value);
             ("value binary", start, hex_dump(start))
         }
     };
@@ -184,13 +184,17 @@ fn hex_dump(bytes: &[u8]) -> String {
         _ => '·',
     };
     let row = |(position, row): (usize, &[u8])| {
-        let offset = position * BYTES_PER_ROW;
+        let offset = position * HEX_DUMP_BYTES_PER_ROW;
         let hex_bytes: Vec<String> = row.iter().map(|byte| format!("{byte:02x}")).collect();
         let hex_column = hex_bytes.join(" ");
         let ascii_column = escape_html(&row.iter().map(to_ascii).collect::<String>());
         format!("<i>{offset:04x}</i>  {hex_column:<47}  {ascii_column}\n")
     };
-    bytes.chunks(BYTES_PER_ROW).enumerate().map(row).collect()
+    bytes
+        .chunks(HEX_DUMP_BYTES_PER_ROW)
+        .enumerate()
+        .map(row)
+        .collect()
 }
 
 /// Whether a character is an unusual space, or one that Unicode calls "default ignorable". Those
@@ -255,7 +259,7 @@ mod tests {
     #[test]
     fn long_value_is_truncated_at_a_character_boundary() {
         let long = "€".repeat(TEXT_BYTES_MAX);
-        let start = "€".repeat(SHORT_BYTES_MAX / 3);
+        let start = "€".repeat(PREVIEW_BYTES_MAX / 3);
         assert_eq!(
             value_preview(long.as_bytes()),
             format!("<bdi>{start}…</bdi>")

@@ -108,7 +108,7 @@ impl Span {
     }
 
     /// This span without the keys before `from`. None if nothing is left.
-    pub(super) fn starting_at(&self, from: &Bytes) -> Option<Self> {
+    pub(super) fn part_from_key(&self, from: &Bytes) -> Option<Self> {
         let from = from.max(&self.from).clone();
         let to = self.to.clone();
         let has_keys = to.as_ref().is_none_or(|to| from < *to);
@@ -116,8 +116,8 @@ impl Span {
     }
 
     /// The part of this span after the end of `other`. None if nothing is left.
-    pub(super) fn after(&self, other: &Self) -> Option<Self> {
-        self.starting_at(other.to.as_ref()?)
+    pub(super) fn part_after(&self, other: &Self) -> Option<Self> {
+        self.part_from_key(other.to.as_ref()?)
     }
 
     /// The keys that are in both spans. None if there are none.
@@ -126,7 +126,7 @@ impl Span {
             from: self.from.clone(),
             to: self.to.iter().chain(&other.to).min().cloned(),
         };
-        both.starting_at(&other.from)
+        both.part_from_key(&other.from)
     }
 
     fn to_query(&self) -> Query {
@@ -260,7 +260,7 @@ impl Reader {
                 ..part.to_query()
             };
             count += self.query(query).await?.count;
-            remaining = span.after(&part);
+            remaining = span.part_after(&part);
         }
         Ok(count)
     }
@@ -312,8 +312,8 @@ impl Reader {
 
         let remaining = match kvs.last() {
             // Continue at the next possible key, which is the last key followed by a zero byte.
-            Some(last) if more => span.starting_at(&[&last.key[..], &[0]].concat().into()),
-            _ => span.after(&part),
+            Some(last) if more => span.part_from_key(&[&last.key[..], &[0]].concat().into()),
+            _ => span.part_after(&part),
         };
         let remaining = remaining.filter(|remaining| self.first_readable_part(remaining).is_some());
         Ok(KeyPage { kvs, remaining })
@@ -334,7 +334,7 @@ impl Reader {
                 };
                 return Err(Error::Denied(denied.to_string()));
             };
-            remaining = span.after(&part);
+            remaining = span.part_after(&part);
         }
         Ok(())
     }

@@ -35,8 +35,8 @@ impl Store {
         AccessReply {
             version: self.rules.version(),
             document: self.rules.encoded().clone(),
-            would_reject: self.rules.would_reject(),
-            counted_ms: self.rules.counting_duration_ms(),
+            would_reject: self.rules.unauthorized_requests(),
+            counted_ms: self.rules.unauthorized_count_period_ms(),
             data_bytes: self.keys.bytes().by_user().map(bytes).collect(),
         }
     }
@@ -80,7 +80,7 @@ impl Store {
 
         // Let the user adopt the ownerless leases that it has used. They were granted to clients
         // without TLS, or imported.
-        if self.leases.has_unowned() && !user.is_empty() {
+        if self.leases.has_lease_without_owner() && !user.is_empty() {
             self.adopt_leases(user, operation);
         }
         reply
@@ -93,7 +93,7 @@ impl Store {
             return Err(self.rules.denial(user, Requirement::KnownUser));
         }
         // Without users, only a change of the access document needs a permission.
-        if self.rules.has_nothing_to_check() && !matches!(operation, Operation::SetAccess(_)) {
+        if self.rules.has_no_access_control() && !matches!(operation, Operation::SetAccess(_)) {
             return Ok(());
         }
 

@@ -90,7 +90,7 @@ impl BackupContent for BackupState {
         input.read_head(&mut reader)?;
 
         let mut store = with_sessions(Settings::default());
-        store.leave_values_in(values);
+        store.leave_values_in_file(values);
 
         let Err(error) = store.restore(last, &mut reader) else {
             return Ok(Self::Store(store));

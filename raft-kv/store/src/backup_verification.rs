@@ -26,7 +26,7 @@ pub fn verified_backup(state: &Sessions<Store>) -> StateSnapshot {
 impl Store {
     fn write_and_read_back(&self, out: &mut dyn Write) -> io::Result<Self> {
         let version_max = self.version_max;
-        let keys = ItemSource::shared_with(self);
+        let keys = ItemSource::sharing_items_with(self);
         read_while_writing(self.snapshot(), out, move |from| {
             Self::read_with_version_max(from, version_max, keys).map_err(|error| {
                 let advice = "transfer leadership, and try again";

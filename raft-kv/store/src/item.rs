@@ -14,11 +14,11 @@ use bytes::{Buf, Bytes};
 use raft_kv_api::{KeyValue, LeaseId, Revision};
 use raft_node_machine::hash::ItemHash;
 
-use crate::hash_kinds;
 use crate::large_value::{
     FetchValue, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueCopies, ValueDigest,
     ValueLocation, ValueRef,
 };
+use crate::state_hash_tags;
 
 /// The memory that each item counts in addition to its key and value, in bytes. It affects how long
 /// the history is, so all nodes must use the same number, whatever the real overhead is.
@@ -146,7 +146,7 @@ pub(super) fn counted_bytes(key: &[u8], value_len: usize) -> u64 {
 }
 
 fn hash_key_value(key: &[u8], value: &[u8]) -> ItemHash {
-    ItemHash::new(hash_kinds::KEY).bytes(key).bytes(value)
+    ItemHash::new(state_hash_tags::KEY).bytes(key).bytes(value)
 }
 
 /// Encodes the fields of an item into a new allocation. `hash` covers the key and the whole value.
@@ -401,14 +401,14 @@ impl Item {
     /// # Errors
     /// The value cannot be read.
     pub fn read_value(&self) -> io::Result<ValueRef<'_>> {
-        crate::large_value::with_evicted(usize::MAX, |fetch| self.value(fetch))
+        crate::large_value::read_loading_evicted(usize::MAX, |fetch| self.value(fetch))
     }
 
     /// Reads a large value from its file, and verifies it against its hash.
     ///
     /// # Errors
     /// The value cannot be read, or is in no file.
-    pub fn read_evicted(&self) -> io::Result<Bytes> {
+    pub fn read_evicted_value(&self) -> io::Result<Bytes> {
         let large = self.large_value().ok_or(io::ErrorKind::NotFound)?;
         let address = large.copies().disk.clone();
         let ValueAddress { file, offset } = address.ok_or(io::ErrorKind::NotFound)?;
@@ -587,7 +587,7 @@ impl Item {
             ItemRepr::Inline(fields) => fields,
             ItemRepr::WithLargeValue(parts) => {
                 let value = self.large_value_bytes(&parts.1, fetch);
-                return self.key_value_with(Bytes::copy_from_slice(self.key()), value);
+                return self.key_value_from_parts(Bytes::copy_from_slice(self.key()), value);
             }
         };
 
@@ -595,7 +595,7 @@ impl Item {
         let mut key = Bytes::from_owner(fields.clone());
         let value = key.split_off(value_offset);
         key.advance(key_offset);
-        self.key_value_with(key, value)
+        self.key_value_from_parts(key, value)
     }
 
     /// Returns the key-values for a reply. Their keys and small values are copied into one
@@ -608,15 +608,15 @@ impl Item {
         let items = items.iter().map(Borrow::borrow);
         let length = items
             .clone()
-            .map(|item| item.bytes_to_copy(keys_only).0.len());
+            .map(|item| item.bytes_to_copy_into_reply(keys_only).0.len());
         let mut copies = Vec::with_capacity(length.sum());
         for item in items.clone() {
-            copies.extend_from_slice(item.bytes_to_copy(keys_only).0);
+            copies.extend_from_slice(item.bytes_to_copy_into_reply(keys_only).0);
         }
 
         let mut copies = Bytes::from(copies);
         let key_value = |item: &Self| {
-            let (copied, key_length) = item.bytes_to_copy(keys_only);
+            let (copied, key_length) = item.bytes_to_copy_into_reply(keys_only);
             let key = copies.split_to(key_length);
             let value = match &item.0 {
                 ItemRepr::WithLargeValue(parts) if !keys_only => {
@@ -624,14 +624,14 @@ impl Item {
                 }
                 _ => copies.split_to(copied.len() - key_length),
             };
-            item.key_value_with(key, value)
+            item.key_value_from_parts(key, value)
         };
         items.map(key_value).collect()
     }
 
     /// The bytes to copy into a reply, and the length of the key. The bytes are the key, followed
     /// by a small value unless `keys_only` is set.
-    fn bytes_to_copy(&self, keys_only: bool) -> (&[u8], usize) {
+    fn bytes_to_copy_into_reply(&self, keys_only: bool) -> (&[u8], usize) {
         let (key_offset, value_offset) = self.key_and_value_offsets();
         let fields = self.encoded_fields();
         let end = if keys_only {
@@ -651,10 +651,10 @@ impl Item {
 
     /// Returns the key-value without its value.
     pub(super) fn without_value(&self) -> KeyValue {
-        self.key_value_with(Bytes::copy_from_slice(self.key()), Bytes::new())
+        self.key_value_from_parts(Bytes::copy_from_slice(self.key()), Bytes::new())
     }
 
-    fn key_value_with(&self, key: Bytes, value: Bytes) -> KeyValue {
+    fn key_value_from_parts(&self, key: Bytes, value: Bytes) -> KeyValue {
         let Metadata {
             create_revision,
             mod_revision,

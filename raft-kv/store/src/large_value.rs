@@ -148,7 +148,7 @@ pub type FetchValue<'a> = &'a mut dyn FnMut(&Item) -> Bytes;
 
 /// Runs a read without waiting for the disk. Evicted values are empty in its result. Returns their
 /// items too, in the order in which the read needed them.
-pub fn without_evicted<T>(read: impl FnOnce(FetchValue<'_>) -> T) -> (T, Vec<Item>) {
+pub fn read_skipping_evicted<T>(read: impl FnOnce(FetchValue<'_>) -> T) -> (T, Vec<Item>) {
     let mut evicted = Vec::new();
     let result = read(&mut |item| {
         evicted.push(item.clone());
@@ -161,7 +161,10 @@ pub fn without_evicted<T>(read: impl FnOnce(FetchValue<'_>) -> T) -> (T, Vec<Ite
 ///
 /// # Errors
 /// A value cannot be read. [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
-pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(FetchValue<'_>) -> T) -> io::Result<T> {
+pub fn read_loading_evicted<T>(
+    bytes_max: usize,
+    read: impl FnOnce(FetchValue<'_>) -> T,
+) -> io::Result<T> {
     let mut bytes = 0_usize;
     let mut failure = None;
     let result = read(&mut |item| {
@@ -169,7 +172,7 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(FetchValue<'_>) -> T)
         let value = match failure.take() {
             Some(earlier) => Err(earlier),
             None if bytes > bytes_max => Err(io::ErrorKind::OutOfMemory.into()),
-            None => item.read_evicted(),
+            None => item.read_evicted_value(),
         };
         value
             .map_err(|error| failure = Some(error))
@@ -185,7 +188,7 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(FetchValue<'_>) -> T)
 ///
 /// # Panics
 /// If the value cannot be read, because any result of the command would make this replica diverge.
-pub(crate) fn fetch_or_panic(item: &Item) -> Bytes {
-    let value = item.read_evicted();
+pub(crate) fn read_evicted_or_panic(item: &Item) -> Bytes {
+    let value = item.read_evicted_value();
     value.unwrap_or_else(|error| panic!("cannot read a value: {error}"))
 }

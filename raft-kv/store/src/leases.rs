@@ -14,7 +14,7 @@ use raft_node_machine::hash::{HashSum, ItemHash};
 
 use crate::access::UserCounts;
 use crate::cow_map::{CowMap, Keyed};
-use crate::hash_kinds;
+use crate::state_hash_tags;
 
 /// The replicated state of a lease.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl Lease {
     }
 
     fn hash(&self) -> u64 {
-        let hash = ItemHash::new(hash_kinds::LEASE)
+        let hash = ItemHash::new(state_hash_tags::LEASE)
             .word(self.id())
             .word(self.granted_at)
             .word(self.ttl_ms)
@@ -206,7 +206,7 @@ impl Leases {
     }
 
     /// Records the remaining time of a lease, if it exists.
-    pub(super) fn set_remaining(&mut self, id: LeaseId, remaining_ms: u64) {
+    pub(super) fn set_remaining_ms(&mut self, id: LeaseId, remaining_ms: u64) {
         self.update(id, |lease| {
             lease.remaining_ms = remaining_ms.min(lease.ttl_ms);
         });
@@ -218,7 +218,7 @@ impl Leases {
     }
 
     /// Whether any lease has no owner.
-    pub(super) fn has_unowned(&self) -> bool {
+    pub(super) fn has_lease_without_owner(&self) -> bool {
         self.counts_by_owner.of_user(&[]) > 0
     }
 

@@ -275,14 +275,14 @@ impl Lessor {
     }
 
     /// Starts the time to live of a newly granted lease at the next tick, if this node leads.
-    pub(super) fn on_granted(&mut self, lease: LeaseId, ttl_ms: u64) {
+    pub(super) fn on_lease_granted(&mut self, lease: LeaseId, ttl_ms: u64) {
         if self.leader_term.is_some() {
             self.renewed.insert(lease, ttl_ms);
         }
     }
 
     /// Stops tracking a lease that was revoked or has expired.
-    pub(super) fn on_ended(&mut self, lease: LeaseId) {
+    pub(super) fn on_lease_ended(&mut self, lease: LeaseId) {
         self.renewed.remove(&lease);
         self.awaiting_checkpoint.remove(&lease);
         self.expiring.remove(&lease);

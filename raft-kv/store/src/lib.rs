@@ -17,10 +17,9 @@ mod authorization;
 pub mod backup;
 mod backup_verification;
 mod command;
-pub mod command_work;
+pub mod command_cost;
 mod cow_map;
 mod cow_queue;
-mod hash_kinds;
 pub mod history;
 mod import;
 mod item;
@@ -29,12 +28,13 @@ mod keys;
 pub mod large_value;
 mod leases;
 mod lessor;
-mod machine;
 mod query;
-mod recovery_losses;
+mod recovery_lost_keys;
 mod snapshot;
 #[cfg(doc)]
 pub mod snapshot_format;
+mod state_hash_tags;
+mod state_machine;
 mod storage_quota;
 mod value_sort;
 
@@ -61,7 +61,7 @@ use access::required_permissions::{self, Requirement};
 use command::Origin;
 use history::{History, KeyChange, KeyChanges, ReleasedChanges};
 use keys::Keys;
-use large_value::{FetchValue, LostValue, fetch_or_panic, without_evicted};
+use large_value::{FetchValue, LostValue, read_evicted_or_panic, read_skipping_evicted};
 use leases::Leases;
 use lessor::Lessor;
 use snapshot::ItemSource;
@@ -71,13 +71,13 @@ pub use import::StoreImport;
 pub use item::{Item, ItemId, Metadata};
 pub use item_ids::ItemIds;
 pub use lessor::CLOCK_STEP_MS;
-pub use machine::{StoreSessions, decode_reply, with_sessions};
 pub use query::{SORTED_KEYS_MAX, build_query_reply};
-pub use recovery_losses::{LostKeys, RecoveryLosses, key_values_in_command};
+pub use recovery_lost_keys::{LostKeys, RecoveryLosses, key_values_in_command};
 pub use snapshot::{
     IntactKeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
     StoreSnapshotError, StoreSnapshotPosition, ValuesInFile,
 };
+pub use state_machine::{StoreSessions, decode_reply, with_sessions};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -257,7 +257,7 @@ impl Store {
         query: &Query,
         reply_bytes_max: usize,
     ) -> Result<QueryReply, RevisionError> {
-        self.query_with_fetch(query, reply_bytes_max, &mut fetch_or_panic)
+        self.query_with_fetch(query, reply_bytes_max, &mut read_evicted_or_panic)
     }
 
     /// The items whose evicted values the command in a log entry reads, in the order of the reads.
@@ -266,7 +266,7 @@ impl Store {
     pub fn evicted_items_read_by(&self, command: &Bytes) -> Vec<Item> {
         let operation = decode_operation(command);
         let fetch_values = |operation: Operation| {
-            without_evicted(|fetch| command::fetch_values(&operation, self, fetch)).1
+            read_skipping_evicted(|fetch| command::fetch_values(&operation, self, fetch)).1
         };
         let mut items = operation.map(fetch_values).unwrap_or_default();
 
@@ -354,7 +354,7 @@ impl Store {
         let expired = self.lessor.tick(leading, elapsed_ms, &self.leases);
         // The rules need the time only to date the requests that enabled authentication would
         // reject.
-        if !self.rules.has_nothing_to_check() {
+        if !self.rules.has_no_access_control() {
             self.rules.set_now_ms(self.lessor.now_ms());
         }
 

@@ -16,7 +16,7 @@ use crate::Store;
 /// The estimated cost of sorting by value, as a number of visited keys. Even a few values can take
 /// that long. Sorting takes longer only on the thread for long reads, because transactions have a
 /// limit.
-const SORT_BY_VALUE_VISITS: usize = 4096;
+const KEY_VISITS_PER_VALUE_SORT: usize = 4096;
 
 /// The most keys that a query may sort or filter.
 pub const SORTED_KEYS_MAX: usize = 100_000;
@@ -42,7 +42,7 @@ impl Store {
     /// Estimates how many keys and changes a query visits. The estimate takes no more time than a
     /// few lookups.
     #[must_use]
-    pub fn visited_by_query(&self, query: &Query) -> usize {
+    pub fn keys_visited_by_query(&self, query: &Query) -> usize {
         let is_current = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
             KeyRange::Key(_) if is_current => return 1,
@@ -59,7 +59,7 @@ impl Store {
             Ok(limit @ 1..) if !query.scans_whole_range() => limit.min(keys),
             _ => keys,
         };
-        let sorted = usize::from(sorts_values(query)) * SORT_BY_VALUE_VISITS;
+        let sorted = usize::from(sorts_values(query)) * KEY_VISITS_PER_VALUE_SORT;
         // Even a count needs two lookups.
         returned.max(1) + sorted
     }

@@ -13,11 +13,11 @@ use super::Store;
 use crate::access::UserCounts;
 use crate::command::{self, DeclaredWrites, KeyWrite, ValueWrite};
 use crate::item::{Item, counted_bytes};
-use crate::large_value::without_evicted;
+use crate::large_value::read_skipping_evicted;
 
 /// Leased keys and the data of `admin` may exceed the limit by the limit divided by this number.
 /// This keeps locks working, and lets an admin free space when the store is full.
-const RESERVE_DIVISOR: usize = 10;
+const QUOTA_TO_RESERVE_RATIO: usize = 10;
 
 /// The most bytes of data that one command can add.
 pub(crate) const GROWTH_BYTES_MAX: u64 = 4 << 20;
@@ -119,21 +119,21 @@ impl Store {
         let user_bytes = self.keys.bytes().all.of_user(user) as u64;
         let largest = self.largest_share_bytes(user, max);
         if largest < max && user_bytes + growth > largest as u64 {
-            return Err(self.share_used_error(user));
+            return Err(self.user_quota_exceeded_error(user));
         }
         Err(RequestError::StateFull)
     }
 
     /// The share of a user if no other user has data, in bytes.
     fn largest_share_bytes(&self, user: &[u8], max: usize) -> usize {
-        match self.rules.data_percent(user) {
+        match self.rules.storage_quota_percent(user) {
             Some(percent) => percent_of(max, percent),
             None if self.rules.has_fair_share_limit(user) => max / 2,
             None => max,
         }
     }
 
-    fn share_used_error(&self, user: &[u8]) -> RequestError {
+    fn user_quota_exceeded_error(&self, user: &[u8]) -> RequestError {
         RequestError::App(KvError::ShareUsed {
             user: String::from_utf8_lossy(user).into_owned(),
             bytes: self.keys.bytes().all.of_user(user) as u64,
@@ -151,7 +151,7 @@ impl Store {
 
         // The leader does not wait for the disk to find out whether a condition is true.
         let (keys, evicted) =
-            without_evicted(|fetch| command::keys_that_need_space(rejected, self, fetch));
+            read_skipping_evicted(|fetch| command::keys_that_need_space(rejected, self, fetch));
         if !evicted.is_empty() {
             return None;
         }
@@ -200,7 +200,7 @@ impl Store {
         free_bytes: usize,
     ) -> Result<(), RequestError> {
         let before = self.keys.item(&write.key);
-        let is_bound_to_lease = write.lease_after(before) != 0;
+        let is_bound_to_lease = write.lease_after_write(before) != 0;
         let is_in_place_update = |item: &Item| {
             let fits = write.value_len_max(before) <= item.value_len();
             // Also require the same owner, and that the key stays leased or unleased. Otherwise its
@@ -212,7 +212,7 @@ impl Store {
         }
 
         let data = self.keys.bytes();
-        let percent = self.rules.data_percent(user);
+        let percent = self.rules.storage_quota_percent(user);
         let may_have_more = |counts: &UserCounts, max: usize, free_bytes: usize| {
             let user_bytes = counts.of_user(user);
             free_bytes > 0
@@ -231,7 +231,7 @@ impl Store {
 
         // Leased keys and `admin` have a reserve, so that locks and cleanups still work when the
         // store is full.
-        let reserve = max / RESERVE_DIVISOR;
+        let reserve = max / QUOTA_TO_RESERVE_RATIO;
         let reserve_left = max.saturating_add(reserve).saturating_sub(data.total());
         let has_reserve = is_bound_to_lease || user == ADMIN.as_bytes();
         if has_reserve && may_have_more(&data.leased, reserve, reserve_left.min(reserve)) {
@@ -241,7 +241,7 @@ impl Store {
         if free_bytes == 0 {
             return Err(RequestError::StateFull);
         }
-        Err(self.share_used_error(user))
+        Err(self.user_quota_exceeded_error(user))
     }
 
     /// The highest percentage of its share of the data that any user has used.
@@ -254,7 +254,7 @@ impl Store {
         let free_bytes = max.saturating_sub(self.keys.bytes().total());
         let users = self.keys.bytes().by_user();
         let percent = users.filter_map(|(user, user_bytes)| {
-            let share = match self.rules.data_percent(user) {
+            let share = match self.rules.storage_quota_percent(user) {
                 Some(percent) => percent_of(max, percent),
                 // A user without an explicit quota is measured against the free space.
                 None => self
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn one_user_gets_at_most_half_of_the_data() {
+    fn one_user_gets_at_most_half_of_the_storage_quota() {
         let mut cluster = Cluster::new();
         assert_eq!(cluster.put_until_rejected("eve", 0), 50);
         assert!(cluster.has_used_up_share("eve"));

@@ -9,7 +9,7 @@ use raft_kv_api::{
 };
 
 use super::item::Item;
-use super::snapshot::is_current_by_change;
+use super::snapshot::current_item_flags;
 use super::storage_quota::DataBytes;
 use super::*;
 
@@ -73,10 +73,13 @@ fn assert_invariants(store: &Store) {
     assert_eq!(store.keys.bytes(), &again);
     assert_eq!(store.leases.hash(), store.leases.recomputed_hash());
     let history = &store.history;
-    assert_eq!((history.hash(), history.bytes()), history.recomputed());
+    assert_eq!(
+        (history.hash(), history.bytes()),
+        history.recomputed_hash_and_bytes()
+    );
     assert_eq!(history.newest_revision(), store.revision);
     // The snapshot contains each current item only once.
-    let mut is_current = is_current_by_change(history).into_iter();
+    let mut is_current = current_item_flags(history).into_iter();
     for past in history.iter_replicated().flat_map(|(_, events)| events) {
         let is_current = is_current.next();
         if let Some(after) = &past.after {
@@ -189,14 +192,14 @@ proptest! {
         at in any::<prop::sample::Index>(),
         other in 1..=255_u8,
     ) {
-        let hash = |bytes: &[u8]| ItemHash::new(hash_kinds::KEY).bytes(bytes).finish();
+        let hash = |bytes: &[u8]| ItemHash::new(state_hash_tags::KEY).bytes(bytes).finish();
         let mut changed = bytes.clone();
         *at.get_mut(&mut changed) ^= other;
         prop_assert_ne!(hash(&bytes), hash(&changed));
         let longer = [&bytes[..], &[0]].concat();
         prop_assert_ne!(hash(&bytes), hash(&longer));
         let (left, right) = bytes.split_at(at.index(bytes.len()));
-        let split = ItemHash::new(hash_kinds::KEY).bytes(left).bytes(right).finish();
+        let split = ItemHash::new(state_hash_tags::KEY).bytes(left).bytes(right).finish();
         prop_assert_ne!(hash(&bytes), split);
     }
 }
@@ -395,11 +398,11 @@ fn put_with_many_conditions_counts_as_a_long_command() {
         };
         let command = wire::encode_command(&command);
         assert_eq!(
-            command_work::user_of_long_command(&command).is_some(),
+            command_cost::user_of_long_command(&command).is_some(),
             is_long,
             "{count}"
         );
-        let work = Store::new(Settings::default()).work_of_command(&command);
+        let work = Store::new(Settings::default()).cost_of_command(&command);
         assert!(work > count);
     }
 }

@@ -183,7 +183,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn the_store_behaves_like_the_model(
+    fn store_matches_the_reference_model(
         steps in prop::collection::vec(step(), 1..150),
         operations in prop::collection::vec(operation(), 20),
     ) {

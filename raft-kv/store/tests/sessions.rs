@@ -252,7 +252,7 @@ fn least_recently_used_session_is_evicted_at_the_session_limit() {
 }
 
 #[test]
-fn a_reply_that_is_too_large_to_keep_is_returned_once() {
+fn reply_too_large_for_the_session_cache_is_returned_only_once() {
     let settings = SessionSettings {
         session_reply_bytes_max: 5000,
         ..SessionSettings::default()

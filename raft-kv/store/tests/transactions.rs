@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::*;
-use raft_kv_store::large_value::without_evicted;
+use raft_kv_store::large_value::read_skipping_evicted;
 use raft_kv_store::{Settings, Store};
 
 use crate::harness::{
@@ -386,7 +386,7 @@ fn is_unchanged_since(store: &Store, revision: Revision) -> bool {
         conditions: vec![Condition::unchanged_since(prefix(b"a/"), revision)],
         ..Transaction::default()
     };
-    let (reply, _) = without_evicted(|fetch| store.read_transaction(&transaction, fetch));
+    let (reply, _) = read_skipping_evicted(|fetch| store.read_transaction(&transaction, fetch));
     reply.unwrap().succeeded
 }
 

@@ -107,7 +107,7 @@ async fn a_range_starts_again_after_a_compaction() {
 }
 
 #[tokio::test]
-async fn a_range_fails_if_compactions_always_overtake_it() {
+async fn a_paged_range_fails_if_every_attempt_hits_a_compaction() {
     let (cluster, client) = cluster_with_large_values().await;
     let mut read = pin!(client.range(all_keys()).send());
 

@@ -25,7 +25,7 @@ async fn queue_up(
 }
 
 #[tokio::test]
-async fn slots_pass_on_in_order_whichever_holder_leaves() {
+async fn waiters_acquire_in_order_whichever_holder_releases_its_slot() {
     // With the highest limit, the clients at the back watch the whole queue.
     for limit in [2, 3, 9] {
         let cluster = FakeCluster::start(1).await;

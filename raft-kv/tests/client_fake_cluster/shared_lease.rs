@@ -146,7 +146,7 @@ async fn a_release_that_has_failed_is_repeated() {
 
 /// The shared lease stays alive, so a key that is never deleted would block the lock.
 #[tokio::test]
-async fn a_key_that_arrives_after_its_caller_has_gone_is_deleted() {
+async fn a_lock_key_written_after_its_caller_has_gone_is_deleted() {
     let (cluster, client, lease) = start().await;
     let revision = cluster.store(|store| store.revision());
 

@@ -150,7 +150,7 @@ impl OpenCall {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delayed_cleanup_spares_the_key_of_a_retry() {
+async fn delayed_cleanup_does_not_delete_the_lock_key_of_a_retry() {
     for path in [LOCK, CAMPAIGN] {
         let cluster = Cluster::start(3).await;
         let holder = cluster.other_holder().await;
@@ -168,7 +168,7 @@ async fn delayed_cleanup_spares_the_key_of_a_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delayed_cleanup_spares_the_key_of_an_older_call() {
+async fn delayed_cleanup_does_not_delete_the_lock_key_of_an_older_call() {
     for path in [LOCK, CAMPAIGN] {
         let cluster = Cluster::start(3).await;
         let holder = cluster.other_holder().await;
@@ -186,7 +186,7 @@ async fn delayed_cleanup_spares_the_key_of_an_older_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delayed_release_spares_the_key_of_a_later_call() {
+async fn a_delayed_unlock_does_not_delete_a_reacquired_lock() {
     for (path, release) in [(LOCK, UNLOCK), (CAMPAIGN, RESIGN)] {
         let cluster = Cluster::start(3).await;
         let first = cluster.call(cluster.follower(), path).await;
@@ -256,7 +256,7 @@ async fn a_retry_keeps_its_queue_position_and_acquires_without_another_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_must_call_again_after_a_younger_call_has_left() {
+async fn a_waiting_lock_call_fails_if_a_later_call_for_its_key_is_abandoned() {
     let cluster = Cluster::start(1).await;
     let _holder = cluster.other_holder().await;
     let older = cluster.enqueue(1, LOCK).await;

@@ -125,7 +125,7 @@ fn events_up_to(stream: &mut Stream, watch_ids: &[u64], last: u64) -> BTreeMap<u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn watches_that_come_to_share_a_feed_get_each_event_once() {
+async fn watches_of_one_key_from_different_revisions_get_each_event_once() {
     let (nodes, etcd) = node_with_frequent_progress().await;
     let mut stream = block_in_place(|| {
         // The watches start in the past, at the present and in the future, between writes.

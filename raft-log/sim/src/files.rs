@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use super::state::{NameChange, PendingChange, State, name_of};
+use super::disk_state::{NameChange, PendingChange, State, name_of};
 use super::{Operation, SimDisk};
 use raft_log::{FileHandle, Files};
 

@@ -42,12 +42,12 @@
 //! from 1. All others (read, list, open, length, lock) have their own numbers.
 #![warn(missing_debug_implementations)]
 
+mod disk_state;
 mod file_content;
 mod files;
 mod held_operations;
+mod locate_records;
 mod power_loss;
-mod records;
-mod state;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -57,11 +57,11 @@ use std::time::Duration;
 #[cfg(doc)]
 use raft_log::{FileHandle, Files};
 
+use disk_state::{Misdirection, PlannedFault, ReadFault, State};
 pub use files::{SimFile, SimLock};
 pub use held_operations::Hold;
+pub use locate_records::{FoundRecord, records};
 pub use power_loss::{Change, Fate, Keep, Tear};
-pub use records::{FoundRecord, records};
-use state::{Misdirection, PlannedFault, ReadFault, State};
 
 /// The unit of an atomic write. Only [`Tear::Bytes`] tears a sector.
 pub const SECTOR_BYTES: usize = 512;

@@ -285,7 +285,7 @@ fn power_loss_fails_the_current_operation_and_all_later_ones() {
 
 /// A recorded disk equals one after a power failure during the same operation.
 #[test]
-fn a_recorded_disk_equals_one_after_a_power_loss() {
+fn disk_state_recorded_at_an_operation_matches_a_power_loss_there() {
     let work = |disk: &SimDisk| -> std::io::Result<()> {
         disk.create_dir(dir())?;
         let file = disk.create(path())?;
@@ -371,7 +371,7 @@ fn every_kind_of_operation_can_fail_once() {
 /// A failed sync drops the pages, and the next one reports success. The page cache may still show
 /// them.
 #[test]
-fn a_failed_sync_drops_its_pages() {
+fn failed_sync_drops_the_unsynced_pages() {
     let (disk, file) = durable_file_of_ones(1);
     file.write_all_at(&[2; 3], 0).unwrap();
     disk.fail(disk.operations() + 1, Fault::Io);
@@ -593,7 +593,7 @@ fn a_slow_disk_takes_virtual_time() {
 }
 
 #[test]
-fn forks_and_restarts_are_independent() {
+fn forked_disk_is_independent_and_a_kill_invalidates_handles_and_locks() {
     let (disk, file) = durable_file_of_ones(1);
     let lock = disk.lock(dir()).unwrap().unwrap();
     assert!(disk.lock(dir()).unwrap().is_none());
@@ -660,7 +660,7 @@ fn the_name_of_a_directory_and_the_names_in_it_become_durable_separately() {
 }
 
 #[test]
-fn a_directory_replaces_only_an_empty_one_which_a_power_failure_can_bring_back() {
+fn directory_rename_needs_an_empty_target_and_power_loss_can_undo_it() {
     let disk = SimDisk::new();
     disk.create_dir(dir()).unwrap();
     let (from, to) = (Path::new("/d/a"), Path::new("/d/b"));

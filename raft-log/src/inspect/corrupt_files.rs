@@ -12,7 +12,7 @@ use crate::snapshot::{SnapshotReader, parse_snapshot_name};
 use crate::superblock::Superblock;
 
 /// The maximum number of missing segments that are listed.
-const MISSING_SEGMENTS_MAX: usize = 1000;
+const LISTED_MISSING_SEGMENTS_MAX: usize = 1000;
 
 impl<F: Files> Inspection<F> {
     /// Checks each file separately, and returns an error for each corrupt file. Use it after
@@ -43,12 +43,12 @@ impl<F: Files> Inspection<F> {
 
         let content = superblock.content;
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &content.identity);
-        let mut scrubber = SegmentScrubber::with_watermark(content.watermark);
+        let mut scrubber = SegmentScrubber::for_closed_log(content.watermark);
 
         // Limit the number of segments to check, because a forged superblock may list any number.
         (content.segment_first.max(1)..=content.segment_last)
             .rev()
-            .take(numbers.len() + MISSING_SEGMENTS_MAX)
+            .take(numbers.len() + LISTED_MISSING_SEGMENTS_MAX)
             .filter_map(|number| scrub_segment(&dir, number, &mut scrubber).err())
             .collect()
     }
@@ -60,7 +60,7 @@ impl<F: Files> Inspection<F> {
         };
 
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &origin.identity);
-        let mut scrubber = SegmentScrubber::with_watermark(Position::default());
+        let mut scrubber = SegmentScrubber::for_closed_log(Position::default());
 
         // The last files may be prepared but unused, so ignore their errors until a segment is
         // intact or has a corrupt record.

@@ -7,8 +7,8 @@ use super::{Inspection, ReadOnly};
 use crate::error::{Corruption, OpenError};
 use crate::files::Files;
 use crate::open::{
-    DirectoryContent, LogFileNames, Recovery, classify_directory, describe_recovery, is_clean,
-    next_boot_number, recover_and_check,
+    DirectoryContent, LogFileNames, Recovery, classify_directory, describe_recovery,
+    is_new_or_ends_at_watermark, next_boot_number, recover_and_check,
 };
 use crate::position::Position;
 use crate::reader::Reader;
@@ -76,7 +76,7 @@ impl<F: Files> Inspection<F> {
         let plan = snapshot::plan_recovery(&self.files, &self.dir, &snapshots, recovered.as_ref())?;
 
         let boot = next_boot_number(content, recovered.as_ref());
-        let clean = is_clean(content, recovered.as_ref());
+        let clean = is_new_or_ends_at_watermark(content, recovered.as_ref());
         let recovered = recovered.unwrap_or_else(RecoveredLog::empty);
         let mut recovery = describe_recovery(&recovered, boot, clean);
 

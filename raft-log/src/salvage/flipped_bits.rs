@@ -10,14 +10,16 @@ use std::path::PathBuf;
 use super::Remains;
 use super::scan_records::next_record;
 use crate::files::Files;
-use crate::format::{RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, record_seed};
+use crate::format::{
+    RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, record_checksum_seed,
+};
 use crate::segment::{Segment, SegmentWindow};
 
 /// The polynomial of CRC-32C, with its bits reversed.
-const POLYNOMIAL: u32 = 0x82f6_3b78;
+const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
 /// The maximum length of data in which a flipped bit is searched for. With more bytes, a wrong
 /// correction would be too likely.
-const CORRECTED_BYTES_MAX: usize = 128 << 10;
+const CORRECTABLE_LENGTH_BYTES_MAX: usize = 128 << 10;
 /// The size of each of the two checksums, of header and payload, with which a record begins.
 const CHECKSUM_BYTES: usize = 4;
 
@@ -42,14 +44,14 @@ pub fn find_flipped_bit(length: usize, computed: u32, stored: u32) -> Option<(us
         return Some(at(8 * length + difference.trailing_zeros() as usize));
     }
 
-    if length > CORRECTED_BYTES_MAX {
+    if length > CORRECTABLE_LENGTH_BYTES_MAX {
         return None;
     }
 
     // A bit's effect on the checksum is that of the next bit, after one more step of the CRC.
     let mut effect = 1_u32;
     for bit in (0..8 * length).rev() {
-        effect = (effect >> 1) ^ ((effect & 1) * POLYNOMIAL);
+        effect = (effect >> 1) ^ ((effect & 1) * CRC32C_POLYNOMIAL);
         if effect == difference {
             return Some(at(bit));
         }
@@ -65,7 +67,7 @@ impl<F: Files> Remains<F> {
         let mut flipped_bits = Vec::new();
         for segment in self.segments() {
             // Ignore a read error, and keep the flipped bits found before it.
-            let _ = search_segment(&segment, &mut flipped_bits);
+            let _ = find_flips_in_segment(&segment, &mut flipped_bits);
         }
         flipped_bits
     }
@@ -73,7 +75,7 @@ impl<F: Files> Remains<F> {
 
 /// Searches for a flipped bit in each corrupt record whose start is known from the record before
 /// it.
-fn search_segment<F: Files>(
+fn find_flips_in_segment<F: Files>(
     segment: &Segment<F>,
     flipped_bits: &mut Vec<FlippedBit>,
 ) -> io::Result<()> {
@@ -83,10 +85,10 @@ fn search_segment<F: Files>(
     loop {
         let (header, flipped) = match window.header(offset)? {
             Some(header) => {
-                let flipped = find_in_payload(&mut window, offset, &header)?;
+                let flipped = find_flip_in_payload(&mut window, offset, &header)?;
                 (header, flipped)
             }
-            None => match find_in_header(segment, &mut window, offset)? {
+            None => match find_flip_in_header(segment, &mut window, offset)? {
                 Some((header, flipped)) => (header, Some(flipped)),
                 None => match next_record(&mut window, offset)? {
                     Some((next, header)) => {
@@ -111,7 +113,7 @@ fn search_segment<F: Files>(
 
 /// Finds the flipped bit of a record with an intact header. Its byte is counted from the start of
 /// the record.
-fn find_in_payload<F: Files>(
+fn find_flip_in_payload<F: Files>(
     window: &mut SegmentWindow<'_, F>,
     offset: u32,
     header: &RecordHeader,
@@ -137,12 +139,12 @@ fn find_in_payload<F: Files>(
 
 /// Finds a flipped bit in a record header, and returns it with the corrected header. The payload
 /// must confirm the header.
-fn find_in_header<F: Files>(
+fn find_flip_in_header<F: Files>(
     segment: &Segment<F>,
     window: &mut SegmentWindow<'_, F>,
     offset: u32,
 ) -> io::Result<Option<(RecordHeader, (usize, u8))>> {
-    let seed = record_seed(segment.salt, offset);
+    let seed = record_checksum_seed(segment.salt, offset);
     let mut bytes = window.bytes_at(offset, RECORD_HEADER_BYTES)?.to_vec();
 
     let mut correct = || {

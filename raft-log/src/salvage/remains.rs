@@ -47,12 +47,12 @@ struct RunChunk {
 
 impl RunChunk {
     /// The term and the index of the first entry.
-    fn first(&self) -> (u64, u64) {
+    fn first_term_and_index(&self) -> (u64, u64) {
         (self.run.term, self.run.first)
     }
 
     /// The term and the index of the last entry.
-    fn last(&self) -> (u64, u64) {
+    fn last_term_and_index(&self) -> (u64, u64) {
         (self.run.term, self.run.last)
     }
 }
@@ -118,7 +118,7 @@ impl<F: Files> Remains<F> {
             // Ignore a read error, and keep the records found before it.
             let _ = remains.scan_segment(number, &mut chunks);
         }
-        remains.layers = into_layers(chunks);
+        remains.layers = into_disjoint_layers(chunks);
         Ok(remains)
     }
 
@@ -163,9 +163,9 @@ impl<F: Files> Remains<F> {
                     };
                     append_to_chunks(chunks, entry);
                 }
-                RecordType::Snapshot => self.record_mark(decode_mark(index, term, &body)),
+                RecordType::Snapshot => self.record_snapshot_mark(decode_mark(index, term, &body)),
                 RecordType::Checkpoint => {
-                    self.record_mark(
+                    self.record_snapshot_mark(
                         Checkpoint::decode(&body).and_then(|checkpoint| checkpoint.snapshot),
                     );
                 }
@@ -175,7 +175,7 @@ impl<F: Files> Remains<F> {
         Ok(())
     }
 
-    fn record_mark(&mut self, id: Option<SnapshotId>) {
+    fn record_snapshot_mark(&mut self, id: Option<SnapshotId>) {
         if let Some(id) = id
             && !self.marks.contains(&id)
         {
@@ -212,10 +212,10 @@ impl<F: Files> Remains<F> {
     fn chunks_containing(&self, id: RecordId) -> impl Iterator<Item = &RunChunk> {
         let term_and_index = (id.term, id.index);
         self.layers.iter().filter_map(move |layer| {
-            let at = layer.partition_point(|chunk| chunk.last() < term_and_index);
+            let at = layer.partition_point(|chunk| chunk.last_term_and_index() < term_and_index);
             layer
                 .get(at)
-                .filter(|chunk| chunk.first() <= term_and_index)
+                .filter(|chunk| chunk.first_term_and_index() <= term_and_index)
         })
     }
 
@@ -377,12 +377,13 @@ fn append_to_chunks(chunks: &mut Vec<RunChunk>, entry: RunChunk) {
     }
 }
 
-fn into_layers(mut chunks: Vec<RunChunk>) -> Vec<Vec<RunChunk>> {
-    chunks.sort_by_key(RunChunk::first);
+fn into_disjoint_layers(mut chunks: Vec<RunChunk>) -> Vec<Vec<RunChunk>> {
+    chunks.sort_by_key(RunChunk::first_term_and_index);
 
     let mut layers: Vec<Vec<RunChunk>> = Vec::new();
     for chunk in chunks {
-        let ends_before = |before: &RunChunk| before.last() < chunk.first();
+        let ends_before =
+            |before: &RunChunk| before.last_term_and_index() < chunk.first_term_and_index();
         match layers
             .iter_mut()
             .find(|layer| layer.last().is_some_and(ends_before))

@@ -24,10 +24,10 @@ const DRAFT_SUPERBLOCK_PREFIX: &str = "superblock.repair-";
 /// The suffix that a repair appends to the name of a snapshot file that the new log does not use.
 const CORRUPT_FILE_SUFFIX: &str = ".damaged";
 /// The maximum number of payload bytes that a repair copies in one commit.
-const COPY_BYTES_MAX: u64 = 4 << 20;
+const COPY_BATCH_BYTES_MAX: u64 = 4 << 20;
 
 /// The first segment of a repair that did not finish, according to the names in the directory.
-pub(crate) fn interrupted_repair(names: &[String]) -> Option<u64> {
+pub(crate) fn interrupted_repair_segment(names: &[String]) -> Option<u64> {
     names
         .iter()
         .find_map(|name| name.strip_prefix(DRAFT_SUPERBLOCK_PREFIX)?.parse().ok())
@@ -95,7 +95,7 @@ impl<F: Files> Salvage<F> {
         let draft = dir.join(format!("{DRAFT_SUPERBLOCK_PREFIX}{}", self.segment_first));
         let copied = self
             .create_log(segment_dir.clone(), options, &draft)
-            .and_then(|log| self.copy_to(log, metadata, fallback));
+            .and_then(|log| self.copy_salvaged_log_to(log, metadata, fallback));
         if let Err(failure) = copied {
             // The new segments may have filled the disk. If removing them fails too, the next
             // repair removes them.
@@ -154,7 +154,12 @@ impl<F: Files> Salvage<F> {
         ))
     }
 
-    fn copy_to(&self, mut log: Log<F>, metadata: &[u8], fallback: &[u8]) -> Result<(), OpenError> {
+    fn copy_salvaged_log_to(
+        &self,
+        mut log: Log<F>,
+        metadata: &[u8],
+        fallback: &[u8],
+    ) -> Result<(), OpenError> {
         let repair_error = |error: &dyn std::fmt::Display| {
             let source = io::Error::other(error.to_string());
             OpenError::Io(Failure::new("repair the log", &self.dir, source))
@@ -177,7 +182,7 @@ impl<F: Files> Salvage<F> {
         }
         log.commit(&batch).map_err(write_error)?;
 
-        let bytes_max = COPY_BYTES_MAX.min(log.options.segment_bytes / 8) as usize;
+        let bytes_max = COPY_BATCH_BYTES_MAX.min(log.options.segment_bytes / 8) as usize;
         while log.last_index() < self.reader.last_index() {
             let records = self
                 .reader
@@ -196,7 +201,10 @@ impl<F: Files> Salvage<F> {
     /// Renames the snapshots that the new log does not use. Opening the log would otherwise remove
     /// them.
     fn set_other_snapshots_aside(&self) -> Result<(), Failure> {
-        let kept = self.reader.snapshot().map(|id| snapshot::name_of(&id));
+        let kept = self
+            .reader
+            .snapshot()
+            .map(|id| snapshot::snapshot_file_name(&id));
         let names = self.list_dir()?;
 
         for name in LogFileNames::from_listing(&names).snapshots {

@@ -25,7 +25,7 @@ use crate::superblock::{Superblock, SuperblockContent, read_full};
 
 /// The number of bytes before the watermark that are read to see whether corruption has zeroed
 /// them. This is the alignment of records: it covers their padding, and no sector begins within it.
-const BYTES_BEFORE_WATERMARK: u32 = 8;
+const WATERMARK_LOOKBACK_BYTES: u32 = 8;
 
 /// The state of a salvage while it reads the valid records of a corrupt log in order.
 pub(super) struct SalvageScan<F: Files> {
@@ -97,7 +97,8 @@ impl<F: Files> SalvageScan<F> {
                 continue;
             };
 
-            let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+            let read_error =
+                |source| Failure::from_read_error("read the segment", &segment.path, source);
             self.boot = self.boot.max(segment.header.epoch);
             // Skip an unlisted segment without batches. A crash may have interrupted its
             // activation, and then its checkpoint is outdated.
@@ -137,7 +138,8 @@ impl<F: Files> SalvageScan<F> {
 
         let mut body = Vec::new();
         if header.record_type != RecordType::Entry {
-            let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+            let read_error =
+                |source| Failure::from_read_error("read the segment", &segment.path, source);
             // The record was valid a moment ago. If it is invalid now, the disk is unreliable here,
             // and the record counts as lost.
             if !window
@@ -204,7 +206,7 @@ impl<F: Files> SalvageScan<F> {
                 if !self.is_last_entry_known {
                     // If the entries before the gap contain the one that this entry follows, they
                     // still lead to it, even after a truncation.
-                    self.continue_after(RecordId {
+                    self.continue_entries_after(RecordId {
                         index: index.saturating_sub(1),
                         term: header.term_before.unwrap_or(term),
                     });
@@ -219,7 +221,7 @@ impl<F: Files> SalvageScan<F> {
             RecordType::Boot => self.boot = self.boot.max(index),
             RecordType::Snapshot => {
                 if header.kind == MARK_REPLACES_LOG {
-                    self.continue_after(RecordId { index, term });
+                    self.continue_entries_after(RecordId { index, term });
                 }
                 return decode_mark(index, term, &body);
             }
@@ -228,7 +230,7 @@ impl<F: Files> SalvageScan<F> {
                     self.record_gap();
                     return None;
                 };
-                self.continue_after(checkpoint.last);
+                self.continue_entries_after(checkpoint.last);
                 self.metadata = checkpoint.metadata;
                 self.is_metadata_current = true;
                 self.boot = self.boot.max(checkpoint.boot);
@@ -241,7 +243,7 @@ impl<F: Files> SalvageScan<F> {
     }
 
     /// Truncates `entries` after `last`. If they do not contain `last`, starts a new run after it.
-    fn continue_after(&mut self, last: RecordId) {
+    fn continue_entries_after(&mut self, last: RecordId) {
         self.is_last_entry_known = true;
         if self.entries.term(last.index) == Some(last.term) {
             let truncation =
@@ -304,14 +306,14 @@ impl<F: Files> SalvageScan<F> {
         segment_dir: &SegmentDir<F>,
         numbers: &[u64],
     ) -> Result<End, OpenError> {
-        match self.end_in_records(segment_dir, numbers)? {
-            End::Unknown => self.end_in_superblock(),
+        match self.log_end_from_records(segment_dir, numbers)? {
+            End::Unknown => self.log_end_from_superblock(),
             end => Ok(end),
         }
     }
 
     /// The end of the log according to the superblock, if nothing was written after its watermark.
-    fn end_in_superblock(&self) -> Result<End, OpenError> {
+    fn log_end_from_superblock(&self) -> Result<End, OpenError> {
         let Some(superblock) = self.current_superblock() else {
             return Ok(End::Unknown);
         };
@@ -328,7 +330,7 @@ impl<F: Files> SalvageScan<F> {
         // written when the log was reopened.
         let is_closed = superblock.is_closed && !self.has_one_superblock_copy;
         if is_closed || self.is_unwritten_after(watermark)? {
-            Ok(self.end_without_metadata(superblock.last_at_watermark))
+            Ok(self.log_end_without_metadata(superblock.last_at_watermark))
         } else {
             Ok(End::Unknown)
         }
@@ -344,17 +346,18 @@ impl<F: Files> SalvageScan<F> {
 
         // Zeros that begin before the watermark are corruption, and may have replaced later
         // batches.
-        let from = watermark.offset.saturating_sub(BYTES_BEFORE_WATERMARK);
-        let mut bytes_before = [0; BYTES_BEFORE_WATERMARK as usize];
-        read_full(&segment.file, &mut bytes_before, from.into())
-            .map_err(|source| Failure::of_read("read the segment", &segment.path, source))?;
+        let from = watermark.offset.saturating_sub(WATERMARK_LOOKBACK_BYTES);
+        let mut bytes_before = [0; WATERMARK_LOOKBACK_BYTES as usize];
+        read_full(&segment.file, &mut bytes_before, from.into()).map_err(|source| {
+            Failure::from_read_error("read the segment", &segment.path, source)
+        })?;
 
         Ok(bytes_before.iter().any(|&byte| byte != 0)
             && has_no_write_after(segment, watermark.offset)?)
     }
 
     /// The end of a log whose last entry is known, but not its newest metadata.
-    fn end_without_metadata(&self, last: RecordId) -> End {
+    fn log_end_without_metadata(&self, last: RecordId) -> End {
         // The end is unknown if the log may have been repaired before and no metadata is left,
         // because only the metadata records which entries that repair has lost.
         let superblock = self.current_superblock();
@@ -368,7 +371,7 @@ impl<F: Files> SalvageScan<F> {
     }
 
     /// Decides whether the last record that was read is the last one that was written.
-    fn end_in_records(
+    fn log_end_from_records(
         &self,
         segment_dir: &SegmentDir<F>,
         numbers: &[u64],
@@ -411,7 +414,7 @@ impl<F: Files> SalvageScan<F> {
             let metadata = self.metadata.clone();
             Ok(End::Known { last, metadata })
         } else {
-            Ok(self.end_without_metadata(last))
+            Ok(self.log_end_without_metadata(last))
         }
     }
 
@@ -492,7 +495,7 @@ pub(crate) fn next_record<F: Files>(
         offset += match window.header(offset)? {
             // Skip the whole payload, because it may contain anything, even the bytes of a record.
             Some(header) => header.disk_bytes() as u32,
-            None => match window.raw_at(offset)?.bytes {
+            None => match window.non_record_bytes_at(offset)?.bytes {
                 0 => return Ok(None),
                 bytes => bytes,
             },
@@ -507,7 +510,7 @@ fn has_batches<F: Files>(segment: &Segment<F>) -> io::Result<bool> {
 
 /// Whether the file shows that nothing was written from `offset` on.
 fn has_no_write_after<F: Files>(segment: &Segment<F>, offset: u32) -> Result<bool, Failure> {
-    let read_error = |source| Failure::of_read("read the segment", &segment.path, source);
+    let read_error = |source| Failure::from_read_error("read the segment", &segment.path, source);
 
     // If the file is too short, later batches may have been cut off.
     if !segment

@@ -159,7 +159,7 @@ fn combine_with_layout<F: Files>(
         let intact = copies
             .iter()
             .map(read)
-            .find(|block| block_follows_any(&checksums, block));
+            .find(|block| block_continues_any_checksum(&checksums, block));
         let blocks = match intact {
             Some(block) => vec![block],
             None => {
@@ -181,13 +181,13 @@ fn combine_with_layout<F: Files>(
     let metadata_bytes = best.header_or_default().metadata_bytes;
     combined.metadata_bytes = metadata_bytes.min(combined.payload.len());
 
-    let ends_here = |copy: &&SnapshotCopy<F>| is_end_confirmed(copy, layout, &checksums);
+    let ends_here = |copy: &&SnapshotCopy<F>| is_file_end_confirmed(copy, layout, &checksums);
     combined.is_complete = combined.doubtful.is_empty() && copies.iter().any(ends_here);
     Some(combined)
 }
 
 /// Whether a block verifies after one of these checksums.
-fn block_follows_any(checksums: &[u32], block: &[u8]) -> bool {
+fn block_continues_any_checksum(checksums: &[u32], block: &[u8]) -> bool {
     split_block(block).is_some_and(|(payload, stored)| {
         checksums
             .iter()
@@ -197,7 +197,11 @@ fn block_follows_any(checksums: &[u32], block: &[u8]) -> bool {
 
 /// Whether the footer or a mark confirms that the file ended after the last block. A file that was
 /// cut after a block has intact blocks too.
-fn is_end_confirmed<F: Files>(copy: &SnapshotCopy<F>, layout: Layout, checksums: &[u32]) -> bool {
+fn is_file_end_confirmed<F: Files>(
+    copy: &SnapshotCopy<F>,
+    layout: Layout,
+    checksums: &[u32],
+) -> bool {
     let footer = copy.read(layout.footer_offset(), FOOTER_BYTES);
     checksums.iter().any(|&last| {
         let (expected, checksum) = Footer::encode(layout.payload_bytes(), last);

@@ -4,7 +4,7 @@ use std::io;
 
 use super::error::SnapshotWriteError;
 use super::format::{BLOCK_PAYLOAD_BYTES, FOOTER_BYTES, Footer, HEADER_BYTES, Header};
-use super::{SnapshotId, is_valid_id};
+use super::{SnapshotId, is_valid_last_record};
 
 /// The state of a snapshot file that is being encoded. Each function passes its output to `push`,
 /// at most one block at a time.
@@ -119,7 +119,7 @@ impl<W: io::Write> SnapshotEncoder<W> {
     /// Any error of the writer. [`io::ErrorKind::Other`] with [`SnapshotWriteError::Invalid`] if no
     /// snapshot can have this index and term.
     pub fn new(index: u64, term: u64, mut out: W) -> io::Result<Self> {
-        if !is_valid_id(index, term) {
+        if !is_valid_last_record(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term }.into());
         }
         let encoding = EncoderState::begin(index, term, &[], |bytes| out.write_all(bytes))?;

@@ -6,7 +6,7 @@
 //!
 //! Here, *payload* is all that the blocks contain: the caller's metadata, and then its payload.
 
-use super::{SnapshotId, is_valid_id};
+use super::{SnapshotId, is_valid_last_record};
 use crate::format::{BlockError, FieldReader, set_block_checksum, verify_block};
 use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
@@ -61,7 +61,7 @@ impl Header {
                 term: fields.u64(24)?,
                 metadata_bytes: fields.u32(32)? as usize,
             };
-            let is_valid = is_valid_id(header.index, header.term)
+            let is_valid = is_valid_last_record(header.index, header.term)
                 && header.metadata_bytes <= SNAPSHOT_METADATA_BYTES_MAX;
             is_valid.then_some(header)
         };

@@ -15,7 +15,7 @@ use crate::superblock::read_full;
 
 /// The size of each read from a snapshot file. It bounds a reader's memory, apart from the
 /// metadata.
-const READ_BYTES: u64 = 256 * 1024;
+const READ_CHUNK_BYTES: u64 = 256 * 1024;
 
 /// An open snapshot. It stays readable when a newer one replaces it.
 ///
@@ -127,7 +127,8 @@ impl<F: Files> SnapshotReader<F> {
     /// [`SnapshotReadError::Io`].
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, SnapshotReadError> {
         let read = self.file.read_at(buf, offset);
-        Ok(read.map_err(|source| Failure::of_read("read the snapshot", &self.path, source))?)
+        Ok(read
+            .map_err(|source| Failure::from_read_error("read the snapshot", &self.path, source))?)
     }
 
     /// Reads a part of the payload, at any offset in it. The bytes are not verified, because that
@@ -146,7 +147,7 @@ impl<F: Files> SnapshotReader<F> {
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
         let start = HEADER_BYTES as u64 + block * BLOCK_BYTES as u64;
 
-        let read_error = |source| Failure::of_read("read the snapshot", &self.path, source);
+        let read_error = |source| Failure::from_read_error("read the snapshot", &self.path, source);
         let filled = read_full(&self.file, &mut blocks, start).map_err(read_error)?;
         blocks.truncate(filled);
 
@@ -185,7 +186,7 @@ impl<F: Files> SnapshotReader<F> {
             .buf
             .get(self.unverified_start..self.unverified_start + len)
             .unwrap_or_default();
-        let verified = self.verifier.verify_next(part)?;
+        let verified = self.verifier.verify_next_part(part)?;
 
         // The first blocks start with the metadata.
         let metadata = verified.min(self.metadata_bytes - self.metadata.len());
@@ -199,14 +200,18 @@ impl<F: Files> SnapshotReader<F> {
     fn fill_buffer(&mut self, needed: usize) -> Result<(), SnapshotReadError> {
         let offset = self.verifier.offset();
         self.unverified_start = 0;
-        self.buf
-            .resize(self.verifier.remaining_bytes().min(READ_BYTES) as usize, 0);
+        self.buf.resize(
+            self.verifier.remaining_bytes().min(READ_CHUNK_BYTES) as usize,
+            0,
+        );
         let filled = match read_full(&self.file, &mut self.buf, offset) {
             Ok(filled) => filled,
             Err(source) => {
                 // After a failed read the buffer's content is unknown, so discard it.
                 self.buf.clear();
-                return Err(Failure::of_read("read the snapshot", &self.path, source).into());
+                return Err(
+                    Failure::from_read_error("read the snapshot", &self.path, source).into(),
+                );
             }
         };
         self.buf.truncate(filled);

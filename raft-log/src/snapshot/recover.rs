@@ -52,7 +52,8 @@ pub(crate) fn plan_recovery<F: Files>(
         // trace, a valid newer snapshot.
         if is_replaced
             && (log.trimmed.is_some()
-                || newest_valid(files, dir, names)?.is_some_and(|newest| newest.index > id.index))
+                || newest_valid_snapshot(files, dir, names)?
+                    .is_some_and(|newest| newest.index > id.index))
             && let Some(error) = log.last_batch_corruption()
         {
             return Err(error);
@@ -81,7 +82,7 @@ pub(crate) fn plan_recovery<F: Files>(
         // Only the caller may decide that.
         let log_contains_last = index.is_some_and(|index| index.term(snapshot_index) == Some(term));
         if is_newer && log_contains_last {
-            plan.to_adopt = verify_unmarked(
+            plan.to_adopt = unmarked_snapshot_id_if_valid(
                 files,
                 &dir.join(snapshot_name(snapshot_index, term)),
                 (snapshot_index, term),
@@ -97,7 +98,7 @@ pub(crate) fn plan_recovery<F: Files>(
 }
 
 /// Finds the newest finished snapshot whose whole file is valid, marked or not.
-pub(crate) fn newest_valid<F: Files>(
+pub(crate) fn newest_valid_snapshot<F: Files>(
     files: &F,
     dir: &Path,
     names: &[String],
@@ -144,7 +145,7 @@ fn verify_file<F: Files>(files: &F, path: &Path) -> Result<SnapshotId, SnapshotR
 }
 
 /// Returns the id of an unmarked snapshot if the whole file is valid.
-fn verify_unmarked<F: Files>(
+fn unmarked_snapshot_id_if_valid<F: Files>(
     files: &F,
     path: &Path,
     named: (u64, u64),

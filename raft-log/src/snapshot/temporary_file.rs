@@ -9,10 +9,10 @@ use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots};
 use crate::files::{FileHandle, Files};
 
 /// The size of each write to a snapshot file, and so of the write buffer.
-const WRITE_BYTES: usize = 256 * 1024;
+const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// The number of bytes between two syncs of a snapshot file. It is small enough that a commit of
 /// the log, which syncs at the same time, does not wait long.
-const SYNC_BYTES: usize = 8 * 1024 * 1024;
+const SYNC_INTERVAL_BYTES: usize = 8 * 1024 * 1024;
 
 /// A snapshot file under its temporary name. Dropping it removes the file, unless it was published.
 pub(super) struct TemporaryFile<F: Files> {
@@ -69,7 +69,7 @@ impl<F: Files> TemporaryFile<F> {
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotWriteError> {
         debug_assert!(bytes.len() <= BLOCK_BYTES, "a push is at most one block");
         self.buf.extend_from_slice(bytes);
-        if self.buf.len() < WRITE_BYTES {
+        if self.buf.len() < WRITE_BUFFER_BYTES {
             return Ok(());
         }
         self.flush_buffer()
@@ -92,7 +92,7 @@ impl<F: Files> TemporaryFile<F> {
         self.buf.clear();
 
         // Sync in small steps, because one large sync would delay the commits of the log.
-        if self.unsynced_bytes >= SYNC_BYTES {
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES {
             self.file
                 .sync_data()
                 .map_err(|source| self.write_error("sync the snapshot", source))?;

@@ -59,7 +59,7 @@ impl SnapshotVerifier {
 
     /// Verifies the next header, block or footer, which must be complete. Returns the length of the
     /// payload at its start. An error changes nothing.
-    pub(crate) fn verify_next(&mut self, part: &[u8]) -> Result<usize, SnapshotReadError> {
+    pub(crate) fn verify_next_part(&mut self, part: &[u8]) -> Result<usize, SnapshotReadError> {
         let payload = if self.offset == 0 {
             self.check_header(part)?;
             self.crc = crc32c::crc32c(part);
@@ -136,7 +136,7 @@ fn layout(path: &Path, file_bytes: u64) -> Result<Layout, SnapshotReadError> {
         .ok_or_else(|| SnapshotReadError::corrupt(path, file_bytes, impossible))
 }
 
-fn unknown_version(path: &Path, found: u32) -> SnapshotReadError {
+fn unknown_version_error(path: &Path, found: u32) -> SnapshotReadError {
     SnapshotReadError::UnknownVersion {
         file: path.to_path_buf(),
         found,
@@ -148,7 +148,7 @@ fn read_header(path: &Path, bytes: &[u8], layout: Layout) -> Result<Header, Snap
     let corrupt = |corruption| SnapshotReadError::corrupt(path, 0, corruption);
     let header = Header::decode(bytes).map_err(|bad| match bad {
         BlockError::Corrupt => corrupt(SnapshotCorruption::Header),
-        BlockError::UnknownVersion(found) => unknown_version(path, found),
+        BlockError::UnknownVersion(found) => unknown_version_error(path, found),
     })?;
 
     if header.metadata_bytes as u64 > layout.payload_bytes() {
@@ -162,7 +162,10 @@ fn open<F: Files>(files: &F, path: &Path) -> Result<F::Handle, SnapshotReadError
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotReadError::Missing {
             file: path.to_path_buf(),
         }),
-        result => Ok(result.map_err(|source| Failure::of_read("read the snapshot", path, source))?),
+        result => {
+            Ok(result
+                .map_err(|source| Failure::from_read_error("read the snapshot", path, source))?)
+        }
     }
 }
 
@@ -186,7 +189,7 @@ fn read_summary<H: FileHandle>(
     file: &H,
     path: &Path,
 ) -> Result<SnapshotSummary, SnapshotReadError> {
-    let read_error = |source| Failure::of_read("read the snapshot", path, source);
+    let read_error = |source| Failure::from_read_error("read the snapshot", path, source);
     read_summary_within(file, path, file.len().map_err(read_error)?)
 }
 
@@ -196,7 +199,7 @@ pub(super) fn read_summary_within<H: FileHandle>(
     path: &Path,
     bytes: u64,
 ) -> Result<SnapshotSummary, SnapshotReadError> {
-    let read_error = |source| Failure::of_read("read the snapshot", path, source);
+    let read_error = |source| Failure::from_read_error("read the snapshot", path, source);
     let mut header = [0; HEADER_BYTES];
     let mut footer = [0; FOOTER_BYTES];
     // If the file has become shorter, the zeros in the buffers fail the checks.
@@ -204,7 +207,7 @@ pub(super) fn read_summary_within<H: FileHandle>(
 
     // A newer format may have lengths that are impossible in this one.
     if let Err(BlockError::UnknownVersion(found)) = Header::decode(&header) {
-        return Err(unknown_version(path, found));
+        return Err(unknown_version_error(path, found));
     }
 
     let layout = layout(path, bytes)?;
@@ -230,7 +233,7 @@ pub(super) fn read_summary_within<H: FileHandle>(
 }
 
 /// Opens a snapshot file whose length, header and footer must match `id`. This is fast, and detects
-/// missing, truncated and exchanged files. [`SnapshotVerifier::verify_next`] detects all other
+/// missing, truncated and exchanged files. [`SnapshotVerifier::verify_next_part`] detects all other
 /// corruption.
 pub(crate) fn open_checked<F: Files>(
     files: &F,
@@ -240,7 +243,7 @@ pub(crate) fn open_checked<F: Files>(
     let file = open(files, path)?;
     let length = file
         .len()
-        .map_err(|source| Failure::of_read("read the snapshot", path, source))?;
+        .map_err(|source| Failure::from_read_error("read the snapshot", path, source))?;
     check_length(path, length, *id)?;
 
     let summary = read_summary(&file, path)?;

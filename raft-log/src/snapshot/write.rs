@@ -8,7 +8,7 @@ use super::error::{
 };
 use super::temporary_file::TemporaryFile;
 use super::verify::SnapshotVerifier;
-use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots, is_valid_id};
+use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots, is_valid_last_record};
 use crate::files::{Files, OsFiles};
 use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
@@ -46,7 +46,7 @@ impl<F: Files> Snapshots<F> {
         term: u64,
         metadata: &[u8],
     ) -> Result<SnapshotWriter<F>, SnapshotWriteError> {
-        if !is_valid_id(index, term) {
+        if !is_valid_last_record(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
         if metadata.len() > SNAPSHOT_METADATA_BYTES_MAX {
@@ -87,7 +87,7 @@ impl<F: Files> Snapshots<F> {
         let SnapshotId {
             index, term, bytes, ..
         } = id;
-        if !is_valid_id(index, term) {
+        if !is_valid_last_record(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
 
@@ -218,7 +218,7 @@ impl<F: Files> SnapshotReceiver<F> {
         while let Some((unit, after)) = rest.split_at_checked(verifier.next_part_bytes())
             && self.pending_part.is_empty()
             && !unit.is_empty()
-            && verifier.verify_next(unit).is_ok()
+            && verifier.verify_next_part(unit).is_ok()
         {
             rest = after;
         }
@@ -252,7 +252,7 @@ impl<F: Files> SnapshotReceiver<F> {
                 // Verify each part before it is written, so that the transfer can continue after
                 // any part.
                 self.verifier
-                    .verify_next(&self.pending_part)
+                    .verify_next_part(&self.pending_part)
                     .map_err(SnapshotReceiveError::Corrupt)?;
                 file.push(&self.pending_part)?;
                 self.pending_part.clear();

@@ -187,7 +187,7 @@ impl BatchQueue {
 
     /// Waits until a compaction is requested, the queue is closed, or `timeout` passes. Ignores
     /// queued batches.
-    pub(crate) fn take_compaction(&self, timeout: Duration) -> WriterTask {
+    pub(crate) fn wait_for_compaction(&self, timeout: Duration) -> WriterTask {
         match self.wait(Some(timeout), |_| false) {
             Ok(mut state) => state
                 .compact_up_to

@@ -18,7 +18,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::certificate::{CertificateInfo, chain_with_issuers};
 use super::chain_length_limit::ChainLengthLimit;
 use super::errors::{TlsError, explain_certificate};
-use crate::system;
+use crate::platform;
 
 /// The name of this crate's protocol in ALPN.
 pub(super) const ALPN_PROTOCOL: &str = "raft-kv/1";
@@ -68,7 +68,7 @@ impl FileFingerprints {
             Some(FileFingerprint {
                 bytes: file.len(),
                 modified: file.modified().ok(),
-                file_id: system::file_id(&file),
+                file_id: platform::file_id(&file),
             })
         }))
     }
@@ -245,7 +245,7 @@ fn read_chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
 
     let chain = read_certificates(&certificate)?;
     let key_metadata = fs::metadata(&key).map_err(|error| TlsError::io(&key, &error))?;
-    if system::is_world_accessible(&key_metadata) {
+    if platform::is_world_accessible(&key_metadata) {
         let reason = "all users of this machine can use this key; run `chmod 600` on it";
         return Err(TlsError::new(&key, reason));
     }

@@ -43,7 +43,7 @@ impl TlsError {
 }
 
 /// Describes why TLS failed. Returns `None` if the error comes from the socket.
-pub(super) fn explain(error: &io::Error) -> Option<String> {
+pub(super) fn explain_tls_error(error: &io::Error) -> Option<String> {
     Some(match rustls_error(error)? {
         Error::InvalidCertificate(error) => {
             explain_certificate(error, "the certificate of the other side")
@@ -120,7 +120,7 @@ fn explain_alert(alert: AlertDescription) -> String {
 
 /// Replaces an error of rustls with a readable [`CloseReason::Tls`]. Other errors are unchanged.
 pub(super) fn to_transport_error(error: io::Error) -> io::Error {
-    match explain(&error) {
+    match explain_tls_error(&error) {
         Some(reason) => io::Error::other(CloseReason::Tls(reason)),
         None => error,
     }
@@ -151,7 +151,7 @@ pub(super) fn to_acceptor_error(
 }
 
 /// Whether the other side's response was not TLS, as from a node without certificates.
-pub(super) fn has_no_tls(error: &io::Error) -> bool {
+pub(super) fn is_non_tls_response(error: &io::Error) -> bool {
     let not_tls_error = Error::InvalidMessage(InvalidMessage::InvalidContentType);
     rustls_error(error) == Some(&not_tls_error)
 }

@@ -24,9 +24,9 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
 use crate::error::CloseReason;
 use crate::handshake::{OtherProtocol, PREAMBLE};
+use crate::lock_and_waker::lock;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
-use crate::sync::lock;
 use crate::tls_mismatch::{refuse_with_close_frame, refuse_with_http_error};
 use crate::transport::{
     ANY_NODE, Certificate, Plain, Secured, Security, Stream, TLS_HANDSHAKE_RECORD, Transport,
@@ -333,7 +333,7 @@ impl Transport for Tls {
             Ok(stream) => Ok(secured_tls_stream(stream.into(), ca_removals)),
             // Fall back to plaintext only if the other side has no TLS, never for a bad
             // certificate.
-            Err(error) if self.migrates() && errors::has_no_tls(&error) => {
+            Err(error) if self.migrates() && errors::is_non_tls_response(&error) => {
                 // The first connection is useless, because TLS was already sent on it.
                 let tcp = TcpStream::connect(remote).await?;
                 tcp.set_nodelay(true)?;
@@ -350,7 +350,7 @@ impl Stream for TlsStream<Socket> {
     }
 
     fn explain(&self, error: &io::Error) -> Option<String> {
-        errors::explain(error)
+        errors::explain_tls_error(error)
     }
 }
 

@@ -15,7 +15,7 @@ use raft_kv_etcd::proto::etcdserverpb as etcd;
 use raft_kv_store::backup::{Backup, BackupState};
 use raft_kv_store::{Store, StoreImport, StoreSnapshotError};
 use raft_log_sim::SimDisk;
-use raft_node_database::{Image, offline};
+use raft_node_database::{Image, offline_backup};
 use raft_node_disk::{NotRestored, RestoreParams, restore_data_dir};
 use raft_node_machine::backup_file::BackupContent;
 use raft_node_machine::wire::{self, SnapshotHead};
@@ -128,7 +128,7 @@ fn unpack(state: &mut dyn io::Read) -> Option<()> {
     let dir = home.path().join("database");
     fs::create_dir(&dir).unwrap();
 
-    let unpacked = offline::unpack(state, &dir);
+    let unpacked = offline_backup::unpack(state, &dir);
     assert_eq!(
         fs::read_dir(&home).unwrap().count(),
         1,
@@ -171,7 +171,10 @@ fn database_payload() -> Vec<u8> {
     let image = Image::new()
         .with_file("first", file.clone(), 3)
         .with_file("second", file, 1);
-    payload(Index(1), offline::pack(image, Index(1)).unwrap().state)
+    payload(
+        Index(1),
+        offline_backup::pack(image, Index(1)).unwrap().state,
+    )
 }
 
 fn payload(applied: Index, state: StateSnapshot) -> Vec<u8> {

@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_belongs_to_one_stage() {
+    fn each_ci_part_is_scheduled_in_exactly_one_stage() {
         let lists = STAGES
             .iter()
             .flat_map(|stage| [stage.foreground.to_vec(), stage.background.concat()]);

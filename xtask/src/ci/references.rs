@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn each_known_fault_needs_a_test() {
+    fn documented_fault_id_that_no_test_names_is_reported() {
         // With whole ids, this file would count as a test for them.
         let text = |short: &str| short.replace('#', "F-");
         let found = text("(#P1, #P14). #PX, #, F12, X#P2, #P3");

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_name_the_oldest_rust() {
+    fn documents_state_the_minimum_supported_rust_version() {
         let wanted = concat!("Rust ", env!("CARGO_PKG_RUST_VERSION"), " or newer");
         for document in ["README.md", "CONTRIBUTING.md"] {
             let text = std::fs::read_to_string(cargo::workspace_root().join(document)).unwrap();

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clean_file_has_no_errors() {
+    fn tidy_accepts_a_file_that_follows_all_rules() {
         let text = "//! A file.\n\n/// Uses no std::time.\nlet threads = instant; // not std::thread\n#[cfg(test)]\nuse std::fs;\n";
         assert_eq!(
             file_errors("raft-core/src/a.rs", text),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_has_a_line_number() {
+    fn tidy_errors_name_the_file_and_line() {
         let text = concat!("use std::fs;\n\n// TO", "DO: more\nlet x: f64 = 1.0;\n");
         assert_eq!(
             file_errors("raft-core/src/a.rs", text),

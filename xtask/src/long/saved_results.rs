@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_counts_only_for_its_commit_and_its_number_of_seeds() {
+    fn saved_pass_is_not_reused_for_another_commit_or_more_seeds() {
         let record = record_after_attempt(|record, outcome| record.end(&outcome, "a"));
 
         assert!(record.passed("sim", "a", 100).is_some());

@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn switch_is_parenthesized_for_an_expression_but_not_for_a_statement() {
+    fn injected_mutant_branch_is_parenthesized_only_in_an_expression() {
         let text = "if n / 2 + 1 > m { done(); }";
         let edits = [("Half", "n / 2 + 1", "n / 2"), ("Never", "done();", "")];
         let expected = "if (if *crate::mutants::Half { n / 2 } else { n / 2 + 1 }) > m \
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn new_seeds_replace_the_old_ones_whatever_their_order_and_length() {
+    fn write_seeds_updates_mutant_seeds_of_any_order_and_length() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join(FOLDER).join("some.toml");
         fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -15,7 +15,7 @@ const LEAVES: [&str; 3] = [
 
 /// Tests that try thousands of cases, or need a fast machine. They are too slow under an emulator.
 const SLOW: [&str; 16] = [
-    "bulk_does_not_delay_heartbeats",
+    "bulk_frames_do_not_delay_heartbeats",
     "crash",
     "corruption",
     "faults::",

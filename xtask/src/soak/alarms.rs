@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_must_be_comparable_except_during_an_upgrade_or_a_repair() {
+    fn state_not_comparable_alarm_is_allowed_only_during_an_upgrade_or_repair() {
         let alarm = metrics("raft_kv_state_not_comparable 1");
         assert!(
             alarm

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_file_is_not_the_largest_data_file() {
+    fn largest_data_file_size_ignores_files_still_being_received() {
         let folder = tempfile::tempdir().unwrap();
         for (name, bytes) in [("data-1", 1), ("data-2", 2), ("data-3.received", 3)] {
             fs::write(folder.path().join(name), vec![0; bytes]).unwrap();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_kills_leave_behind_are_found() {
+    fn disk_usage_that_grows_with_each_node_kill_is_reported() {
         assert_fails("Disk in MiB of n2", |sample, minute| {
             if sample.node == NEVER_REPLACED {
                 sample.pid = minute as u32;

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn consistent_writes_are_counted() {
+    fn ledger_counts_acknowledged_and_unknown_writes_of_a_consistent_store() {
         for (value, version, unknown_applied) in
             [("3", 2, 0), ("3", 3, 1), ("4", 3, 1), ("4", 4, 2)]
         {

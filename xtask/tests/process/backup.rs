@@ -255,7 +255,7 @@ fn node_of_the_old_cluster_is_rejected(cluster: &mut TestCluster, aside: &Path) 
 
 /// Known fault F-O3.
 #[test]
-fn a_node_from_another_backup_is_reported() {
+fn node_restored_from_a_different_backup_than_its_peers_is_reported() {
     let mut cluster = started(3);
     cluster.put("which", "first");
     let first = cluster.path("first.snap");

@@ -50,7 +50,7 @@ fn started_commands(cluster: &TestCluster, expected: usize) -> Vec<(usize, usize
 
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
-fn fifty_processes_keep_the_limit_and_use_every_slot_through_kills() {
+fn semaphore_stays_full_but_within_its_limit_while_contenders_are_killed() {
     let mut cluster = started(3);
     let processes: Vec<Process> = (0..PROCESSES)
         .map(|number| contender(&cluster, number))

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_file_does_not_bring_back_a_removed_user() {
+    fn access_json_that_lists_a_removed_user_is_rejected() {
         let current = Access {
             removed: ["web".to_owned()].into(),
             ..Access::default()

@@ -26,9 +26,9 @@ use crate::failure::{Exit, Failure, Outcome};
 /// How many clients share a connection by default.
 const CLIENTS_PER_CONNECTION: u32 = 64;
 /// The most connections that are opened without `--connections`.
-const CONNECTIONS_MAX: u32 = 4;
+const DEFAULT_CONNECTIONS_MAX: u32 = 4;
 /// How many keys are written at a time before a test that reads them.
-const FILL_CONCURRENCY: usize = 256;
+const PREFILL_WRITES_IN_FLIGHT: usize = 256;
 /// How often to move the progress bar, and to check for an interrupt.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -148,7 +148,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
     let filled = match op {
         Op::Put => Ok(()),
         Op::Get | Op::Mix => {
-            keys.fill(&connections, FILL_CONCURRENCY, &interrupted)
+            keys.fill(&connections, PREFILL_WRITES_IN_FLIGHT, &interrupted)
                 .await
         }
     };
@@ -206,7 +206,7 @@ fn connect(
     let default = args
         .clients
         .div_ceil(CLIENTS_PER_CONNECTION)
-        .min(CONNECTIONS_MAX);
+        .min(DEFAULT_CONNECTIONS_MAX);
     // Open at most one connection per client, because further ones would stay unused.
     let connections = args.connections.unwrap_or(default).clamp(1, args.clients);
 

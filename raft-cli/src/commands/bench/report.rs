@@ -130,7 +130,7 @@ impl BenchReport {
             );
         }
         text.push('\n');
-        text += &self.histogram();
+        text += &self.render_histogram();
 
         let RequestCounts {
             errors,
@@ -151,8 +151,8 @@ impl BenchReport {
     }
 
     /// Renders the latency histogram, with one bar for each power of two.
-    fn histogram(&self) -> String {
-        const WIDTH: u64 = 40;
+    fn render_histogram(&self) -> String {
+        const BAR_WIDTH_CHARS: u64 = 40;
         let latencies = &self.results.latencies;
         if latencies.is_empty() {
             return String::new();
@@ -174,7 +174,7 @@ impl BenchReport {
         let mut text = String::new();
         // Skip only the leading empty bars, because a gap between latencies is of interest.
         for (low, count) in bars.iter().skip_while(|(_, count)| *count == 0) {
-            let length = (count * WIDTH).div_ceil(highest);
+            let length = (count * BAR_WIDTH_CHARS).div_ceil(highest);
             let bar = "#".repeat(usize::try_from(length).unwrap_or_default());
             let from = format_micros(*low);
             let to = format_micros(low * 2);

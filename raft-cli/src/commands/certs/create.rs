@@ -46,7 +46,7 @@ pub(super) fn create_ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
         }
     }
 
-    let key = new_key()?;
+    let key = generate_key_pair()?;
     let mut params = ca_params(&key)?;
     set_validity(&mut params, unix_now_seconds() + u64::from(days) * 86_400);
     let certificate = params.self_signed(&key).map_err(creation_failure)?;
@@ -181,7 +181,7 @@ impl Ca {
         let expiry = unix_now_seconds() + u64::from(days) * 86_400;
         set_validity(&mut params, expiry.min(self.expiry_seconds));
 
-        let key = new_key()?;
+        let key = generate_key_pair()?;
         let certificate = params
             .signed_by(&key, &self.issuer)
             .map_err(creation_failure)?;
@@ -216,7 +216,7 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
 
 /// Generates a P-256 key pair. With rcgen's default, P-384, a TLS handshake takes several times as
 /// long.
-fn new_key() -> Result<KeyPair, Failure> {
+fn generate_key_pair() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(creation_failure)
 }
 

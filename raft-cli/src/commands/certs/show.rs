@@ -18,7 +18,7 @@ use crate::output::{Output, format_table, replace_control_characters};
 /// The domain suffix of the names in users' certificates.
 const USER_NAME_SUFFIX: &str = "user.raft-kv.internal";
 /// The most bytes that are read from a PEM file. A certificate has about 1 KiB.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A certificate, with the path of its file.
 pub(super) type CertificateFile = (PathBuf, CertificateInfo);
@@ -90,7 +90,7 @@ pub(super) fn read_certificates(file: &Path) -> Result<Vec<CertificateInfo>, Fai
 pub(super) fn read_file(file: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     File::open(file)?
-        .take(FILE_BYTES_MAX)
+        .take(PEM_FILE_BYTES_MAX)
         .read_to_end(&mut content)?;
     Ok(content)
 }
@@ -111,7 +111,7 @@ pub(super) fn print_certificates(found: &[CertificateFile], output: &mut Output)
             .map(|(file, info)| {
                 json!({
                     "file": file.to_string_lossy(),
-                    "for": owner(info),
+                    "for": describe_owner(info),
                     "expires": format_unix_time(info.expiry),
                     "days": days_until(info.expiry),
                     "hosts": hosts(info),
@@ -129,7 +129,13 @@ pub(super) fn print_certificates(found: &[CertificateFile], output: &mut Output)
                     .collect();
                 let days = days_until(info.expiry).to_string();
                 let file = file.display().to_string();
-                let cells = [file, owner(info), date, days, hosts(info).join(" ")];
+                let cells = [
+                    file,
+                    describe_owner(info),
+                    date,
+                    days,
+                    hosts(info).join(" "),
+                ];
                 // Replace control characters, because a certificate can contain terminal escape
                 // sequences.
                 cells
@@ -160,7 +166,7 @@ pub(super) fn check_renewal_due(found: &[CertificateFile]) -> Outcome {
 }
 
 /// Names the owner of a certificate: the CA, a node or a user. Otherwise returns `-`.
-fn owner(info: &CertificateInfo) -> String {
+fn describe_owner(info: &CertificateInfo) -> String {
     let find = |parent: &str| {
         let mut names = info.names.iter();
         names.find_map(|name| name.strip_suffix(parent)?.strip_suffix('.'))

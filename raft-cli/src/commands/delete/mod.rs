@@ -10,14 +10,14 @@ use raft_kv_api::{KeyRange, KeyValue, Revision, counted};
 use serde_json::json;
 
 use self::preview::DeletionPreview;
-use super::history::undo_capacity::{UndoCapacity, history_bytes};
+use super::history::history_capacity::{HistoryCapacity, history_bytes};
 use super::range::{ListOptions, list_keys};
 use crate::arg_parsers::{LockCondition, print_no_match_hint};
-use crate::batching::RangePages;
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, WriteConditions};
 use crate::output::{DisplayKey, add_json_field, kv_json, print_note};
+use crate::paging_and_batching::RangePages;
 
 /// Delete keys, and print how many were deleted
 ///
@@ -109,7 +109,7 @@ struct DeletionResult {
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     let keys = args.keys()?;
     let is_undoable = match keys {
-        KeyRange::Prefix(_) => fits_history_or_warn(context, &keys).await?,
+        KeyRange::Prefix(_) => is_undoable_or_warn(context, &keys).await?,
         _ => false,
     };
     if args.dry_run {
@@ -150,15 +150,15 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
 
 /// Returns whether the deleted keys are known to fit into the history, so that `revert` can restore
 /// them. Otherwise prints a warning.
-async fn fits_history_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
-    let capacity = UndoCapacity::read(context).await?;
+async fn is_undoable_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
+    let capacity = HistoryCapacity::read(context).await?;
     if capacity.history_bytes_upper_bound(u64::MAX) <= capacity.bytes {
         return Ok(true);
     }
 
     let bytes = estimate_history_bytes(context, keys, &capacity);
     Ok(capacity
-        .measure_or_warn(context.global.timeout, bytes)
+        .measure_change_or_warn(context.global.timeout, bytes)
         .await)
 }
 
@@ -167,7 +167,7 @@ async fn fits_history_or_warn(context: &mut Context, keys: &KeyRange) -> Result<
 async fn estimate_history_bytes(
     context: &Context,
     keys: &KeyRange,
-    capacity: &UndoCapacity,
+    capacity: &HistoryCapacity,
 ) -> Result<u64, Failure> {
     let range = || context.client_without_deadline().range(keys.clone());
     let bound = capacity.history_bytes_upper_bound(range().count_only().await?.count);
@@ -178,7 +178,7 @@ async fn estimate_history_bytes(
     let mut pages = RangePages::new(range());
     let mut bytes = 0;
     while bytes <= capacity.bytes
-        && let Some(page) = pages.next().await?
+        && let Some(page) = pages.next_page().await?
     {
         for kv in page.kvs {
             bytes += history_bytes(kv.key.len(), kv.value.len());

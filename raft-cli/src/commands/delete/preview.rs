@@ -10,13 +10,13 @@ use raft_kv_api::{
 use raft_kv_client::{ReadError, WriteError};
 
 use super::{DeleteArgs, DeletionResult};
-use crate::batching::RangePages;
 use crate::commands::history::guarded_writer::GuardedWriter;
-use crate::commands::history::undo_capacity::{is_compacted, revert_command};
+use crate::commands::history::history_capacity::{is_compacted, revert_command};
 use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
+use crate::paging_and_batching::RangePages;
 use crate::progress;
 
 /// How many keys are shown before the confirmation prompt.
@@ -62,9 +62,9 @@ impl DeletionPreview {
 
         let bar = progress::bar_for_keys("listing", count);
         let mut pages = RangePages::new(client.range(keys.clone()).at(revision).keys_only());
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             for kv in page.kvs {
-                preview.add(kv);
+                preview.add_key(kv);
             }
             bar.set_position(preview.count);
         }
@@ -72,7 +72,7 @@ impl DeletionPreview {
         Ok(Some(preview))
     }
 
-    fn add(&mut self, kv: KeyValue) {
+    fn add_key(&mut self, kv: KeyValue) {
         if self.shown_keys.len() < SHOWN_KEYS_MAX {
             self.shown_keys.push(kv.key);
         } else if self.count.is_multiple_of(DELETED_MAX as u64) {
@@ -209,7 +209,7 @@ async fn delete_chunk(
     });
     let mut replies = writer.write(&[if_locked]).await?;
 
-    let revision = writer.revision();
+    let revision = writer.last_write_revision();
     if let Some(StepReply::Transaction { mut steps, .. }) = replies.pop()
         && let Some(StepReply::Deleted { count, previous }) = steps.pop()
     {

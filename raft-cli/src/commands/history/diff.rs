@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use raft_kv_client::api::{KeyRange, Revision};
 
-use super::differences::{Comparison, KeyStream, ValueFormat};
+use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
-use super::sorted_input::SortedInput;
+use super::sorted_file_keys::SortedInput;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::parse_revision;
 use crate::context::Context;
@@ -73,17 +73,17 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
     let mut count: u64 = 0;
     let mut printed = Ok(());
     while printed.is_ok()
-        && let Some(difference) = comparison.next().await?
+        && let Some(difference) = comparison.next_difference().await?
     {
         // Skip a key that differs only in its lease.
         if difference.old != difference.new {
-            printed = difference.print(&mut context.output, difference.action(), values);
+            printed = difference.print(&mut context.output, difference.action_name(), values);
             count += 1;
         }
     }
 
     if count == 0 {
-        args.selection.note_no_match();
+        args.selection.print_hint_for_no_match();
     }
 
     // Report differences before the result of printing, because a closed pipe would count as
@@ -95,7 +95,10 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
 }
 
 /// Opens the two states that the arguments name.
-async fn open_comparison(context: &Context, args: &DiffArgs) -> Result<Comparison, Failure> {
+async fn open_comparison(
+    context: &Context,
+    args: &DiffArgs,
+) -> Result<KeyStreamComparison, Failure> {
     let keys = args.selection.keys();
     // Read the file before the cluster's newest revision, which a slow pipe would leave outdated.
     let file = match &args.file {
@@ -109,8 +112,11 @@ async fn open_comparison(context: &Context, args: &DiffArgs) -> Result<Compariso
     let to = args.to.unwrap_or(newest);
     check_revision_exists(from.max(to), newest)?;
 
-    let old = file.unwrap_or_else(|| KeyStream::at(&client, &keys, from));
-    Ok(Comparison::new(old, KeyStream::at(&client, &keys, to)))
+    let old = file.unwrap_or_else(|| KeyStream::at_revision(&client, &keys, from));
+    Ok(KeyStreamComparison::new(
+        old,
+        KeyStream::at_revision(&client, &keys, to),
+    ))
 }
 
 /// Reads the selected keys of a file or directory.

@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::DisplayKey;
 
 /// How often to send a transaction whose condition the store cannot decide.
-const ATTEMPTS_MAX: u32 = 5;
+const TRANSACTION_ATTEMPTS_MAX: u32 = 5;
 
 const PREVIEW_HINT: &str =
     "run the command again for a new preview, without any --if-unchanged-since";
@@ -41,7 +41,7 @@ impl GuardedWriter {
     }
 
     /// The revision of the last transaction, if it has succeeded.
-    pub(crate) fn revision(&self) -> Revision {
+    pub(crate) fn last_write_revision(&self) -> Revision {
         self.unchanged_until
     }
 
@@ -59,7 +59,7 @@ impl GuardedWriter {
 
     /// Executes `steps` in one transaction, unless another client has changed the keys.
     pub(crate) async fn write(&mut self, steps: &[Step]) -> Result<Vec<StepReply>, Failure> {
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..TRANSACTION_ATTEMPTS_MAX {
             let unchanged = Condition::unchanged_since(self.keys.clone(), self.unchanged_until);
             let mut transaction = self.client.transaction().only_if(unchanged);
             for step in steps {
@@ -86,7 +86,7 @@ impl GuardedWriter {
 
         let first = self.unchanged_until + 1;
         let mut replay = Replay::start(&self.client, &self.keys, first, last, false).await?;
-        let update = replay.next().await.map_err(verification_failure)?;
+        let update = replay.next_update().await.map_err(verification_failure)?;
         if let Some(update) = update
             && let Some(event) = update.events.first()
         {

@@ -37,7 +37,7 @@ impl KeySelection {
     }
 
     /// Prints a hint on what to type instead, after a command has found nothing.
-    pub(super) fn note_no_match(&self) {
+    pub(super) fn print_hint_for_no_match(&self) {
         print_no_match_hint(&self.keys());
     }
 }

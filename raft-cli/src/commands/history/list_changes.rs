@@ -21,7 +21,7 @@ use crate::value_diff::excerpt_at_first_difference;
 
 /// The most attempts to start at the oldest revision, which advances while a busy node compacts its
 /// history.
-const START_ATTEMPTS_MAX: u32 = 10;
+const REPLAY_START_ATTEMPTS_MAX: u32 = 10;
 
 /// List the past changes of keys, each with its revision
 ///
@@ -94,13 +94,13 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
         for event in &update.events {
             revert_candidates.add(update.revision, event);
         }
-        next = replay.next().await.map_err(replay_failure)?;
+        next = replay.next_update().await.map_err(replay_failure)?;
     }
 
     context.output.flush()?;
     if listed == 0 {
         print_note(format!("no changes in revisions {first} to {last}"));
-        args.selection.note_no_match();
+        args.selection.print_hint_for_no_match();
     } else if context.output.is_terminal() {
         revert_candidates.print_revert_hints(context, &args.selection, first);
     }
@@ -145,11 +145,13 @@ async fn start_replay(
 
     loop {
         let mut replay = Replay::start(&client, &keys, first, last, with_previous).await?;
-        match replay.next().await {
+        match replay.next_update().await {
             Ok(update) => return Ok((replay, first, update)),
             // Retry from the oldest available revision, which only the compaction error reveals.
             Err(WatchError::Compacted { oldest })
-                if args.from.is_none() && oldest <= last && attempts < START_ATTEMPTS_MAX =>
+                if args.from.is_none()
+                    && oldest <= last
+                    && attempts < REPLAY_START_ATTEMPTS_MAX =>
             {
                 first = oldest;
                 attempts += 1;

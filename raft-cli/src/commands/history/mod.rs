@@ -12,18 +12,18 @@
 //! - `guarded_writer` writes only if the keys are unchanged since a preview, also for `delete`.
 
 pub(super) mod diff;
-mod differences;
 pub(super) mod guarded_writer;
+pub(super) mod history_capacity;
+pub(super) mod import_sync;
+mod key_comparison;
 mod key_selection;
 pub(super) mod list_changes;
+mod planned_transactions;
 mod preview;
 mod replay;
 pub(super) mod revert;
 mod revert_hints;
-mod sorted_input;
-pub(super) mod sync;
-pub(super) mod undo_capacity;
-mod write_plan;
+mod sorted_file_keys;
 
 use raft_kv_client::api::{KeyRange, Revision, RevisionError};
 use raft_kv_client::{Client, ReadError};

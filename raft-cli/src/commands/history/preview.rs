@@ -3,8 +3,8 @@
 use raft_kv_client::api::Revision;
 use serde_json::json;
 
-use super::differences::{Difference, ValueFormat};
-use super::write_plan::{PlanCounts, WritePlan, is_skipped};
+use super::key_comparison::{Difference, ValueFormat};
+use super::planned_transactions::{PlanCounts, WritePlan, is_skipped_as_possible_lock};
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 
@@ -46,10 +46,10 @@ impl Preview<'_> {
         }
 
         let print = |output: &mut Output| {
-            if is_skipped(difference) {
+            if is_skipped_as_possible_lock(difference) {
                 difference.print(output, "skip", ValueFormat::Omitted)
             } else {
-                difference.print(output, difference.action(), self.values)
+                difference.print(output, difference.action_name(), self.values)
             }
         };
         match self.values {

@@ -8,7 +8,7 @@ use raft_kv_client::{Client, Update, Watch, WatchError};
 use tokio::time::timeout;
 
 /// How long to wait for the watch before checking that the cluster still responds.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A watch of past changes that ends at the revision `last`.
 pub(super) struct Replay {
@@ -44,9 +44,10 @@ impl Replay {
     }
 
     /// The next changes, or None at the end. A large revision has several updates.
-    pub(super) async fn next(&mut self) -> Result<Option<Update>, WatchError> {
+    pub(super) async fn next_update(&mut self) -> Result<Option<Update>, WatchError> {
         while self.watch.seen() < self.last {
-            let Ok(update) = timeout(CHECK_INTERVAL, self.watch.next_or_progress()).await else {
+            let Ok(update) = timeout(QUORUM_CHECK_INTERVAL, self.watch.next_or_progress()).await
+            else {
                 // The watch is silent, so check that the cluster has a quorum. The node may still
                 // be searching its history, but the watch would also wait forever during an outage.
                 self.client.confirm_quorum().await?;

@@ -8,19 +8,19 @@ use clap::Args;
 use indicatif::ProgressBar;
 use raft_kv_client::api::{Revision, Step};
 
-use super::differences::{Comparison, KeyStream, ValueFormat};
 use super::guarded_writer::GuardedWriter;
+use super::history_capacity::{HistoryCapacity, is_compacted, revert_command};
+use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
+use super::planned_transactions::{PlanCounts, TransactionReader, WritePlan};
 use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
-use super::undo_capacity::{UndoCapacity, is_compacted, revert_command};
-use super::write_plan::{PlanCounts, TransactionReader, WritePlan};
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::parse_revision;
-use crate::batching::nest_in_transactions;
 use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
+use crate::paging_and_batching::nest_in_transactions;
 use crate::progress;
 
 /// Undo changes: roll keys back to an earlier revision
@@ -95,11 +95,11 @@ async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
         .await
         .map_err(nothing_changed_failure)?;
 
-    let plan = preview(context, args, preview_revision)
+    let plan = preview_revert(context, args, preview_revision)
         .await
         .map_err(|failure| preview_failure(failure, args))?;
     let counts = plan.counts();
-    note_side_effects(context, args, counts, preview_revision);
+    print_side_effect_notes(context, args, counts, preview_revision);
     let mut summary = ChangeSummary {
         action: "revert",
         is_undoable: true,
@@ -107,13 +107,13 @@ async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
         preview_revision,
         is_dry_run: args.dry_run,
     };
-    if counts.written() == 0 {
-        return report_no_writes(context, args, &summary).await;
+    if counts.keys_to_write() == 0 {
+        return report_nothing_reverted(context, args, &summary).await;
     }
 
-    let capacity = UndoCapacity::read(context).await?;
-    summary.is_undoable =
-        capacity.fits_or_warn(counts.history_bytes) && counts.losing_lease < counts.written();
+    let capacity = HistoryCapacity::read(context).await?;
+    summary.is_undoable = capacity.change_fits_or_warn(counts.history_bytes)
+        && counts.losing_lease < counts.keys_to_write();
     if args.dry_run {
         return summary.print(&mut context.output, &format!("would {counts}"), None);
     }
@@ -150,7 +150,7 @@ async fn apply_plan(
     summary.is_undoable &= !is_compacted(context, summary.preview_revision).await;
     let undo = revert_command(context, &args.selection.keys(), summary.preview_revision);
     match outcome {
-        Ok(()) => summary.print_written(&mut context.output, writer.revision(), &undo),
+        Ok(()) => summary.print_written(&mut context.output, writer.last_write_revision(), &undo),
         Err(failure) if written == 0 && failure.exit != Exit::Unknown => {
             Err(nothing_changed_failure(failure))
         }
@@ -159,12 +159,17 @@ async fn apply_plan(
                 print_note(format!("to go back: {undo}"));
             }
             let hint = resume_hint(context, args).await;
-            Err(write_failure(failure, summary.counts, written, hint))
+            Err(partial_revert_failure(
+                failure,
+                summary.counts,
+                written,
+                hint,
+            ))
         }
     }
 }
 
-async fn report_no_writes(
+async fn report_nothing_reverted(
     context: &mut Context,
     args: &RevertArgs,
     summary: &ChangeSummary,
@@ -187,20 +192,20 @@ async fn report_no_writes(
 }
 
 /// Prints what would change, and returns it as a plan.
-async fn preview(
+async fn preview_revert(
     context: &mut Context,
     args: &RevertArgs,
     preview_revision: Revision,
 ) -> Result<WritePlan, Failure> {
     let client = context.client_without_deadline();
     let keys = args.selection.keys();
-    let mut comparison = Comparison::new(
-        KeyStream::at(&client, &keys, preview_revision),
-        KeyStream::at(&client, &keys, args.to),
+    let mut comparison = KeyStreamComparison::new(
+        KeyStream::at_revision(&client, &keys, preview_revision),
+        KeyStream::at_revision(&client, &keys, args.to),
     );
 
     let mut preview = Preview::new(&mut context.output, args.dry_run, ValueFormat::Whole);
-    while let Some(difference) = comparison.next().await? {
+    while let Some(difference) = comparison.next_difference().await? {
         preview.add(&difference)?;
     }
     preview.finish()
@@ -218,7 +223,7 @@ fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
 }
 
 /// Prints notes on effects that the preview does not show, such as lost leases or atomicity.
-fn note_side_effects(
+fn print_side_effect_notes(
     context: &Context,
     args: &RevertArgs,
     counts: PlanCounts,
@@ -245,7 +250,7 @@ fn note_side_effects(
             counts.transactions
         ));
     }
-    if counts.written() > 0 && args.dry_run {
+    if counts.keys_to_write() > 0 && args.dry_run {
         let options = format!(
             "--to {} --yes --if-unchanged-since {preview_revision}",
             args.to
@@ -275,7 +280,7 @@ async fn explain_no_difference(
         print_note(format!(
             "there is no such key, now or at revision {to}; to see whether there ever was: {history}"
         ));
-        selection.note_no_match();
+        selection.print_hint_for_no_match();
     }
     Ok(())
 }
@@ -283,7 +288,7 @@ async fn explain_no_difference(
 /// Creates the progress bar of a revert. It is hidden unless the revert takes several transactions.
 fn progress_bar(counts: PlanCounts) -> ProgressBar {
     if counts.transactions > 1 {
-        progress::bar_for_keys("writing", counts.written())
+        progress::bar_for_keys("writing", counts.keys_to_write())
     } else {
         ProgressBar::hidden()
     }
@@ -296,7 +301,7 @@ async fn write_transactions(
     progress: &ProgressBar,
     written: &mut u64,
 ) -> Outcome {
-    while let Some(steps) = transactions.read()? {
+    while let Some(steps) = transactions.next_transaction()? {
         let groups: Vec<Step> = nest_in_transactions(&steps).collect();
         writer.write(&groups).await?;
         *written += steps.len() as u64;
@@ -306,7 +311,12 @@ async fn write_transactions(
 }
 
 /// Adds to a failure how far the revert has come, and how to go on.
-fn write_failure(mut failure: Failure, counts: PlanCounts, written: u64, hint: String) -> Failure {
+fn partial_revert_failure(
+    mut failure: Failure,
+    counts: PlanCounts,
+    written: u64,
+    hint: String,
+) -> Failure {
     // Say "at least" if the last transaction's outcome is unknown, because it may have been
     // applied.
     let at_least = if failure.exit == Exit::Unknown {
@@ -314,7 +324,7 @@ fn write_failure(mut failure: Failure, counts: PlanCounts, written: u64, hint: S
     } else {
         ""
     };
-    let total = counts.written();
+    let total = counts.keys_to_write();
     failure.message = format!(
         "stopped after {at_least}{written} of {total} keys: {}",
         failure.message

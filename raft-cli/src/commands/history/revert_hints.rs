@@ -5,8 +5,8 @@
 
 use raft_kv_client::api::{Event, Revision};
 
+use super::history_capacity::revert_command;
 use super::key_selection::KeySelection;
-use super::undo_capacity::revert_command;
 use crate::context::Context;
 use crate::output::print_note;
 

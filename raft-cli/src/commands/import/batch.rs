@@ -6,8 +6,8 @@ use raft_kv_client::api::{
 };
 use raft_kv_client::{Client, ReadError};
 
-use crate::batching::nest_in_transactions;
 use crate::failure::{Exit, Failure};
+use crate::paging_and_batching::nest_in_transactions;
 
 /// The maximum number of keys in a batch. With this many, [`compare_with_cluster`] stays within a
 /// node's limits on the parts of a transaction, and on the large values that it compares.

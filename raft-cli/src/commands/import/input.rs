@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_kv_client::api::Put;
 
 use super::batch::{self, KeyValuePair};
-use crate::commands::history::undo_capacity::history_bytes;
+use crate::commands::history::history_capacity::history_bytes;
 use crate::failure::{Failure, Outcome};
 use crate::spool::{Spool, SpoolReader};
 
@@ -120,8 +120,8 @@ impl Input {
 }
 
 /// A group of batches ends when it has this number of bytes.
-const GROUP_BYTES: usize = 512 << 10;
-const GROUP_BATCHES_MAX: usize = 32;
+const CONCURRENT_BATCH_BYTES: usize = 512 << 10;
+const CONCURRENT_BATCHES_MAX: usize = 32;
 
 /// Reads an [`Input`] in batches that fit into one request.
 pub(super) struct Batches<'a> {
@@ -133,11 +133,13 @@ pub(super) struct Batches<'a> {
 impl Batches<'_> {
     /// Reads the next batches to send concurrently. Together, they have about as many bytes as the
     /// largest single batch, so they take no longer on a slow link.
-    pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<KeyValuePair>>>, Failure> {
+    pub(super) fn next_concurrent_batches(
+        &mut self,
+    ) -> Result<Option<Vec<Vec<KeyValuePair>>>, Failure> {
         let mut group = Vec::new();
         let mut bytes = 0;
-        while bytes < GROUP_BYTES
-            && group.len() < GROUP_BATCHES_MAX
+        while bytes < CONCURRENT_BATCH_BYTES
+            && group.len() < CONCURRENT_BATCHES_MAX
             && let Some(pairs) = self.next_batch()?
         {
             bytes += pairs.iter().map(KeyValuePair::request_bytes).sum::<usize>();
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_input_can_be_read_twice() {
+    fn large_import_input_yields_the_same_batches_when_read_again() {
         let value = Bytes::from(vec![7; 400 << 10]);
         let mut input = input(0..23, &value);
 

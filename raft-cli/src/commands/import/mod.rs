@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 
 use self::batch::{KeyState, KeyValuePair};
 use self::input::{Input, InputBuilder};
-use super::history::sync::{SyncRequest, sync};
-use super::history::undo_capacity::{UndoCapacity, history_bytes, is_compacted};
+use super::history::history_capacity::{HistoryCapacity, history_bytes, is_compacted};
+use super::history::import_sync::{SyncRequest, sync};
 use crate::arg_parsers::{optional_prefix_parser, parse_revision, print_no_match_hint};
 use crate::context::Context;
 use crate::export_format;
@@ -158,15 +158,15 @@ async fn import_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
     };
     let mut is_undoable = false;
     if args.overwrite {
-        let capacity = UndoCapacity::read(context).await?;
+        let capacity = HistoryCapacity::read(context).await?;
         let bytes = estimate_history_bytes(&client, &mut input, &capacity);
         is_undoable = capacity
-            .measure_or_warn(context.global.timeout, bytes)
+            .measure_change_or_warn(context.global.timeout, bytes)
             .await;
     }
 
     let counts = match previewed {
-        Some(counts) if args.dry_run || counts.unchanged == counts.total() => counts,
+        Some(counts) if args.dry_run || counts.unchanged == counts.total_keys() => counts,
         _ => write_records(context, &mut input, on_conflict, is_undoable).await?,
     };
 
@@ -226,7 +226,7 @@ async fn count_changes(
     let mut first_conflict = None;
 
     let mut batches = input.batches()?;
-    while let Some(group) = batches.next_group()? {
+    while let Some(group) = batches.next_concurrent_batches()? {
         let states = try_join_all(
             group
                 .iter()
@@ -239,7 +239,7 @@ async fn count_changes(
                 first_conflict.get_or_insert_with(|| pair.key.clone());
             }
         }
-        bar.set_position(counts.total());
+        bar.set_position(counts.total_keys());
     }
 
     match first_conflict {
@@ -253,7 +253,7 @@ async fn count_changes(
 async fn estimate_history_bytes(
     client: &Client,
     input: &mut Input,
-    capacity: &UndoCapacity,
+    capacity: &HistoryCapacity,
 ) -> Result<u64, Failure> {
     let bound = input.history_bytes() + capacity.history_bytes_upper_bound(input.count());
     if bound <= capacity.bytes {
@@ -263,7 +263,7 @@ async fn estimate_history_bytes(
     let mut bytes = 0;
     let mut batches = input.batches()?;
     while bytes <= capacity.bytes
-        && let Some(group) = batches.next_group()?
+        && let Some(group) = batches.next_concurrent_batches()?
     {
         let states = try_join_all(
             group
@@ -323,16 +323,16 @@ async fn write_records(
     let write_batches = async {
         // The first write runs alone, so that the revision before it has all old values.
         let mut batches = input.batches()?;
-        while counts.written() == 0
+        while counts.written_keys() == 0
             && let Some(pairs) = batches.next_batch()?
         {
             write_batch(&client, pairs, on_conflict, &mut counts).await?;
-            bar.set_position(counts.total());
+            bar.set_position(counts.total_keys());
         }
 
-        while let Some(group) = batches.next_group()? {
-            write_group(&client, group, on_conflict, &mut counts).await?;
-            bar.set_position(counts.total());
+        while let Some(group) = batches.next_concurrent_batches()? {
+            write_batches_concurrently(&client, group, on_conflict, &mut counts).await?;
+            bar.set_position(counts.total_keys());
         }
         Ok(())
     };
@@ -355,7 +355,7 @@ async fn write_records(
 
 /// Writes a group of batches concurrently. Adds the results of all of them to `counts`, even if one
 /// fails.
-async fn write_group(
+async fn write_batches_concurrently(
     client: &Client,
     group: Vec<Vec<KeyValuePair>>,
     on_conflict: OnConflict,
@@ -453,7 +453,7 @@ async fn create_missing_keys(
 fn partial_import_failure(mut failure: Failure, counts: &ImportCounts, total: u64) -> Failure {
     failure.message = format!(
         "the import stopped after {} of {}: {}",
-        counts.total(),
+        counts.total_keys(),
         counted(total, "key"),
         failure.message
     );
@@ -464,7 +464,7 @@ fn partial_import_failure(mut failure: Failure, counts: &ImportCounts, total: u6
         failure.message += &format!("; the values from before this run are at revision {revision}");
     }
 
-    let failure = failure.with_keys_written(counts.written());
+    let failure = failure.with_keys_written(counts.written_keys());
     if failure.exit == Exit::Unknown {
         return failure.hint("run the same command again to continue");
     }
@@ -501,12 +501,12 @@ impl ImportCounts {
         self.kept += other.kept;
     }
 
-    fn written(&self) -> u64 {
+    fn written_keys(&self) -> u64 {
         self.created + self.changed
     }
 
-    fn total(&self) -> u64 {
-        self.written() + self.unchanged + self.kept
+    fn total_keys(&self) -> u64 {
+        self.written_keys() + self.unchanged + self.kept
     }
 
     fn text(&self, leased: u64, is_dry_run: bool) -> String {

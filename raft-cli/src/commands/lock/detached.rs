@@ -35,7 +35,7 @@ impl LockRequest {
             .acquire_request(context)
             .detached_id(lease)
             .acquire_unless(interruption);
-        let result = self.report_waiting(context, acquire).await;
+        let result = self.wait_with_notices(context, acquire).await;
 
         let interrupt = interrupt.or_else(|| signals.try_next());
         exit_on_next_signal(context);

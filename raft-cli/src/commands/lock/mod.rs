@@ -41,7 +41,7 @@ const EXIT_NOT_ACQUIRED: u8 = 124;
 const EXIT_FAILED: u8 = 125;
 
 /// How long the process may take to revoke the lease of a lost lock.
-const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
+const LOST_LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Hold a distributed lock or semaphore while a command runs
 ///
@@ -250,7 +250,7 @@ impl LockRequest {
         // the process ends. `acquire_unless` waits for that.
         let interruption = async { interrupt = Some(signals.next().await) };
         let acquire = self.acquire_request(context).acquire_unless(interruption);
-        let result = self.report_waiting(context, acquire).await;
+        let result = self.wait_with_notices(context, acquire).await;
         match (result, interrupt) {
             (Ok(lock), _) => Ok(AcquireOutcome::Lock(Box::new(lock))),
             (Err(LockError::GivenUp), Some(signal)) => {
@@ -333,7 +333,7 @@ impl LockRequest {
             lock.release().await?;
             return Err(Failure::from(error).broken_pipe_as_error("the lock is released"));
         }
-        self.report_holding();
+        self.print_lock_held_note();
 
         tokio::select! {
             loss = wait_until_lost(&lock) => {
@@ -405,7 +405,7 @@ async fn wait_until_lost(lock: &Lock) -> LockLoss {
 /// and so are other keys that are bound to it. If the cluster does not respond soon, the lease
 /// expires.
 async fn abandon_lost_lock(lock: Lock) {
-    let _ = timeout(ABANDON_TIMEOUT, lock.release()).await;
+    let _ = timeout(LOST_LEASE_REVOKE_TIMEOUT, lock.release()).await;
 }
 
 /// Builds the failure for a lost lock, with the cause if this client knows it.

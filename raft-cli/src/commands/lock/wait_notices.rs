@@ -15,7 +15,7 @@ use crate::output::{SILENT_WAIT_MAX, print_note, print_note_at_terminal};
 
 impl LockRequest {
     /// Waits for `acquire`. Meanwhile, names the holder, and reports outages.
-    pub(super) async fn report_waiting<T>(
+    pub(super) async fn wait_with_notices<T>(
         &self,
         context: &Context,
         acquire: impl Future<Output = T>,
@@ -27,7 +27,7 @@ impl LockRequest {
 
         let name_holder = async {
             sleep(SILENT_WAIT_MAX).await;
-            self.note_holder(context).await;
+            self.print_current_holder(context).await;
         };
         tokio::select! {
             acquired = &mut acquire => acquired,
@@ -35,7 +35,7 @@ impl LockRequest {
         }
     }
 
-    async fn note_holder(&self, context: &Context) {
+    async fn print_current_holder(&self, context: &Context) {
         let name = quote(&self.name);
         let query = lock_queue::front_query(&self.name_bytes(), 1);
         let client = context.client().timeout(SILENT_WAIT_MAX);
@@ -62,7 +62,7 @@ impl LockRequest {
     }
 
     /// Says that the lock is now held without a command.
-    pub(super) fn report_holding(&self) {
+    pub(super) fn print_lock_held_note(&self) {
         let name = quote(&self.name);
         print_note_at_terminal(format_args!("holding {name} until Ctrl-C"));
 

@@ -85,8 +85,8 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     let mut parsed = format::parse(&text)
         .map_err(|error| Failure::usage(error).hint("`txn --help` shows the format"))?;
 
-    let then_uses_lease = !unset_put_leases(&mut parsed.then).is_empty();
-    let else_uses_lease = !unset_put_leases(&mut parsed.otherwise).is_empty();
+    let then_uses_lease = !lease_fields_of_unleased_puts(&mut parsed.then).is_empty();
+    let else_uses_lease = !lease_fields_of_unleased_puts(&mut parsed.otherwise).is_empty();
     let lease = match args.ttl {
         Some(_) if !then_uses_lease && !else_uses_lease => {
             let message = "--ttl has no effect: no step puts a key without a lease of its own";
@@ -95,8 +95,8 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         Some(ttl) => {
             let lease = grant_for_write(context, ttl).await?;
             let leases = [
-                unset_put_leases(&mut parsed.then),
-                unset_put_leases(&mut parsed.otherwise),
+                lease_fields_of_unleased_puts(&mut parsed.then),
+                lease_fields_of_unleased_puts(&mut parsed.otherwise),
             ];
             for id in leases.into_iter().flatten() {
                 *id = lease.id();
@@ -149,14 +149,14 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
 }
 
 /// Returns the `lease` fields of all puts that name no lease, including nested puts.
-fn unset_put_leases(steps: &mut [Step]) -> Vec<&mut LeaseId> {
+fn lease_fields_of_unleased_puts(steps: &mut [Step]) -> Vec<&mut LeaseId> {
     let mut leases = vec![];
     for step in steps {
         match step {
             Step::Put(Put { lease, .. }) if *lease == 0 => leases.push(lease),
             Step::Transaction(nested) => {
-                leases.extend(unset_put_leases(&mut nested.then));
-                leases.extend(unset_put_leases(&mut nested.otherwise));
+                leases.extend(lease_fields_of_unleased_puts(&mut nested.then));
+                leases.extend(lease_fields_of_unleased_puts(&mut nested.otherwise));
             }
             _ => {}
         }

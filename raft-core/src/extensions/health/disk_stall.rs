@@ -27,12 +27,12 @@ use crate::replication::progress::Progress;
 const STEP_DOWN_STALL_RATIO: u64 = 2;
 
 /// For how many election timeouts a node reports a stall that has ended.
-const STALL_MEMORY_TIMEOUTS: u64 = 300;
+const REMEMBER_STALL_ELECTION_TIMEOUTS: u64 = 300;
 
 /// The cap on the length of a remembered disk stall, as a multiple of `Config::disk_stall_ticks`.
 /// Without it, a long stall in the past would make a leader wait for as long. It also caps a stall
 /// that is taken as a sign that all voters have the same fault.
-const REMEMBERED_STALL_FACTOR_MAX: u64 = 5;
+const RECENT_STALL_CAP_IN_STALL_LIMITS: u64 = 5;
 
 /// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -102,7 +102,7 @@ impl Raft {
     }
 
     fn remembered_stall_ticks_max(&self) -> u64 {
-        REMEMBERED_STALL_FACTOR_MAX * self.stall_limit_ticks()
+        RECENT_STALL_CAP_IN_STALL_LIMITS * self.stall_limit_ticks()
     }
 
     fn log_wait_ticks(&self) -> u64 {
@@ -145,7 +145,8 @@ impl Raft {
             return RecentStall::default();
         }
 
-        let memory = STALL_MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let memory =
+            REMEMBER_STALL_ELECTION_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         let forget_at = self.now + memory;
         RecentStall { ticks, forget_at }
     }

@@ -34,7 +34,10 @@ impl Raft {
         // The backoff also counts attempts in earlier terms. The target may have deposed this node
         // without winning, and would do so again.
         let backoff_ticks = TRANSFER_RETRY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
-        if self.transfer_attempts.has_recent(self.now, backoff_ticks) {
+        if self
+            .transfer_attempts
+            .has_recent_attempt(self.now, backoff_ticks)
+        {
             return;
         }
 

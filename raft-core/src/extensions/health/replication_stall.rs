@@ -29,7 +29,7 @@ const ELECTION_DELAY_TIMEOUTS: u64 = 10;
 
 /// For how many election timeouts after its first step-down a node is avoided as the target of a
 /// leadership transfer.
-const AVOID_AS_TARGET_TIMEOUTS: u64 = 300;
+const AVOID_TRANSFER_ELECTION_TIMEOUTS: u64 = 300;
 
 /// How often the wait before a step-down, and the time as an avoided transfer target, can double.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
@@ -87,7 +87,7 @@ impl Raft {
         // each step-down only interrupts the reads too. Otherwise, waiting longer would prolong the
         // outage.
         let count = self.recent_step_downs();
-        let doublings = if self.has_stepped_down_within(AVOID_AS_TARGET_TIMEOUTS) {
+        let doublings = if self.has_stepped_down_within(AVOID_TRANSFER_ELECTION_TIMEOUTS) {
             count.min(BACKOFF_DOUBLINGS_MAX)
         } else {
             0
@@ -120,21 +120,21 @@ impl Raft {
     /// Whether leadership should not return to this node yet. As a follower, it sends no large
     /// packets, and so seems healthy.
     pub(crate) fn may_fail_to_replicate(&self) -> bool {
-        self.has_stepped_down_within(self.avoid_as_target_timeouts())
+        self.has_stepped_down_within(self.avoid_transfer_election_timeouts())
     }
 
     /// The number of recent step-downs. It is remembered for longer than the node is avoided as a
     /// transfer target, so that the next failure doubles that time.
     fn recent_step_downs(&self) -> u32 {
-        if self.has_stepped_down_within(4 * self.avoid_as_target_timeouts()) {
+        if self.has_stepped_down_within(4 * self.avoid_transfer_election_timeouts()) {
             self.step_downs.count
         } else {
             0
         }
     }
 
-    fn avoid_as_target_timeouts(&self) -> u64 {
-        AVOID_AS_TARGET_TIMEOUTS
+    fn avoid_transfer_election_timeouts(&self) -> u64 {
+        AVOID_TRANSFER_ELECTION_TIMEOUTS
             << self
                 .step_downs
                 .count

@@ -18,13 +18,13 @@
 //! - `slow_members.rs` calls `evaluate_takeover` on each tick of a leader, and `impaired_leader.rs`
 //!   asks `must_keep_leadership`.
 
-use crate::extensions::health::slow_members::MEASURED_ENTRIES_MIN;
+use crate::extensions::health::slow_members::ENTRIES_PER_MEASUREMENT_MIN;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId, Term};
 
 /// How many consecutive transfers away from slow leaders are allowed without proof that they
 /// helped. With two, each of three voters gets a chance.
-const UNPROVEN_TRANSFERS_MAX: u8 = 2;
+const TRANSFERS_WITHOUT_SPEEDUP_MAX: u8 = 2;
 
 /// For how many election timeouts a slow leader keeps leadership after transfers have not helped:
 /// half an hour by default.
@@ -42,7 +42,7 @@ pub struct SlowLeader {
 
 /// Whether this node has succeeded a slow leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Succession {
+pub(crate) struct SlowLeaderSuccession {
     /// Set if this node has last taken over from a slow leader.
     takeover: Option<Takeover>,
 }
@@ -67,7 +67,7 @@ impl Raft {
     pub(crate) fn slow_leader_report(&self) -> Option<SlowLeader> {
         Some(SlowLeader {
             commit_rate: self.slow_commit_rate()?,
-            transfers: self.unproven_transfers().saturating_add(1),
+            transfers: self.transfers_without_speedup().saturating_add(1),
         })
     }
 
@@ -91,7 +91,7 @@ impl Raft {
     /// Whether this leader keeps leadership even if it is slow, because recent transfers have not
     /// helped.
     pub(crate) fn must_keep_leadership(&self) -> bool {
-        self.unproven_transfers() >= UNPROVEN_TRANSFERS_MAX
+        self.transfers_without_speedup() >= TRANSFERS_WITHOUT_SPEEDUP_MAX
     }
 
     /// Checks whether the transfer to this leader has helped. The leader calls this on each tick.
@@ -112,7 +112,7 @@ impl Raft {
             _ if is_slow => takeover.measurement_start = None,
             Some((at, _)) if self.now - at < timeout => {}
             Some((_, commit)) => {
-                let goal = 2 * u64::from(takeover.report.commit_rate) + MEASURED_ENTRIES_MIN;
+                let goal = 2 * u64::from(takeover.report.commit_rate) + ENTRIES_PER_MEASUREMENT_MIN;
                 if self.commit >= commit.plus(goal) {
                     takeover.report.transfers = 0;
                 }
@@ -124,7 +124,7 @@ impl Raft {
         self.succession.takeover = Some(takeover);
     }
 
-    fn unproven_transfers(&self) -> u8 {
+    fn transfers_without_speedup(&self) -> u8 {
         self.current_takeover()
             .map_or(0, |takeover| takeover.report.transfers)
     }

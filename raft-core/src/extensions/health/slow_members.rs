@@ -36,7 +36,7 @@ const SLOW_CONFIRMATION_TIMEOUTS: u64 = 3;
 
 /// The number of committed entries after which an fsync latency or a commit rate counts. Without
 /// writes, the latency is not measured again, and a rate says nothing.
-pub(crate) const MEASURED_ENTRIES_MIN: u64 = 10;
+pub(crate) const ENTRIES_PER_MEASUREMENT_MIN: u64 = 10;
 
 /// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -232,7 +232,7 @@ impl Raft {
             slow.cause = cause;
 
             let is_current = matches!(cause, Slowness::Cpu { .. })
-                || self.commit >= slow.commit_at_start.plus(MEASURED_ENTRIES_MIN);
+                || self.commit >= slow.commit_at_start.plus(ENTRIES_PER_MEASUREMENT_MIN);
             if !slow.is_confirmed && slow.slow_ticks >= confirm_ticks && is_current {
                 slow.is_confirmed = true;
                 let event = Event::MemberSlow { node, why: cause };

@@ -16,11 +16,11 @@ use crate::raft::Raft;
 
 /// Whether clients can connect to this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Usability {
+pub(crate) struct ClientReachability {
     is_unusable: bool,
 }
 
-impl Usability {
+impl ClientReachability {
     /// Whether clients cannot connect to this node.
     #[inline]
     pub(crate) fn is_unusable(&self) -> bool {

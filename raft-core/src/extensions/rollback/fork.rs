@@ -17,7 +17,8 @@
 //! - `raft-core/src/step.rs::accept_leader` calls `reject_if_disputed`, and
 //!   `raft-core/src/step.rs::on_response` passes the reports of the members to
 //!   `record_member_history`.
-//! - `raft-core/src/replication/follower.rs::on_append_entries` calls `end_dispute_if_continued`.
+//! - `raft-core/src/replication/follower.rs::on_append_entries` calls
+//!   `end_dispute_if_history_kept`.
 //! - `raft-core/src/snapshot/send.rs::send_snapshot` calls `send_compacted_terms`, and
 //!   `raft-core/src/snapshot/install.rs::on_install_snapshot` calls `may_replace_log`.
 //! - `raft-core/src/step.rs::check_envelope` rejects all messages once `is_forked`, and
@@ -169,7 +170,7 @@ impl Raft {
         // passes through memberships that were replaced long ago.
         let has_whole_log = !self.claim.is_active() && self.survey.allows_vote_for(self.log.last());
         let membership = self.membership();
-        let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
+        let decides_alone = has_whole_log && self.memberships.current_log_id().index <= self.commit;
         // Assume no fork if the sender was removed, because then the sender's history is the
         // outdated one.
         if !decides_alone || membership.removed().contains(&envelope.from.member.node) {
@@ -213,7 +214,7 @@ impl Raft {
         let is_member = self.membership().contains(fork.leader);
         // Stop at once if the membership has never changed, because the other leader then has this
         // history's quorum.
-        let is_first = self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index;
+        let is_first = self.memberships.current_log_id().index <= Self::BOOTSTRAP_ENTRY.index;
         if is_member && is_first && !self.membership().is_only_voter(fork.leader) {
             self.stop_after_fork(fork);
             return true;
@@ -291,7 +292,7 @@ impl Raft {
     }
 
     /// Whether a node is known to have the other history of a fork.
-    pub(crate) fn is_opponent(&self, node: NodeId) -> bool {
+    pub(crate) fn has_other_history(&self, node: NodeId) -> bool {
         match &self.fork_state.phase {
             ForkPhase::Disputed { opponents, .. } => opponents.contains(&node),
             ForkPhase::Undisputed | ForkPhase::Forked => false,
@@ -314,12 +315,13 @@ impl Raft {
         // Keep running if the membership may have grown, so that one rolled-back node cannot stop a
         // healthy majority. If this membership has no quorum without that node, a member with a
         // newer log may know a membership that has one.
-        let may_be_ahead =
-            |member: MemberId| !self.is_opponent(member.node) && !not_ahead.contains(&member.node);
+        let may_be_ahead = |member: MemberId| {
+            !self.has_other_history(member.node) && !not_ahead.contains(&member.node)
+        };
         let may_have_grown = has_no_quorum_without(&|node| node == fork.leader.node)
             && self.other_members().any(may_be_ahead);
 
-        if has_no_quorum_without(&|node| self.is_opponent(node)) && !may_have_grown {
+        if has_no_quorum_without(&|node| self.has_other_history(node)) && !may_have_grown {
             self.stop_after_fork(*fork);
         }
     }
@@ -327,7 +329,7 @@ impl Raft {
     /// Stops suspecting a fork if the leader's `entry` proves that its log contains all entries
     /// that this node has committed.
     #[inline]
-    pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
+    pub(crate) fn end_dispute_if_history_kept(&mut self, entry: LogId) {
         // Check for a dispute first, which is the fast path of every `AppendEntries`. It also keeps
         // `Forked` final, without relying on `check_envelope`.
         if self.fork_state.is_disputed()

@@ -27,7 +27,7 @@
 //!   `raft-core/src/step.rs::reject_former_leader` tell the leader of the claim when they report a
 //!   conflict.
 //! - `raft-core/src/replication/follower.rs::append_new_entries` and
-//!   `raft-core/src/snapshot/install.rs::on_install_snapshot` call `end_claim_if_reached`.
+//!   `raft-core/src/snapshot/install.rs::on_install_snapshot` call `end_claim_if_log_restored`.
 
 use crate::effect::{Effect, Event};
 use crate::log::entries::Entries;
@@ -38,7 +38,7 @@ use crate::types::{HardState, Index, LogId, Term};
 
 /// The number of terms for which one [`HardState::fallback`] stays valid, so that elections rarely
 /// have to store a new one.
-const FALLBACK_TERMS: u64 = 1000;
+const FALLBACK_STATE_TERM_INTERVAL: u64 = 1000;
 
 /// The last entry that this node had before its disk lost entries. See [`HardState::claim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -99,7 +99,10 @@ impl HardState {
     /// readable hard state, and then call [`after_corruption`](Self::after_corruption).
     #[must_use]
     pub fn fallback(self) -> Self {
-        let term = Term((self.term.0 / FALLBACK_TERMS + 1).saturating_mul(FALLBACK_TERMS));
+        let term = Term(
+            (self.term.0 / FALLBACK_STATE_TERM_INTERVAL + 1)
+                .saturating_mul(FALLBACK_STATE_TERM_INTERVAL),
+        );
         Self {
             term,
             voted_for: None,
@@ -172,7 +175,7 @@ impl Raft {
 
             if is_wanted {
                 raft.replace_log(snapshot);
-                raft.end_claim_if_reached();
+                raft.end_claim_if_log_restored();
             }
             is_wanted
         })
@@ -202,7 +205,7 @@ impl Raft {
 
     /// Ends the claim (the record that entries were lost) once the log is as up-to-date as before
     /// the loss.
-    pub(crate) fn end_claim_if_reached(&mut self) {
+    pub(crate) fn end_claim_if_log_restored(&mut self) {
         let last = self.log.last();
         if self.claim.entry.is_some_and(|claim| last >= claim) {
             self.claim.entry = None;

@@ -77,7 +77,7 @@ struct SurveyRound {
     is_final_round: bool,
     responders: BTreeSet<NodeId>,
     /// The tick at which the round's requests are sent again.
-    repeat_at: u64,
+    resend_requests_at: u64,
     silence: VoterSilence,
 }
 
@@ -121,9 +121,9 @@ impl Survey {
     }
 
     /// The tick at which the survey's requests are repeated, if a round is in progress.
-    pub(crate) fn repeat_at(&self) -> Option<u64> {
+    pub(crate) fn resend_requests_at(&self) -> Option<u64> {
         match &self.phase {
-            SurveyPhase::AwaitingResponses(round) => Some(round.repeat_at),
+            SurveyPhase::AwaitingResponses(round) => Some(round.resend_requests_at),
             SurveyPhase::CatchingUp { .. } | SurveyPhase::Finished => None,
         }
     }
@@ -135,7 +135,7 @@ impl Survey {
     pub(crate) fn canonicalize(&mut self, now: u64, current_term: Term) {
         match &mut self.phase {
             SurveyPhase::AwaitingResponses(round) => {
-                round.repeat_at = now;
+                round.resend_requests_at = now;
                 round.silence = VoterSilence::default();
             }
             SurveyPhase::CatchingUp { since } => *since = now,
@@ -179,7 +179,8 @@ impl Raft {
     }
 
     pub(crate) fn begin_survey(&mut self) {
-        if self.config.survey_ticks() == 0 || self.other_voters().next().is_none() {
+        if self.config.effective_survey_timeout_ticks() == 0 || self.other_voters().next().is_none()
+        {
             return;
         }
 
@@ -191,7 +192,7 @@ impl Raft {
             request_number: self.next_sequence_number(),
             is_final_round: false,
             responders: BTreeSet::new(),
-            repeat_at: self.now,
+            resend_requests_at: self.now,
             silence: VoterSilence::default(),
         });
         self.send_survey_requests();
@@ -205,7 +206,7 @@ impl Raft {
         // Retry sooner right after a start, when requests are lost because the connections are not
         // open yet.
         let pause = (self.now / 2).clamp(1, self.config.heartbeat_ticks.into());
-        round.repeat_at = self.now + pause;
+        round.resend_requests_at = self.now + pause;
 
         let number = round.request_number;
         let id = self.request_id(number);
@@ -234,7 +235,7 @@ impl Raft {
         if let SurveyPhase::AwaitingResponses(round) = &mut self.survey.phase {
             let overdue = silences
                 .iter()
-                .filter(|&&(_, ticks)| ticks >= self.config.survey_ticks())
+                .filter(|&&(_, ticks)| ticks >= self.config.effective_survey_timeout_ticks())
                 .map(|&(voter, _)| voter);
             round
                 .silence
@@ -249,7 +250,7 @@ impl Raft {
             return false;
         };
         let waited = self.now - since;
-        if waited >= self.config.survey_ticks() {
+        if waited >= self.config.effective_survey_timeout_ticks() {
             return true;
         }
 
@@ -306,7 +307,7 @@ impl Raft {
         round.responders.insert(from.node);
         self.survey.may_have_voted_up_to = self.term;
         // Ignore a log from the other side of a fork, because this node can never catch up with it.
-        if !self.contradicts_committed(report.committed) && !self.is_opponent(from.node) {
+        if !self.contradicts_committed(report.committed) && !self.has_other_history(from.node) {
             self.record_log_report(report);
         }
         self.continue_survey();
@@ -350,8 +351,10 @@ impl Raft {
                 }
                 self.enter_survey_phase(SurveyPhase::CatchingUp { since: self.now });
             }
-            SurveyPhase::AwaitingResponses(SurveyRound { repeat_at, .. }) => {
-                if self.now >= repeat_at {
+            SurveyPhase::AwaitingResponses(SurveyRound {
+                resend_requests_at, ..
+            }) => {
+                if self.now >= resend_requests_at {
                     self.send_survey_requests();
                 }
             }
@@ -363,7 +366,7 @@ impl Raft {
 
                 if self.log.last() >= last {
                     self.survey.phase = SurveyPhase::Finished;
-                } else if leaderless_ticks >= self.config.survey_ticks() {
+                } else if leaderless_ticks >= self.config.effective_survey_timeout_ticks() {
                     self.outbox
                         .push(Effect::Event(Event::BestLogAbandoned { last }));
                     self.enter_survey_phase(SurveyPhase::Finished);

@@ -234,10 +234,10 @@ impl Acquire {
 
         let limit = lock_queue::limit(&self.name, &holder.key);
         if limit != self.limit {
-            return Err(other_limit_error(holder, limit));
+            return Err(limit_mismatch_error(holder, limit));
         }
         if queue.count >= limit as u64 {
-            return Err(taken_error(holder));
+            return Err(lock_taken_error(holder));
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl Acquire {
             let (_, queue) = read(&self.client, query, false).await?;
             let holder = queue.kvs.into_iter().next().ok_or(LockError::Lost)?;
             if holder.key != position.own_kv().key {
-                return Err(taken_error(holder));
+                return Err(lock_taken_error(holder));
             }
         }
         Ok(())
@@ -304,14 +304,15 @@ impl Acquire {
         let client = self.client.without_deadline();
         let key = unique_queue_key(&self.name, self.limit, lease.id());
         let entry = self.enqueue_request(key, lease.id());
-        let (key, entered) = SharedLeaseKey::enqueue(&client, lease.non_owning_handle(), entry);
+        let (key, entered) =
+            SharedLeaseKey::enter_lock_queue(&client, lease.non_owning_handle(), entry);
 
         let wait_for_lock = async {
             let request_deadline = self.client.deadline();
             let enqueue_deadline =
                 deadline.map_or(request_deadline, |deadline| deadline.min(request_deadline));
             let position = match timeout_at(enqueue_deadline, entered).await {
-                Ok(Ok(entered)) => created_position(entered?)?,
+                Ok(Ok(entered)) => position_if_key_created(entered?)?,
                 Ok(Err(_)) => return Err(LockError::Lost),
                 Err(_) => return Err(LockError::Unavailable(client.inner.deadline_failure())),
             };
@@ -533,8 +534,9 @@ impl AcquireAttempt<'_> {
         let acquire = self.acquire;
         let key = lock_queue::key(&acquire.name, acquire.limit, lease.id());
         let entry = acquire.enqueue_request(key, lease.id());
-        let position =
-            created_position(enqueue(self.request_client, &entry, entry.transaction()).await?)?;
+        let position = position_if_key_created(
+            send_enqueue_transaction(self.request_client, &entry, entry.transaction()).await?,
+        )?;
         *has_entered = true;
 
         acquire
@@ -544,7 +546,7 @@ impl AcquireAttempt<'_> {
 }
 
 /// Puts a client's key into the queue, by sending `transaction`, which `entry` has built.
-pub(super) async fn enqueue(
+pub(super) async fn send_enqueue_transaction(
     client: &Client,
     entry: &EnqueueRequest,
     transaction: Transaction,
@@ -558,18 +560,18 @@ pub(super) async fn enqueue(
 }
 
 /// Returns the position of the key if this acquisition has created it, or else the matching error.
-pub(super) fn created_position(entered: EnqueueOutcome) -> Result<Position, LockError> {
+pub(super) fn position_if_key_created(entered: EnqueueOutcome) -> Result<Position, LockError> {
     match entered {
         EnqueueOutcome::Created(position) => Ok(position),
-        EnqueueOutcome::Taken { holder } => Err(taken_error(holder)),
-        EnqueueOutcome::OtherLimit { holder, limit } => Err(other_limit_error(holder, limit)),
+        EnqueueOutcome::Taken { holder } => Err(lock_taken_error(holder)),
+        EnqueueOutcome::OtherLimit { holder, limit } => Err(limit_mismatch_error(holder, limit)),
         // Fail without taking over the key: another client has put it, and may rely on it.
         EnqueueOutcome::AlreadyQueued { .. } => Err(LockError::Lost),
     }
 }
 
 /// The error for a client that does not wait, if `holder` holds the lock.
-fn taken_error(holder: KeyValue) -> LockError {
+fn lock_taken_error(holder: KeyValue) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },
         _ => LockError::Taken { holder },
@@ -577,7 +579,7 @@ fn taken_error(holder: KeyValue) -> LockError {
 }
 
 /// The error for a client whose semaphore limit differs from the limit of the queue.
-fn other_limit_error(holder: KeyValue, limit: usize) -> LockError {
+fn limit_mismatch_error(holder: KeyValue, limit: usize) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },
         _ => LockError::OtherLimit { limit },

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use raft_kv_api::{Condition, LeaseId, Operation, Token};
 use tokio::time::sleep;
 
-use super::acquire::{created_position, enqueue, sleep_until_deadline};
+use super::acquire::{position_if_key_created, send_enqueue_transaction, sleep_until_deadline};
 use super::contender::{Contender, RETRY_PAUSE};
 use super::{Acquire, LockError};
 use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest, Position};
@@ -95,13 +95,13 @@ impl AcquireDetached {
             () = &mut given_up => return Err(LockError::GivenUp),
         };
         // Do not interrupt entering the queue, because only its reply tells which write to undo.
-        let position = match self.enqueue().await? {
+        let position = match self.enter_lock_queue().await? {
             // An earlier call has acquired the lock (rule 2).
             EnqueueOutcome::AlreadyQueued { position, .. } if position.holds_lock() => {
                 return Ok(DetachedLock::from_position(&position));
             }
             EnqueueOutcome::AlreadyQueued { position, .. } => position,
-            entered => created_position(entered)?,
+            entered => position_if_key_created(entered)?,
         };
 
         let client = client.without_deadline();
@@ -140,7 +140,7 @@ impl AcquireDetached {
     }
 
     /// Puts the key into the lock's queue, or writes it again if it is already there (rule 1).
-    async fn enqueue(&self) -> Result<EnqueueOutcome, LockError> {
+    async fn enter_lock_queue(&self) -> Result<EnqueueOutcome, LockError> {
         let options = &self.options;
         let key = lock_queue::key(&options.name, options.limit, self.lease);
         let entry = EnqueueRequest {
@@ -148,7 +148,8 @@ impl AcquireDetached {
             ..options.enqueue_request(key, self.lease)
         };
 
-        let entered = enqueue(&options.client, &entry, entry.rewriting_transaction()).await;
+        let entered =
+            send_enqueue_transaction(&options.client, &entry, entry.rewriting_transaction()).await;
         entered.map_err(detached_write_error)
     }
 

@@ -12,7 +12,7 @@ use raft_kv_api::LeaseId;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
-use super::acquire::enqueue;
+use super::acquire::send_enqueue_transaction;
 use super::contender::RETRY_PAUSE;
 use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest};
 use crate::pending_releases::{PendingReleases, ReleaseGuard};
@@ -66,7 +66,7 @@ pub(super) fn unique_queue_key(name: &[u8], limit: usize, lease: LeaseId) -> Byt
 impl SharedLeaseKey {
     /// Spawns the task that puts the key into the queue, and later deletes it. The returned
     /// receiver gets the result of the put.
-    pub(super) fn enqueue(
+    pub(super) fn enter_lock_queue(
         client: &Client,
         lease: Lease,
         entry: EnqueueRequest,
@@ -126,7 +126,7 @@ async fn put_then_delete_key(
     report: oneshot::Sender<Result<EnqueueOutcome, WriteError>>,
     left: oneshot::Receiver<DeleteRequest>,
 ) {
-    let entered = enqueue(client, entry, entry.transaction()).await;
+    let entered = send_enqueue_transaction(client, entry, entry.transaction()).await;
     let deletion = match &entered {
         Ok(EnqueueOutcome::Created(position)) => Some(position.leave_operation()),
         // The fencing token is unknown, but no other acquisition has this key, so delete it

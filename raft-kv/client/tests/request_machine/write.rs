@@ -123,7 +123,7 @@ fn a_write_whose_leader_stepped_down_may_still_be_applied() {
 }
 
 #[test]
-fn a_write_that_was_never_applied_moves_to_a_new_session() {
+fn unapplied_write_is_retried_in_a_new_session_after_session_expiry() {
     let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
     let key = script.put(5000);
     let (id, command) = script.take_write(a);

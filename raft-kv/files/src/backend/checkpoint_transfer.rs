@@ -62,7 +62,7 @@ impl ItemTransfer {
         }
     }
 
-    pub(super) fn download(&mut self) -> Option<&mut Download> {
+    pub(super) fn download_in_progress(&mut self) -> Option<&mut Download> {
         match &mut self.stage {
             TransferStage::Fetching { download, .. } => Some(download),
             TransferStage::FindingMissing | TransferStage::Durable | TransferStage::Failed(_) => {
@@ -113,7 +113,7 @@ impl ItemTransfer {
         SnapshotStateStatus::Fetching(self.progress_count)
     }
 
-    pub(super) fn on_stored(&mut self, stored: io::Result<ItemsStored>) {
+    pub(super) fn on_store_job_result(&mut self, stored: io::Result<ItemsStored>) {
         match stored {
             Ok(ItemsStored::Missing(ids)) => {
                 self.progress_count += 1;
@@ -123,7 +123,7 @@ impl ItemTransfer {
                     blocks_being_written: None,
                 };
             }
-            Ok(ItemsStored::Added(stored_count)) => self.on_added(stored_count),
+            Ok(ItemsStored::Added(stored_count)) => self.on_blocks_stored(stored_count),
             Ok(ItemsStored::Durable) => self.stage = TransferStage::Durable,
             Err(error) => {
                 let reason =
@@ -133,7 +133,7 @@ impl ItemTransfer {
         }
     }
 
-    fn on_added(&mut self, stored_count: usize) {
+    fn on_blocks_stored(&mut self, stored_count: usize) {
         let TransferStage::Fetching {
             download,
             blocks_being_written,

@@ -14,7 +14,7 @@ use crate::{HoldsStore, StoreJob};
 /// The pause between two checkpoints that are taken only to remove garbage, in ticks.
 const GARBAGE_COLLECTION_INTERVAL_TICKS: u64 = 1000;
 /// The backoff after a checkpoint that has not replaced a corrupt data file, in election timeouts.
-const REPAIR_BACKOFF_TIMEOUTS: u64 = 30;
+const REPAIR_BACKOFF_ELECTION_TIMEOUTS: u64 = 30;
 
 /// Decides when the data files need an extra checkpoint. All times are in ticks since the start.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl CheckpointScheduler {
         let corrupt_files = self.catalog.corrupt_files();
         self.attempted_repairs = corrupt_files.into_iter().map(|(path, _)| path).collect();
         self.retry_repair_at =
-            context.ticks() + context.election_timeouts_to_ticks(REPAIR_BACKOFF_TIMEOUTS);
+            context.ticks() + context.election_timeouts_to_ticks(REPAIR_BACKOFF_ELECTION_TIMEOUTS);
     }
 
     pub(super) fn on_snapshot_ended(&mut self) {
@@ -73,7 +73,11 @@ impl CheckpointScheduler {
     }
 
     /// Removes the items of incomplete transfers when the node has caught up without them.
-    pub(super) fn remove_staged(&self, store: &Store, context: &mut Context<'_, impl HoldsStore>) {
+    pub(super) fn remove_staged_files(
+        &self,
+        store: &Store,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
         let Some(staged) = self.catalog.staged_revision() else {
             return;
         };
@@ -86,7 +90,7 @@ impl CheckpointScheduler {
 
     /// Removes the data files that only snapshots before `recorded` need. Runs once for each
     /// snapshot that the log records.
-    pub(super) fn remove_retired(
+    pub(super) fn remove_retired_files(
         &mut self,
         recorded: Index,
         context: &mut Context<'_, impl HoldsStore>,

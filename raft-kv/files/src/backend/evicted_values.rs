@@ -17,12 +17,12 @@ use crate::data::{DataConfig, LostValues, take_from_budget};
 use crate::{HoldsStore, StoreJob};
 
 /// The approximate limit on the bytes of values that one job loads.
-const LOADED_BYTES_MAX: u64 = 4 << 20;
+const LOAD_JOB_BYTES_MAX: u64 = 4 << 20;
 /// A node discards its state after this many failed searches for a value, if other nodes have
 /// already applied the entry that reads it.
-const FAILED_SEARCHES_MAX: u32 = 3;
+const FAILED_VALUE_SEARCHES_MAX: u32 = 3;
 /// The pause between two searches for a value that a command reads, in ticks.
-const SEARCH_RETRY_TICKS: u64 = 50;
+const VALUE_SEARCH_RETRY_TICKS: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(super) struct EvictedValues {
@@ -56,10 +56,10 @@ impl EvictedValues {
     pub(super) fn reset(&mut self) {
         self.blocked = None;
         self.loaded_items.clear();
-        self.forget_lost();
+        self.forget_lost_values();
     }
 
-    pub(super) fn forget_lost(&mut self) {
+    pub(super) fn forget_lost_values(&mut self) {
         self.lost_items.clear();
         self.lost_keys.clear();
     }
@@ -72,7 +72,7 @@ impl EvictedValues {
 
     /// Returns whether an entry can be applied now. If not, begins to load the values that it
     /// reads.
-    pub(super) fn prepare_entry(
+    pub(super) fn load_values_for_entry(
         &mut self,
         entry: &Entry,
         store: &Store,
@@ -90,7 +90,7 @@ impl EvictedValues {
         }
 
         let mut items = store.evicted_items_read_by(command);
-        let mut bytes_left = LOADED_BYTES_MAX;
+        let mut bytes_left = LOAD_JOB_BYTES_MAX;
         let fitting = items
             .iter()
             .take_while(|item| take_from_budget(&mut bytes_left, item.value_len() as u64));
@@ -108,14 +108,14 @@ impl EvictedValues {
     }
 
     /// Evicts the values that were loaded for the applied entry.
-    pub(super) fn finish_entry(&mut self) {
+    pub(super) fn evict_loaded_values(&mut self) {
         self.blocked = None;
         while let Some((_, item)) = self.loaded_items.pop_first() {
             item.evict_value();
         }
     }
 
-    pub(super) fn on_loaded(
+    pub(super) fn on_values_loaded(
         &mut self,
         loaded: Result<(), LostValues>,
         context: &mut Context<'_, impl HoldsStore>,
@@ -140,7 +140,7 @@ impl EvictedValues {
         }
     }
 
-    pub(super) fn download(&mut self) -> Option<&mut Download> {
+    pub(super) fn repair_download(&mut self) -> Option<&mut Download> {
         self.repair.as_mut().map(|repair| &mut repair.download)
     }
 
@@ -153,7 +153,7 @@ impl EvictedValues {
         }
 
         if let Some(repair) = &mut self.repair {
-            repair.advance(context.repair_timeout_ticks());
+            repair.repair_arrived_values(context.repair_timeout_ticks());
         }
         let ended = self.repair.take_if(|repair| repair.download.is_complete());
         let Some(repair) = ended else { return };
@@ -164,7 +164,7 @@ impl EvictedValues {
         }
         self.on_repair_ended(
             repair.not_found,
-            repair.download.source_applied_max(),
+            repair.download.highest_source_applied_index(),
             context,
         );
     }
@@ -197,14 +197,14 @@ impl EvictedValues {
         let Some(blocked) = &mut self.blocked else {
             return;
         };
-        blocked.retry_at = (!found_all).then_some(context.ticks() + SEARCH_RETRY_TICKS);
+        blocked.retry_at = (!found_all).then_some(context.ticks() + VALUE_SEARCH_RETRY_TICKS);
 
         // Count the failed search only if another node is past this entry: that node may have
         // overwritten the value, and can send a snapshot instead. Otherwise this node keeps its
         // files, because no other node has better ones.
         if !found_all && applied_max > context.applied() {
             blocked.failed_searches += 1;
-            if blocked.failed_searches == FAILED_SEARCHES_MAX {
+            if blocked.failed_searches == FAILED_VALUE_SEARCHES_MAX {
                 let reason = blocked.reason.clone();
                 StoreJob::AbandonCorruptValues { reason }.start(context);
             }
@@ -224,7 +224,7 @@ impl EvictedValues {
     }
 
     /// Describes a lost value, and says what an operator can do.
-    pub(super) fn problem(&self, store: &Store) -> Option<Problem> {
+    pub(super) fn lost_value_problem(&self, store: &Store) -> Option<Problem> {
         const NO_COPY: &str = "and no node that answers has a copy";
         if let Some(lost) = self.blocking_value() {
             return Some(ProblemKind::EntryNeedsLostValue.with_text(format!(

@@ -18,7 +18,7 @@ use raft_core::{Entry, Index, LogId, Payload, Term};
 use raft_kv_api::Revision;
 use raft_kv_store::{Store, verified_backup};
 use raft_node_disk::is_disk_full;
-use raft_node_machine::{EntryReply, Sessions, StateSnapshot, creation_time};
+use raft_node_machine::{EntryReply, Sessions, StateSnapshot, cluster_creation_time};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::peek_operation;
@@ -45,7 +45,7 @@ const PREFETCH_ENTRIES: usize = 32;
 const CLEANUP_INTERVAL_TICKS: u64 = 10;
 /// The limit on the entries that a node applies during a checkpoint, in multiples of a data file's
 /// size. Otherwise, new values could fill the memory faster than checkpoints evict them.
-const UNSAVED_FILES_MAX: u64 = 2;
+const CHECKPOINT_BACKLOG_FILES_MAX: u64 = 2;
 /// The number of keys for each multiple of the snapshot interval: a store with up to twice as many
 /// keys takes snapshots half as often.
 const KEYS_PER_SNAPSHOT_INTERVAL: usize = 1 << 19;
@@ -156,7 +156,7 @@ impl<M: HoldsStore> StoreBackend<M> {
     /// Whether so much was applied during a checkpoint that the next entry must wait until the
     /// checkpoint ends.
     fn apply_waits_for_checkpoint(&self) -> bool {
-        let unsaved_max = UNSAVED_FILES_MAX * self.data_config.file_bytes;
+        let unsaved_max = CHECKPOINT_BACKLOG_FILES_MAX * self.data_config.file_bytes;
         // Keep applying while the checkpoint itself waits for the history files, which may take
         // minutes after many keys were deleted.
         self.waiting_snapshot.is_none()
@@ -220,7 +220,7 @@ impl<M: HoldsStore> StoreBackend<M> {
         if let Some(transfer) = &mut self.transfer
             && transfer.number == number
         {
-            transfer.on_stored(stored);
+            transfer.on_store_job_result(stored);
         }
     }
 
@@ -245,7 +245,7 @@ impl<M: HoldsStore> StoreBackend<M> {
             self.checkpoints
                 .collect_garbage(store, self.data_config, context);
         }
-        self.checkpoints.remove_staged(store, context);
+        self.checkpoints.remove_staged_files(store, context);
         self.remove_retired_and_replace_corrupt(context);
     }
 
@@ -255,7 +255,7 @@ impl<M: HoldsStore> StoreBackend<M> {
         let has_corruption = self.catalog().corruption().is_some();
         // A checkpoint has replaced the corrupt files, so their lost values are no longer needed.
         if !has_corruption {
-            self.evicted_values.forget_lost();
+            self.evicted_values.forget_lost_values();
         }
         if retired_at.is_none() && !has_corruption {
             return;
@@ -267,7 +267,8 @@ impl<M: HoldsStore> StoreBackend<M> {
             return;
         };
         if retired_at.is_some_and(|at| at <= recorded.index) {
-            self.checkpoints.remove_retired(recorded.index, context);
+            self.checkpoints
+                .remove_retired_files(recorded.index, context);
         }
         self.checkpoints.replace_corrupt_files(recorded, context);
     }
@@ -366,7 +367,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         BackendReport {
             problems: self
                 .evicted_values
-                .problem(store)
+                .lost_value_problem(store)
                 .into_iter()
                 .chain(self.history.lost_history_problem())
                 .collect(),
@@ -409,7 +410,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         let store = self.machine.store_mut();
         if !self
             .evicted_values
-            .prepare_entry(entry, store, self.data_config, context)
+            .load_values_for_entry(entry, store, self.data_config, context)
         {
             return Poll::Pending;
         }
@@ -421,7 +422,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         if let Some(bytes) = &mut self.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
-        self.evicted_values.finish_entry();
+        self.evicted_values.evict_loaded_values();
         Poll::Ready(Ok(applied))
     }
 
@@ -438,8 +439,12 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         // to wait for. Its members, and so its creation time, are known only now.
         if context.recorded_snapshot().is_none() {
             let store = self.machine.store_mut();
-            let time = creation_time::of_cluster(&request.head.initial_membership);
-            store.skip_to_revision(creation_time::to_revision(time, store.revision()));
+            let time =
+                cluster_creation_time::cluster_created_micros(&request.head.initial_membership);
+            store.skip_to_revision(cluster_creation_time::time_to_revision(
+                time,
+                store.revision(),
+            ));
             store.retain_history();
             return context.write_snapshot(request, self.machine.store_image());
         }
@@ -504,9 +509,11 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
     fn downloads(&mut self, priority: DownloadPriority) -> impl Iterator<Item = &mut Download> {
         let (first, history) = match priority {
-            DownloadPriority::High => (self.evicted_values.download(), None),
+            DownloadPriority::High => (self.evicted_values.repair_download(), None),
             DownloadPriority::Low => (
-                self.transfer.as_mut().and_then(ItemTransfer::download),
+                self.transfer
+                    .as_mut()
+                    .and_then(ItemTransfer::download_in_progress),
                 Some(self.history.downloads()),
             ),
         };
@@ -524,7 +531,9 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     ) -> Option<HashEvent<Self::Job>> {
         match result {
             StoreResult::History(result) => self.on_history_result(result, context),
-            StoreResult::ValuesLoaded(loaded) => self.evicted_values.on_loaded(loaded, context),
+            StoreResult::ValuesLoaded(loaded) => {
+                self.evicted_values.on_values_loaded(loaded, context);
+            }
             StoreResult::SnapshotLacksValues(lost) => {
                 self.evicted_values.start_repair(lost.items, context);
             }

@@ -40,7 +40,7 @@ impl ValueRepair {
 
     /// Processes the wanted items in order, as long as the next value has arrived or no node has
     /// it.
-    pub(super) fn advance(&mut self, timeout_ticks: u64) {
+    pub(super) fn repair_arrived_values(&mut self, timeout_ticks: u64) {
         while let Some(item) = self.pending_items.front() {
             let arrived = self.download.arrived().next();
             if let Some(block) = arrived {

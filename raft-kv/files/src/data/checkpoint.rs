@@ -23,7 +23,7 @@ use crate::block_file::is_corruption;
 const SPACE_AMPLIFICATION_MAX: u64 = 2;
 /// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more
 /// new items, it may copy as much as these, or the garbage would grow faster than it is collected.
-const COPIED_FILES_MAX: u64 = 2;
+const FILES_COPIED_PER_CHECKPOINT_MAX: u64 = 2;
 /// Small files are merged when there are more than this many, because each needs a file descriptor.
 /// A file is small if it has less than a quarter of the usual size.
 const SMALL_FILES_MAX: usize = 16;
@@ -84,7 +84,7 @@ impl Catalog {
 
     /// The form that a snapshot at index `at` must have, if it replaces a corrupt one. The log
     /// refers to the checksum of that file, which may come from a node that chose another form.
-    pub(crate) fn required_form(&self, at: Index) -> Option<SnapshotForm> {
+    pub(crate) fn required_snapshot_form(&self, at: Index) -> Option<SnapshotForm> {
         let (newest, form) = self.lists().newest_snapshot?;
         (newest == at).then_some(form)
     }
@@ -113,7 +113,7 @@ impl<F: Files> DataFiles<F> {
         garbage: GarbagePolicy,
         form: Option<SnapshotForm>,
     ) -> io::Result<Option<CheckpointPlan>> {
-        let files = self.catalog.in_use();
+        let files = self.catalog.files_in_use();
         let config = self.config;
         // A small store needs no checkpoint, unless it has data files: only checkpoints remove
         // them.
@@ -127,14 +127,14 @@ impl<F: Files> DataFiles<F> {
             return Err(io::Error::other("two keys have the same id"));
         }
 
-        let mut usages = assign_files(&mut live_items, files);
+        let mut usages = assign_items_to_files(&mut live_items, files);
         let new = || {
             live_items
                 .iter()
                 .filter(|live| live.file_position.is_none())
         };
         let new_bytes: u64 = new().map(|live| live.bytes).sum();
-        let copied_max = new_bytes.max(COPIED_FILES_MAX * config.file_bytes);
+        let copied_max = new_bytes.max(FILES_COPIED_PER_CHECKPOINT_MAX * config.file_bytes);
         choose_files_to_retire(
             &mut usages,
             store.revision(),
@@ -262,7 +262,10 @@ fn collect_live_items(store: &Store) -> Vec<LiveItem<'_>> {
 }
 
 /// Finds the newest file for each item that is in one.
-fn assign_files(live_items: &mut [LiveItem<'_>], files: Vec<Arc<DataFile>>) -> Vec<FileUsage> {
+fn assign_items_to_files(
+    live_items: &mut [LiveItem<'_>],
+    files: Vec<Arc<DataFile>>,
+) -> Vec<FileUsage> {
     let usage = |(number, file): (u32, Arc<DataFile>)| {
         let mut needed_bytes = 0;
         let mut needed_items = 0;

@@ -145,14 +145,14 @@ impl DataFile {
         match table {
             Ok(table) => (file.record_blocks, file.ids) = table,
             // Without the table, a scan can still find the items in intact groups.
-            Err(_) => file.scan_for_groups(),
+            Err(_) => file.rebuild_table_by_scan(),
         }
         file.ids.shrink_to_fit();
         file
     }
 
     /// Rebuilds the table by scanning for the groups whose length block and records are intact.
-    fn scan_for_groups(&mut self) {
+    fn rebuild_table_by_scan(&mut self) {
         let mut next = 0;
         while let Some(block) = self.blocks.scan_for_next_block(next) {
             let mut ids = Vec::new();
@@ -172,7 +172,7 @@ impl DataFile {
     }
 
     /// The block with the record of an item, if the file has one.
-    pub(super) fn block_with(&self, id: ItemId) -> Option<BlockLocation> {
+    pub(super) fn block_with_item(&self, id: ItemId) -> Option<BlockLocation> {
         let nth = self.ids.binary_search(&id).ok()?;
         let started_blocks = self
             .record_blocks
@@ -212,7 +212,7 @@ impl DataFile {
     }
 
     /// Reads the whole file, and returns the ids of the intact items.
-    pub(super) fn readable_ids(self: &Arc<Self>) -> Vec<ItemId> {
+    pub(super) fn readable_item_ids(self: &Arc<Self>) -> Vec<ItemId> {
         let mut ids = Vec::new();
         for &(block, _) in &self.record_blocks {
             // Skip a block that cannot be read, because the other blocks may be intact.
@@ -240,7 +240,7 @@ impl DataFile {
             })?;
 
             for item in large {
-                if !pace(item.read_evicted()?.len() as u64) {
+                if !pace(item.read_evicted_value()?.len() as u64) {
                     return Ok(false);
                 }
             }
@@ -261,8 +261,8 @@ pub(super) fn write<'a>(
 ) -> io::Result<(u64, Vec<(&'a Item, u64)>)> {
     /// The minimum number of groups in a file, because a corrupt block of records loses its whole
     /// group.
-    const GROUPS_MIN: u64 = 64;
-    let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / GROUPS_MIN).max(1024);
+    const RECORD_GROUPS_MIN: u64 = 64;
+    let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / RECORD_GROUPS_MIN).max(1024);
 
     let mut blocks = Vec::new();
     let mut offsets = Vec::new();

@@ -15,8 +15,8 @@ use crate::fetch_objects::item_id_of_block;
 pub struct HeldFiles(Vec<Arc<DataFile>>);
 
 impl Catalog {
-    pub(crate) fn hold_files(&self) -> HeldFiles {
-        HeldFiles(self.in_lookup_order())
+    pub(crate) fn keep_files_readable(&self) -> HeldFiles {
+        HeldFiles(self.files_in_lookup_order())
     }
 }
 
@@ -41,8 +41,8 @@ impl<'a> ItemReader<'a> {
         store: Option<&'a Store>,
         wanted: impl Iterator<Item = ItemId>,
     ) -> Self {
-        let mut files = catalog.in_lookup_order();
-        files.extend(catalog.staged());
+        let mut files = catalog.files_in_lookup_order();
+        files.extend(catalog.staged_files());
         files.extend(held.flat_map(|held| held.0.iter().cloned()));
 
         let mut wanted: Vec<ItemId> = wanted.collect();
@@ -68,7 +68,7 @@ impl<'a> ItemReader<'a> {
         }
 
         for file in &self.files {
-            let Some(block) = file.block_with(id) else {
+            let Some(block) = file.block_with_item(id) else {
                 continue;
             };
             // The block probably has the next items too. If it is corrupt, another file may have a

@@ -72,7 +72,7 @@ impl<F: Files> DataFiles<F> {
     /// [`MissingItems`], or the work was cancelled.
     pub fn load(&self, ids: &ItemIds, is_cancelled: &dyn Fn() -> bool) -> io::Result<Vec<Item>> {
         let ids: Vec<ItemId> = ids.iter().collect();
-        let files = self.catalog.in_lookup_order();
+        let files = self.catalog.files_in_lookup_order();
         let count_corrupt = || files.iter().filter(|file| file.is_corrupt()).count();
 
         loop {

@@ -130,13 +130,13 @@ impl Catalog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn in_use(&self) -> Vec<Arc<DataFile>> {
+    fn files_in_use(&self) -> Vec<Arc<DataFile>> {
         self.lists().in_use.clone()
     }
 
     /// The files in use and the retired ones, in the order in which to look for an item: the newest
     /// first, corrupt ones last.
-    fn in_lookup_order(&self) -> Vec<Arc<DataFile>> {
+    fn files_in_lookup_order(&self) -> Vec<Arc<DataFile>> {
         let lists = self.lists();
         let retired = lists.retired.iter().map(|retired| &retired.file);
         let all = lists.in_use.iter().rev().chain(retired).cloned();
@@ -147,7 +147,7 @@ impl Catalog {
 
     /// The number of all data files, and their total size in bytes.
     pub fn count_and_bytes(&self) -> (usize, u64) {
-        let all = [self.in_lookup_order(), self.staged()].concat();
+        let all = [self.files_in_lookup_order(), self.staged_files()].concat();
         (all.len(), all.iter().map(|file| file.blocks.bytes).sum())
     }
 
@@ -284,10 +284,10 @@ impl<F: Files> DataFiles<F> {
 
     /// Writes items, whose ids must ascend, to new files. They are durable when this returns.
     fn write_items(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
-        self.write_items_as(FileState::InUse, items, is_cancelled)
+        self.write_items_in_state(FileState::InUse, items, is_cancelled)
     }
 
-    fn write_items_as(
+    fn write_items_in_state(
         &self,
         state: FileState,
         mut items: &[Item],
@@ -385,7 +385,7 @@ impl<F: Files> DataFiles<F> {
     /// Creates a marker file for each corrupt data file. The next start then checks their values,
     /// and does not use a checkpoint that lacks one.
     pub(crate) fn write_corruption_markers(&self) -> io::Result<()> {
-        let files = self.catalog.in_lookup_order();
+        let files = self.catalog.files_in_lookup_order();
         for file in files.iter().filter(|file| file.is_corrupt()) {
             self.files.create(&corruption_marker_path(file))?;
         }
@@ -395,7 +395,7 @@ impl<F: Files> DataFiles<F> {
     /// Checks that the files in use still exist under their names. If not, they count as corrupt,
     /// and the next checkpoint copies their items from the open handles.
     pub(crate) fn check_files_exist(&self) {
-        for file in self.catalog.in_use() {
+        for file in self.catalog.files_in_use() {
             file.blocks.check_file_exists(&self.files);
         }
     }
@@ -404,7 +404,12 @@ impl<F: Files> DataFiles<F> {
     /// corrupt. `pace` gets the number of bytes after each read, and returns whether to go on.
     pub fn verify(&self, mut pace: impl FnMut(u64) -> bool) {
         // Hold only one file at a time, so that the space of removed files becomes free.
-        let files: Vec<_> = self.catalog.in_use().iter().map(Arc::downgrade).collect();
+        let files: Vec<_> = self
+            .catalog
+            .files_in_use()
+            .iter()
+            .map(Arc::downgrade)
+            .collect();
         for file in files.iter().filter_map(Weak::upgrade) {
             if let Ok(false) = file.verify(&mut pace) {
                 return;

@@ -19,7 +19,9 @@ pub struct SalvagedFile(Arc<DataFile>);
 impl SalvagedFile {
     /// The incarnation in the name of a complete data file. None for other names.
     pub fn incarnation_in_name(name: &str) -> Option<Incarnation> {
-        let (incarnation, number) = final_name(name).strip_prefix("data-")?.split_once('-')?;
+        let (incarnation, number) = name_without_suffix(name)
+            .strip_prefix("data-")?
+            .split_once('-')?;
         number.parse::<u64>().ok()?;
         u64::from_str_radix(incarnation, 16).ok().map(Incarnation)
     }
@@ -30,7 +32,7 @@ impl SalvagedFile {
         let bytes = handle.len()?;
 
         let open = Arc::new(move |_: &Path| Ok(handle.clone()));
-        let blocks = BlockFile::new(path, final_name(name), bytes, open);
+        let blocks = BlockFile::new(path, name_without_suffix(name), bytes, open);
         Ok(Self(Arc::new(DataFile::open(blocks))))
     }
 
@@ -57,7 +59,7 @@ impl SalvagedFile {
     ) -> Vec<(FlippedBit, Vec<Item>)> {
         let blocks = self.0.record_blocks.iter().filter(|_| self.0.is_corrupt());
         let corrected = blocks.filter_map(|&(block, _)| {
-            let (content, flipped) = self.0.blocks.read_corrected(block)?;
+            let (content, flipped) = self.0.blocks.read_correcting_bit_flip(block)?;
             let mut items = Vec::new();
             let each = self.item_collector(is_wanted, &mut items);
             self.0.decode_records(block, &content, each).ok()?;
@@ -80,6 +82,6 @@ impl SalvagedFile {
 }
 
 /// The name with which the checksums of a file are computed.
-fn final_name(name: &str) -> &str {
+fn name_without_suffix(name: &str) -> &str {
     name.strip_suffix(STAGED_SUFFIX).unwrap_or(name)
 }

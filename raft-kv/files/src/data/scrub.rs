@@ -40,7 +40,12 @@ impl<F: Files> DataFiles<F> {
     /// corrupt.
     pub(crate) fn scrub(&self, progress: &mut dyn ScrubProgress) {
         // Hold only one file at a time, so that the space of removed files becomes free.
-        let files: Vec<_> = self.catalog.in_use().iter().map(Arc::downgrade).collect();
+        let files: Vec<_> = self
+            .catalog
+            .files_in_use()
+            .iter()
+            .map(Arc::downgrade)
+            .collect();
         for file in files.iter().filter_map(Weak::upgrade) {
             file.blocks.check_file_exists(&self.files);
 

@@ -21,10 +21,10 @@ use super::item_transfer::{decode_item, find_items_in_store};
 use super::{Catalog, DataFiles, FileState, STAGED_SUFFIX, for_each_with_id};
 
 /// A staged file is rewritten if its garbage exceeds its size divided by this.
-const GARBAGE_MAX_DIVISOR: u64 = 8;
+const STAGED_GARBAGE_SHARE_DIVISOR: u64 = 8;
 
 impl Catalog {
-    pub(super) fn staged(&self) -> Vec<Arc<DataFile>> {
+    pub(super) fn staged_files(&self) -> Vec<Arc<DataFile>> {
         self.lists().staged.clone()
     }
 
@@ -38,7 +38,7 @@ impl Catalog {
 impl<F: Files> DataFiles<F> {
     /// Removes all staged files.
     pub(crate) fn remove_staged(&self) {
-        for file in self.catalog.staged() {
+        for file in self.catalog.staged_files() {
             self.unstage(&file);
             self.remove(&file.blocks.path);
         }
@@ -49,12 +49,16 @@ impl<F: Files> DataFiles<F> {
     }
 
     /// Renames the staged files to ordinary data files, and syncs the directory.
-    fn promote_staged(&self) -> io::Result<()> {
+    fn promote_staged_files(&self) -> io::Result<()> {
         let mut promoted = Vec::new();
-        let renamed = self.catalog.staged().into_iter().try_for_each(|file| {
-            promoted.push(self.rename_staged(file)?);
-            Ok(())
-        });
+        let renamed = self
+            .catalog
+            .staged_files()
+            .into_iter()
+            .try_for_each(|file| {
+                promoted.push(self.rename_staged_file(file)?);
+                Ok(())
+            });
         if promoted.is_empty() {
             return renamed;
         }
@@ -73,7 +77,7 @@ impl<F: Files> DataFiles<F> {
         synced.and(renamed)
     }
 
-    fn rename_staged(&self, file: Arc<DataFile>) -> io::Result<Arc<DataFile>> {
+    fn rename_staged_file(&self, file: Arc<DataFile>) -> io::Result<Arc<DataFile>> {
         let staged_path = &file.blocks.path;
         let name = staged_path
             .file_name()
@@ -122,17 +126,17 @@ impl ItemReceiver {
 
         // Do not fetch the items that the files in use have. If a checkpoint retires one of these
         // files meanwhile, it copies the items that are still needed.
-        remove_ids_in_files(&mut missing, &data.catalog.in_use());
+        remove_ids_in_files(&mut missing, &data.catalog.files_in_use());
 
         // Remove the staged files without needed items first, because rewriting the others may need
         // their space.
-        let mut staged = data.catalog.staged();
+        let mut staged = data.catalog.staged_files();
         let is_needed = |id: &ItemId| *id > newest || missing.binary_search(id).is_ok();
         staged.sort_by_cached_key(|file| file.ids.iter().any(is_needed));
         for file in staged {
             receiver.collect_garbage(file, is_needed, data, is_cancelled)?;
         }
-        remove_ids_in_files(&mut missing, &data.catalog.staged());
+        remove_ids_in_files(&mut missing, &data.catalog.staged_files());
         remove_ids_of_items(&mut missing, &receiver.unsaved);
 
         // Items that the node has applied since its last checkpoint are only in its store.
@@ -176,7 +180,7 @@ impl ItemReceiver {
         }
         if !is_small
             && !file.is_corrupt()
-            && garbage_bytes <= file.blocks.bytes / GARBAGE_MAX_DIVISOR
+            && garbage_bytes <= file.blocks.bytes / STAGED_GARBAGE_SHARE_DIVISOR
         {
             return Ok(());
         }
@@ -238,7 +242,7 @@ impl ItemReceiver {
 
         items.sort_by_key(Item::id);
         items.dedup_by_key(|item| item.id());
-        data.write_items_as(FileState::Staged, &items, is_cancelled)
+        data.write_items_in_state(FileState::Staged, &items, is_cancelled)
     }
 
     /// Whether all items have arrived.
@@ -253,7 +257,7 @@ impl ItemReceiver {
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         self.write_staged_file(data, is_cancelled)?;
-        data.promote_staged()
+        data.promote_staged_files()
     }
 }
 
@@ -267,7 +271,7 @@ fn copy_into_memory(item: &Item) -> Option<Item> {
 fn remove_ids_in_files(ids: &mut Vec<ItemId>, files: &[Arc<DataFile>]) {
     let mut marked: Vec<(ItemId, bool)> = ids.iter().map(|&id| (id, false)).collect();
     for file in files {
-        let readable = file.is_corrupt().then(|| file.readable_ids());
+        let readable = file.is_corrupt().then(|| file.readable_item_ids());
         let stored = readable.as_ref().unwrap_or(&file.ids);
         for_each_with_id(
             stored,

@@ -66,23 +66,26 @@ impl Archive {
 
     /// The oldest revision that can be read and watched, from these files and from memory.
     pub fn oldest_revision(&self, memory: &History) -> Revision {
-        let span = self.span_with(memory.first_in_memory() - 1);
+        let span = self.span_containing(memory.first_in_memory() - 1);
         let oldest = span.map_or(memory.first_in_memory(), |span| span.first);
         oldest.max(memory.compacted_revision())
     }
 
     /// The oldest revision that should be in history files: it is neither compacted nor discarded
     /// by the size limit.
-    pub(super) fn oldest_wanted(&self, memory: &History) -> Revision {
+    pub(super) fn oldest_wanted_revision(&self, memory: &History) -> Revision {
         self.wanted_from
             .unwrap_or(Revision::MAX)
             .max(memory.compacted_revision())
     }
 
     /// The first revision in memory that still has to be written to a file.
-    pub(super) fn first_unsaved(&self, memory: &History) -> Revision {
-        let first = memory.first_in_memory().max(self.oldest_wanted(memory));
-        self.span_with(first).map_or(first, |span| span.last + 1)
+    pub(super) fn first_unsaved_revision(&self, memory: &History) -> Revision {
+        let first = memory
+            .first_in_memory()
+            .max(self.oldest_wanted_revision(memory));
+        self.span_containing(first)
+            .map_or(first, |span| span.last + 1)
     }
 
     /// Whether the node is still looking for older revisions at other members.
@@ -99,7 +102,7 @@ impl Archive {
         let expected = if oldest == self.missing_before {
             oldest
         } else {
-            oldest.min(self.oldest_wanted(memory))
+            oldest.min(self.oldest_wanted_revision(memory))
         };
 
         match revision {
@@ -109,7 +112,7 @@ impl Archive {
         }
     }
 
-    fn span_with(&self, revision: Revision) -> Option<RevisionSpan> {
+    fn span_containing(&self, revision: Revision) -> Option<RevisionSpan> {
         let before = self.spans.partition_point(|span| span.last < revision);
         let span = self.spans.get(before).copied();
         span.filter(|span| span.contains(revision))
@@ -117,11 +120,11 @@ impl Archive {
 
     /// The ranges of revisions that belong in files, but are in none: first the range before the
     /// oldest readable revision, then the ranges of older corrupt files.
-    pub(super) fn gaps(&self, memory: &History) -> Vec<RevisionSpan> {
-        let wanted = self.oldest_wanted(memory);
+    pub(super) fn missing_revision_spans(&self, memory: &History) -> Vec<RevisionSpan> {
+        let wanted = self.oldest_wanted_revision(memory);
         let gap_up_to = |revision: Revision| {
             let last = self
-                .span_with(revision)
+                .span_containing(revision)
                 .map_or(revision, |span| span.first - 1);
             let older = self.spans.iter().rfind(|span| span.last < last);
             let first = older.map_or(0, |span| span.last + 1).max(wanted);
@@ -138,7 +141,7 @@ impl Archive {
     }
 
     /// The files that may have changes of a revision: first the usable ones, then the corrupt ones.
-    pub(super) fn files_with_copy_of(
+    pub(super) fn files_that_may_contain(
         &self,
         revision: Revision,
     ) -> impl Iterator<Item = &Arc<HistoryFile>> {
@@ -176,11 +179,11 @@ impl Archive {
 
     /// Removes and returns the corrupt files whose revisions are in other files, or are no longer
     /// wanted.
-    pub(super) fn take_replaced(&mut self, memory: &History) -> Vec<Arc<HistoryFile>> {
+    pub(super) fn take_replaced_files(&mut self, memory: &History) -> Vec<Arc<HistoryFile>> {
         let is_replaced = |file: &Arc<HistoryFile>| {
-            let first = file.span.first.max(self.oldest_wanted(memory));
+            let first = file.span.first.max(self.oldest_wanted_revision(memory));
             let has_rest = |span: RevisionSpan| span.last >= file.span.last;
-            first > file.span.last || self.span_with(first).is_some_and(has_rest)
+            first > file.span.last || self.span_containing(first).is_some_and(has_rest)
         };
         let (replaced, kept): (Vec<_>, _) = self.quarantined.iter().cloned().partition(is_replaced);
 
@@ -191,7 +194,7 @@ impl Archive {
     }
 
     /// The oldest file that holds a revision.
-    pub(super) fn file_with(&self, revision: Revision) -> Option<&Arc<HistoryFile>> {
+    pub(super) fn file_containing(&self, revision: Revision) -> Option<&Arc<HistoryFile>> {
         let before = self.files.partition_point(|file| file.span.last < revision);
         let file = self.files.get(before);
         file.filter(|file| file.span.contains(revision))
@@ -205,7 +208,7 @@ impl Archive {
     ) -> impl Iterator<Item = (&HistoryFile, RevisionSpan)> {
         let mut first = span.first;
         std::iter::from_fn(move || {
-            let file = self.file_with(first).filter(|_| first <= span.last)?;
+            let file = self.file_containing(first).filter(|_| first <= span.last)?;
             let last = file.span.last.min(span.last);
             let part = RevisionSpan { first, last };
             first = last + 1;

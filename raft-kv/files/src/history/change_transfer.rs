@@ -26,7 +26,7 @@ pub struct FetchedChanges {
     pub(super) is_last: bool,
 }
 
-fn position(block: BlockId) -> Position {
+fn position_of_block(block: BlockId) -> Position {
     Position {
         revision: block.major,
         change_index: block.minor as usize,
@@ -37,7 +37,8 @@ fn position(block: BlockId) -> Position {
 pub(super) fn decode_record(block: &Block) -> Option<Record<'_>> {
     let (record, rest) = postcard::take_from_bytes::<Record<'_>>(&block.content).ok()?;
     let is_change = record.before.is_some() || record.after.is_some();
-    (is_change && rest.is_empty() && record.position == position(block.id)).then_some(record)
+    (is_change && rest.is_empty() && record.position == position_of_block(block.id))
+        .then_some(record)
 }
 
 /// The size of the revision, as a fetched block states it. None if the block's content is invalid.
@@ -72,17 +73,17 @@ impl<'a> ChangeReader<'a> {
 
     /// Appends a change's encoded block to `out`. Returns whether this node has an intact copy.
     pub fn read(&mut self, block: BlockId, out: &mut Vec<u8>) -> bool {
-        let position = position(block);
+        let position = position_of_block(block);
         if self.copy_record(position, out) {
             return true;
         }
 
         self.archive
-            .files_with_copy_of(position.revision)
+            .files_that_may_contain(position.revision)
             .any(|file| {
                 self.load_block_at(file, position);
                 self.copy_record(position, out)
-                    || position.change_index == 0 && file.is_empty_at(position.revision)
+                    || position.change_index == 0 && file.is_revision_empty(position.revision)
             })
     }
 
@@ -112,9 +113,9 @@ impl<'a> ChangeReader<'a> {
         // Strip the previous key-value at the compacted revision. A file still has it, unless its
         // writer knew of the compaction.
         if position.revision == self.compacted {
-            return postcard::to_io(&record.without_previous(), out).is_ok();
+            return postcard::to_io(&record.without_previous_value(), out).is_ok();
         }
-        if record.lacks_previous() {
+        if record.lacks_previous_value() {
             return false;
         }
         out.extend_from_slice(bytes);

@@ -27,14 +27,14 @@ use super::{HistoryConfig, HistoryTask};
 use crate::fetch_objects::StoreObject;
 
 /// How long a member may be silent before the node does without it.
-const SILENCE_TIMEOUT_TICKS: u64 = ticks_in(Duration::from_secs(12));
+const MEMBER_RESPONSE_TIMEOUT_TICKS: u64 = ticks_in(Duration::from_secs(12));
 /// The backoff after an error of the node's own disk, in milliseconds.
 const DISK_RETRY_MS: u64 = 3000;
 /// The first backoff after no member has supplied a change, in milliseconds. It doubles each time.
 const BACKOFF_MS_MIN: u64 = 5000;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// The longest backoff while a member that does not respond may have the change.
-const SILENT_BACKOFF_MS_MAX: u64 = 30_000;
+const NO_RESPONSE_BACKOFF_MS_MAX: u64 = 30_000;
 
 /// The revisions that a node wants to fetch, and the members to ask.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +68,7 @@ pub(super) struct HistoryFetcher {
     /// After a failure of the disk: when to try again.
     retry_at_ms: u64,
     /// The revisions that no member has supplied. Each is the last revision of a gap.
-    missing: BTreeMap<Revision, MissingRevision>,
+    missing_revisions: BTreeMap<Revision, MissingRevision>,
 }
 
 /// The download of one gap in the history, from its newest revision backwards.
@@ -84,11 +84,11 @@ struct GapSearch {
     revisions: VecDeque<(Block, RevisionSize)>,
     bytes: u64,
     /// The file that is being fetched. It is set when `revisions` fill a file.
-    file: Option<NextFile>,
+    file: Option<FileBeingFetched>,
 }
 
 #[derive(Debug)]
-struct NextFile {
+struct FileBeingFetched {
     span: RevisionSpan,
     /// The changes after the first one of each revision, in ascending order.
     other_changes: Download,
@@ -106,8 +106,8 @@ impl HistoryFetcher {
     }
 
     /// The revisions that no member has supplied.
-    pub(super) fn missing(&self) -> &BTreeMap<Revision, MissingRevision> {
-        &self.missing
+    pub(super) fn missing_revisions(&self) -> &BTreeMap<Revision, MissingRevision> {
+        &self.missing_revisions
     }
 
     /// Whether a thread writes fetched changes.
@@ -131,27 +131,28 @@ impl HistoryFetcher {
         }
 
         let ends_gap = |revision: Revision| wanted.gaps.iter().any(|gap| gap.last == revision);
-        self.missing.retain(|revision, _| ends_gap(*revision));
+        self.missing_revisions
+            .retain(|revision, _| ends_gap(*revision));
         let is_outdated = |search: &GapSearch| {
             wanted.sources.is_none()
                 || search.compacted != wanted.compacted
                 || !ends_gap(search.last)
         };
         if self.search.as_ref().is_some_and(is_outdated) {
-            self.end_search(tasks);
+            self.end_gap_search(tasks);
         }
 
         loop {
-            self.begin_search(wanted, now_ms);
+            self.begin_gap_search(wanted, now_ms);
             let Some(search) = &mut self.search else {
                 return Ok(());
             };
 
             let last = search.last;
-            match search.advance(config) {
+            match search.next_changes_to_write(config) {
                 Ok(None) => return Ok(()),
                 Ok(Some(_)) if search.bytes > config.bytes_max => {
-                    self.end_search(tasks);
+                    self.end_gap_search(tasks);
                     return Err(ExceedsSizeLimit(last));
                 }
                 Ok(Some(changes)) => {
@@ -168,21 +169,21 @@ impl HistoryFetcher {
                         search.compacted,
                         &search.sources,
                     );
-                    self.end_search(tasks);
+                    self.end_gap_search(tasks);
                     self.search = Some(later);
                 }
                 Err(not_found) => {
-                    self.end_search(tasks);
-                    self.on_not_found(not_found, now_ms);
+                    self.end_gap_search(tasks);
+                    self.on_change_not_found(not_found, now_ms);
                 }
             }
         }
     }
 
     /// Begins a search for the gap that has been due longest, unless one is in progress.
-    fn begin_search(&mut self, wanted: WantedHistory<'_>, now_ms: u64) {
+    fn begin_gap_search(&mut self, wanted: WantedHistory<'_>, now_ms: u64) {
         let due_at_ms = |gap: &RevisionSpan| {
-            self.missing
+            self.missing_revisions
                 .get(&gap.last)
                 .map_or(0, |missing| missing.retry_at_ms)
         };
@@ -195,7 +196,7 @@ impl HistoryFetcher {
         }
     }
 
-    fn on_not_found(
+    fn on_change_not_found(
         &mut self,
         BlockNotFound {
             block,
@@ -203,18 +204,21 @@ impl HistoryFetcher {
         }: BlockNotFound,
         now_ms: u64,
     ) {
-        let missing = self.missing.entry(block.major).or_insert_with(|| {
-            warn!(
-                oldest = block.major + 1,
-                "no member can supply older history; this node treats it as compacted"
-            );
-            MissingRevision::default()
-        });
+        let missing = self
+            .missing_revisions
+            .entry(block.major)
+            .or_insert_with(|| {
+                warn!(
+                    oldest = block.major + 1,
+                    "no member can supply older history; this node treats it as compacted"
+                );
+                MissingRevision::default()
+            });
 
         let backoff_ms_max = if silent_sources.is_empty() {
             BACKOFF_MS_MAX
         } else {
-            SILENT_BACKOFF_MS_MAX
+            NO_RESPONSE_BACKOFF_MS_MAX
         };
         missing.backoff_ms = (2 * missing.backoff_ms).clamp(BACKOFF_MS_MIN, backoff_ms_max);
         missing.retry_at_ms = now_ms + missing.backoff_ms;
@@ -222,7 +226,7 @@ impl HistoryFetcher {
     }
 
     /// Ends the search, and removes its incomplete file.
-    fn end_search(&mut self, tasks: &mut Vec<HistoryTask>) {
+    fn end_gap_search(&mut self, tasks: &mut Vec<HistoryTask>) {
         let file = self.search.take().and_then(|search| search.file);
         if file.is_some_and(|file| file.is_started) {
             tasks.push(HistoryTask::AbandonReceived);
@@ -231,7 +235,7 @@ impl HistoryFetcher {
 
     /// Handles the result of writing fetched changes. After a failure, the worker has removed the
     /// file.
-    pub(super) fn on_written(&mut self, is_ok: bool, now_ms: u64) {
+    pub(super) fn on_changes_written(&mut self, is_ok: bool, now_ms: u64) {
         self.is_writing = false;
 
         // Retry later after a failed write. The fault is on this node, so the revisions must not
@@ -279,7 +283,10 @@ impl GapSearch {
     ///
     /// # Errors
     /// No member has supplied a change.
-    fn advance(&mut self, config: HistoryConfig) -> Result<Option<FetchedChanges>, BlockNotFound> {
+    fn next_changes_to_write(
+        &mut self,
+        config: HistoryConfig,
+    ) -> Result<Option<FetchedChanges>, BlockNotFound> {
         if self.file.is_none() && self.collect_revisions(config.file_bytes)? {
             self.file = self.next_file();
         }
@@ -297,7 +304,9 @@ impl GapSearch {
 
         file.is_complete = file.other_changes.is_complete();
         if others.is_empty() && !file.is_complete {
-            let not_found = file.other_changes.missing_block(SILENCE_TIMEOUT_TICKS);
+            let not_found = file
+                .other_changes
+                .missing_block(MEMBER_RESPONSE_TIMEOUT_TICKS);
             return not_found.map_or(Ok(None), Err);
         }
 
@@ -348,14 +357,17 @@ impl GapSearch {
             self.first_changes.accept(1);
         }
 
-        match self.first_changes.missing_block(SILENCE_TIMEOUT_TICKS) {
+        match self
+            .first_changes
+            .missing_block(MEMBER_RESPONSE_TIMEOUT_TICKS)
+        {
             Some(not_found) if self.revisions.is_empty() => Err(not_found),
             Some(_) => Ok(true),
             None => Ok(self.first_changes.is_complete()),
         }
     }
 
-    fn next_file(&self) -> Option<NextFile> {
+    fn next_file(&self) -> Option<FileBeingFetched> {
         let span = RevisionSpan {
             first: self.revisions.front()?.0.id.major,
             last: self.revisions.back()?.0.id.major,
@@ -373,7 +385,7 @@ impl GapSearch {
         let object = StoreObject::History {
             compacted: self.compacted,
         };
-        Some(NextFile {
+        Some(FileBeingFetched {
             span,
             other_changes: Download::new(object.name(), blocks, &self.sources),
             is_started: false,

@@ -113,14 +113,14 @@ pub(super) struct Record<'a> {
 
 impl Record<'_> {
     /// Whether a compaction has discarded the previous key-value.
-    pub(super) fn lacks_previous(&self) -> bool {
+    pub(super) fn lacks_previous_value(&self) -> bool {
         self.before
             .is_some_and(|before| before.metadata_numbers == Value::COMPACTED.metadata_numbers)
     }
 
     /// Drops the previous key-value, as a compaction at the record's revision does. The result is
     /// the same whether or not the writer knew of the compaction.
-    pub(super) fn without_previous(self) -> Self {
+    pub(super) fn without_previous_value(self) -> Self {
         Self {
             revision_size: RevisionSize {
                 bytes: 0,
@@ -132,7 +132,7 @@ impl Record<'_> {
     }
 
     /// Converts the record into the change that remains after a compaction at its revision.
-    pub(super) fn compacted(&self) -> KeyChange {
+    pub(super) fn to_compacted_change(&self) -> KeyChange {
         KeyChange {
             before: self.before.map(|_| Item::compacted(self.key)),
             after: self.after.map(|value| value.to_item(self.key)),
@@ -472,7 +472,7 @@ impl HistoryFile {
 
     /// Whether a revision in this file is known to have no changes. Only the first revision of a
     /// store has none.
-    pub(super) fn is_empty_at(&self, revision: Revision) -> bool {
+    pub(super) fn is_revision_empty(&self, revision: Revision) -> bool {
         match self.record_blocks().first() {
             Some((block, first)) => block.length_block().offset == 0 && revision < first.revision,
             None => self.table().is_ok(),
@@ -480,7 +480,7 @@ impl HistoryFile {
     }
 
     /// Reads the changes that remain of the file after a compaction at its last revision.
-    pub(super) fn read_compacted(&self) -> io::Result<Vec<KeyChange>> {
+    pub(super) fn read_compacted_changes(&self) -> io::Result<Vec<KeyChange>> {
         let revision = self.span.last;
         let blocks = &self.table()?.records;
         // The revision may begin inside the last block that starts before it.
@@ -493,7 +493,7 @@ impl HistoryFile {
             let kept = records
                 .iter()
                 .filter(|record| record.position.revision == revision);
-            changes.extend(kept.map(Record::compacted));
+            changes.extend(kept.map(Record::to_compacted_change));
         }
         Ok(changes)
     }

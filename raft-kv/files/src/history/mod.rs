@@ -52,7 +52,7 @@ const DISK_RETRY_MS: u64 = 1000;
 /// With a slower disk, serving clients matters more than the history.
 const BACKPRESSURE_MS_MAX: u64 = 1000;
 /// How long the limit stays lower after the disk was full, in milliseconds.
-const LOWERED_LIMIT_MS: u64 = 3_600_000;
+const LOWERED_LIMIT_DURATION_MS: u64 = 3_600_000;
 
 /// The limits of the history on disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +204,7 @@ impl HistoryKeeper {
     /// Whether a snapshot may replace the log before the revision `before`: the files have all
     /// older changes, or the disk cannot take them now.
     pub fn has_saved(&self, memory: &History, before: Revision) -> bool {
-        self.archive.first_unsaved(memory) >= before
+        self.archive.first_unsaved_revision(memory) >= before
             || self.retry_at_ms.is_some()
             || self.is_log_full
     }
@@ -308,7 +308,7 @@ impl HistoryKeeper {
 
         // Until the files are listed, the node cannot tell what it lacks.
         let gaps = if self.is_open {
-            self.archive.gaps(memory)
+            self.archive.missing_revision_spans(memory)
         } else {
             Vec::new()
         };
@@ -331,9 +331,9 @@ impl HistoryKeeper {
             self.fetch
                 .poll(wanted, config, self.now_ms, &mut self.tasks)
         {
-            self.discard_before(last + 1);
+            self.discard_history_before(last + 1);
         }
-        let newest_missing = self.fetch.missing().keys().next_back();
+        let newest_missing = self.fetch.missing_revisions().keys().next_back();
         self.archive.missing_before = newest_missing.map_or(0, |revision| revision + 1);
     }
 
@@ -367,7 +367,7 @@ impl HistoryKeeper {
     }
 
     /// Replaces a file by its compacted version, or schedules a retry if the compaction has failed.
-    fn on_compacted(&mut self, new: io::Result<HistoryFile>) {
+    fn on_file_compacted(&mut self, new: io::Result<HistoryFile>) {
         self.pending = None;
         match new {
             Ok(new) => {
@@ -388,7 +388,7 @@ impl HistoryKeeper {
 
     /// Begins the next file if there are enough changes for it, or if a snapshot would lack some.
     fn write_next_file(&mut self, memory: &History) {
-        let first = self.archive.first_unsaved(memory);
+        let first = self.archive.first_unsaved_revision(memory);
         let file_bytes = self.config.file_bytes;
         if first >= memory.first_replicated()
             && memory.size_bytes(first, Revision::MAX) < file_bytes
@@ -406,7 +406,7 @@ impl HistoryKeeper {
         // once.
         if memory.size_bytes(first, last + 1) > self.bytes_max() {
             self.retry_at_ms = None;
-            return self.discard_before(last + 1);
+            return self.discard_history_before(last + 1);
         }
         if self.is_log_full {
             return;
@@ -423,7 +423,7 @@ impl HistoryKeeper {
     /// Releases changes from memory that are saved in files, or that exceed the memory limit.
     fn release_memory(&mut self, store: &mut Store) {
         let memory = store.history();
-        let unsaved = self.archive.first_unsaved(memory);
+        let unsaved = self.archive.first_unsaved_revision(memory);
         let mut before = unsaved.min(memory.first_replicated());
 
         // The file that is being written does not count as backlog. Otherwise, one large revision
@@ -477,7 +477,7 @@ impl HistoryKeeper {
 
     /// Removes the files that are compacted or exceed the limit.
     fn remove_old_files(&mut self, memory: &History) {
-        let wanted = self.archive.oldest_wanted(memory);
+        let wanted = self.archive.oldest_wanted_revision(memory);
         let bytes_max = self.bytes_max();
         let mut bytes = self.archive.bytes();
         let mut discarded = None;
@@ -501,7 +501,7 @@ impl HistoryKeeper {
 
         if let Some(last) = discarded {
             // Mark the removed revisions as discarded, or the node would fetch them again.
-            self.discard_before(last + 1);
+            self.discard_history_before(last + 1);
         } else if bytes > bytes_max / 5 * 4 && self.warned_percent < 80 {
             self.warned_percent = 80;
             self.warning = Some(Box::new(ProblemKind::HistoryNearLimit.with_text(format!(
@@ -516,7 +516,7 @@ impl HistoryKeeper {
     }
 
     /// Discards the history before a revision, because of the size limit.
-    fn discard_before(&mut self, revision: Revision) {
+    fn discard_history_before(&mut self, revision: Revision) {
         self.archive.wanted_from = self.archive.wanted_from.max(Some(revision));
         let bytes_max = self.bytes_max();
         if std::mem::replace(&mut self.warned_percent, 100) < 100 && bytes_max > 0 {
@@ -538,7 +538,7 @@ impl HistoryKeeper {
             return;
         }
 
-        let mut replaced = self.archive.take_replaced(memory);
+        let mut replaced = self.archive.take_replaced_files(memory);
         // Do not delete a corrupt file whose span a usable file has: both have the same name, so it
         // is overwritten already.
         let files = self.archive.files();
@@ -556,7 +556,7 @@ impl HistoryKeeper {
                 bytes_max,
                 "the disk is full; lowering the limit on the history for an hour"
             );
-            self.lowered_limit = Some((bytes_max, self.now_ms + LOWERED_LIMIT_MS));
+            self.lowered_limit = Some((bytes_max, self.now_ms + LOWERED_LIMIT_DURATION_MS));
         }
         self.lowered_limit
             .take_if(|(_, until_ms)| self.now_ms >= *until_ms);
@@ -582,14 +582,14 @@ impl HistoryKeeper {
                 self.on_opened_or_written(files);
             }
             HistoryResult::Written(file) => self.on_opened_or_written(file.map(|file| vec![file])),
-            HistoryResult::Compacted(file) => self.on_compacted(file),
+            HistoryResult::Compacted(file) => self.on_file_compacted(file),
             HistoryResult::Removed => self.pending_removals -= 1,
-            HistoryResult::Received(file) => self.on_received(file),
+            HistoryResult::Received(file) => self.on_changes_received(file),
         }
     }
 
-    fn on_received(&mut self, file: io::Result<Option<HistoryFile>>) {
-        self.fetch.on_written(file.is_ok(), self.now_ms);
+    fn on_changes_received(&mut self, file: io::Result<Option<HistoryFile>>) {
+        self.fetch.on_changes_written(file.is_ok(), self.now_ms);
         match file {
             Ok(file) => self.add_files(file.into_iter().collect()),
             Err(error) => {

@@ -11,7 +11,7 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision};
-use raft_kv_store::large_value::{FetchValue, with_evicted};
+use raft_kv_store::large_value::{FetchValue, read_loading_evicted};
 use raft_kv_store::{Item, SORTED_KEYS_MAX, Store, build_query_reply};
 
 use super::Archive;
@@ -61,13 +61,13 @@ impl Archive {
         // Start from the state after the last change in the files, and undo the changes back to the
         // revision of the query.
         let (count, later) = store.items_at(last, query);
-        let added = net_keys_added(&file_spans, &query.keys).map_err(read_failed)?;
+        let added = net_keys_added(&file_spans, &query.keys).map_err(to_retryable_error)?;
         let count = (count as u64).saturating_add_signed(-added);
         if query.scans_whole_range() && count > SORTED_KEYS_MAX as u64 {
             return Err(sort_limit_error());
         }
 
-        let mut items = OldItems {
+        let mut items = ItemsAtRevision {
             query,
             file_spans: &file_spans,
             remaining_keys: Some(query.keys.clone()),
@@ -86,7 +86,7 @@ impl Archive {
         // then replaces the incomplete reply.
         let mut failure = None;
         let items = std::iter::from_fn(|| {
-            let next = items.next();
+            let next = items.next_item();
             next.map_err(|error| failure = Some(error)).ok().flatten()
         });
         let reply = build_query_reply(query, items, count, reply_bytes_max, fetch);
@@ -102,7 +102,7 @@ pub fn read_with_evicted<T>(
     read: impl FnOnce(FetchValue<'_>) -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
     let mut lost = None;
-    let result = with_evicted(SORTED_BYTES_MAX, |fetch| {
+    let result = read_loading_evicted(SORTED_BYTES_MAX, |fetch| {
         read(&mut |item| {
             lost = lost.take().or_else(|| item.lost_value());
             fetch(item)
@@ -111,7 +111,7 @@ pub fn read_with_evicted<T>(
     result.map_err(|error| match (error.kind(), lost) {
         (io::ErrorKind::OutOfMemory, _) => sort_limit_error(),
         (_, Some(lost)) => RequestError::Invalid(lost.to_string()),
-        (_, None) => read_failed(error),
+        (_, None) => to_retryable_error(error),
     })?
 }
 
@@ -123,7 +123,7 @@ fn sort_limit_error() -> RequestError {
 
 /// Converts an I/O error into an error that the client retries. By then, the node is fetching the
 /// file, or knows that it is gone.
-fn read_failed(error: io::Error) -> RequestError {
+fn to_retryable_error(error: io::Error) -> RequestError {
     tracing::debug!(%error, "cannot read a file for a query");
     RequestError::ReadFailed
 }
@@ -158,7 +158,7 @@ struct FirstChange<'a> {
 }
 
 /// The items of a range at an old revision, in the order in which the query needs them.
-struct OldItems<'a> {
+struct ItemsAtRevision<'a> {
     query: &'a Query,
     file_spans: &'a [FileSpan<'a>],
     /// The part of the range after the keys in `changed`, if there is one.
@@ -172,12 +172,12 @@ struct OldItems<'a> {
     loaded_bytes: usize,
 }
 
-impl<'a> OldItems<'a> {
-    fn next(&mut self) -> Result<Option<Item>, RequestError> {
+impl<'a> ItemsAtRevision<'a> {
+    fn next_item(&mut self) -> Result<Option<Item>, RequestError> {
         let reverse = self.query.is_key_order_reversed();
         loop {
             if self.changed.is_empty() {
-                self.find_next_changed_keys().map_err(read_failed)?;
+                self.find_next_changed_keys().map_err(to_retryable_error)?;
             }
 
             let next = if reverse {
@@ -205,7 +205,7 @@ impl<'a> OldItems<'a> {
                 continue;
             }
 
-            let item = read_replaced_item(&key, change).map_err(read_failed)?;
+            let item = read_replaced_item(&key, change).map_err(to_retryable_error)?;
             self.loaded_bytes += key.len() + item.value_len();
             // A query that sorts or filters reads the whole range, so the size of the reply does
             // not bound its work.
@@ -239,25 +239,25 @@ impl<'a> OldItems<'a> {
                 // `changed` is full, and the index is sorted. This block and the remaining ones
                 // have only keys that would be dropped again.
                 if self
-                    .last_key_if_full()
+                    .last_changed_key_if_full()
                     .is_some_and(|last| precedes(last, nearest, reverse))
                 {
                     break;
                 }
-                self.add_changed(file_span, index, &keys)?;
+                self.add_changed_keys(file_span, index, &keys)?;
             }
         }
 
         // If `changed` is not full, it has all remaining keys, and the search is complete.
         self.remaining_keys = self
-            .last_key_if_full()
+            .last_changed_key_if_full()
             .map(|last| keys.after(last, reverse));
         self.changed_max = CHANGED_KEYS_MAX.min(2 * self.changed_max);
         Ok(())
     }
 
     /// The last key of `changed` in the order of the query, if `changed` is full.
-    fn last_key_if_full(&self) -> Option<&Bytes> {
+    fn last_changed_key_if_full(&self) -> Option<&Bytes> {
         let mut keys = self.changed.keys();
         let last = if self.query.is_key_order_reversed() {
             keys.next()
@@ -268,7 +268,7 @@ impl<'a> OldItems<'a> {
     }
 
     /// Adds the first change of each key in an index block to `changed`.
-    fn add_changed(
+    fn add_changed_keys(
         &mut self,
         (file, span): FileSpan<'a>,
         index: &IndexBlock,

@@ -22,7 +22,7 @@ impl HistoryKeeper {
                 .iter()
                 .any(|file| file.span.contains(revision))
         };
-        let mut missing = self.fetch.missing().iter();
+        let mut missing = self.fetch.missing_revisions().iter();
         let (revision, missing) = missing.rfind(|(revision, _)| is_corrupt(**revision))?;
 
         let silent: Vec<String> = missing

@@ -5,14 +5,14 @@ use std::io;
 
 use raft_kv_api::{Change, KeyRange, Revision};
 use raft_kv_store::history::KeyChange;
-use raft_kv_store::large_value::without_evicted;
+use raft_kv_store::large_value::read_skipping_evicted;
 
 use super::Archive;
 use super::file::{HistoryFile, IndexEntry, Position, Record, RevisionSpan, Value};
 
 /// The maximum number of index blocks that a read consults in a file. If more have watched keys, it
 /// is faster to read all records.
-const INDEX_BLOCKS_MAX: usize = 4;
+const INDEX_BLOCKS_PER_FILE_MAX: usize = 4;
 /// A read ends after this many blocks without a matching change, so that other watchers are served.
 const BLOCKS_PER_READ_MAX: usize = 256;
 /// About how much memory an event takes without its keys and values.
@@ -81,7 +81,7 @@ impl WatchRead {
 
         let index = table.index_blocks_for(&self.keys);
         let mut blocks = BTreeSet::new();
-        if index.len() > INDEX_BLOCKS_MAX {
+        if index.len() > INDEX_BLOCKS_PER_FILE_MAX {
             blocks.extend(all);
         } else {
             for index in index {
@@ -143,7 +143,7 @@ impl WatchRead {
                 // Building the event needs no disk read, because the items were just decoded with
                 // their values.
                 let (event, _) =
-                    without_evicted(|fetch| change.to_event(self.want_previous, fetch));
+                    read_skipping_evicted(|fetch| change.to_event(self.want_previous, fetch));
                 match open_change {
                     Some(change) => change.events.extend(event),
                     None => chunk.changes.push(Change {
@@ -171,7 +171,7 @@ impl WatchRead {
         };
         let to_item = |value: Value<'_>| value.to_item(record.key);
         let change = if record.position.revision == self.compacted {
-            record.compacted()
+            record.to_compacted_change()
         } else {
             KeyChange {
                 before: before.map(to_item),

@@ -122,11 +122,11 @@ impl<F: Files> HistoryWorker<F> {
             }
             HistoryTask::Receive(changes) => {
                 let received = self
-                    .receive(&changes, is_cancelled)
-                    .inspect_err(|_| self.abandon_received());
+                    .write_fetched_changes(&changes, is_cancelled)
+                    .inspect_err(|_| self.remove_partial_file());
                 return Some(HistoryResult::Received(received));
             }
-            HistoryTask::AbandonReceived => self.abandon_received(),
+            HistoryTask::AbandonReceived => self.remove_partial_file(),
             HistoryTask::FreeMemory(released) => {
                 drop(released);
             }
@@ -207,7 +207,7 @@ impl<F: Files> HistoryWorker<F> {
         file_bytes: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<HistoryFile> {
-        let changes = old.read_compacted()?;
+        let changes = old.read_compacted_changes()?;
         let last = old.span.last;
         let span = RevisionSpan { first: last, last };
 
@@ -217,7 +217,7 @@ impl<F: Files> HistoryWorker<F> {
         Ok(new)
     }
 
-    fn receive(
+    fn write_fetched_changes(
         &mut self,
         changes: &FetchedChanges,
         is_cancelled: &dyn Fn() -> bool,
@@ -245,12 +245,12 @@ impl<F: Files> HistoryWorker<F> {
         }
 
         file.records.end_block(&mut out)?;
-        file.bytes = out.pause()?;
+        file.bytes = out.flush_and_pause()?;
         self.received = Some(file);
         Ok(None)
     }
 
-    fn abandon_received(&mut self) {
+    fn remove_partial_file(&mut self) {
         self.received = None;
         self.remove(&self.dir.join(RECEIVED_TEMP_NAME));
     }

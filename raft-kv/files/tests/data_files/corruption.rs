@@ -86,7 +86,7 @@ fn follower_fetches_only_corrupt_and_unapplied_items() {
 }
 
 #[test]
-fn new_values_are_evicted_while_an_old_one_is_lost() {
+fn lost_old_value_does_not_stop_eviction_of_new_values() {
     let mut node = Node::new();
     node.apply([put(0, 1000)]);
     node.checkpoint().unwrap();

@@ -31,7 +31,7 @@ fn only_the_newest_large_values_stay_in_memory() {
     node.apply([put(1, 550), put(2, 10), put(3, 550), put(0, 550)]);
     node.checkpoint().unwrap();
     for _ in 0..2 {
-        let (_, evicted) = without_evicted(|fetch| {
+        let (_, evicted) = read_skipping_evicted(|fetch| {
             node.store
                 .query_with_fetch(&query_all_keys(), usize::MAX, fetch)
         });

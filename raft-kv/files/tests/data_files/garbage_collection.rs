@@ -42,7 +42,7 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
     };
     let copy = node.store.clone();
     let (_, evicted) =
-        without_evicted(|fetch| node.store.query_with_fetch(&before, usize::MAX, fetch));
+        read_skipping_evicted(|fetch| node.store.query_with_fetch(&before, usize::MAX, fetch));
     assert_eq!(evicted.len(), 200);
     node.apply([put(1, 1), put(1, 1), put(1, 1)]);
     node.checkpoint().unwrap();

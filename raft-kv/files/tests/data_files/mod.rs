@@ -22,7 +22,7 @@ use raft_kv_files::fetch_objects::{StoreObject, block_id_of_item};
 use raft_kv_files::{
     HoldsStore, ItemsStored, StoreBackend, StoreFiles, StoreJob, StoreObjectToRead, StoreResult,
 };
-use raft_kv_store::large_value::{LARGE_VALUE_BYTES, without_evicted};
+use raft_kv_store::large_value::{LARGE_VALUE_BYTES, read_skipping_evicted};
 use raft_kv_store::{Item, Settings, Store};
 use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};

@@ -21,13 +21,13 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 /// The memory that each connection may always hold, in addition to the size of the budget.
-pub const ALLOWANCE_BYTES: usize = 64 << 10;
+pub const CONNECTION_ALLOWANCE_BYTES: usize = 64 << 10;
 
 /// The pseudo-user that all unauthenticated clients share. No real user has this name.
 pub const UNAUTHENTICATED_USER: Bytes = Bytes::from_static(b"?");
 
 /// The minimum time between two warnings about one budget.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const SHORTAGE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// All memory budgets of a node.
 #[derive(Debug, Default)]
@@ -195,12 +195,12 @@ impl Account {
         permit.await.expect("a waiter stays until it is served")
     }
 
-    /// Counts a memory shortage, and logs a warning at most once per [`LOG_INTERVAL`].
+    /// Counts a memory shortage, and logs a warning at most once per [`SHORTAGE_WARNING_INTERVAL`].
     fn report_shortage(&self, mut state: MutexGuard<'_, BudgetState>) {
         state.shortages += 1;
         if state
             .last_warning_at
-            .is_some_and(|at| at.elapsed() < LOG_INTERVAL)
+            .is_some_and(|at| at.elapsed() < SHORTAGE_WARNING_INTERVAL)
         {
             return;
         }
@@ -236,7 +236,7 @@ impl BudgetState {
         let bytes = connection.budget.charged_bytes(bytes);
 
         let allowance_used = connection.allowance_used_bytes.load(Relaxed) + bytes;
-        let is_from_allowance = allowance_used <= ALLOWANCE_BYTES;
+        let is_from_allowance = allowance_used <= CONNECTION_ALLOWANCE_BYTES;
         if is_from_allowance {
             connection
                 .allowance_used_bytes

@@ -62,8 +62,12 @@ fn small_requests_fit_when_large_requests_are_rejected() {
 
     assert!(Account::new(&budget).try_take(MIB / 2).is_some());
 
-    let _smaller = exhaust_budget(&budget, ALLOWANCE_BYTES + 1);
-    assert!(Account::new(&budget).try_take(ALLOWANCE_BYTES).is_some());
+    let _smaller = exhaust_budget(&budget, CONNECTION_ALLOWANCE_BYTES + 1);
+    assert!(
+        Account::new(&budget)
+            .try_take(CONNECTION_ALLOWANCE_BYTES)
+            .is_some()
+    );
 }
 
 #[test]
@@ -95,9 +99,9 @@ fn connection_with_the_least_memory_is_served_first() {
 fn released_allowance_wakes_a_waiter_of_the_same_connection() {
     let (_, budget) = new_budget();
     let account = Account::new(&budget);
-    let _others = exhaust_budget(&budget, ALLOWANCE_BYTES + 1);
-    let own = take_until_rejected(&account, ALLOWANCE_BYTES);
-    let mut taking = pin!(account.take(ALLOWANCE_BYTES));
+    let _others = exhaust_budget(&budget, CONNECTION_ALLOWANCE_BYTES + 1);
+    let own = take_until_rejected(&account, CONNECTION_ALLOWANCE_BYTES);
+    let mut taking = pin!(account.take(CONNECTION_ALLOWANCE_BYTES));
     assert!(poll_once(taking.as_mut()).is_none());
 
     drop(own);

@@ -377,7 +377,7 @@ impl<E: AppError> Overview<E> {
                 "node {} at {} does not answer, but is the leader according to node {id}",
                 leader.node, leader.address
             ),
-            None if self.is_election_delayed_by_survey() => {
+            None if self.is_election_delayed_by_restart() => {
                 "there is no leader yet, because a restarted node waits for the other voters \
                  until its survey times out"
                     .to_owned()
@@ -388,7 +388,7 @@ impl<E: AppError> Overview<E> {
 
     /// Whether the election is delayed by a restarted node that waits for responses from the other
     /// voters (its survey), and will time out because another node is running.
-    fn is_election_delayed_by_survey(&self) -> bool {
+    fn is_election_delayed_by_restart(&self) -> bool {
         let mut problems = self.statuses().flat_map(|status| &status.problems);
         self.statuses().count() > 1
             && problems.any(|problem| problem.kind == ProblemKind::AwaitsVoters)

@@ -33,7 +33,7 @@ use super::machine::{
 /// often.
 const RESPONSE_BATCH_MAX: usize = 32;
 /// The maximum multiplier for the connect timeout.
-const TIMEOUT_FACTOR_MAX: u32 = 8;
+const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
 /// How long a direct attempt to connect runs alone, before one through another node begins.
 const DIRECT_CONNECT_HEAD_START: Duration = Duration::from_millis(100);
 
@@ -299,14 +299,15 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     address,
                     cluster,
                 } => {
-                    let connecting = self.connect(connection, state.target(address, cluster));
+                    let connecting =
+                        self.connect(connection, state.connect_target(address, cluster));
                     state.connections.insert(connection, connecting);
                 }
                 Output::Forward { connection, via } => {
                     let Some(connecting) = state.connections.get(&connection) else {
                         continue;
                     };
-                    let via = state.target(via, connecting.target.cluster);
+                    let via = state.connect_target(via, connecting.target.cluster);
                     let task = self.connect_forwarded(connection, connecting, via);
                     if let Some(connecting) = state.connections.get_mut(&connection) {
                         connecting.forwarded_task = Some(task);
@@ -351,7 +352,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             let attempt = self.connector.connect_directly(target.clone());
             self.spawn(async move {
                 match attempt.await {
-                    Ok(opened) => serve(connection, opened, &io).await,
+                    Ok(opened) => run_connection(connection, opened, &io).await,
                     Err(error) => update(&io, |state, now| {
                         state.on_direct_failure(now, connection, error);
                     }),
@@ -385,7 +386,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         self.spawn(async move {
             let _ = timeout(DIRECT_CONNECT_HEAD_START, direct_failed.notified()).await;
             match attempt.await {
-                Some(opened) => serve(connection, opened, &io).await,
+                Some(opened) => run_connection(connection, opened, &io).await,
                 None => update(&io, |state, now| {
                     state.on_forwarding_failure(now, connection);
                 }),
@@ -437,7 +438,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 }
 
 impl<P: Protocol, X: Extension<P>> IoState<P, X> {
-    fn target(&self, address: String, cluster: [u8; 16]) -> ConnectTarget {
+    fn connect_target(&self, address: String, cluster: [u8; 16]) -> ConnectTarget {
         ConnectTarget {
             timeout_factor: self.timeout_factors.get(&address).copied().unwrap_or(1),
             address,
@@ -490,7 +491,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
             let known_addresses = self.machine.addresses();
             self.timeout_factors
                 .retain(|address, _| known_addresses.contains(address));
-            let doubled_factor = (2 * timeout_factor).min(TIMEOUT_FACTOR_MAX);
+            let doubled_factor = (2 * timeout_factor).min(CONNECT_TIMEOUT_FACTOR_MAX);
             self.timeout_factors.insert(address, doubled_factor);
         }
 
@@ -567,7 +568,7 @@ fn update<P: Protocol, X: Extension<P>, T: Default>(
 }
 
 /// Reports an open connection, and passes on its responses until it ends.
-async fn serve<P: Protocol, X: Extension<P>>(
+async fn run_connection<P: Protocol, X: Extension<P>>(
     connection: ConnectionId,
     opened: OpenedConnection,
     io: &Weak<ClientIo<P, X>>,
@@ -743,13 +744,13 @@ mod tests {
             tokio::spawn(async move {
                 loop {
                     let link = listener.accept().await;
-                    tokio::spawn(serving.clone().serve(link));
+                    tokio::spawn(serving.clone().run_connection(link));
                 }
             });
             (leader, address)
         }
 
-        async fn serve(self: Arc<Self>, mut link: Link) {
+        async fn run_connection(self: Arc<Self>, mut link: Link) {
             self.connections_open.fetch_add(1, Ordering::Relaxed);
             while let Ok(frames) = link.receiver.recv_many().await {
                 for frame in frames {

@@ -15,7 +15,7 @@ use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Extension, RequestOutcome, Submission};
 
 /// The maximum number of addresses that one overview queries.
-const ADDRESSES_MAX: usize = 64;
+const QUERIED_ADDRESSES_MAX: usize = 64;
 
 /// An address with the status of its node, or the reason why there is none.
 type StatusResponse<E> = (String, Result<NodeStatus, EndpointState<E>>);
@@ -355,7 +355,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             for address in to_ask.drain(..) {
                 // Query each address once, and limit their number, because a status can name any
                 // address.
-                if visited.len() < ADDRESSES_MAX && visited.insert(address.clone()) {
+                if visited.len() < QUERIED_ADDRESSES_MAX && visited.insert(address.clone()) {
                     let client = client.clone();
                     requests.spawn(async move {
                         let status = client.status(&address).await;

@@ -176,7 +176,7 @@ pub fn member_cell<E: AppError>(
         Column::Term => from_status(|s| s.term.to_string()),
         Column::Commit => from_status(|s| s.commit.to_string()),
         Column::Applied => from_status(|s| s.applied.to_string()),
-        Column::Log => from_status(log_text),
+        Column::Log => from_status(log_index_range_text),
         Column::Lag => overview
             .lag(member)
             .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
@@ -194,7 +194,7 @@ pub fn member_cell<E: AppError>(
 }
 
 /// The first and the last index in the log of a node.
-fn log_text(status: &NodeStatus) -> String {
+fn log_index_range_text(status: &NodeStatus) -> String {
     if status.first > status.last {
         "empty".to_owned()
     } else {

@@ -31,21 +31,21 @@ use crate::manifest::{
     FILE_LIST_BYTES_MAX, FileEntry, Hash, hash, invalid_data, validate_file_list,
 };
 use crate::records::empty_session_table;
-use crate::revocable::Revocable;
+use crate::revocable_handle::Revocable;
 
-const SNAPSHOT_FORM: u8 = 0;
-const BACKUP_FORM: u8 = 1;
+const SNAPSHOT_TAG: u8 = 0;
+const BACKUP_TAG: u8 = 1;
 
 /// The number of bytes that are read from a file at once.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 
 pub(crate) fn write_snapshot_state(at: Index, out: &mut dyn Write) -> io::Result<()> {
-    write_prefix(at, FormatVersions::FIRST.toolkit, SNAPSHOT_FORM, out)
+    write_state_header(at, FormatVersions::FIRST.toolkit, SNAPSHOT_TAG, out)
 }
 
 pub(crate) fn read_snapshot_state(at: LogId, from: &mut dyn Read) -> io::Result<()> {
     SessionTable::read_before_state(at.index, StateKind::Database, TOOLKIT_VERSION_MAX, from)?;
-    expect_form(SNAPSHOT_FORM, from)
+    expect_tag(SNAPSHOT_TAG, from)
 }
 
 pub(crate) fn database_closed_error() -> io::Error {
@@ -66,7 +66,7 @@ pub(crate) fn write_backup_state(
         .ok_or_else(database_closed_error)??;
     let list = postcard::to_allocvec(&files).map_err(io::Error::other)?;
 
-    write_prefix(at, toolkit_version, BACKUP_FORM, out)?;
+    write_state_header(at, toolkit_version, BACKUP_TAG, out)?;
     out.write_all(&(list.len() as u32).to_le_bytes())?;
     out.write_all(&list)?;
 
@@ -91,13 +91,13 @@ pub(crate) fn write_backup_state(
 /// Reads the state of a backup up to the content of the files, and returns the file list.
 pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
     SessionTable::read_before_state(at.index, StateKind::Database, TOOLKIT_VERSION_MAX, from)?;
-    read_form_and_list(from)
+    read_tag_and_file_list(from)
 }
 
 /// Like [`read_file_list`], but starts at the byte that tells a backup from a snapshot. The caller
 /// has already read everything before that byte.
-pub(crate) fn read_form_and_list(from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
-    expect_form(BACKUP_FORM, from)?;
+pub(crate) fn read_tag_and_file_list(from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
+    expect_tag(BACKUP_TAG, from)?;
 
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
@@ -133,16 +133,21 @@ pub(crate) fn extract_files(
     Ok(())
 }
 
-fn write_prefix(at: Index, toolkit_version: u8, form: u8, out: &mut dyn Write) -> io::Result<()> {
+fn write_state_header(
+    at: Index,
+    toolkit_version: u8,
+    tag: u8,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let sessions = empty_session_table(at).with_toolkit_version(toolkit_version);
     sessions.write_before_state(StateKind::Database, out)?;
-    out.write_all(&[form])
+    out.write_all(&[tag])
 }
 
-fn expect_form(form: u8, from: &mut dyn Read) -> io::Result<()> {
-    let mut actual_form = [0];
-    from.read_exact(&mut actual_form)?;
-    if actual_form != [form] {
+fn expect_tag(tag: u8, from: &mut dyn Read) -> io::Result<()> {
+    let mut actual_tag = [0];
+    from.read_exact(&mut actual_tag)?;
+    if actual_tag != [tag] {
         return Err(invalid_data(
             "a snapshot and a backup of a database cannot replace each other",
         ));
@@ -183,7 +188,7 @@ mod tests {
     /// list.
     fn backup_with_file_list(length: u32, list: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        write_prefix(LAST_ENTRY.index, 1, BACKUP_FORM, &mut bytes).unwrap();
+        write_state_header(LAST_ENTRY.index, 1, BACKUP_TAG, &mut bytes).unwrap();
         [&bytes[..], &length.to_le_bytes(), list].concat()
     }
 

@@ -134,7 +134,7 @@ impl Batch<'_> {
         for entry in &mut *self.entries {
             outcome.current_entry = entry.id;
             let Payload::Command(payload) = &entry.payload else {
-                metadata.skip(entry.id);
+                metadata.skip_entry(entry.id);
                 continue;
             };
 

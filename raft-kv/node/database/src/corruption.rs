@@ -35,7 +35,7 @@ pub(crate) struct DatabaseCorruption {
 }
 
 impl DatabaseCorruption {
-    pub(crate) fn usage(&self) -> UsageLevel {
+    pub(crate) fn effective_usage(&self) -> UsageLevel {
         self.possible_usage.min(self.allowed_usage)
     }
 }

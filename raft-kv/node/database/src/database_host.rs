@@ -18,15 +18,15 @@ use crate::batch::BatchOutcome;
 use crate::corruption::{DatabaseCorruption, UsageLevel};
 use crate::erased_database::{AnyReader, ErasedDatabase, Failure, call_application};
 use crate::records::{AppliedPosition, NodeMetadata};
-use crate::revocable::{Revocable, Revoker};
+use crate::revocable_handle::{Revocable, Revoker};
 use crate::{Batch, Database, Fault, Image, Scan};
 
-type Opener = dyn Fn(&Path) -> Result<Box<dyn ErasedDatabase>, Failure> + Send + Sync;
+type DatabaseOpener = dyn Fn(&Path) -> Result<Box<dyn ErasedDatabase>, Failure> + Send + Sync;
 
 /// Owns the database of a node, and shares it between threads. The database is closed while its
 /// files are replaced.
 pub struct DatabaseHost {
-    opener: Box<Opener>,
+    opener: Box<DatabaseOpener>,
     pub(crate) release: Release,
     open: Mutex<Option<OpenDatabase>>,
     /// A second handle to the reader state of the open database, so that reads need not wait for a
@@ -157,7 +157,7 @@ impl DatabaseHost {
         let mut loaded = self.record_if_corrupt(self.load(dir), UsageLevel::Nothing)?;
         loaded.metadata.set_owner(owner);
         let position = loaded.metadata.position();
-        check_cluster(position, cluster)?;
+        ensure_same_cluster(position, cluster)?;
 
         let mut revoker = Revoker::default();
         let reader_state = Arc::new(ReaderState {
@@ -197,10 +197,10 @@ impl DatabaseHost {
         lock(&self.corruption).clone()
     }
 
-    pub(crate) fn usage(&self) -> UsageLevel {
+    pub(crate) fn usage_level(&self) -> UsageLevel {
         lock(&self.corruption)
             .as_ref()
-            .map_or(UsageLevel::Commands, DatabaseCorruption::usage)
+            .map_or(UsageLevel::Commands, DatabaseCorruption::effective_usage)
     }
 
     /// Records corruption, unless corruption that is at least as severe is already known.
@@ -270,7 +270,7 @@ impl DatabaseHost {
     ) -> Option<Result<T, Failure>> {
         let mut guard = lock(&self.open);
         let open = guard.as_mut()?;
-        if self.usage() < UsageLevel::Commands
+        if self.usage_level() < UsageLevel::Commands
             || open.loaded.metadata.position().applied.index < needed_index
         {
             return None;
@@ -391,7 +391,7 @@ impl DatabaseHost {
     ) -> Option<T> {
         let reader_state = lock(&self.reader_state).clone()?;
         if reader_state.applied_index.load(Ordering::Acquire) < needed_index.0
-            || self.usage() < UsageLevel::Reads
+            || self.usage_level() < UsageLevel::Reads
         {
             return None;
         }
@@ -498,7 +498,10 @@ impl LoadedDatabase {
 
 /// Rejects a database that belongs to another cluster than the log. With such a database, this
 /// replica would diverge silently.
-fn check_cluster(position: AppliedPosition, cluster: Option<ClusterId>) -> Result<(), Failure> {
+fn ensure_same_cluster(
+    position: AppliedPosition,
+    cluster: Option<ClusterId>,
+) -> Result<(), Failure> {
     let database_cluster = position.cluster;
     if database_cluster == ClusterId::UNKNOWN || Some(database_cluster) == cluster {
         return Ok(());

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::{Hash, MANIFEST_BYTES_MAX, is_valid_block_size};
 
 /// The first byte of each object name. The replica's own objects use lower values.
-const NAME_PREFIX: u8 = 3;
+const OBJECT_NAME_PREFIX: u8 = 3;
 
 /// The size of the chunks in which a manifest is fetched. The last chunk may be shorter.
 pub(crate) const MANIFEST_CHUNK_BYTES: u64 = 64 << 10;
@@ -42,12 +42,13 @@ pub(crate) enum ObjectName {
 
 impl ObjectName {
     pub(crate) fn encode(self) -> Bytes {
-        let name = postcard::to_extend(&self, vec![NAME_PREFIX]);
+        let name = postcard::to_extend(&self, vec![OBJECT_NAME_PREFIX]);
         name.expect("encoding into a vector cannot fail").into()
     }
 
     pub(crate) fn decode(name: &[u8]) -> Option<Self> {
-        let (name, rest) = postcard::take_from_bytes(name.strip_prefix(&[NAME_PREFIX])?).ok()?;
+        let (name, rest) =
+            postcard::take_from_bytes(name.strip_prefix(&[OBJECT_NAME_PREFIX])?).ok()?;
         rest.is_empty().then_some(name)
     }
 }

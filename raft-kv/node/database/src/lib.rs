@@ -32,10 +32,10 @@ mod files;
 mod image;
 mod image_transfer;
 mod manifest;
-pub mod offline;
+pub mod offline_backup;
 mod read_access;
 mod records;
-mod revocable;
+mod revocable_handle;
 #[cfg(test)]
 mod testing;
 

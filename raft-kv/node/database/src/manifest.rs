@@ -20,19 +20,19 @@ use sha2::{Digest, Sha256};
 
 use crate::Image;
 use crate::backup_format::{CHUNK_BYTES, database_closed_error};
-use crate::revocable::Revocable;
+use crate::revocable_handle::Revocable;
 
 /// The smallest block size, which is the page size of most storage engines.
 const BLOCK_BYTES_MIN: u64 = 4096;
 /// The maximum number of full blocks in an image, which bounds the memory for a manifest.
-pub(crate) const BLOCKS_MAX: u64 = 1 << 22;
-const IMAGE_BYTES_MAX: u64 = BLOCKS_MAX * CHUNK_BYTES;
-const FILES_MAX: usize = 1 << 16;
-const NAME_BYTES_MAX: usize = 255;
+pub(crate) const IMAGE_BLOCKS_MAX: u64 = 1 << 22;
+const IMAGE_BYTES_MAX: u64 = IMAGE_BLOCKS_MAX * CHUNK_BYTES;
+const IMAGE_FILES_MAX: usize = 1 << 16;
+const FILE_NAME_BYTES_MAX: usize = 255;
 
-pub(crate) const FILE_LIST_BYTES_MAX: usize = FILES_MAX * (NAME_BYTES_MAX + 16);
-pub(crate) const MANIFEST_BYTES_MAX: u64 =
-    FILE_LIST_BYTES_MAX as u64 + (BLOCKS_MAX + FILES_MAX as u64) * size_of::<Hash>() as u64;
+pub(crate) const FILE_LIST_BYTES_MAX: usize = IMAGE_FILES_MAX * (FILE_NAME_BYTES_MAX + 16);
+pub(crate) const MANIFEST_BYTES_MAX: u64 = FILE_LIST_BYTES_MAX as u64
+    + (IMAGE_BLOCKS_MAX + IMAGE_FILES_MAX as u64) * size_of::<Hash>() as u64;
 
 /// A truncated SHA-256, which identifies a block or a manifest by its content.
 pub(crate) type Hash = [u8; 16];
@@ -64,7 +64,7 @@ pub(crate) fn validate_file_list(files: &[FileEntry]) -> io::Result<()> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut names = BTreeSet::new();
     for FileEntry { name, .. } in files {
-        let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+        let is_valid = (1..=FILE_NAME_BYTES_MAX).contains(&name.len())
             && !name.starts_with('.')
             && name.bytes().all(is_plain);
         if !is_valid || !names.insert(name) {
@@ -74,7 +74,7 @@ pub(crate) fn validate_file_list(files: &[FileEntry]) -> io::Result<()> {
         }
     }
 
-    if files.is_empty() || files.len() > FILES_MAX || total_bytes(files) > IMAGE_BYTES_MAX {
+    if files.is_empty() || files.len() > IMAGE_FILES_MAX || total_bytes(files) > IMAGE_BYTES_MAX {
         return Err(invalid_data(
             "an image must have 1 to 65,536 files, and at most 4 TiB",
         ));
@@ -87,8 +87,8 @@ fn total_bytes(files: &[FileEntry]) -> u64 {
     sizes.fold(0, u64::saturating_add)
 }
 
-fn block_bytes_of(files: &[FileEntry]) -> u64 {
-    let least = total_bytes(files).div_ceil(BLOCKS_MAX);
+fn choose_block_bytes(files: &[FileEntry]) -> u64 {
+    let least = total_bytes(files).div_ceil(IMAGE_BLOCKS_MAX);
     least.next_power_of_two().max(BLOCK_BYTES_MIN)
 }
 
@@ -127,7 +127,7 @@ impl Manifest {
         let files = image
             .with(Image::file_list)
             .ok_or_else(database_closed_error)??;
-        let block_bytes = block_bytes_of(&files) as usize;
+        let block_bytes = choose_block_bytes(&files) as usize;
         let mut encoded = postcard::to_allocvec(&files).map_err(io::Error::other)?;
 
         let mut chunk = Vec::new();
@@ -148,7 +148,7 @@ impl Manifest {
             postcard::take_from_bytes(&encoded).map_err(invalid_data)?;
         validate_file_list(&files)?;
 
-        let block_bytes = block_bytes_of(&files);
+        let block_bytes = choose_block_bytes(&files);
         let mut count = 0;
         let mut first_blocks = Vec::with_capacity(files.len());
         for file in &files {
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn block_size_grows_for_images_over_16_gib() {
-        let block_bytes = |bytes| block_bytes_of(&[file_entry("a", bytes)]);
+        let block_bytes = |bytes| choose_block_bytes(&[file_entry("a", bytes)]);
         assert_eq!(block_bytes(0), 4096);
         assert_eq!(block_bytes(16 << 30), 4096);
         assert_eq!(block_bytes((16 << 30) + 1), 8192);
@@ -280,7 +280,7 @@ mod tests {
         assert!(validate_file_list(&[file_entry("a", 4 << 40), file_entry("b", 1)]).is_err());
         assert!(validate_file_list(&[file_entry("a", u64::MAX), file_entry("b", 1)]).is_err());
 
-        let many: Vec<_> = (0..=FILES_MAX)
+        let many: Vec<_> = (0..=IMAGE_FILES_MAX)
             .map(|n| file_entry(&n.to_string(), 0))
             .collect();
         assert!(validate_file_list(&many).is_err());

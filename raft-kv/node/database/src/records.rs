@@ -33,7 +33,7 @@ use raft_node_protocol::wire::encode_leader_command;
 use crate::erased_database::Failure;
 use crate::{Command, Record};
 
-const HEAD_KEY: u64 = 0;
+const HEAD_RECORD_KEY: u64 = 0;
 
 /// The last entry that a database has applied, with its cluster and format versions at that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ impl NodeMetadata {
             ));
         };
 
-        if *first_key != HEAD_KEY {
+        if *first_key != HEAD_RECORD_KEY {
             return Err(Failure::corrupt(
                 "the record of the last applied entry is missing",
             ));
@@ -210,7 +210,7 @@ impl NodeMetadata {
     }
 
     /// Advances the applied index over an entry that contains no command.
-    pub(crate) fn skip(&mut self, at: LogId) {
+    pub(crate) fn skip_entry(&mut self, at: LogId) {
         self.sessions.skip(at.index);
         self.applied = at;
     }
@@ -269,7 +269,7 @@ impl NodeMetadata {
     }
 
     /// Ends all sessions, and continues after the entry `at` of a new cluster.
-    pub(crate) fn restart_at(&mut self, at: LogId) {
+    pub(crate) fn reset_for_new_cluster(&mut self, at: LogId) {
         self.sessions.restart_at(at.index);
         self.applied = at;
     }
@@ -278,7 +278,7 @@ impl NodeMetadata {
     pub(crate) fn changed_records(&mut self, cluster: ClusterId) -> Vec<Record> {
         self.cluster = cluster;
         let mut records = vec![Record {
-            key: HEAD_KEY,
+            key: HEAD_RECORD_KEY,
             value: Some(self.encode_head()),
         }];
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::Image;
 use crate::manifest::{FileEntry, Manifest};
-use crate::revocable::{Revocable, Revoker};
+use crate::revocable_handle::{Revocable, Revoker};
 
 /// Formats bytes as lower-case hexadecimal digits.
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -79,7 +79,7 @@ pub trait BackendWorker<B: Backend, F: Files>: Send + 'static {
 
     /// Keeps the parts that the given snapshots list readable until the next call, even if newer
     /// snapshots replace them.
-    fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>);
+    fn keep_snapshots_readable(&mut self, snapshots: &BTreeSet<SnapshotFile>);
 
     /// Reads the blocks that a member asks for, with
     /// [`pack_blocks`](raft_node_replica::fetch::pack_blocks).

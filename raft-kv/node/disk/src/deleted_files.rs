@@ -8,9 +8,9 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
-use raft_node_replica::{Backend, Corruption, DiskEvent, convert};
+use raft_node_replica::{Backend, Corruption, DiskEvent, type_conversions};
 
-use crate::scrub::{members_finding, verify_members_file};
+use crate::scrub::{members_file_finding, verify_members_file};
 use crate::{BackendFiles, ExpectedFiles, ScrubDepth, ScrubFinding, WatchedFiles, system};
 
 /// Detects that the data directory was deleted or replaced. The log writes to open files, so its
@@ -28,7 +28,7 @@ impl DirectoryMonitor {
         Ok(Self { path, superblock })
     }
 
-    fn is_lost(&self) -> bool {
+    fn is_deleted_or_replaced(&self) -> bool {
         let now = system::inode_at(&self.path.join(SUPERBLOCK));
         // Another inode means that the directory was replaced, for example by an empty volume.
         match (now, system::inode_of(&self.superblock)) {
@@ -44,7 +44,7 @@ impl DirectoryMonitor {
     /// Returns the event for a failure to write or read the log. If the directory is lost, the
     /// event reports that as the cause instead.
     pub fn failure_event<B: Backend>(&self, reason: String) -> DiskEvent<B> {
-        if self.is_lost() {
+        if self.is_deleted_or_replaced() {
             DiskEvent::DirectoryLost(self.path.clone())
         } else {
             DiskEvent::LogFailed(reason)
@@ -76,12 +76,12 @@ impl<D: BackendFiles> NodeFiles<D> {
     ) -> Result<(), DirectoryLost> {
         if self
             .files
-            .track_syscall("find", &dir.path, || dir.is_lost())
+            .track_syscall("find", &dir.path, || dir.is_deleted_or_replaced())
         {
             return Err(DirectoryLost(dir.path.clone()));
         }
 
-        for corruption in self.lost_segments().chain(self.lost_snapshot()) {
+        for corruption in self.deleted_segments().chain(self.deleted_snapshot()) {
             report(ScrubFinding::Corruption(corruption));
         }
 
@@ -89,7 +89,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         if let Some(checked) =
             verify_members_file(&self.files, &dir.path, expected.has_members_file)
         {
-            report(members_finding(checked));
+            report(members_file_finding(checked));
         }
 
         self.backend_files
@@ -97,7 +97,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         Ok(())
     }
 
-    fn lost_segments(&self) -> impl Iterator<Item = Corruption> {
+    fn deleted_segments(&self) -> impl Iterator<Item = Corruption> {
         let segments = self.reader.segment_files().into_iter();
         let lost = segments.filter(|path| {
             let opened = self.files.open_read(path);
@@ -111,7 +111,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         })
     }
 
-    fn lost_snapshot(&self) -> Option<Corruption> {
+    fn deleted_snapshot(&self) -> Option<Corruption> {
         let id = self.reader.snapshot()?;
         let Err(SnapshotReadError::Missing { file }) = self.snapshots.open(&id) else {
             return None;
@@ -119,7 +119,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         // Report the file only if it is still the current snapshot, and was not replaced meanwhile.
         (self.reader.snapshot() == Some(id)).then(|| {
             let what = format!("{}: it was deleted or moved", file.display());
-            Corruption::in_snapshot(convert::snapshot_file(id), what)
+            Corruption::in_snapshot(type_conversions::snapshot_file(id), what)
         })
     }
 }

@@ -10,7 +10,7 @@ use raft_log::{
     Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail, peek_identity,
     peek_identity_with,
 };
-use raft_node_machine::creation_time::incarnation_at;
+use raft_node_machine::cluster_creation_time::incarnation_at;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::wire::{self, DirectoryIdentity};
@@ -23,7 +23,7 @@ use crate::repair::{self, StartupCorruption};
 use crate::scrub::{log_corruption, verify_members_file};
 use crate::{
     BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, halt_file, members_file,
-    outputs_file, restored_state, snapshot, system, verify,
+    offline_verification, output_hashes_file, restored_state, snapshot, system,
 };
 
 /// An open data directory.
@@ -142,7 +142,9 @@ pub fn load<D: BackendFiles<F>, F: Files>(
             return loaded;
         }
 
-        corrupt_files.extend(verify::corrupt_files_at_startup(files, dir, error));
+        corrupt_files.extend(offline_verification::corrupt_files_at_startup(
+            files, dir, error,
+        ));
         repair::repair(
             files.clone(),
             dir,
@@ -187,7 +189,7 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
 
 /// Whether the identity of a directory does not decode because another release has written it.
 #[must_use]
-pub fn is_other_version(error: &DecodeError) -> bool {
+pub fn is_other_format_version(error: &DecodeError) -> bool {
     // The identity of another application can begin with any byte. A low value is probably a format
     // version.
     matches!(error, DecodeError::UnknownVersion { version, .. } if (1..b' ').contains(version))
@@ -203,7 +205,7 @@ pub(crate) fn decode_identity(
 ) -> Result<DirectoryIdentity, DirectoryError> {
     let identity = wire::decode_identity(blob.into()).map_err(|source| {
         let dir = dir.to_path_buf();
-        if is_other_version(&source) {
+        if is_other_format_version(&source) {
             DirectoryError::OtherVersion { dir, source }
         } else {
             // The identity is not ours, so the log belongs to another application with the same log
@@ -270,7 +272,7 @@ fn open_with_identity<D: BackendFiles<F>, F: Files>(
 ) -> Result<Directory<D, F>, DirectoryError> {
     let (log, recovery) = open_log(files.clone(), dir, identity, options)?;
     let recorded_members = members_file::read(&files, dir);
-    let recorded_outputs = outputs_file::read(&files, dir);
+    let recorded_outputs = output_hashes_file::read(&files, dir);
     let backend_files = D::open(files, dir, identity.incarnation, backend).map_err(|failure| {
         DirectoryError::Open {
             dir: dir.to_path_buf(),

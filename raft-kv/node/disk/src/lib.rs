@@ -21,6 +21,7 @@ mod deleted_files;
 mod directory;
 mod disk_space;
 mod error;
+mod fetch_block_reader;
 pub mod halt_file;
 mod io_errors;
 mod log_reader;
@@ -28,16 +29,15 @@ mod log_recovery;
 mod marker_file;
 pub mod members_file;
 mod memory_backend_files;
-mod object_reader;
-pub mod outputs_file;
-mod predecessors;
+pub mod offline_verification;
+pub mod output_hashes_file;
+mod predecessor_clusters;
 mod repair;
 mod restore;
 pub mod restored_state;
 mod scrub;
 pub mod snapshot;
 mod system;
-pub mod verify;
 mod watched_files;
 mod worker;
 
@@ -48,8 +48,8 @@ pub use backend_files::{
 };
 pub use deleted_files::{DirectoryLost, DirectoryMonitor, NodeFiles};
 pub use directory::{
-    Directory, generate_incarnation, is_new, is_other_version, load, load_state, log_options, open,
-    open_with,
+    Directory, generate_incarnation, is_new, is_other_format_version, load, load_state,
+    log_options, open, open_with,
 };
 pub use disk_space::{DiskSpace, file_system_bytes, free_bytes, measure_disk_space};
 pub use error::DirectoryError;
@@ -58,15 +58,15 @@ pub use log_reader::fetch_entries;
 pub use log_recovery::{DiskError, recover_raft_state};
 pub use marker_file::write_marker;
 pub use memory_backend_files::MemoryFiles;
-pub use predecessors::{Predecessors, parse_cluster_id};
-pub use repair::{NoRepair, safe_metadata};
-pub use restore::{INDEX_JUMP, NotRestored, RestoreParams, Restored, restore_data_dir};
+pub use predecessor_clusters::{Predecessors, parse_cluster_id};
+pub use repair::{NoRepair, metadata_after_repair};
+pub use restore::{NotRestored, RESTORE_INDEX_JUMP_MIN, RestoreParams, Restored, restore_data_dir};
 pub use restored_state::LoadedState;
 pub use scrub::{
     ExpectedFiles, SCRUB_BURST_BYTES, ScrubFinding, ScrubObserver, ScrubProgress, scrub_log,
 };
 pub use watched_files::{PendingSyscall, SyscallWaits, ThreadRole, WatchedFile, WatchedFiles};
-pub use worker::{Worker, log_result};
+pub use worker::{Worker, log_job_result};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -2,7 +2,7 @@
 
 use raft_core::{FetchJob, Index};
 use raft_log::{Files, ReadError, Reader};
-use raft_node_replica::{Backend, Corruption, DiskEvent, convert};
+use raft_node_replica::{Backend, Corruption, DiskEvent, type_conversions};
 
 /// Reads log entries. Returns no entries if they were truncated or compacted since the request.
 pub fn fetch_entries<F: Files, B: Backend>(
@@ -35,7 +35,7 @@ pub fn fetch_entries<F: Files, B: Backend>(
 
     // Drop the records after the requested range, because the reader limits only the bytes.
     records.retain(|record| record.index <= job.to.0);
-    let entries = convert::entries_from_records(records)
+    let entries = type_conversions::entries_from_records(records)
         .map_err(|error| format!("cannot decode a log entry: {error}"))?;
     Ok(DiskEvent::EntriesFetched { id, entries })
 }

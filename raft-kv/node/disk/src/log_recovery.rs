@@ -5,7 +5,7 @@ use raft_core::{ClusterId, Entry, Index, LogId, Membership, Payload, Term};
 use raft_node_machine::wire::{PAYLOAD_MEMBERSHIP, SnapshotFile, SnapshotHead};
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::RecoveredDisk;
-use raft_node_replica::convert::{self, entries_from_records};
+use raft_node_replica::type_conversions::{self, entries_from_records};
 use raft_node_replica::wire::{self, Metadata};
 
 /// Why a node cannot use the content of a log, although its checksums are correct.
@@ -50,7 +50,7 @@ impl DiskError {
     #[must_use]
     pub fn is_other_version(&self) -> bool {
         match self {
-            Self::Decode { source, .. } => crate::is_other_version(source),
+            Self::Decode { source, .. } => crate::is_other_format_version(source),
             Self::Snapshot(source) => source.kind() == std::io::ErrorKind::Unsupported,
             Self::Partial(_) | Self::Read(_) | Self::SnapshotOfOtherCluster { .. } => false,
         }
@@ -87,7 +87,7 @@ pub fn recover_raft_state<F: raft_log::Files>(
     })?;
 
     let memberships = read_memberships(recovery, reader)?;
-    let snapshot = match recovery.snapshot.map(convert::snapshot_file) {
+    let snapshot = match recovery.snapshot.map(type_conversions::snapshot_file) {
         None => None,
         Some(file) => {
             let head = head(file).map_err(DiskError::Snapshot)?;

@@ -90,7 +90,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
         finished.map_err(TakeSnapshotError::Io)
     }
 
-    fn hold(&mut self, _: &BTreeSet<SnapshotFile>) {}
+    fn keep_snapshots_readable(&mut self, _: &BTreeSet<SnapshotFile>) {}
 
     fn read_blocks(&self, _: &FetchRequest, object: Infallible) -> Bytes {
         match object {}

@@ -146,7 +146,7 @@ pub(crate) fn repair<F: Files>(
     };
     let mut salvage = salvage.map_err(|source| repair_error(source, 0))?;
 
-    let member = directory_member(&salvage, dir, id, kind)?;
+    let member = verify_directory_owner(&salvage, dir, id, kind)?;
     let fallback = plan_repair(&mut salvage, member, recorded_members).map_err(rejected)?;
     let Metadata {
         cluster,
@@ -180,7 +180,7 @@ pub(crate) fn repair<F: Files>(
 
 /// Returns the member that the directory belongs to. Fails unless that is node `id`, with the state
 /// kind `kind`.
-fn directory_member<F: Files>(
+fn verify_directory_owner<F: Files>(
     salvage: &Salvage<F>,
     dir: &Path,
     id: NodeId,
@@ -199,12 +199,12 @@ fn plan_repair<F: Files>(
     me: MemberId,
     recorded_members: Option<(Index, Membership)>,
 ) -> Result<FallbackMetadata, NoRepair> {
-    let metadata = safe_metadata(salvage)
+    let metadata = metadata_after_repair(salvage)
         .map_err(NoRepair::failed)?
         .ok_or(NoRepair::VotesLost)?;
     let disk = state_after_repair(salvage, metadata).map_err(NoRepair::failed)?;
 
-    let is_only_voter = match stored_fallback(salvage).map_err(NoRepair::failed)? {
+    let is_only_voter = match read_fallback_metadata(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
         // The readable part of the log may end before the cluster grew, so also consult the file
         // `members`.
@@ -234,7 +234,9 @@ fn last_readable_entry<F: Files>(salvage: &Salvage<F>) -> LogId {
     LogId::new(salvage.kept.index, salvage.kept.term)
 }
 
-fn stored_fallback<F: Files>(salvage: &Salvage<F>) -> Result<Option<FallbackMetadata>, DiskError> {
+fn read_fallback_metadata<F: Files>(
+    salvage: &Salvage<F>,
+) -> Result<Option<FallbackMetadata>, DiskError> {
     let decoded = (salvage.fallback.clone()).map(|bytes| wire::decode_fallback(bytes.into()));
     let what = "the fallback";
     (decoded.transpose()).map_err(|source| DiskError::Decode { what, source })
@@ -249,7 +251,9 @@ fn decode_metadata(metadata: &[u8]) -> Result<Metadata, DiskError> {
 /// Returns the metadata to store after a repair. Its term, vote and claim (the last entry that the
 /// node votes as if it had) keep every promise that the corrupt log has made. Returns `None` if the
 /// files do not show which votes the node has cast.
-pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
+pub fn metadata_after_repair<F: Files>(
+    salvage: &Salvage<F>,
+) -> Result<Option<Metadata>, DiskError> {
     let mut metadata = match &salvage.end {
         End::Known {
             last,
@@ -263,7 +267,8 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
             }
         }
         End::MetadataLost { last } => {
-            let Some(FallbackMetadata { mut metadata, .. }) = stored_fallback(salvage)? else {
+            let Some(FallbackMetadata { mut metadata, .. }) = read_fallback_metadata(salvage)?
+            else {
                 return Ok(None);
             };
 
@@ -282,7 +287,7 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
             metadata.hard_state = metadata.hard_state.after_corruption(last);
             metadata
         }
-        End::Known { .. } | End::Unknown => match stored_fallback(salvage)? {
+        End::Known { .. } | End::Unknown => match read_fallback_metadata(salvage)? {
             Some(fallback) => fallback.metadata,
             None => return Ok(None),
         },

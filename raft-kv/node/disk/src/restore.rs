@@ -13,7 +13,7 @@ use crate::{DirectoryError, Predecessors, restored_state};
 
 /// The minimum by which a restore increases the log index: 2⁴⁰. This is more than a cluster applies
 /// in thirty years at a thousand commands per second.
-pub const INDEX_JUMP: u64 = 1 << 40;
+pub const RESTORE_INDEX_JUMP_MIN: u64 = 1 << 40;
 
 /// The result of [`restore_data_dir`]. `B` is a [`BackupContent::Summary`].
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub struct RestoreParams<'a> {
     /// The clusters that the new cluster retires, if any.
     pub predecessors: Option<&'a Predecessors>,
     /// How much the revision increases, which must not be 0. The log index increases by the same
-    /// amount, but at least by [`INDEX_JUMP`].
+    /// amount, but at least by [`RESTORE_INDEX_JUMP_MIN`].
     pub jump: u64,
 }
 
@@ -88,7 +88,11 @@ pub fn restore_data_dir<F: Files, C: BackupContent>(
 
     // Make the log index jump ahead, so that no index is reused that the old cluster has assigned
     // after the backup. Indexes serve as ids, for example of sessions.
-    let at = file.last.index.0.checked_add(jump.max(INDEX_JUMP));
+    let at = file
+        .last
+        .index
+        .0
+        .checked_add(jump.max(RESTORE_INDEX_JUMP_MIN));
     let at = Index(at.ok_or(JumpTooFar { jump })?);
     let revision = state.start_new_cluster(at, jump)?;
 

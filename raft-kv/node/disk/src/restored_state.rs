@@ -14,7 +14,7 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
-use raft_node_replica::{Backend, convert};
+use raft_node_replica::{Backend, type_conversions};
 
 use crate::directory::open_log;
 use crate::{BackendFiles, DirectoryError, LoadError, Predecessors, StateReader, StateSource};
@@ -112,7 +112,7 @@ fn write<F: Files>(
     out.file.sync_all()?;
     files.rename(&path, &dir.join(FILE_NAME))?;
     files.sync_dir(dir)?;
-    Ok(convert::snapshot_file(id))
+    Ok(type_conversions::snapshot_file(id))
 }
 
 /// Loads the restored state from a directory that has not joined a cluster yet, into a state
@@ -149,7 +149,7 @@ fn read<D: BackendFiles<F>, F: Files>(
     backend_files: &D,
     state: &mut <D::Backend as Backend>::State,
 ) -> io::Result<LoadedState> {
-    let file = convert::snapshot_file(reader.id());
+    let file = type_conversions::snapshot_file(reader.id());
     // Wrap the reader in `take` to count the bytes of the header, by the limit that remains.
     let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader).take(u64::MAX);
     let RestoredStateHead {

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use raft_log::{Files, OpenError, Reader, SnapshotId, SnapshotReadError, Snapshots};
-use raft_node_replica::{Backend, Corruption, convert};
+use raft_node_replica::{Backend, Corruption, type_conversions};
 
 use crate::repair::describe_corruption;
 use crate::{BackendFiles, NodeFiles, ScrubDepth, is_resource_exhaustion, members_file, system};
@@ -54,7 +54,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         let members = verify_members_file(&self.files, dir, expected.has_members_file);
         observer.add_files(members.is_some().into());
         if let Some(checked) = members {
-            observer.on_finding(members_finding(checked));
+            observer.on_finding(members_file_finding(checked));
         }
 
         // The log's files are the superblock, the segments and the snapshot.
@@ -91,7 +91,10 @@ pub fn scrub_log<F: Files>(
             Ok(error) => describe_corruption(&error.into()),
             Err(error) => error.to_string(),
         };
-        corrupt_files.push(Corruption::in_snapshot(convert::snapshot_file(id), what));
+        corrupt_files.push(Corruption::in_snapshot(
+            type_conversions::snapshot_file(id),
+            what,
+        ));
     }
     corrupt_files
 }
@@ -135,7 +138,7 @@ pub(crate) fn verify_members_file<F: Files>(
 }
 
 /// Converts a result of [`verify_members_file`] into a finding.
-pub(crate) fn members_finding(checked: Result<(), Corruption>) -> ScrubFinding {
+pub(crate) fn members_file_finding(checked: Result<(), Corruption>) -> ScrubFinding {
     match checked {
         Ok(()) => ScrubFinding::MembersFileIntact,
         Err(corruption) => ScrubFinding::Corruption(corruption),

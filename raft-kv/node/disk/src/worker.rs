@@ -10,14 +10,14 @@ use raft_log::{Files, SnapshotReader, SnapshotWriteError, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::wire::RecordedOutputHashes;
 use raft_node_replica::{
-    Backend, BlockWriteResult, Fatal, SnapshotRequest, WorkerJob, WorkerResult, convert,
+    Backend, BlockWriteResult, Fatal, SnapshotRequest, WorkerJob, WorkerResult, type_conversions,
 };
 use tracing::{debug, info, warn};
 
-use crate::object_reader::{ObjectReader, ReadBlocks};
+use crate::fetch_block_reader::{ObjectReader, ReadBlocks};
 use crate::snapshot::{self, Receiver};
 use crate::{
-    BackendFiles, BackendWorker, LoadError, TakeSnapshotError, members_file, outputs_file,
+    BackendFiles, BackendWorker, LoadError, TakeSnapshotError, members_file, output_hashes_file,
 };
 
 /// Runs the disk jobs of one thread, in order.
@@ -115,7 +115,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 return None;
             }
             WorkerJob::RecordOutputHashes(outputs) => {
-                self.record_outputs(&outputs);
+                self.save_output_hashes(&outputs);
                 return None;
             }
             WorkerJob::RecordMembers { at, membership } => {
@@ -133,8 +133,8 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
 
     /// Writes the file `outputs`. A failure needs no retry, because the next write replaces the
     /// whole record.
-    fn record_outputs(&mut self, outputs: &RecordedOutputHashes) {
-        let written = outputs_file::write(&self.disk, &self.dir, outputs);
+    fn save_output_hashes(&mut self, outputs: &RecordedOutputHashes) {
+        let written = output_hashes_file::write(&self.disk, &self.dir, outputs);
         if let Err(error) = &written
             && !self.has_unrecorded_outputs
         {
@@ -155,7 +155,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
             .write_snapshot(&self.snapshots, request, image, is_cancelled);
         let finished = match taken {
             Ok(finished) => Ok(finished),
-            Err(TakeSnapshotError::Io(error)) if is_superseded(&error) => {
+            Err(TakeSnapshotError::Io(error)) if is_snapshot_superseded(&error) => {
                 return WorkerResult::SnapshotSuperseded { last };
             }
             Err(TakeSnapshotError::Io(error)) => Err(error.to_string()),
@@ -199,7 +199,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
     }
 
     fn verify_snapshot(&self, file: SnapshotFile) -> WorkerResult<B> {
-        let reader = self.snapshots.open(&convert::snapshot_id(file));
+        let reader = self.snapshots.open(&type_conversions::snapshot_id(file));
         let result = reader
             .and_then(SnapshotReader::verify)
             .map_err(|error| error.to_string());
@@ -210,19 +210,19 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
     /// snapshot is removed before its parts, so if it can still be opened, its parts are held.
     fn hold_snapshot(&mut self, file: SnapshotFile) {
         self.held_snapshots.insert(file);
-        self.backend.hold(&self.held_snapshots);
-        self.reader.hold(file);
+        self.backend.keep_snapshots_readable(&self.held_snapshots);
+        self.reader.hold_snapshot(file);
     }
 
     fn release_snapshot(&mut self, file: SnapshotFile) {
         self.held_snapshots.remove(&file);
-        self.backend.hold(&self.held_snapshots);
-        self.reader.release(file);
+        self.backend.keep_snapshots_readable(&self.held_snapshots);
+        self.reader.release_snapshot(file);
     }
 }
 
 /// Logs the job results that an operator may want to know. `elapsed` is the duration of the job.
-pub fn log_result<B: Backend>(result: &WorkerResult<B>, elapsed: Duration) {
+pub fn log_job_result<B: Backend>(result: &WorkerResult<B>, elapsed: Duration) {
     let took_ms = || u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     match result {
         WorkerResult::SnapshotTaken { last, finished } => match finished {
@@ -258,7 +258,7 @@ pub fn log_result<B: Backend>(result: &WorkerResult<B>, elapsed: Duration) {
 }
 
 /// Whether a snapshot has failed only because the log has a newer one by now.
-fn is_superseded(error: &std::io::Error) -> bool {
+fn is_snapshot_superseded(error: &std::io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(cause, Some(SnapshotWriteError::Superseded { index, newest }) if newest.index > *index)
 }

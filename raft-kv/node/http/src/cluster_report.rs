@@ -25,11 +25,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// A function that creates a client in this process for the given endpoints. Returns `None` if that
 /// is not possible.
-type ConnectFn = dyn Fn(Vec<String>, Options) -> Option<Box<dyn AnyClient>> + Send + Sync;
+type ConnectFn = dyn Fn(Vec<String>, Options) -> Option<Box<dyn TypeErasedClient>> + Send + Sync;
 
 /// A client whose protocol type is erased. A member that does not respond must not hold up the
 /// page, so each call ends after [`REQUEST_TIMEOUT`].
-trait AnyClient: Send + Sync {
+trait TypeErasedClient: Send + Sync {
     /// Fetches the status of all members. `own` is the address and the status of this node.
     fn fetch_member_statuses(&self, own: (String, NodeStatus)) -> BoxFuture<Overview>;
 
@@ -37,7 +37,7 @@ trait AnyClient: Send + Sync {
     fn try_read(&self) -> BoxFuture<Result<(), String>>;
 }
 
-impl<P: Protocol> AnyClient for Client<P> {
+impl<P: Protocol> TypeErasedClient for Client<P> {
     fn fetch_member_statuses(&self, own: (String, NodeStatus)) -> BoxFuture<Overview> {
         let client = self.until(Instant::now() + REQUEST_TIMEOUT);
         Box::pin(async move {
@@ -80,7 +80,7 @@ pub struct MemberPoller {
     initial_members: BTreeMap<u64, String>,
     connect: Box<ConnectFn>,
     /// The client, which is created for the first page. `None` if there is no address to ask.
-    client: OnceLock<Option<Box<dyn AnyClient>>>,
+    client: OnceLock<Option<Box<dyn TypeErasedClient>>>,
     previous: Mutex<PreviousObservations>,
 }
 
@@ -161,7 +161,7 @@ impl MemberPoller {
             health.add_read_failure(reason);
         }
 
-        let (mut problems, silent_for) = self.compare_with_previous(&overview);
+        let (mut problems, silent_for) = self.compare_with_previous_report(&overview);
         // Without a membership, the cluster has not formed or this node has not joined. The page
         // then shows what the node waits for.
         if overview.voter_counts().is_none() {
@@ -196,7 +196,7 @@ impl MemberPoller {
     }
 
     /// Returns the client, and creates it on first use. Must be called within a tokio runtime.
-    fn client(&self) -> Option<&dyn AnyClient> {
+    fn client(&self) -> Option<&dyn TypeErasedClient> {
         let connect = || {
             let mut endpoints: Vec<String> = self.initial_members.values().cloned().collect();
             // Without initial members, ask this node itself, whose membership names the others.
@@ -281,7 +281,7 @@ impl MemberPoller {
 
     /// Compares `overview` with the previous report. Returns the problems of members, and how long
     /// each unresponsive member has been silent.
-    fn compare_with_previous(
+    fn compare_with_previous_report(
         &self,
         overview: &Overview,
     ) -> (Vec<Problem>, BTreeMap<u64, Duration>) {

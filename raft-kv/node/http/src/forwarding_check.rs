@@ -12,10 +12,10 @@ use crate::health::CheckResult;
 
 /// How long health checks reuse the result of a connection attempt. Each attempt costs the leader a
 /// TLS handshake.
-const ATTEMPT_CACHE_TTL: Duration = Duration::from_secs(1);
+const CONNECT_RESULT_CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long a health check waits for a connection attempt. A distant or busy leader must not delay
 /// the check.
-const ATTEMPT_WAIT_MAX: Duration = Duration::from_millis(200);
+const CONNECT_RESULT_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Tests whether this node can connect to the leader. Connects only when a health check asks, and
 /// caches the result.
@@ -30,7 +30,7 @@ impl CachedForwardingCheck {
     pub(crate) fn new(check: ForwardingCheck) -> Self {
         Self {
             check,
-            attempt: Cached::new(ATTEMPT_CACHE_TTL),
+            attempt: Cached::new(CONNECT_RESULT_CACHE_TTL),
             last_failure: Arc::default(),
         }
     }
@@ -57,7 +57,7 @@ impl CachedForwardingCheck {
                 *failure.lock().unwrap_or_else(PoisonError::into_inner) = failed;
             }
         };
-        let _ = timeout(ATTEMPT_WAIT_MAX, self.attempt.get(runtime, attempt)).await;
+        let _ = timeout(CONNECT_RESULT_WAIT_MAX, self.attempt.get(runtime, attempt)).await;
 
         match &*self
             .last_failure

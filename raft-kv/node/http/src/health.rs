@@ -32,7 +32,8 @@ pub(super) const STOPPING_REASON: &str = "the node is stopping";
 const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
 /// The range of apply lag in which a node counts as busy with a backlog. With less lag, a read is
 /// worth waiting for. With more, the database may hang, or the node cannot keep up with the others.
-const BUSY_APPLY_LAG: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
+const BACKLOG_APPLY_LAG_RANGE: Range<Duration> =
+    Duration::from_millis(200)..Duration::from_secs(60);
 
 /// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
 /// such as other members, a leader or the disk. So etcd's `serializable_read` only checks the node
@@ -73,7 +74,7 @@ impl HealthCheck {
             Self::Member => check_is_member(&*site.node_state().await?),
             Self::Voter => check_is_voter(&site.node_state().await?.node),
             Self::NotCorrupt => check_not_corrupt(&*site.node_state().await?),
-            Self::SerializableRead => site.shared_read(Freshness::Stale).await,
+            Self::SerializableRead => site.try_coalesced_read(Freshness::Stale).await,
             Self::LinearizableRead => {
                 // Check the node's state first, which gives a better reason than a read that times
                 // out.
@@ -93,13 +94,16 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> CheckResult {
     // Check for a blocked database first, because the test read ends in the node loop and would
     // miss it.
     if state.is_apply_blocked {
-        return Err(refer_to_status(site, "this node cannot apply entries"));
+        return Err(reason_with_status_advice(
+            site,
+            "this node cannot apply entries",
+        ));
     }
     if is_applying_backlog(state) {
         return Ok(());
     }
 
-    let Err(reason) = site.shared_read(Freshness::LinearizableHere).await else {
+    let Err(reason) = site.try_coalesced_read(Freshness::LinearizableHere).await else {
         return Ok(());
     };
 
@@ -111,7 +115,7 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> CheckResult {
 }
 
 /// Formats a `reason` that has no details, with the advice on how an operator gets them.
-fn refer_to_status(site: &Site, reason: &str) -> String {
+fn reason_with_status_advice(site: &Site, reason: &str) -> String {
     let problem = ProblemKind::DetailsInStatus.with_text(reason);
     site.app_settings.advisor.advise(problem).to_string()
 }
@@ -120,7 +124,7 @@ fn refer_to_status(site: &Site, reason: &str) -> String {
 fn is_applying_backlog(state: &NodeState) -> bool {
     let is_lagging = state
         .apply_lag
-        .is_some_and(|lag| BUSY_APPLY_LAG.contains(&lag));
+        .is_some_and(|lag| BACKLOG_APPLY_LAG_RANGE.contains(&lag));
     is_lagging && state.is_applying && state.node.leader.is_some()
 }
 
@@ -128,7 +132,7 @@ fn check_liveness(liveness: &Liveness) -> CheckResult {
     if liveness.is_live() {
         return Ok(());
     }
-    let silence = format_duration(liveness.since_last_round());
+    let silence = format_duration(liveness.time_since_last_round());
     Err(format!("the main loop has been stalled for {silence}"))
 }
 
@@ -242,7 +246,7 @@ impl Probe {
         match self.0 {
             ProbeScope::HealthEndpoint => return health_response(check_health(site, uri).await),
             ProbeScope::AllChecks(all) => {
-                checks.extend(all.iter().filter(|(name, _)| !is_excluded(uri, name)));
+                checks.extend(all.iter().filter(|(name, _)| !is_check_excluded(uri, name)));
             }
             ProbeScope::SingleCheck(check) => checks.push(check),
         }
@@ -283,7 +287,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     let state = site.node_state().await.ok_or(routes::NO_RESPONSE_MESSAGE)?;
     for kind in [AlarmKind::Corrupt, AlarmKind::NoSpace] {
         let name = kind.name();
-        if has_alarm(&state.node, kind) && !is_excluded(uri, name) {
+        if has_alarm(&state.node, kind) && !is_check_excluded(uri, name) {
             return Err(format!("ALARM {name}"));
         }
     }
@@ -295,7 +299,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     if !is_serializable && let Some(fault) = problems.find_map(|problem| problem.kind.disk_fault())
     {
         // Report only the kind of the fault, because unauthenticated clients may ask.
-        return Err(refer_to_status(site, fault));
+        return Err(reason_with_status_advice(site, fault));
     }
     if !is_serializable
         && state
@@ -303,7 +307,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
             .problem(&ProblemKind::ReplicaDivergence)
             .is_some()
     {
-        return Err(refer_to_status(site, "replica divergence"));
+        return Err(reason_with_status_advice(site, "replica divergence"));
     }
     if !is_serializable
         && state
@@ -311,7 +315,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
             .problem(&ProblemKind::ReplicationStalled)
             .is_some()
     {
-        return Err(refer_to_status(site, "replication has stalled"));
+        return Err(reason_with_status_advice(site, "replication has stalled"));
     }
 
     // Skip the read while the node catches up, because a restart by the probe would not help.
@@ -320,7 +324,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     }
 
     let read = if is_serializable {
-        site.shared_read(Freshness::Stale).await
+        site.try_coalesced_read(Freshness::Stale).await
     } else if state.node.leader.is_some() {
         read_linearizably(site, &state).await
     } else {
@@ -344,7 +348,7 @@ fn health_response(result: CheckResult) -> HttpResponse {
     routes::build_response(status, routes::CONTENT_TYPE_JSON, body.to_string())
 }
 
-fn is_excluded(uri: &Uri, name: &str) -> bool {
+fn is_check_excluded(uri: &Uri, name: &str) -> bool {
     query_values(uri, "exclude").any(|excluded| excluded == name)
 }
 

@@ -131,7 +131,7 @@ pub fn spawn(
 
     let (alive, ended) = oneshot::channel();
     health.spawn(async move {
-        serve_on_demand(site, other_requests).await;
+        serve_on_lazy_thread(site, other_requests).await;
         drop(alive);
     });
     ended
@@ -139,7 +139,7 @@ pub fn spawn(
 
 /// Starts the HTTP thread when the first connection arrives, and waits until the thread has served
 /// all connections.
-async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
+async fn serve_on_lazy_thread(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
     while let Some(first) = connections.recv().await {
         match RuntimeThread::start("http") {
             Ok(thread) => {

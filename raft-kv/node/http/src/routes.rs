@@ -243,7 +243,7 @@ impl Site {
         security: &Security,
         has_slot: bool,
     ) -> HttpResponse {
-        let mut response = match self.rejection(request, security, has_slot) {
+        let mut response = match self.find_rejection_reason(request, security, has_slot) {
             Some((status, reason)) => text_response(status, reason),
             None => match self.route(request, security).await {
                 // An unknown path gets its 404 even with a body, because that error lists the valid
@@ -301,7 +301,7 @@ impl Site {
     }
 
     /// Checks the rules for all paths, and returns the error if the request breaks one.
-    fn rejection(
+    fn find_rejection_reason(
         &self,
         request: &Request<Incoming>,
         security: &Security,
@@ -328,7 +328,9 @@ impl Site {
             let Some(visitor) = self.authenticate(request, security) else {
                 return Some((StatusCode::UNAUTHORIZED, AUTHENTICATION_FAILED_MESSAGE));
             };
-            if !self.may_monitor(&visitor) && !self.is_for_all_users(request.uri().path()) {
+            if !self.may_view_cluster_status(&visitor)
+                && !self.is_path_open_to_all_users(request.uri().path())
+            {
                 let reason =
                     "authentication is enabled: only the users admin and monitor may see this";
                 // Redirect a user who has just logged in to a tab that the user may see.
@@ -375,13 +377,13 @@ impl Site {
     }
 
     /// Whether a visitor may see the state of the cluster, and the metrics.
-    fn may_monitor(&self, visitor: &Visitor) -> bool {
+    fn may_view_cluster_status(&self, visitor: &Visitor) -> bool {
         !self.node_security.is_auth_enabled() || may_monitor(visitor.user.as_bytes())
     }
 
     /// Whether every authenticated user may request `path`. Tabs show only the data that their user
     /// may read.
-    fn is_for_all_users(&self, path: &str) -> bool {
+    fn is_path_open_to_all_users(&self, path: &str) -> bool {
         STATIC_FILE_PATHS.contains(&path) || self.tab_list().iter().any(|tab| tab.path == path)
     }
 
@@ -435,7 +437,7 @@ impl Site {
             let Some(visitor) = self.authenticate(request, security) else {
                 return text_response(StatusCode::UNAUTHORIZED, AUTHENTICATION_FAILED_MESSAGE);
             };
-            let may_monitor = self.may_monitor(&visitor);
+            let may_monitor = self.may_view_cluster_status(&visitor);
             return web_ui_tabs::respond(tabs, tab, self.node_id, request, visitor, may_monitor)
                 .await;
         }
@@ -566,7 +568,7 @@ impl Site {
 
     /// Tries a read for a health check. Concurrent checks share one read, so they cannot overload
     /// the cluster.
-    pub(super) async fn shared_read(self: &Arc<Self>, freshness: Freshness) -> CheckResult {
+    pub(super) async fn try_coalesced_read(self: &Arc<Self>, freshness: Freshness) -> CheckResult {
         let shared = match freshness {
             Freshness::Stale => &self.stale_read,
             Freshness::Linearizable

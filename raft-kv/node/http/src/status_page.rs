@@ -23,7 +23,7 @@ const ALWAYS_KNOWN_COLUMNS: usize = 3;
 pub(super) fn render_page(main: &str, report: &ClusterReport, tabs: &[Tab]) -> String {
     let layout = PageLayout {
         node_id: report.state.node.id,
-        title: &Headline::of(report).title(),
+        title: &Headline::from_report(report).title(),
         current_tab: CLUSTER_TAB,
         tabs: [CLUSTER_TAB].iter().chain(tabs).copied().collect(),
         user: "",
@@ -34,7 +34,7 @@ pub(super) fn render_page(main: &str, report: &ClusterReport, tabs: &[Tab]) -> S
 /// Renders the `<main>` element, which is the part of the status page that the script refreshes.
 pub(super) fn render_main(report: &ClusterReport) -> String {
     let node = report.state.node.id;
-    let headline = Headline::of(report);
+    let headline = Headline::from_report(report);
     let title = headline.title();
     let Headline {
         css_class,
@@ -69,7 +69,7 @@ struct Headline {
 }
 
 impl Headline {
-    fn of(report: &ClusterReport) -> Self {
+    fn from_report(report: &ClusterReport) -> Self {
         let health = &report.health;
         let summary = health.summary();
         let headline = |css_class, symbol, message, subtitle| Self {

@@ -46,7 +46,7 @@ impl EmptinessCheck {
     }
 
     /// Compares a result of `StateMachine::empty` with the recorded hash, and remembers a mismatch.
-    pub(crate) fn inspect(&self, empty: &impl StateMachine) {
+    pub(crate) fn record_if_not_empty(&self, empty: &impl StateMachine) {
         if !self.has_failed.load(Ordering::Relaxed)
             && let Some(expected) = self.expected_hash
             && hash_machine(empty).is_some_and(|found| found != expected)

@@ -120,7 +120,7 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
         // Occasionally check that `empty()` shares no state with this machine. Checking only at
         // restores would miss a shared state that happens to be empty then.
         if self.commands_applied.is_power_of_two() {
-            self.emptiness_check.inspect(&self.empty());
+            self.emptiness_check.record_if_not_empty(&self.empty());
         }
         self.commands_applied += 1;
 
@@ -191,7 +191,7 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.emptiness_check.inspect(self);
+        self.emptiness_check.record_if_not_empty(self);
         self.emptiness_check.ensure_passed()?;
         self.machine.restore(at, from)
     }

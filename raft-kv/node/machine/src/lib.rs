@@ -9,7 +9,7 @@
 //! - [`backup_file`]: reads, writes and verifies backups.
 
 pub mod backup_file;
-pub mod creation_time;
+pub mod cluster_creation_time;
 mod empty_state_check;
 pub mod hash;
 mod hosted_machine;

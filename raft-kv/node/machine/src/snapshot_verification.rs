@@ -13,7 +13,7 @@ use crate::{StateMachine, StateSnapshot};
 
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of chunks by which the writer may be ahead of the reader.
-const CHUNKS_MAX: usize = 4;
+const UNREAD_CHUNKS_MAX: usize = 4;
 
 /// Returns a snapshot that writes the same bytes, and then fails unless `empty` can restore them.
 /// `last` is the last entry in the state.
@@ -60,7 +60,7 @@ pub fn read_while_writing<T: Send>(
     out: &mut dyn Write,
     read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    let (sender, chunks) = sync_channel(CHUNKS_MAX);
+    let (sender, chunks) = sync_channel(UNREAD_CHUNKS_MAX);
     let mut reader = ChunkReader {
         chunks,
         current: Some(Cursor::default()),

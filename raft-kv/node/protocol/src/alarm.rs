@@ -54,24 +54,24 @@ impl fmt::Display for AlarmKind {
 /// the status still describe the skipped alarms. In a command, an unknown kind is an error.
 pub(crate) fn known_alarms<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Alarm>, D::Error> {
     #[derive(Deserialize)]
-    struct AnyAlarm {
+    struct MaybeKnownAlarm {
         member: u64,
-        kind: AnyKind,
+        kind: MaybeKnownKind,
     }
 
     #[derive(Deserialize)]
-    enum AnyKind {
+    enum MaybeKnownKind {
         NoSpace,
         Corrupt,
         #[serde(other)]
         Unknown,
     }
 
-    let known = |AnyAlarm { member, kind }| {
+    let known = |MaybeKnownAlarm { member, kind }| {
         let kind = match kind {
-            AnyKind::NoSpace => AlarmKind::NoSpace,
-            AnyKind::Corrupt => AlarmKind::Corrupt,
-            AnyKind::Unknown => return None,
+            MaybeKnownKind::NoSpace => AlarmKind::NoSpace,
+            MaybeKnownKind::Corrupt => AlarmKind::Corrupt,
+            MaybeKnownKind::Unknown => return None,
         };
         Some(Alarm { member, kind })
     };

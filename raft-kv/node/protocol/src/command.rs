@@ -10,7 +10,7 @@ pub type SessionId = u64;
 
 /// The sequence number that marks an application's command without a session. The node's own
 /// commands have the number 0, and a request to hash the state has 1.
-const APPLICATION_SEQUENCE: u64 = 2;
+const SESSIONLESS_APP_SEQUENCE: u64 = 2;
 
 /// A command as the log holds it: an operation, with the numbers that make a retry safe.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,7 +66,7 @@ impl<O: LogOperation> Command<O> {
     pub fn without_session(operation: O) -> Self {
         Self {
             session: 0,
-            sequence: APPLICATION_SEQUENCE,
+            sequence: SESSIONLESS_APP_SEQUENCE,
             first_outstanding: 0,
             principal: Bytes::new(),
             operation: Some(operation),

@@ -8,11 +8,11 @@ use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::salvage::{FlippedBit, Remains, Salvage, SnapshotCopy};
 use raft_log::{Files, OpenError, RecordId, Recovery};
-use raft_node_disk::{is_other_version, members_file, safe_metadata};
+use raft_node_disk::{is_other_format_version, members_file, metadata_after_repair};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::convert;
+use raft_node_replica::type_conversions;
 use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 
 use super::{RecoverError, Unused, UsedDirectory};
@@ -20,7 +20,7 @@ use super::{RecoverError, Unused, UsedDirectory};
 /// The locked and scanned data directories of one cluster.
 pub struct Directories<F: Files> {
     pub(super) used: Vec<Directory<F>>,
-    unused: Vec<Unused>,
+    unused_paths: Vec<Unused>,
     /// The id of the cluster. `None` if no file names the cluster.
     pub cluster: Option<ClusterId>,
 }
@@ -84,7 +84,7 @@ impl<F: Files> Directories<F> {
         }
 
         let cluster = common_cluster_id(&used)?;
-        for path in remove_unidentified(&mut used) {
+        for path in remove_unidentified_directories(&mut used) {
             failed.push((path.clone(), RecoverError::UnknownCluster(path)));
         }
         if used.is_empty() {
@@ -92,7 +92,7 @@ impl<F: Files> Directories<F> {
             return Err(initial_membership.map_or(RecoverError::NoDirectory, |(_, error)| error));
         }
 
-        let mut unused: Vec<Unused> = failed
+        let mut unused_paths: Vec<Unused> = failed
             .into_iter()
             .map(|(path, error)| Unused {
                 path,
@@ -100,11 +100,11 @@ impl<F: Files> Directories<F> {
             })
             .collect();
         for directory in &mut used {
-            unused.extend(directory.remove_foreign_snapshots(cluster));
+            unused_paths.extend(directory.remove_foreign_snapshots(cluster));
         }
         Ok(Self {
             used,
-            unused,
+            unused_paths,
             cluster,
         })
     }
@@ -156,8 +156,8 @@ impl<F: Files> Directories<F> {
         self.used.iter().map(candidate).collect()
     }
 
-    pub(super) fn unused(&self) -> impl Iterator<Item = Unused> {
-        self.unused.iter().cloned()
+    pub(super) fn unused_paths(&self) -> impl Iterator<Item = Unused> {
+        self.unused_paths.iter().cloned()
     }
 }
 
@@ -186,7 +186,7 @@ fn common_cluster_id<F: Files>(
 /// ids as ours. Returns their paths. A directory without a cluster id stays only if a trusted
 /// directory knows its member. The directories with a cluster id are trusted, or else the first
 /// one.
-fn remove_unidentified<F: Files>(directories: &mut Vec<Directory<F>>) -> Vec<PathBuf> {
+fn remove_unidentified_directories<F: Files>(directories: &mut Vec<Directory<F>>) -> Vec<PathBuf> {
     let mut trusted: Vec<_> = directories
         .iter()
         .filter(|directory| directory.log_summary.cluster.is_some())
@@ -225,7 +225,7 @@ impl<F: Files> Directory<F> {
         let view = |flipped: &[FlippedBit]| ReadOnly::corrected(files.clone(), flipped.to_vec());
         let scan = |flipped: &[_]| Remains::scan(view(flipped), dir).map_err(InspectError::Open);
         let readable_log = scan(&[])?;
-        let member = member_of(&readable_log, dir, kind)?;
+        let member = member_of_directory(&readable_log, dir, kind)?;
         let flipped = readable_log.flipped_bits();
         let corrected = (!flipped.is_empty()).then(|| scan(&flipped)).transpose()?;
 
@@ -236,7 +236,7 @@ impl<F: Files> Directory<F> {
 
         let best_log = corrected.as_ref().unwrap_or(&readable_log);
         let snapshots = best_log.snapshot_copies();
-        if let Some(source) = find_other_version(best_log, &snapshots) {
+        if let Some(source) = find_other_release_format(best_log, &snapshots) {
             let dir = dir.to_path_buf();
             return Err(RecoverError::OtherVersion { dir, source });
         }
@@ -304,7 +304,7 @@ impl<F: Files> Directory<F> {
 
 /// Returns the member that a directory belongs to, or `None` if its identity is corrupt. In that
 /// case no entry is readable, and the snapshots name their kind of state themselves.
-fn member_of<F: Files>(
+fn member_of_directory<F: Files>(
     remains: &Remains<F>,
     dir: &Path,
     expected: StateKind,
@@ -312,7 +312,7 @@ fn member_of<F: Files>(
     let identity = match decode_identity(remains.identity().to_vec().into()) {
         Ok(identity) => identity,
         // Reject another release's format, whose commands may decode and still mean something else.
-        Err(source) if is_other_version(&source) => {
+        Err(source) if is_other_format_version(&source) => {
             let dir = dir.to_path_buf();
             return Err(RecoverError::OtherVersion { dir, source });
         }
@@ -334,7 +334,7 @@ fn member_of<F: Files>(
 
 /// Finds metadata or the head of a snapshot in the format of another release. A recovery would take
 /// it for corruption, and lose what it contains.
-fn find_other_version<F: Files>(
+fn find_other_release_format<F: Files>(
     remains: &Remains<F>,
     snapshots: &[SnapshotCopy<F>],
 ) -> Option<DecodeError> {
@@ -347,7 +347,7 @@ fn find_other_version<F: Files>(
     });
     in_metadata
         .chain(snapshot_memberships)
-        .find(is_other_version)
+        .find(is_other_format_version)
 }
 
 fn last_entry_of_snapshot(copy: &SnapshotCopy<impl Files>) -> LogId {
@@ -367,7 +367,7 @@ fn first_membership<F: Files>(remains: &Remains<F>) -> Option<Membership> {
         term: run.term,
     };
 
-    let Entry { payload, .. } = convert::entries_from_records(remains.read(first, 0))
+    let Entry { payload, .. } = type_conversions::entries_from_records(remains.read(first, 0))
         .ok()?
         .pop()?;
     match payload {
@@ -391,7 +391,7 @@ impl LogSummary {
         let Ok(verified) = verified else {
             let salvage = Salvage::open_with(files, dir).ok();
             let summary = salvage.and_then(|salvage| {
-                let metadata = safe_metadata(&salvage).ok()??;
+                let metadata = metadata_after_repair(&salvage).ok()??;
                 Some(Self {
                     has_incomplete_write: salvage.has_lost_last_write,
                     ..Self::new(metadata, &salvage.recovery)

@@ -17,10 +17,10 @@
 mod backup_output;
 mod data_directories;
 mod error;
-mod fork;
 mod merged_log;
 mod replay;
 mod report;
+mod split_brain_detection;
 mod state_machine;
 
 pub use backup_output::BackupOutput;

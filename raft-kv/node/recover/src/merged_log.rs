@@ -14,12 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::{Entry, Index, LogId, NodeId};
 use raft_log::salvage::{FlippedBit, Run};
 use raft_log::{Files, OwnedRecord, RecordId};
-use raft_node_replica::convert;
 use raft_node_replica::repair_route::{Inventories, LocalLog};
+use raft_node_replica::type_conversions;
 use raft_node_replica::wire::{EntryRun, Inventory};
 
 use super::data_directories::{Directories, Directory, stored_metadata};
-use super::{Obstacle, RecoverError, Replay, Unapplied, fork};
+use super::{Obstacle, RecoverError, Replay, Unapplied, split_brain_detection};
 
 /// The maximum number of bytes of entries that one read returns.
 pub(super) const READ_BYTES_MAX: usize = 1 << 20;
@@ -80,7 +80,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
             .iter()
             .flat_map(|&id| log.ancestors(id))
             .collect();
-        if let Some(index) = fork::find_fork_index(directories, &log.committed) {
+        if let Some(index) = split_brain_detection::find_fork_index(directories, &log.committed) {
             return Err(RecoverError::Forked(index));
         }
         log.trusted = log.committed.clone();
@@ -98,7 +98,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
 
         let terms: BTreeSet<u64> = log.runs.iter().map(|run| run.term).collect();
         for term in terms.into_iter().rev() {
-            if let Some(last) = log.last_on_majority(term) {
+            if let Some(last) = log.last_entry_on_majority(term) {
                 log.trusted.extend(log.ancestors(last));
             }
         }
@@ -148,7 +148,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
 
     /// Returns the last entry of `term` that a majority has stored, unless it contradicts a trusted
     /// entry.
-    fn last_on_majority(&self, term: u64) -> Option<LogId> {
+    fn last_entry_on_majority(&self, term: u64) -> Option<LogId> {
         let (_, membership) = self.directories.newest_membership()?;
         // Count only readable entries: an absent voter, or one that has compacted them, may never
         // have had them.
@@ -237,7 +237,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
         let found = copies.find(|(records, _)| !records.is_empty());
         let (records, flipped): (Vec<OwnedRecord>, _) = found.unwrap_or_default();
 
-        let entries = convert::entries_from_records(records);
+        let entries = type_conversions::entries_from_records(records);
         let content_error =
             |error| RecoverError::content(format!("the log from entry {first} on"), error);
         Ok((entries.map_err(content_error)?, flipped))
@@ -268,7 +268,7 @@ impl<'a, F: Files> MergedLog<'a, F> {
 
     /// Describes the known entries that a replay has not applied. Returns `None` if the replay has
     /// reached the newest entry.
-    pub(super) fn unapplied_after(&self, replay: &Replay) -> Option<Unapplied> {
+    pub(super) fn unapplied_entries_after(&self, replay: &Replay) -> Option<Unapplied> {
         if replay.last_applied >= self.newest {
             return None;
         }

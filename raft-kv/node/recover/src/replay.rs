@@ -83,14 +83,14 @@ impl Replay {
                         self.is_blocked = true;
                         return Ok(());
                     }
-                    self.advance(entry);
+                    self.record_applied_entry(entry);
                 }
             }
         }
         Ok(())
     }
 
-    fn advance(&mut self, entry: &Entry) {
+    fn record_applied_entry(&mut self, entry: &Entry) {
         self.last_applied = entry.id;
         let Payload::Membership(membership) = &entry.payload else {
             return;
@@ -119,18 +119,18 @@ impl Replay {
     ) -> Result<ReplayResult, RecoverError> {
         let directories = log.directories;
         let Some(head) = self.backup_head(directories) else {
-            return Err(nothing_left_error(&unused));
+            return Err(no_usable_state_error(&unused));
         };
 
         let commit = log.commit_index_up_to(self.last_applied);
         let report = Report {
             used_directories: directories.used_directories(),
-            unused: directories.unused().chain(unused).collect(),
+            unused: directories.unused_paths().chain(unused).collect(),
             snapshot: self.base_snapshot,
             commit,
             uncertain: self.last_applied.index.0 - commit.0,
             membership: head.snapshot.membership.clone(),
-            unapplied: log.unapplied_after(&self),
+            unapplied: log.unapplied_entries_after(&self),
             corrected: self.corrected_bits,
         };
         Ok(ReplayResult { head, report })
@@ -185,7 +185,7 @@ fn initial_head(snapshot: Snapshot) -> SnapshotHead {
 }
 
 /// Creates the error for directories from which no state can be built.
-fn nothing_left_error(unused: &[Unused]) -> RecoverError {
+fn no_usable_state_error(unused: &[Unused]) -> RecoverError {
     let mut reasons: Vec<String> = unused
         .iter()
         .map(|file| format!("{}: {}", file.path.display(), file.why))

@@ -13,7 +13,7 @@ use raft_core::LogId;
 use raft_node_machine::wire::SnapshotFile;
 use serde::{Deserialize, Serialize};
 
-use crate::convert::snapshot_id;
+use crate::type_conversions::snapshot_id;
 use crate::wire::BlockId;
 
 /// Data that members fetch from each other. Its blocks are identical on every member that has them.

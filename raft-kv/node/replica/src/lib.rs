@@ -8,12 +8,12 @@ mod action;
 mod backend;
 pub mod bootstrap;
 mod components;
-pub mod convert;
 pub mod fetch;
 pub mod fetch_objects;
 pub mod repair_route;
 mod replica;
 pub mod ticks;
+pub mod type_conversions;
 pub mod unstarted_members;
 pub mod wire;
 #[cfg(doc)]

@@ -214,9 +214,9 @@ impl Inventories {
         // unreadable.
         let snapshots = self.snapshots.keys().map(|file| file.last);
         let committed = snapshots.fold(own.commit, LogId::max);
-        let spans = self.spans(committed);
+        let spans = self.live_entry_spans(committed);
 
-        let on_trunk = self.first_route(trunk_ends(&spans), own);
+        let on_trunk = self.first_reachable_route(span_ends_on_main_branch(&spans), own);
         let reached = on_trunk.as_ref().map_or(own.last(), RepairRoute::last);
         let Some(claim) = own.claim.filter(|claim| *claim > reached) else {
             return on_trunk;
@@ -229,12 +229,12 @@ impl Inventories {
             .iter()
             .map(|span| span.last)
             .take_while(|end| *end >= claim.max(committed));
-        self.first_route(ends, own).or(on_trunk)
+        self.first_reachable_route(ends, own).or(on_trunk)
     }
 
     /// All known spans of entries, the highest first, without the branches above `committed` that
     /// contradict it.
-    fn spans(&self, committed: LogId) -> Vec<EntrySpan> {
+    fn live_entry_spans(&self, committed: LogId) -> Vec<EntrySpan> {
         let mut spans: Vec<EntrySpan> = self.runs.values().map(EntrySpan::of_run).collect();
 
         // Discard a later term that contradicts `committed` as a whole, because all entries of a
@@ -260,7 +260,7 @@ impl Inventories {
     }
 
     /// The route to the first reachable entry in `ends`, which are in descending order.
-    fn first_route(
+    fn first_reachable_route(
         &self,
         ends: impl Iterator<Item = LogId>,
         own: &LocalLog,
@@ -270,12 +270,12 @@ impl Inventories {
         // Skip entries of a later term than this node's, because the core would reject them.
         ends.filter(|end| end.term <= own.term)
             .take_while(|end| *end > own.last())
-            .find_map(|end| self.route_to(end, own, &mut visited))
+            .find_map(|end| self.find_route_to_entry(end, own, &mut visited))
     }
 
     /// Searches backwards for a route to `end`. `visited` has the entries from which earlier
     /// searches have found no route.
-    fn route_to(
+    fn find_route_to_entry(
         &self,
         mut end: LogId,
         own: &LocalLog,
@@ -332,7 +332,7 @@ impl Inventories {
 /// The last entry that each span has on the *trunk*, the branch with the highest entry, in
 /// descending order. Where a gap hides an entry's predecessor, the highest entry that fits is
 /// assumed.
-fn trunk_ends(spans: &[EntrySpan]) -> impl Iterator<Item = LogId> {
+fn span_ends_on_main_branch(spans: &[EntrySpan]) -> impl Iterator<Item = LogId> {
     let mut reached = None;
     spans.iter().filter_map(move |span| {
         let end = span.last_up_to(reached.unwrap_or(span.last))?;

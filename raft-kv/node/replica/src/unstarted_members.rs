@@ -16,7 +16,7 @@ use raft_core::{
     ChangeStep, Incarnation, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
 
-use crate::convert;
+use crate::type_conversions;
 
 /// The incarnation of a member whose node has not started yet.
 pub const UNSTARTED: Incarnation = Incarnation::ZERO;
@@ -33,7 +33,9 @@ pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> 
     membership
         .members()
         .filter(|(member, _)| member.incarnation == UNSTARTED)
-        .filter_map(|(member, context)| Some((member.node, convert::member_address(context)?)))
+        .filter_map(|(member, context)| {
+            Some((member.node, type_conversions::member_address(context)?))
+        })
         .collect()
 }
 
@@ -45,7 +47,10 @@ pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId
 
 /// The membership change that binds an unstarted member to the incarnation of its started node.
 /// Returns `None` unless the member is unstarted.
-pub fn change_to_bind(membership: &Membership, started: MemberId) -> Option<MembershipChange> {
+pub fn change_to_bind_incarnation(
+    membership: &Membership,
+    started: MemberId,
+) -> Option<MembershipChange> {
     let member = membership.member(started.node)?;
     if member.incarnation != UNSTARTED {
         return None;
@@ -55,12 +60,16 @@ pub fn change_to_bind(membership: &Membership, started: MemberId) -> Option<Memb
         incarnation: UNSTARTED,
         ..started
     };
-    let steps = steps_to_rebind(unstarted, started, member);
+    let steps = steps_to_change_incarnation(unstarted, started, member);
     Some(MembershipChange { steps })
 }
 
 /// The steps that give a learner another incarnation, and keep everything else.
-pub(crate) fn steps_to_rebind(old: MemberId, new: MemberId, member: &Member) -> Vec<ChangeStep> {
+pub(crate) fn steps_to_change_incarnation(
+    old: MemberId,
+    new: MemberId,
+    member: &Member,
+) -> Vec<ChangeStep> {
     let role = if member.promote {
         MemberRole::Promotable
     } else {

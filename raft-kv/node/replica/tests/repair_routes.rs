@@ -170,7 +170,7 @@ fn end_of_route(all: &Inventories, claim: LogId) -> Option<LogId> {
 }
 
 #[test]
-fn route_takes_overwritten_entries_only_to_reach_the_claim() {
+fn repair_uses_overwritten_entries_only_to_reach_the_former_log_end() {
     // Entry 3 of term 2 is lost. It may never have been committed.
     let all = merged_inventories(&[
         &inventory(&BRANCHES[0], 0b1111),
@@ -254,7 +254,7 @@ fn route_starts_at_the_last_entry_shared_with_the_local_log() {
 
 /// This takes minutes if the search from each term goes all the way back to the gap.
 #[test]
-fn a_route_ends_at_a_gap_before_many_terms() {
+fn repair_route_stops_at_a_missing_entry_in_a_log_with_many_terms() {
     let terms: Vec<u64> = (1..=60_000).collect();
     let run = |&term: &u64| EntryRun {
         term,

@@ -19,7 +19,7 @@ use raft_node_protocol::{
 use raft_node_replica::{MemoryBackend, SessionBackend};
 
 use crate::clients::admission::{Admitted, ObservedState};
-use crate::clients::loop_requests::{PendingRead, StreamRequest, Write};
+use crate::clients::node_loop_requests::{PendingRead, StreamRequest, Write};
 use crate::launch::Application;
 use crate::service::{
     AccessControlState, Admit, Authentication, Context, NodePermission, PollOutcome, Service,

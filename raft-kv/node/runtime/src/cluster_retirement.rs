@@ -72,7 +72,7 @@ pub(crate) fn retirement_refusal(cluster: ClusterId) -> Refusal {
 }
 
 /// Whether a refusal says that the cluster of the refused node is retired.
-pub(crate) fn is_retirement(refusal: &Refusal) -> bool {
+pub(crate) fn is_retirement_refusal(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code: RETIRED, .. })
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct RetirementNotifiers {
 impl RetirementNotifiers {
     /// Excludes the currently connected members from retirement notices, because they would refuse
     /// and log each one.
-    pub(crate) fn skip_connected(&self, peers: &Peers) {
+    pub(crate) fn skip_connected_members(&self, peers: &Peers) {
         if !self.tasks.is_empty() {
             self.connected_addresses
                 .send_replace(peers.connected_addresses());

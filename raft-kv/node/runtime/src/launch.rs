@@ -10,7 +10,8 @@ use std::time::Duration;
 use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{
-    BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries, outputs_file,
+    BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries,
+    output_hashes_file,
 };
 use raft_node_machine::StateError;
 use raft_node_machine::hash::BuildInfo;
@@ -31,10 +32,10 @@ use crate::clients::{Clients, ConnectionCloser};
 use crate::cluster_retirement::spawn_notifiers;
 use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
 use crate::monitoring::Liveness;
+use crate::node_loop::cluster_view_publisher::ViewPublisher;
 use crate::node_loop::inbox::{Inbox, inbox};
-use crate::node_loop::view_publisher::ViewPublisher;
 use crate::node_loop::{NodeComponents, NodeLoop};
-use crate::peers::address_book::{AddressBook, read_saved};
+use crate::peers::address_book::{AddressBook, read_saved_addresses};
 use crate::peers::forwarding_routes::Routes;
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
@@ -46,7 +47,7 @@ use crate::port::security::NodeSecurity;
 use crate::service::{ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::cpu_wait::CpuMonitor;
-use crate::threads::handshakes;
+use crate::threads::handshake_thread;
 use crate::threads::marker_file::MarkerFile;
 use crate::threads::tokio_runtime::RuntimeThread;
 use crate::{cluster_retirement, random_u64};
@@ -133,7 +134,7 @@ pub(crate) async fn launch<S: Service>(
 
     let source = ConnectionSource::from_config(&config, addresses);
     let loaded = load_node(&config, backend, build).await?;
-    let loaded = check_replay(&config, loaded).await?;
+    let loaded = verify_replayed_outputs(&config, loaded).await?;
 
     let port_settings = PortSettings {
         source,
@@ -196,11 +197,11 @@ async fn load_node<S: Service>(
 /// Replays the log after an upgrade, and rejects a build that changes the outputs of old commands.
 /// No peer knows of this build yet, so the cluster version cannot be upgraded, and a downgrade is
 /// still possible.
-async fn check_replay<S: Service>(
+async fn verify_replayed_outputs<S: Service>(
     config: &NodeConfig,
     mut loaded: LoadedNode<S>,
 ) -> Result<LoadedNode<S>, StartError> {
-    let file = outputs_file::path(&config.data_dir);
+    let file = output_hashes_file::path(&config.data_dir);
     let replay_task = tokio::task::spawn_blocking(move || {
         let reader = &loaded.directory.reader;
         let read = |job| fetch_entries(reader, job).unwrap_or_else(DiskEvent::LogFailed);
@@ -254,7 +255,7 @@ impl<S: Service> PortSettings<S> {
         // application's runtime.
         let handshakes = match config.transport {
             Some(_) => None,
-            None => Some(handshakes::shared_thread().map_err(StartError::Thread)?),
+            None => Some(handshake_thread::shared_thread().map_err(StartError::Thread)?),
         };
         let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
         let transport = self.security.transport.clone();
@@ -432,7 +433,7 @@ fn open_removal_marker<S: Service>(
     replica: &mut ReplicaOf<S>,
 ) -> Arc<MarkerFile> {
     let removed = MarkerFile::open(&config.data_dir, REMOVAL_MARKER_FILE);
-    if removed.is_set() {
+    if removed.is_flag_set() {
         replica.record_own_removal();
     }
     removed
@@ -617,7 +618,7 @@ fn start_peers<S: Service>(
     files: &WatchedFiles,
     inbox: &Inbox<S>,
 ) -> (Peers, JoinHandle<()>) {
-    let saved = read_saved(&config.data_dir);
+    let saved = read_saved_addresses(&config.data_dir);
     let current = replica.member_addresses();
     let initial = replica
         .initial_membership()
@@ -629,7 +630,7 @@ fn start_peers<S: Service>(
         &current,
         &initial,
     );
-    log_outdated_initial_members(config, &current, &book.replacements(&current));
+    log_outdated_initial_members(config, &current, &book.address_overrides(&current));
     let writer = tokio::spawn(book.persist_changes(saved, files.clone(), config.data_dir.clone()));
 
     // The seed gives each node a different backoff, so that nodes do not reconnect in lockstep.
@@ -655,7 +656,7 @@ pub enum StartError {
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     /// The node cannot listen on its address. The message names a field of [`NodeConfig`].
-    #[error("{0}; {advice}", advice = listen_advice(.0))]
+    #[error("{0}; {advice}", advice = bind_error_hint(.0))]
     Listen(BindError),
     /// The application's state type cannot decode a snapshot of its own initial state.
     #[error(transparent)]
@@ -689,7 +690,7 @@ impl From<BindError> for StartError {
 }
 
 /// Returns the hint for an error in binding the listen address.
-fn listen_advice(error: &BindError) -> &'static str {
+fn bind_error_hint(error: &BindError) -> &'static str {
     match error {
         BindError::Io { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
             "stop the program that uses this address, or choose another `listen`"

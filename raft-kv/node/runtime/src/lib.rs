@@ -40,13 +40,13 @@ pub use clients::admission::{Admission, Admitted, ObservedState, decode_client_r
 pub use clients::backup::BackupRequest;
 pub use clients::forwarding::ForwardingCheck;
 pub use clients::in_process::LocalClients;
-pub use clients::loop_requests::{
-    PendingRead, ReadCallback, ReadWaiter, StreamRequest, WorkPermit, Write, WriteWaiter,
-};
 pub use clients::metrics::RequestStart;
+pub use clients::node_loop_requests::{
+    PendingRead, ReadCallback, ReadWaiter, StreamRequest, Write, WriteCostPermit, WriteWaiter,
+};
 pub use clients::quota::Permit;
 pub use clients::responder::{
-    HeldResources, InFlight, OnSent, OutgoingResponse, Responder, ResponseSender,
+    HeldResources, InFlight, OnSentCallback, OutgoingResponse, Responder, ResponseSender,
 };
 pub use clients::response::{
     PreparedResponse, applied_response, command_response, not_applied_error, response_header,

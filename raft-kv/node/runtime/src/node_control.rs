@@ -311,12 +311,12 @@ impl<P: Protocol> NodeControl<P> {
         request: impl Future<Output = Result<T, AdminError<P::Error>>>,
     ) -> Result<T, NodeError<P::Error>> {
         let Some(_in_flight) = self.node.lifecycle.begin_command() else {
-            return Err(self.reject_command().await);
+            return Err(self.stopping_error().await);
         };
 
         match request.await {
             Ok(reply) => Ok(reply),
-            Err(error) => Err(self.fail_command(error.into()).await),
+            Err(error) => Err(self.with_exit_reason(error.into()).await),
         }
     }
 
@@ -356,14 +356,17 @@ impl<P: Protocol> NodeControl<P> {
     }
 
     /// Returns the error for a command that is not sent because the node is stopping.
-    pub(crate) async fn reject_command(&self) -> NodeError<P::Error> {
+    pub(crate) async fn stopping_error(&self) -> NodeError<P::Error> {
         let rejection = NodeError::NotApplied("the node is stopping".into());
-        self.fail_command(rejection).await
+        self.with_exit_reason(rejection).await
     }
 
     /// Finalizes the error of a failed command. If the node has stopped, its exit reason replaces
     /// the message, and the variant stays.
-    pub(crate) async fn fail_command(&self, mut error: NodeError<P::Error>) -> NodeError<P::Error> {
+    pub(crate) async fn with_exit_reason(
+        &self,
+        mut error: NodeError<P::Error>,
+    ) -> NodeError<P::Error> {
         // Yield, so that a caller that retries in a loop does not starve the other tasks.
         yield_now().await;
 

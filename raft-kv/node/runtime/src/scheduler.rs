@@ -82,7 +82,7 @@ impl Scheduler {
 
     /// Waits for a call of [`wake`](Self::wake). Never returns with a manual driver, which records
     /// the wake-ups instead.
-    pub async fn woken(&self) {
+    pub async fn wait_for_wakeup(&self) {
         match &self.driver {
             Driver::Tokio(woken) => woken.notified().await,
             Driver::Manual(_) => std::future::pending().await,
@@ -119,7 +119,7 @@ impl ManualDriver {
     }
 
     /// Returns whether the service has requested a round of the node loop since the last call.
-    pub fn take_wake(&self) -> bool {
+    pub fn take_wakeup_request(&self) -> bool {
         std::mem::take(&mut self.state().is_woken)
     }
 }

@@ -15,7 +15,9 @@ use raft_node_replica::{NodeView, NotApplied, Replica, SessionBackend};
 use tokio::time::Instant;
 
 use crate::clients::admission::{Admitted, ObservedState};
-use crate::clients::loop_requests::{PendingRead, ReadWaiter, StreamRequest, Write, WriteWaiter};
+use crate::clients::node_loop_requests::{
+    PendingRead, ReadWaiter, StreamRequest, Write, WriteWaiter,
+};
 use crate::clients::response::response_header;
 use crate::monitoring::{Gauge, StateSize};
 use crate::scheduler::Scheduler;

@@ -60,7 +60,7 @@ pub(crate) struct TableName {
     pub(crate) name: String,
 }
 
-type Verdict<T = ()> = Result<T, &'static str>;
+type AuthorizationResult<T = ()> = Result<T, &'static str>;
 
 impl Authorizer {
     /// Records whether an action uses FTS5. It is called for our internal statements too.
@@ -69,13 +69,16 @@ impl Authorizer {
             action,
             AuthAction::CreateVtable { .. }
                 | AuthAction::Pragma {
-                    pragma_name: fts5::FIRST_USE_PRAGMA,
+                    pragma_name: fts5::PRAGMA_SIGNALING_FTS5_USE,
                     ..
                 }
         );
     }
 
-    pub(crate) fn check_write(&mut self, context: &AuthContext<'_>) -> Verdict<Authorization> {
+    pub(crate) fn check_write(
+        &mut self,
+        context: &AuthContext<'_>,
+    ) -> AuthorizationResult<Authorization> {
         if self.is_migrating && is_skipped_in_migration(context.action) {
             return Ok(Authorization::Ignore);
         }
@@ -110,7 +113,7 @@ impl Authorizer {
         Ok(Authorization::Allow)
     }
 
-    fn check_temporary_object(&mut self, action: AuthAction<'_>) -> Verdict {
+    fn check_temporary_object(&mut self, action: AuthAction<'_>) -> AuthorizationResult {
         match action {
             // Detect the creation of a temporary object by its insert into the schema of `temp`.
             AuthAction::Insert { .. } if self.is_migrating => self.has_temporary_objects = true,
@@ -136,7 +139,7 @@ impl Authorizer {
 
     /// Rejects a read of a hidden FTS5 column by one of FTS5's internal statements, which
     /// [`fts5::check_hidden_columns`] does not see.
-    fn check_hidden_column_read(&self, table: &str, column: &str) -> Verdict {
+    fn check_hidden_column_read(&self, table: &str, column: &str) -> AuthorizationResult {
         let is_hidden = column == table || column == "rank";
         if is_hidden && !self.is_preparing && self.virtual_tables.iter().any(|name| name == table) {
             return Err(fts5::ONLY_IN_QUERIES_MESSAGE);
@@ -146,7 +149,7 @@ impl Authorizer {
 
     fn allows_pragma(&self, name: &str) -> bool {
         if self.is_preparing {
-            return self.is_migrating && migration::runs_pragma(name);
+            return self.is_migrating && migration::should_run_pragma(name);
         }
         // SQLite runs this pragma internally, to check the constraints of a new column.
         name == "quick_check"
@@ -155,7 +158,7 @@ impl Authorizer {
 
 /// Rejects forbidden writes by their SQL text, where the authorizer's actions do not distinguish
 /// them from allowed writes.
-pub(crate) fn check_statement_kind(sql: &str, enabled_functions: &[String]) -> Verdict {
+pub(crate) fn check_statement_kind(sql: &str, enabled_functions: &[String]) -> AuthorizationResult {
     match tokenizer::first_keyword(sql).as_str() {
         "ALTER" => {
             check_added_constraint(sql).and_then(|()| check_function_calls(sql, enabled_functions))
@@ -170,7 +173,7 @@ pub(crate) fn check_statement_kind(sql: &str, enabled_functions: &[String]) -> V
 /// Rejects an `ALTER TABLE … ADD CHECK` that calls a function which we replace. SQLite would test
 /// the existing rows with its nondeterministic built-in function. The constraints of a new column
 /// do not have this problem.
-fn check_added_constraint(alter_table: &str) -> Verdict {
+fn check_added_constraint(alter_table: &str) -> AuthorizationResult {
     let sql = alter_table.to_ascii_lowercase();
     let tokens: Vec<&str> = tokenizer::tokens(&sql).collect();
 
@@ -178,7 +181,7 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
         (tokens.windows(2)).skip_while(|pair| !matches!(pair, ["add", "check" | "constraint"]));
     let calls_replaced_function = constraint.any(|pair| match pair {
         [name, "("] => {
-            deterministic_functions::is_replaced(name.trim_matches(['"', '`', '[', ']']))
+            deterministic_functions::is_replaced_builtin(name.trim_matches(['"', '`', '[', ']']))
         }
         _ => matches!(
             pair,
@@ -197,7 +200,7 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
 
 /// Checks the function calls in the text of an `ALTER TABLE`. SQLite does not pass the functions of
 /// a new column to the authorizer, but a later restore would check them.
-fn check_function_calls(alter_table: &str, enabled_functions: &[String]) -> Verdict {
+fn check_function_calls(alter_table: &str, enabled_functions: &[String]) -> AuthorizationResult {
     let sql = alter_table.to_ascii_lowercase();
     let tokens: Vec<&str> = tokenizer::tokens(&sql).collect();
 
@@ -211,7 +214,7 @@ fn check_function_calls(alter_table: &str, enabled_functions: &[String]) -> Verd
     Ok(())
 }
 
-fn check_function(name: &str, enabled_functions: &[String]) -> Verdict {
+fn check_function(name: &str, enabled_functions: &[String]) -> AuthorizationResult {
     if math_functions::is_inexact(name)
         && !enabled_functions.iter().any(|function| function == name)
     {
@@ -233,13 +236,16 @@ fn check_function(name: &str, enabled_functions: &[String]) -> Verdict {
 fn is_skipped_in_migration(action: AuthAction<'_>) -> bool {
     match action {
         AuthAction::Transaction { operation } => operation != TransactionOperation::Rollback,
-        AuthAction::Pragma { pragma_name, .. } => migration::skips_pragma(pragma_name),
+        AuthAction::Pragma { pragma_name, .. } => migration::should_skip_pragma(pragma_name),
         AuthAction::Analyze { .. } => true,
         _ => false,
     }
 }
 
-fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<SchemaChange> {
+fn check_schema_change(
+    action: AuthAction<'_>,
+    database: &str,
+) -> AuthorizationResult<SchemaChange> {
     let table = |database: &str, name: &str| TableName {
         database: database.to_owned(),
         name: name.to_owned(),
@@ -281,7 +287,7 @@ fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<Schema
     }
 }
 
-pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
+pub(crate) fn check_read(action: AuthAction<'_>) -> AuthorizationResult {
     match action {
         // Reject reads of node-local tables. The name may arrive in the letter case that the query
         // uses.

@@ -34,7 +34,7 @@ pub(crate) const PURE_FUNCTION_FLAGS: FunctionFlags = FunctionFlags::SQLITE_UTF8
     .union(FunctionFlags::SQLITE_INNOCUOUS);
 
 /// The number of different calls with `'now'` whose results are cached within a command.
-const CACHED_CALLS_MAX: usize = 8;
+const CACHED_TIME_CALLS_MAX: usize = 8;
 
 /// The functions that fail in a write, with their numbers of arguments. They describe one node, or
 /// reach outside the database.
@@ -90,7 +90,7 @@ const TIME_FUNCTIONS: [TimeFunction; 10] = [
 /// The deterministic replacements for SQLite's time and random functions, on one connection.
 #[derive(Clone)]
 pub(crate) struct DeterministicFunctions {
-    inputs: Arc<Mutex<CommandInputs>>,
+    lock_command_inputs: Arc<Mutex<CommandInputs>>,
     guard: SqlGuard,
 }
 
@@ -114,39 +114,44 @@ struct CachedTimeCall {
 impl DeterministicFunctions {
     pub(crate) fn install(connection: &Connection, guard: &SqlGuard) -> rusqlite::Result<Self> {
         let functions = Self {
-            inputs: Arc::default(),
+            lock_command_inputs: Arc::default(),
             guard: guard.clone(),
         };
 
-        functions.define(connection, "random", 0, |this, _| Ok(this.random()))?;
-        functions.define(connection, "randomblob", 1, Self::random_blob)?;
+        functions.define_sql_function(connection, "random", 0, |this, _| Ok(this.random()))?;
+        functions.define_sql_function(connection, "randomblob", 1, Self::random_blob)?;
         for function in TIME_FUNCTIONS {
             let call = move |this: &Self, context: &Context<'_>| {
                 this.call_time_function(function, context)
             };
-            functions.define(connection, function.name, function.argument_count, call)?;
+            functions.define_sql_function(
+                connection,
+                function.name,
+                function.argument_count,
+                call,
+            )?;
         }
         for (name, arguments) in FORBIDDEN_FUNCTIONS {
-            functions.define(connection, name, arguments, move |this, _| {
+            functions.define_sql_function(connection, name, arguments, move |this, _| {
                 Err(this.reject(format!(
                     "{name}() is not allowed in a write, because it depends on the node"
                 )))
             })?;
         }
 
-        math_functions::install_exact(connection)?;
+        math_functions::install_exact_functions(connection)?;
         Ok(functions)
     }
 
     pub(crate) fn begin_command(&self, command: &Command) {
-        *self.inputs() = CommandInputs {
+        *self.lock_command_inputs() = CommandInputs {
             now_ms: command.now_ms,
             seed: command.seed,
             ..CommandInputs::default()
         };
     }
 
-    fn define(
+    fn define_sql_function(
         &self,
         connection: &Connection,
         name: &'static str,
@@ -163,7 +168,7 @@ impl DeterministicFunctions {
 
     fn random(&self) -> Value {
         let mut bytes = [0; 8];
-        self.inputs().fill_random(&mut bytes);
+        self.lock_command_inputs().fill_random(&mut bytes);
         // Like SQLite, avoid `i64::MIN`, for which `abs()` fails.
         Value::Integer(i64::from_le_bytes(bytes).max(-i64::MAX))
     }
@@ -185,7 +190,7 @@ impl DeterministicFunctions {
         self.guard
             .charge_steps(2 * length as u64 / BYTES_PER_STEP)?;
         let mut bytes = vec![0; length];
-        self.inputs().fill_random(&mut bytes);
+        self.lock_command_inputs().fill_random(&mut bytes);
         Ok(Value::Blob(bytes.into()))
     }
 
@@ -204,7 +209,12 @@ impl DeterministicFunctions {
                 && cached_arguments.len() == context.len()
                 && cached_arguments.all(|(index, value)| value.as_sql() == context.get_raw(index))
         };
-        if let Some(call) = self.inputs().cached_calls.iter().find(is_same_call) {
+        if let Some(call) = self
+            .lock_command_inputs()
+            .cached_calls
+            .iter()
+            .find(is_same_call)
+        {
             return Ok(call.result.clone());
         }
 
@@ -246,19 +256,19 @@ impl DeterministicFunctions {
         let result = evaluate_scalar(&sql, params_from_iter(arguments))?;
 
         if uses_now {
-            let calls = &mut self.inputs().cached_calls;
+            let calls = &mut self.lock_command_inputs().cached_calls;
             calls.push_front(CachedTimeCall {
                 name: function.name,
                 arguments: given_arguments().collect(),
                 result: result.clone(),
             });
-            calls.truncate(CACHED_CALLS_MAX);
+            calls.truncate(CACHED_TIME_CALLS_MAX);
         }
         Ok(result)
     }
 
     fn now(&self) -> rusqlite::Result<Value> {
-        let seconds = self.inputs().now_ms as f64 / 1000.0;
+        let seconds = self.lock_command_inputs().now_ms as f64 / 1000.0;
         evaluate_scalar("SELECT datetime(?, 'unixepoch', 'subsec')", [seconds])
     }
 
@@ -267,8 +277,10 @@ impl DeterministicFunctions {
         error_with_code(ffi::SQLITE_ERROR)
     }
 
-    fn inputs(&self) -> MutexGuard<'_, CommandInputs> {
-        self.inputs.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_command_inputs(&self) -> MutexGuard<'_, CommandInputs> {
+        self.lock_command_inputs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -311,7 +323,7 @@ impl TimeFunction {
 
 /// Whether writes replace the built-in function of this name, because its result may differ between
 /// nodes.
-pub(crate) fn is_replaced(name: &str) -> bool {
+pub(crate) fn is_replaced_builtin(name: &str) -> bool {
     matches!(name, "random" | "randomblob")
         || TIME_FUNCTIONS.iter().any(|function| function.name == name)
         || FORBIDDEN_FUNCTIONS

@@ -61,7 +61,7 @@ pub enum Error {
         "migration {number} needs the same version of SQLite on all members, but this node has {}, \
          and {}; upgrade all members first, and add the migration afterwards",
         rusqlite::version(),
-        crate::release_compat::describe_releases(members)
+        crate::member_compatibility::describe_releases(members)
     )]
     MixedVersions {
         /// The position of the migration in the list, from 1.

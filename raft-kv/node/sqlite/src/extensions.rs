@@ -17,7 +17,7 @@ use rusqlite::types::Value;
 
 use crate::command::ExtensionName;
 use crate::deterministic_functions::PURE_FUNCTION_FLAGS;
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::{math_functions, schema};
 
 /// User-defined SQL functions and collations, for [`start_with`](crate::Sqlite::start_with).
@@ -93,7 +93,7 @@ impl Extensions {
                             .map_err(|error| error.to_string())
                     };
                     let result = panics
-                        .catch(&name, call)
+                        .catch_panic(&name, call)
                         .unwrap_or_else(|| Err("it panicked".into()));
                     result.map_err(|reason| {
                         let reason = format!("{}(): {}", name.name, reason.replace('\0', " "));
@@ -119,7 +119,7 @@ impl Extensions {
             let name = key.clone();
             connection.create_collation(&*key.name, move |one, other| {
                 panics
-                    .catch(&name, || compare(one, other))
+                    .catch_panic(&name, || compare(one, other))
                     .unwrap_or(Ordering::Equal)
             })
         })
@@ -141,8 +141,8 @@ impl Extensions {
     /// Installs the math functions and all extensions on a connection other than the writer's,
     /// because the schema may need them.
     pub(crate) fn install(&self, connection: &Connection) -> rusqlite::Result<PanicTracker> {
-        math_functions::install_exact(connection)?;
-        math_functions::install_inexact(connection)?;
+        math_functions::install_exact_functions(connection)?;
+        math_functions::install_inexact_functions(connection)?;
 
         let panics = PanicTracker::default();
         for install in self.0.values() {
@@ -167,7 +167,7 @@ impl PanicTracker {
         }
     }
 
-    fn catch<T>(&self, name: &ExtensionName, call: impl FnOnce() -> T) -> Option<T> {
+    fn catch_panic<T>(&self, name: &ExtensionName, call: impl FnOnce() -> T) -> Option<T> {
         // Skip calls after a panic. A sort continues, and would print the panic for each row.
         if self.0.get().is_some() {
             return None;
@@ -199,7 +199,7 @@ impl EnabledExtensions {
         available.install(&Connection::open_in_memory()?)?;
         // Disable the inexact math functions only after the schema is loaded, because an index may
         // use the application's own `pow`.
-        math_functions::reject_inexact(writer)?;
+        math_functions::disable_inexact_functions(writer)?;
 
         Ok(Self {
             available: available.clone(),
@@ -237,7 +237,7 @@ impl EnabledExtensions {
             }
         }
 
-        math_functions::reject_inexact(writer)?;
+        math_functions::disable_inexact_functions(writer)?;
         for name in &enabled {
             let Some(install) = self.available.0.get(name) else {
                 let reason = format!(

@@ -2,7 +2,7 @@
 //!
 //! FTS5 keeps an object for each table, with terms that it has not written yet, with caches, and
 //! with statements whose steps add up from one run to the next. So a command that has used FTS5
-//! ends with a [flush](BEGIN_FLUSH), and the writer reloads the schema, which makes new objects. The
+//! ends with a [flush](BEGIN_FLUSH_SQL), and the writer reloads the schema, which makes new objects. The
 //! index in the shadow tables is then equal byte for byte, and a scan reads it like other tables.
 //!
 //! The two hidden columns of an FTS5 table still differ between nodes. One has the name of the
@@ -15,17 +15,17 @@ use rusqlite::Connection;
 use rusqlite::hooks::AuthAction;
 
 use crate::command::Rejection;
-use crate::content_scan::quote_identifier;
-use crate::failure::ExecutionError;
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::ExecutionError;
 use crate::tokenizer::from_first_keyword;
 
 /// The statement that flushes FTS5, which writes its pending terms at each savepoint.
-pub(crate) const BEGIN_FLUSH: &str = "SAVEPOINT raft_sqlite_flush";
-pub(crate) const END_FLUSH: &str = "RELEASE raft_sqlite_flush";
+pub(crate) const BEGIN_FLUSH_SQL: &str = "SAVEPOINT raft_sqlite_flush";
+pub(crate) const END_FLUSH_SQL: &str = "RELEASE raft_sqlite_flush";
 
 /// The pragma that reveals a use of FTS5: each table object prepares it before its first read or
 /// write.
-pub(crate) const FIRST_USE_PRAGMA: &str = "data_version";
+pub(crate) const PRAGMA_SIGNALING_FTS5_USE: &str = "data_version";
 
 pub(crate) const ONLY_IN_QUERIES_MESSAGE: &str = "a write may search with MATCH, but only queries may use \
     rank, bm25(), highlight(), snippet(), fts5vocab or the value of the column that is named like \
@@ -39,7 +39,7 @@ pub(crate) fn is_internal_pragma(action: AuthAction<'_>) -> bool {
     matches!(
         action,
         AuthAction::Pragma {
-            pragma_name: FIRST_USE_PRAGMA | "encoding",
+            pragma_name: PRAGMA_SIGNALING_FTS5_USE | "encoding",
             pragma_value: None
         }
     )

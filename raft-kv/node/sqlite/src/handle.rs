@@ -16,12 +16,12 @@ use tokio::sync::watch;
 
 use crate::command::{Command, CommandOutput, Operation, decode, encode};
 use crate::engine::Engine;
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::import_export::{Exported, export_cluster};
 use crate::params::evaluate_scalar;
 use crate::reader::{Reader, RequestLimits, query_rows};
 use crate::{
-    Error, Executed, Extensions, Params, Statement, migration, quota, release_compat, schema,
+    Error, Executed, Extensions, Params, Statement, member_compatibility, migration, quota, schema,
 };
 
 /// The default step limit of a request. This many steps take a few seconds.
@@ -30,7 +30,7 @@ const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 /// How long `migrate` waits for a divergence check, after it has found mixed SQLite versions.
 const DIVERGENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between attempts to enable the extensions.
-const ENABLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const EXTENSION_ENABLE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
 /// which stops when the last one is dropped.
@@ -100,8 +100,8 @@ impl Sqlite {
         config: NodeConfig,
         extensions: Extensions,
     ) -> Result<Self, StartError> {
-        let release = release_compat::node_release(rusqlite::version(), &extensions);
-        let validate = release_compat::command_validator(rusqlite::version(), &extensions);
+        let release = member_compatibility::node_release(rusqlite::version(), &extensions);
+        let validate = member_compatibility::command_validator(rusqlite::version(), &extensions);
         let engine_extensions = extensions.clone();
         let open = move |dir: &Path| Engine::open_with(dir, &engine_extensions);
 
@@ -213,7 +213,7 @@ impl Sqlite {
         let mut executed = self.transaction([Statement::new(sql, params)]).await?;
         executed
             .pop()
-            .ok_or_else(|| unreadable_output("empty".into()))
+            .ok_or_else(|| undecodable_output_error("empty".into()))
     }
 
     /// Runs all of the statements or none, and returns the result of each. No other write comes
@@ -265,7 +265,7 @@ impl Sqlite {
                     return Err(Error::Sql(format!(
                         "{reason}; new functions and collations are enabled only when all members \
                          have the same, but {}",
-                        release_compat::describe_releases(&mismatched_members)
+                        member_compatibility::describe_releases(&mismatched_members)
                     )));
                 }
                 result => result?,
@@ -276,7 +276,7 @@ impl Sqlite {
 
     async fn check_sqlite_versions(&self, number: u32) -> Result<(), Error> {
         let checked =
-            release_compat::check_same_sqlite_version(number, &self.node.releases().await?);
+            member_compatibility::check_same_sqlite_version(number, &self.node.releases().await?);
         if checked.is_err() {
             // With mixed versions, earlier writes may have diverged, so start a divergence check.
             // Its result is ignored, because the members report divergence themselves, even after
@@ -297,7 +297,7 @@ impl Sqlite {
             return Ok(BTreeMap::new());
         }
 
-        let mismatched_members = release_compat::members_with_other_extensions(
+        let mismatched_members = member_compatibility::members_with_other_extensions(
             &self.extensions,
             &self.node.releases().await?,
         );
@@ -322,7 +322,8 @@ impl Sqlite {
             .node
             .propose_for(version, encode(&command).into())
             .await?;
-        let statement_results = decode::<CommandOutput>(&output).map_err(unreadable_output)??;
+        let statement_results =
+            decode::<CommandOutput>(&output).map_err(undecodable_output_error)??;
         Ok(statement_results.into_iter().map(Executed::new).collect())
     }
 }
@@ -485,7 +486,7 @@ impl Sqlite {
             match self.enable_extensions().await {
                 Err(Error::Node(NodeError::Stopped(exit))) => return Err(exit),
                 Err(Error::Node(NodeError::NotApplied(_) | NodeError::Unknown(_))) => {
-                    tokio::time::sleep(ENABLE_RETRY_INTERVAL).await;
+                    tokio::time::sleep(EXTENSION_ENABLE_RETRY_DELAY).await;
                 }
                 // Ignore any other error, such as a full disk, so that the application can still
                 // read.
@@ -555,7 +556,7 @@ fn random_seed() -> rusqlite::Result<[u8; 16]> {
     Ok(FromSql::column_result(seed.as_sql())?)
 }
 
-fn unreadable_output(reason: String) -> Error {
+fn undecodable_output_error(reason: String) -> Error {
     NodeError::Unknown(format!("the write was applied, but its output is {reason}")).into()
 }
 

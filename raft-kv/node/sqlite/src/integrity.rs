@@ -7,13 +7,13 @@
 use raft_node::database::Fault;
 use rusqlite::{Connection, ffi};
 
-use crate::content_scan::quote_identifier;
-use crate::failure::{Failure, as_rejection};
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::{Failure, as_rejection};
 use crate::schema;
 use crate::tokenizer::tokens;
 
 /// The prefix of `integrity_check`'s findings about pages and b-trees, which it checks first.
-const BTREE_FINDING_PREFIX: &str = "*** in database";
+const BTREE_ERROR_PREFIX: &str = "*** in database";
 
 /// Checks the integrity of the whole database. Returns the tables that are inconsistent in a way
 /// that SQL can cause. This invalidates the prepared statements of the connection.
@@ -43,7 +43,7 @@ pub(crate) fn rule_out_disk_corruption(
     for table in schema::virtual_tables(connection)? {
         if !may_be_inconsistent_fts5_table(connection, &table)?
             && let Some(finding) =
-                integrity_findings(connection, &quote_identifier(&table))?.first()
+                integrity_check_errors(connection, &quote_identifier(&table))?.first()
         {
             return Err(corruption_failure(finding));
         }
@@ -70,10 +70,10 @@ pub(crate) fn inconsistent_index_message(failure: &Failure) -> String {
 }
 
 fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> {
-    let Some(first) = integrity_findings(connection, "1")?.pop() else {
+    let Some(first) = integrity_check_errors(connection, "1")?.pop() else {
         return Ok(Vec::new());
     };
-    if first.starts_with(BTREE_FINDING_PREFIX) {
+    if first.starts_with(BTREE_ERROR_PREFIX) {
         return Err(corruption_failure(&first));
     }
 
@@ -82,9 +82,9 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
 
     let mut inconsistent = Vec::new();
     for table in tables {
-        let findings = integrity_findings(connection, &quote_identifier(&table))?;
+        let findings = integrity_check_errors(connection, &quote_identifier(&table))?;
         for finding in &findings {
-            if !can_sql_cause_finding(connection, &table, finding)? {
+            if !can_sql_cause_integrity_error(connection, &table, finding)? {
                 return Err(corruption_failure(finding));
             }
         }
@@ -102,7 +102,7 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
 
 /// Returns the findings of `PRAGMA integrity_check`. `argument` is a table name, or the maximum
 /// number of findings for all tables.
-fn integrity_findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
+fn integrity_check_errors(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
     let mut findings = Vec::new();
     let mut collect = || -> rusqlite::Result<()> {
         let mut check = connection.prepare(&format!("PRAGMA main.integrity_check({argument})"))?;
@@ -128,7 +128,7 @@ pub(crate) fn is_virtual_table_corruption(error: &rusqlite::Error) -> bool {
     error.sqlite_extended_error_code() == Some(ffi::SQLITE_CORRUPT_VTAB)
 }
 
-fn can_sql_cause_finding(
+fn can_sql_cause_integrity_error(
     connection: &Connection,
     table: &str,
     finding: &str,
@@ -149,7 +149,7 @@ fn can_sql_cause_finding(
     for index in indexes.query_map([table], |row| <(String, bool)>::try_from(row))? {
         let (name, is_computed) = index?;
         if finding.ends_with(&format!(" index {name}")) {
-            return Ok(is_computed || may_deletion_change_own_table(connection, table)?);
+            return Ok(is_computed || may_delete_cascade_to_own_table(connection, table)?);
         }
         has_expressions |= is_computed;
     }
@@ -158,7 +158,7 @@ fn can_sql_cause_finding(
 
 /// Whether the actions of foreign keys lead from a deleted row back to its table, or to a trigger.
 /// They can then change the row that `UPDATE OR REPLACE` is writing, which SQLite does not expect.
-fn may_deletion_change_own_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+fn may_delete_cascade_to_own_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     let select = "
         WITH RECURSIVE
             actions (parent, child) AS MATERIALIZED (

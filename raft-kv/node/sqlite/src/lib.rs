@@ -35,8 +35,8 @@ mod error;
 mod extensions;
 mod handle;
 mod import_export;
+mod member_compatibility;
 mod params;
-mod release_compat;
 mod statement;
 
 // The format of commands in the Raft log.
@@ -44,10 +44,10 @@ mod command;
 
 // The state machine: how each node applies commands to its SQLite file, and reads the file.
 mod authorizer;
-mod content_scan;
 mod deterministic_functions;
+mod divergence_scan;
 mod engine;
-mod failure;
+mod error_classification;
 mod fts5;
 mod math_functions;
 mod migration;

@@ -16,7 +16,7 @@ use crate::rusqlite_compat::to_parameter;
 
 type MathFunction<const ARGUMENTS: usize> = (&'static str, fn([f64; ARGUMENTS]) -> f64);
 
-const INEXACT_UNARY: [MathFunction<1>; 17] = [
+const INEXACT_UNARY_FUNCTIONS: [MathFunction<1>; 17] = [
     ("acos", |[x]| x.acos()),
     ("acosh", |[x]| x.acosh()),
     ("asin", |[x]| x.asin()),
@@ -35,7 +35,7 @@ const INEXACT_UNARY: [MathFunction<1>; 17] = [
     ("log10", |[x]| positive_or_nan(x).log10()),
     ("log2", |[x]| positive_or_nan(x).log2()),
 ];
-const INEXACT_BINARY: [MathFunction<2>; 4] = [
+const INEXACT_BINARY_FUNCTIONS: [MathFunction<2>; 4] = [
     ("atan2", |[y, x]| y.atan2(x)),
     ("log", |[base, x]| {
         positive_or_nan(x).ln() / positive_or_nan(base.ln())
@@ -54,15 +54,15 @@ pub(crate) fn is_inexact(name: &str) -> bool {
 
 /// The names of the inexact functions, each with its number of arguments.
 fn inexact_functions() -> impl Iterator<Item = (&'static str, i32)> {
-    let unary = INEXACT_UNARY.iter().map(|(name, _)| (*name, 1));
-    unary.chain(INEXACT_BINARY.iter().map(|(name, _)| (*name, 2)))
+    let unary = INEXACT_UNARY_FUNCTIONS.iter().map(|(name, _)| (*name, 1));
+    unary.chain(INEXACT_BINARY_FUNCTIONS.iter().map(|(name, _)| (*name, 2)))
 }
 
-pub(crate) fn install_inexact(connection: &Connection) -> Result<()> {
-    for (name, compute) in INEXACT_UNARY {
+pub(crate) fn install_inexact_functions(connection: &Connection) -> Result<()> {
+    for (name, compute) in INEXACT_UNARY_FUNCTIONS {
         define_function(connection, name, compute)?;
     }
-    for (name, compute) in INEXACT_BINARY {
+    for (name, compute) in INEXACT_BINARY_FUNCTIONS {
         define_function(connection, name, compute)?;
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(crate) fn install_inexact(connection: &Connection) -> Result<()> {
 
 /// Replaces the inexact functions with stubs that fail. This catches the calls that the authorizer
 /// does not see, such as in a column default.
-pub(crate) fn reject_inexact(connection: &Connection) -> Result<()> {
+pub(crate) fn disable_inexact_functions(connection: &Connection) -> Result<()> {
     for (name, arguments) in inexact_functions() {
         connection.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, |_| {
             Err::<f64, _>(rusqlite::Error::UserFunctionError(
@@ -81,7 +81,7 @@ pub(crate) fn reject_inexact(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn install_exact(connection: &Connection) -> Result<()> {
+pub(crate) fn install_exact_functions(connection: &Connection) -> Result<()> {
     define_rounding(connection, "ceil", f64::ceil)?;
     define_rounding(connection, "ceiling", f64::ceil)?;
     define_rounding(connection, "floor", f64::floor)?;

@@ -5,8 +5,8 @@ use raft_node::database::Fault;
 use rusqlite::Connection;
 
 use crate::command::Rejection;
-use crate::content_scan::quote_identifier;
-use crate::failure::Failure;
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::Failure;
 use crate::sql_guard;
 use crate::tokenizer::{first_keyword, tokens};
 
@@ -47,7 +47,7 @@ pub(crate) fn check_reserved_names(script: &str) -> Result<(), Rejection> {
     tokens(script).try_for_each(sql_guard::check_reserved_names)
 }
 
-pub(crate) fn runs_pragma(name: &str) -> bool {
+pub(crate) fn should_run_pragma(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     matches!(
         name.as_str(),
@@ -55,7 +55,7 @@ pub(crate) fn runs_pragma(name: &str) -> bool {
     )
 }
 
-pub(crate) fn skips_pragma(name: &str) -> bool {
+pub(crate) fn should_skip_pragma(name: &str) -> bool {
     SKIPPED_PRAGMAS
         .iter()
         .any(|pragma| pragma.eq_ignore_ascii_case(name))
@@ -63,7 +63,7 @@ pub(crate) fn skips_pragma(name: &str) -> bool {
 
 /// Whether a migration skips this statement. A migration is one transaction anyway, and `ANALYZE`
 /// and `VACUUM` change no content.
-pub(crate) fn skips_statement(statement: &str) -> bool {
+pub(crate) fn should_skip_statement(statement: &str) -> bool {
     match first_keyword(statement).as_str() {
         "BEGIN" | "COMMIT" | "END" | "ANALYZE" => true,
         "VACUUM" => !tokens(statement).any(|token| token.eq_ignore_ascii_case("INTO")),

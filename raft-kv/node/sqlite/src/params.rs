@@ -62,11 +62,15 @@ impl Params {
         if self.names.is_empty() {
             return Ok(values);
         }
-        order_by_name(self.names, values, sql).map_err(Error::Sql)
+        order_by_placeholders(self.names, values, sql).map_err(Error::Sql)
     }
 }
 
-fn order_by_name(names: Vec<String>, values: Vec<Value>, sql: &str) -> Result<Vec<Value>, String> {
+fn order_by_placeholders(
+    names: Vec<String>,
+    values: Vec<Value>,
+    sql: &str,
+) -> Result<Vec<Value>, String> {
     let count = values.len();
     let mut unused_params: BTreeMap<String, Value> = names.into_iter().zip(values).collect();
     if unused_params.len() != count {

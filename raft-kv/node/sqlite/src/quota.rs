@@ -14,17 +14,17 @@ use std::path::Path;
 use rusqlite::{Connection, Result};
 
 use crate::command::{Command, Operation, Rejection};
-use crate::failure::ExecutionError;
+use crate::error_classification::ExecutionError;
 use crate::tokenizer::{first_keyword, tokens};
 use crate::wal::PAGE_BYTES;
 
 /// The highest `max_page_count` that SQLite accepts.
 const PAGES_MAX: u64 = 0xffff_fffe;
 /// The number of the lock-byte page, in which SQLite never stores data.
-const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES + 1;
+const LOCK_BYTE_PAGE_NUMBER: u64 = (1 << 30) / PAGE_BYTES + 1;
 /// Twice the size of SQLite's page cache. If a statement adds this many pages, some of them spill
 /// to the WAL.
-const SPILL_PAGES: u64 = 1024;
+const CACHE_SPILL_PAGES: u64 = 1024;
 /// A deletion may exceed the quota by `1 / DELETION_RESERVE_DIVISOR`, because FTS5 and triggers
 /// write during a deletion.
 const DELETION_RESERVE_DIVISOR: u64 = 8;
@@ -70,7 +70,11 @@ struct PageLimits {
 impl Quota {
     /// Sets the quota for the next command. Uses SQLite's cheap file size limit if the whole file
     /// fits in the quota.
-    pub(crate) fn enforce_for(&mut self, connection: &Connection, command: &Command) -> Result<()> {
+    pub(crate) fn set_for_command(
+        &mut self,
+        connection: &Connection,
+        command: &Command,
+    ) -> Result<()> {
         let pages = quota_pages(command);
         if self.mode == QuotaMode::FilePages(pages)
             || set_max_page_count(connection, pages)? == pages
@@ -78,24 +82,26 @@ impl Quota {
             self.mode = QuotaMode::FilePages(pages);
             return Ok(());
         }
-        self.enforce_exactly_for(connection, command)
+        self.set_exact_for_command(connection, command)
     }
 
     /// Sets the quota for the next command by counting the pages of content. Content that already
     /// exceeds the quota may keep its size.
-    pub(crate) fn enforce_exactly_for(
+    pub(crate) fn set_exact_for_command(
         &mut self,
         connection: &Connection,
         command: &Command,
     ) -> Result<()> {
         let mut content_pages_max = quota_pages(command).max(self.content_pages(connection)?);
-        if only_deletes(command) {
-            content_pages_max += SPILL_PAGES.max(content_pages_max / DELETION_RESERVE_DIVISOR);
+        if is_delete_only(command) {
+            content_pages_max +=
+                CACHE_SPILL_PAGES.max(content_pages_max / DELETION_RESERVE_DIVISOR);
         }
 
-        let pages_with_slack = content_pages_max + self.internal_pages(connection)? + SPILL_PAGES;
+        let pages_with_slack =
+            content_pages_max + self.internal_pages(connection)? + CACHE_SPILL_PAGES;
         let file_pages =
-            pages_with_slack.max(query_count(connection, "PRAGMA page_count")?) + SPILL_PAGES;
+            pages_with_slack.max(query_count(connection, "PRAGMA page_count")?) + CACHE_SPILL_PAGES;
         self.mode = QuotaMode::ContentPages(PageLimits {
             quota_bytes: command.quota_bytes,
             content_pages_max,
@@ -132,7 +138,7 @@ impl Quota {
     pub(crate) fn rejection_for_disk_full(&self, highest_page: u64) -> Option<Rejection> {
         match self.mode {
             QuotaMode::ContentPages(limits)
-                if highest_page > limits.file_pages_max - SPILL_PAGES =>
+                if highest_page > limits.file_pages_max - CACHE_SPILL_PAGES =>
             {
                 Some(limits.rejection())
             }
@@ -142,8 +148,8 @@ impl Quota {
 
     fn content_pages(&self, connection: &Connection) -> Result<u64> {
         let file_pages = query_count(connection, "PRAGMA page_count")?;
-        let unused_pages =
-            query_count(connection, "PRAGMA freelist_count")? + u64::from(file_pages >= LOCK_PAGE);
+        let unused_pages = query_count(connection, "PRAGMA freelist_count")?
+            + u64::from(file_pages >= LOCK_BYTE_PAGE_NUMBER);
         Ok(file_pages.saturating_sub(unused_pages + self.internal_pages(connection)?))
     }
 
@@ -175,7 +181,7 @@ fn quota_pages(command: &Command) -> u64 {
     (command.quota_bytes / PAGE_BYTES).clamp(1, PAGES_MAX)
 }
 
-fn only_deletes(command: &Command) -> bool {
+fn is_delete_only(command: &Command) -> bool {
     let Operation::Transaction(statements) = &command.operation else {
         return false;
     };

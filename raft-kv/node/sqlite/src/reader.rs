@@ -10,8 +10,8 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, Row, ffi};
 
 use crate::command::{BoundStatement, encoded_bytes_max};
+use crate::error_classification::{Failure, as_rejection};
 use crate::extensions::PanicTracker;
-use crate::failure::{Failure, as_rejection};
 use crate::sql_guard::{ConnectionRole, SqlGuard};
 use crate::writer::bind_and_query;
 use crate::{Error, Extensions, integrity, large_stack};

@@ -1,9 +1,9 @@
 //! The internal `raft_sqlite_*` tables, the statements that use them, and queries about the
 //! application's schema.
 //!
-//! Each cached internal statement contains [`INTERNAL_PREFIX`], which no write of the application
-//! may contain. Otherwise, the application could take such a statement from the cache, and so
-//! bypass the authorizer.
+//! Each cached internal statement contains [`INTERNAL_TABLE_PREFIX`], which no write of the
+//! application may contain. Otherwise, the application could take such a statement from the cache,
+//! and so bypass the authorizer.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
 
 use crate::command::ExtensionName;
 
-pub(crate) const INTERNAL_PREFIX: &str = "raft_sqlite_";
+pub(crate) const INTERNAL_TABLE_PREFIX: &str = "raft_sqlite_";
 pub(crate) const MIGRATIONS_TABLE: &str = "raft_sqlite_migrations";
 /// The internal tables that are part of the replicated content, and so are equal on all nodes.
 const REPLICATED_INTERNAL_TABLES: [&str; 2] = ["raft_sqlite_extensions", MIGRATIONS_TABLE];
@@ -43,12 +43,13 @@ pub(crate) fn create_internal_tables(connection: &Connection) -> Result<()> {
 /// Whether a table is internal, and not part of the replicated content.
 pub(crate) fn is_node_local_table(table: &str) -> bool {
     let table = table.to_ascii_lowercase();
-    table.starts_with(INTERNAL_PREFIX) && !REPLICATED_INTERNAL_TABLES.contains(&table.as_str())
+    table.starts_with(INTERNAL_TABLE_PREFIX)
+        && !REPLICATED_INTERNAL_TABLES.contains(&table.as_str())
 }
 
-pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
+pub(crate) fn run_cached_internal_sql(connection: &Connection, sql: &str) -> Result<()> {
     debug_assert!(
-        sql.contains(INTERNAL_PREFIX),
+        sql.contains(INTERNAL_TABLE_PREFIX),
         "the application could run {sql}"
     );
     connection.prepare_cached(sql)?.execute([])?;
@@ -58,7 +59,7 @@ pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
 // The node's metadata records. Their keys are less than 2⁶³. The transaction stamp of
 // `wal_consistency` has the key -1.
 
-pub(crate) fn load_records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
+pub(crate) fn load_metadata_records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
     let mut select =
         connection.prepare("SELECT key, value FROM raft_sqlite_records WHERE key >= 0")?;
     let records = select.query_map([], |row| {
@@ -67,7 +68,7 @@ pub(crate) fn load_records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)
     records.collect()
 }
 
-pub(crate) fn store_records(connection: &Connection, records: Vec<Record>) -> Result<()> {
+pub(crate) fn store_metadata_records(connection: &Connection, records: Vec<Record>) -> Result<()> {
     let mut replace =
         connection.prepare_cached("REPLACE INTO raft_sqlite_records VALUES (?, ?)")?;
     let mut delete = connection.prepare_cached("DELETE FROM raft_sqlite_records WHERE key = ?")?;
@@ -137,13 +138,13 @@ pub(crate) fn add_extensions(
 // for them.
 
 /// Sets `last_insert_rowid()` and `changes()` to 0. This writes no page, because the row exists.
-pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
-    run_cached(connection, "REPLACE INTO raft_sqlite_zero VALUES (0)")?;
-    run_cached(connection, "DELETE FROM raft_sqlite_zero WHERE id = 1")
+pub(crate) fn reset_changes_and_last_rowid(connection: &Connection) -> Result<()> {
+    run_cached_internal_sql(connection, "REPLACE INTO raft_sqlite_zero VALUES (0)")?;
+    run_cached_internal_sql(connection, "DELETE FROM raft_sqlite_zero WHERE id = 1")
 }
 
 /// Sets `changes()`, by replacing a row that many times. `last_insert_rowid()` is unchanged.
-pub(crate) fn set_changes(connection: &Connection, changes: u64) -> Result<()> {
+pub(crate) fn set_changed_row_count(connection: &Connection, changes: u64) -> Result<()> {
     if connection.changes() == changes {
         return Ok(());
     }
@@ -161,19 +162,19 @@ pub(crate) fn set_changes(connection: &Connection, changes: u64) -> Result<()> {
 ///
 /// SQLite counts such violations. Only while there are any does it search for the children of a new
 /// parent. So this inserts parents, and looks whether SQLite has searched.
-pub(crate) fn has_deferred_violation(connection: &Connection) -> Result<bool> {
+pub(crate) fn has_deferred_fk_violation(connection: &Connection) -> Result<bool> {
     let insert = "INSERT INTO raft_sqlite_probe (id) VALUES (1), (2), (3)";
     let mut insert = connection.prepare_cached(insert)?;
     insert.execute([])?;
     let has_searched = insert.reset_status(StatementStatus::FullscanStep) > 0;
 
-    run_cached(connection, "DELETE FROM raft_sqlite_probe")?;
+    run_cached_internal_sql(connection, "DELETE FROM raft_sqlite_probe")?;
     Ok(has_searched)
 }
 
 // Queries about the application's tables.
 
-pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
+pub(crate) fn may_have_deferred_foreign_keys(connection: &Connection) -> Result<bool> {
     let select = "SELECT 1 FROM sqlite_schema
                   WHERE type = 'table' AND sql LIKE '%deferred%' AND name != 'raft_sqlite_probe'";
     connection.prepare(select)?.exists([])

@@ -14,8 +14,8 @@ use rusqlite::{Connection, ErrorCode};
 use crate::authorizer::{Authorizer, SchemaChange, check_read};
 use crate::command::Rejection;
 use crate::deterministic_functions::error_with_code;
-use crate::failure::truncate_message;
-use crate::schema::INTERNAL_PREFIX;
+use crate::error_classification::truncate_message;
+use crate::schema::INTERNAL_TABLE_PREFIX;
 use crate::step_meter::{StatementShape, StepMeter};
 
 /// The number of steps between two calls of SQLite's progress handler.
@@ -77,7 +77,7 @@ impl SqlGuard {
         }))?;
 
         let meter = guard.clone();
-        let must_stop = move || meter.state().count_steps();
+        let must_stop = move || meter.state().charge_progress_interval();
         connection.progress_handler(STEPS_PER_PROGRESS_REPORT.into(), Some(must_stop))?;
 
         // Reject a write that uses the largest rowid, because SQLite would then choose further ones
@@ -88,7 +88,7 @@ impl SqlGuard {
             // rowids are reserved for them.
             let is_sequence = table.eq_ignore_ascii_case(SEQUENCE_TABLE);
             if rowid == i64::MAX || (is_sequence && rowid > i64::MAX / 2) {
-                observer.reject(out_of_rowids());
+                observer.reject(rowids_exhausted_rejection());
             }
         }))?;
         Ok(guard)
@@ -130,7 +130,7 @@ impl SqlGuard {
     }
 
     /// Calls `prepare`, and records the [shape](Self::shape) of the statement that it compiles.
-    pub(crate) fn observe_prepare<T>(&self, prepare: impl FnOnce() -> T) -> T {
+    pub(crate) fn record_statement_shape<T>(&self, prepare: impl FnOnce() -> T) -> T {
         self.state().meter.shape = StatementShape::default();
         self.state().authorizer.is_preparing = true;
         let prepared = prepare();
@@ -182,7 +182,7 @@ impl SqlGuard {
 
 impl GuardState {
     /// Charges the steps since SQLite's last progress report. Returns whether SQLite has to stop.
-    fn count_steps(&mut self) -> bool {
+    fn charge_progress_interval(&mut self) -> bool {
         self.charge_steps(u64::from(STEPS_PER_PROGRESS_REPORT) * self.meter.weight)
     }
 
@@ -244,7 +244,9 @@ pub(crate) fn check_reserved_names(sql: &str) -> Result<(), Rejection> {
             start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
         };
         NODE_LOCAL_TABLES.into_iter().any(is_named)
-            || [INTERNAL_PREFIX, "pragma_"].into_iter().any(starts_with)
+            || [INTERNAL_TABLE_PREFIX, "pragma_"]
+                .into_iter()
+                .any(starts_with)
     };
     match words(sql).find(is_reserved) {
         None => Ok(()),
@@ -285,7 +287,7 @@ pub(crate) fn words(sql: &str) -> impl Iterator<Item = &str> {
     sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
 }
 
-fn out_of_rowids() -> Rejection {
+fn rowids_exhausted_rejection() -> Rejection {
     Rejection::Limit(format!("a rowid must be less than {}", i64::MAX))
 }
 

@@ -10,7 +10,7 @@ use crate::command::Rejection;
 const SELECTS_MAX: u32 = 20_000;
 /// The most `SELECT`s with which a statement is certainly well below SQLite's limit of 1,000
 /// nesting levels.
-const SHALLOW_SELECTS_MAX: u32 = 300;
+const SHALLOW_STATEMENT_SELECTS_MAX: u32 = 300;
 
 /// The remaining steps and time of the SQL that runs on one connection.
 pub(crate) struct StepMeter {
@@ -92,7 +92,7 @@ impl StepMeter {
 
 impl StatementShape {
     pub(crate) fn may_be_deeply_nested(self) -> bool {
-        self.select_count > SHALLOW_SELECTS_MAX
+        self.select_count > SHALLOW_STATEMENT_SELECTS_MAX
     }
 
     /// Whether the statement may be cached: it must run in the same way when its shape is unknown.

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use rusqlite::Connection;
 
 /// The directories of all open databases in this process. SQLite uses the first one.
-static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static OPEN_DATABASE_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// Registers a directory for SQLite's temporary files, until this value is dropped.
 pub(crate) struct TempDirRegistration(PathBuf);
@@ -25,7 +25,7 @@ impl TempDirRegistration {
 
     /// Makes SQLite use this directory, so that the full disk of another node in the same process
     /// does not stop this node.
-    pub(crate) fn make_current(&self) {
+    pub(crate) fn make_sqlite_temp_dir(&self) {
         update_directories(|directories| {
             let position = self.position(directories);
             directories.swap(0, position);
@@ -66,7 +66,9 @@ fn set_temp_store_directory(dir: Option<&str>) -> rusqlite::Result<()> {
 }
 
 fn directories() -> MutexGuard<'static, Vec<PathBuf>> {
-    DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner)
+    OPEN_DATABASE_DIRS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

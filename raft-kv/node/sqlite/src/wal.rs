@@ -16,7 +16,7 @@ use raft_node::database::{Fault, Image};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::wal_consistency::MarkerFile;
 
 pub(crate) const MAIN_FILE: &str = "data.sqlite";
@@ -28,12 +28,12 @@ pub(crate) const WAL_HEADER_BYTES: u64 = 32;
 pub(crate) const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
 /// The WAL length (8 MiB) at which a checkpoint is due. It bounds what a restart has to read, and
 /// to write again.
-const CHECKPOINT_FRAMES: u64 = 2048;
+const CHECKPOINT_THRESHOLD_FRAMES: u64 = 2048;
 /// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(50);
 /// The WAL growth (32 MiB) after which the writer pauses, so that the reads that block a checkpoint
 /// can end.
-const WRITER_PAUSE_FRAMES: u64 = 4 * CHECKPOINT_FRAMES;
+const FRAMES_BEFORE_WRITER_PAUSE: u64 = 4 * CHECKPOINT_THRESHOLD_FRAMES;
 /// The longest pause of the writer. It is half of the default request timeout, so that no read
 /// makes a write fail.
 const WRITER_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ impl DatabaseFiles {
 
         // Retry an overdue checkpoint, because the image or read that blocked it may have ended
         // since the last batch.
-        if checkpoint(writer, "NOOP")?.total_frames >= CHECKPOINT_FRAMES {
+        if checkpoint(writer, "NOOP")?.total_frames >= CHECKPOINT_THRESHOLD_FRAMES {
             self.restart_wal(writer)?;
         }
 
@@ -124,10 +124,11 @@ impl DatabaseFiles {
         let total_frames = checkpoint(writer, "NOOP")?.total_frames;
         // While a long read blocks checkpoints, retry only after each 8 MiB, because each attempt
         // waits for the read.
-        let was_blocked_lately = total_frames.abs_diff(self.blocked_at_frames) < CHECKPOINT_FRAMES;
-        let has_grown =
-            total_frames / WRITER_PAUSE_FRAMES > self.blocked_at_frames / WRITER_PAUSE_FRAMES;
-        if total_frames < CHECKPOINT_FRAMES || (was_blocked_lately && !has_grown) {
+        let was_blocked_lately =
+            total_frames.abs_diff(self.blocked_at_frames) < CHECKPOINT_THRESHOLD_FRAMES;
+        let has_grown = total_frames / FRAMES_BEFORE_WRITER_PAUSE
+            > self.blocked_at_frames / FRAMES_BEFORE_WRITER_PAUSE;
+        if total_frames < CHECKPOINT_THRESHOLD_FRAMES || (was_blocked_lately && !has_grown) {
             return Ok(());
         }
 
@@ -155,7 +156,7 @@ impl DatabaseFiles {
     fn restart_wal(&mut self, writer: &Connection) -> Result<(), Failure> {
         // Truncate only an oversized WAL, because overwriting a file is faster than appending to
         // it.
-        let is_large = self.wal.metadata()?.len() > 2 * CHECKPOINT_FRAMES * FRAME_BYTES;
+        let is_large = self.wal.metadata()?.len() > 2 * CHECKPOINT_THRESHOLD_FRAMES * FRAME_BYTES;
         self.try_checkpoint(writer, if is_large { "TRUNCATE" } else { "RESTART" })
     }
 

@@ -20,15 +20,15 @@ use crate::command::{
     BoundStatement, Command, Operation, Rejection, StatementResult, Value, decode, encode,
     encoded_bytes_max,
 };
-use crate::content_scan::quote_identifier;
 use crate::deterministic_functions::DeterministicFunctions;
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::{ExecutionError, Failure, truncate_message};
 use crate::extensions::EnabledExtensions;
-use crate::failure::{ExecutionError, Failure, truncate_message};
 use crate::quota::Quota;
 use crate::sql_guard::{self, ConnectionRole, SqlGuard};
 use crate::wal_consistency::TransactionStamper;
 use crate::{Constraint, Extensions, fts5, migration, rusqlite_compat, schema, tokenizer};
-use command_retries::Attempt;
+use command_retries::AttemptSettings;
 
 mod command_retries;
 mod step_weight;
@@ -72,10 +72,10 @@ pub(crate) struct Writer {
     schema_reloads_in_transaction: u32,
     main_file: PathBuf,
     quota: Quota,
-    attempt: Attempt,
+    attempt: AttemptSettings,
     /// The settings for a retry of the current command. A statement sets them if it has failed only
     /// because of the settings in `attempt`.
-    next_attempt: Cell<Option<Attempt>>,
+    next_attempt: Cell<Option<AttemptSettings>>,
 }
 
 /// The remaining budgets of the running command, and whether it has changed the schema.
@@ -127,7 +127,7 @@ impl Writer {
             schema_reloads_in_transaction: 0,
             main_file: file.to_owned(),
             quota: Quota::default(),
-            attempt: Attempt::FIRST,
+            attempt: AttemptSettings::FIRST,
             next_attempt: Cell::default(),
         };
         writer.reload_schema()?;
@@ -164,7 +164,7 @@ impl Writer {
 
         let mut succeeded = Vec::new();
         let records = run_part(&mut |command| {
-            let command = decode(command).map_err(undecodable_command)?;
+            let command = decode(command).map_err(undecodable_command_failure)?;
             let output = self.apply_command(command, &mut succeeded)?;
 
             // End the transaction after a replay or many schema reloads. Without a commit, each
@@ -178,7 +178,7 @@ impl Writer {
         })?;
 
         self.quota.disable(&self.connection)?;
-        schema::store_records(&self.connection, records)?;
+        schema::store_metadata_records(&self.connection, records)?;
         Ok(self.commit()?)
     }
 
@@ -186,12 +186,12 @@ impl Writer {
         self.batch_has_changed_schema = false;
         self.has_replayed_commands = false;
         self.schema_reloads_in_transaction = 0;
-        self.run_internal("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
+        self.run_internal_sql("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
     }
 
     pub(crate) fn commit(&self) -> rusqlite::Result<()> {
         self.stamper.stamp(&self.connection)?;
-        self.run_internal("COMMIT TRANSACTION raft_sqlite_batch")
+        self.run_internal_sql("COMMIT TRANSACTION raft_sqlite_batch")
     }
 
     pub(crate) fn roll_back(&mut self) -> Result<(), Failure> {
@@ -223,7 +223,7 @@ impl Writer {
         self.connection.flush_prepared_statement_cache();
         self.connection
             .execute_batch("PRAGMA writable_schema = RESET")?;
-        self.may_have_deferred_keys = schema::may_have_deferred_keys(&self.connection)?;
+        self.may_have_deferred_keys = schema::may_have_deferred_foreign_keys(&self.connection)?;
         self.guard
             .with_authorizer(|authorizer| authorizer.has_used_fts5 = false);
         Ok(self.refresh_virtual_tables()?)
@@ -236,8 +236,8 @@ impl Writer {
         Ok(())
     }
 
-    fn run_internal(&self, sql: &str) -> rusqlite::Result<()> {
-        schema::run_cached(&self.connection, sql)
+    fn run_internal_sql(&self, sql: &str) -> rusqlite::Result<()> {
+        schema::run_cached_internal_sql(&self.connection, sql)
     }
 }
 
@@ -251,8 +251,8 @@ impl Writer {
         progress: &mut CommandProgress,
     ) -> Result<Vec<StatementResult>, ExecutionError> {
         self.functions.begin_command(command);
-        schema::reset_counters(&self.connection)?;
-        self.run_internal("SAVEPOINT raft_sqlite_command")?;
+        schema::reset_changes_and_last_rowid(&self.connection)?;
+        self.run_internal_sql("SAVEPOINT raft_sqlite_command")?;
 
         let result = match &command.operation {
             Operation::Transaction(statements) => self.run_transaction(statements, progress),
@@ -276,7 +276,7 @@ impl Writer {
         let steps = u64::from(command.steps_max).saturating_sub(progress.steps_left);
         let may_be_large = steps > SMALL_COMMAND_STEPS_MAX || progress.has_changed_schema;
         match &result {
-            Ok(_) => self.run_internal("RELEASE raft_sqlite_command")?,
+            Ok(_) => self.run_internal_sql("RELEASE raft_sqlite_command")?,
             Err(ExecutionError::Rejected(_)) if self.connection.is_autocommit() => {}
             // Roll back the whole transaction for a large command, because a rollback to a
             // savepoint holds all changed pages in memory.
@@ -284,8 +284,8 @@ impl Writer {
                 self.connection.execute_batch("ROLLBACK")?;
             }
             Err(ExecutionError::Rejected(_)) => {
-                self.run_internal("ROLLBACK TO raft_sqlite_command")?;
-                self.run_internal("RELEASE raft_sqlite_command")?;
+                self.run_internal_sql("ROLLBACK TO raft_sqlite_command")?;
+                self.run_internal_sql("RELEASE raft_sqlite_command")?;
             }
             Err(ExecutionError::Failed(_)) => return result,
         }
@@ -321,7 +321,7 @@ impl Writer {
         self.flush_fts5(progress)?;
 
         let may_be_violated = self.may_have_deferred_keys || progress.has_changed_schema;
-        if may_be_violated && schema::has_deferred_violation(&self.connection)? {
+        if may_be_violated && schema::has_deferred_fk_violation(&self.connection)? {
             let reason = "FOREIGN KEY constraint failed at the end of the transaction";
             return Err(Rejection::Constraint(Constraint::ForeignKey, reason.into()).into());
         }
@@ -421,7 +421,7 @@ impl Writer {
             let sql = prepared
                 .expanded_sql()
                 .ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
-            if migration::skips_statement(&sql) {
+            if migration::should_skip_statement(&sql) {
                 self.guard.take_schema_change();
                 continue;
             }
@@ -476,9 +476,9 @@ impl Writer {
         prepare: impl FnOnce() -> rusqlite::Result<T>,
     ) -> Result<T, ExecutionError> {
         let mut steps_left = PREPARE_STEPS_MAX;
-        let prepared = self
-            .guard
-            .run_guarded(&mut steps_left, || self.guard.observe_prepare(prepare));
+        let prepared = self.guard.run_guarded(&mut steps_left, || {
+            self.guard.record_statement_shape(prepare)
+        });
         self.check_view_depth()?;
         prepared?.map_err(ExecutionError::from_user_sql)
     }
@@ -507,7 +507,7 @@ impl Writer {
         // statement skips the check.
         let changes = self.connection.changes();
         fts5::check_hidden_columns(&self.connection, &tables, sql)?;
-        Ok(schema::set_changes(&self.connection, changes)?)
+        Ok(schema::set_changed_row_count(&self.connection, changes)?)
     }
 
     fn flush_fts5(&self, progress: &mut CommandProgress) -> Result<(), ExecutionError> {
@@ -518,12 +518,12 @@ impl Writer {
             return Ok(());
         }
 
-        let mut flush = self.connection.prepare(fts5::BEGIN_FLUSH)?;
+        let mut flush = self.connection.prepare(fts5::BEGIN_FLUSH_SQL)?;
         let flushed = self
             .guard
             .run_guarded(&mut progress.steps_left, || flush.raw_execute())?;
         flushed.map_err(ExecutionError::from_user_sql)?;
-        self.connection.execute_batch(fts5::END_FLUSH)?;
+        self.connection.execute_batch(fts5::END_FLUSH_SQL)?;
         self.quota.check(&self.connection)
     }
 
@@ -548,9 +548,9 @@ impl Writer {
         let changes_before = self.connection.total_changes();
         let run = || match &mut progress.output_bytes_left {
             Some(bytes_left) => collect_rows(statement, params, bytes_left),
-            None => skip_rows(statement, params).map(Some),
+            None => run_and_discard_rows(statement, params).map(Some),
         };
-        let statement_result = self.run_weighted(sql, params, steps_left, run)?;
+        let statement_result = self.run_with_step_weight(sql, params, steps_left, run)?;
         let reprepare_count = statement.get_status(StatementStatus::RePrepare);
         debug_assert_eq!(
             reprepare_count, 0,
@@ -641,7 +641,7 @@ impl CommandProgress {
 
 /// The failure for a command that this node cannot decode. It is not a rejection, because the
 /// leader has validated the command, and other members may have applied it.
-fn undecodable_command(reason: String) -> Failure {
+fn undecodable_command_failure(reason: String) -> Failure {
     let reason = format!("the command is {reason}; start the release that has written it");
     Failure::new(Fault::Other, reason)
 }
@@ -686,7 +686,7 @@ fn collect_rows(
     Ok(Some(statement_result))
 }
 
-fn skip_rows(
+fn run_and_discard_rows(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Value],
 ) -> rusqlite::Result<StatementResult> {

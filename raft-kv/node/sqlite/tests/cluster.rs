@@ -35,7 +35,7 @@ async fn insert_each_twice(nodes: &[Sqlite], numbers: std::ops::Range<i64>) {
 }
 
 #[tokio::test]
-async fn nodes_agree_after_a_restart_and_after_an_image() {
+async fn nodes_agree_after_a_restart_and_after_a_snapshot_transfer() {
     let mut cluster = Cluster::new(3);
     let mut nodes = cluster.start_all(Sqlite::start).await.unwrap();
     nodes[0].migrate(&[SCHEMA]).await.unwrap();

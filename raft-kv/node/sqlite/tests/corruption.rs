@@ -19,7 +19,7 @@ fn database_file(cluster: &Cluster, id: u64, name: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_node_with_an_old_wal_or_without_its_main_file_fetches_an_image() {
+async fn node_with_a_stale_wal_or_no_main_file_fetches_a_snapshot() {
     let mut cluster = Cluster::new(2).without_snapshots();
     let nodes = cluster.start_all(Sqlite::start).await.unwrap();
     let main = database_file(&cluster, 2, "data.sqlite");

@@ -317,7 +317,7 @@ async fn overlapping_reads_do_not_let_the_wal_grow() {
 }
 
 #[tokio::test]
-async fn rollbacks_repeat_each_command_at_most_once() {
+async fn batch_rollbacks_replay_each_command_at_most_once() {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let extensions = Extensions::new().function("counted", 1, |context| {
         CALLS.fetch_add(1, Ordering::Relaxed);

@@ -121,7 +121,7 @@ impl Cluster {
 
     /// Takes a snapshot, unless they are turned off, or no majority is connected.
     pub(super) async fn snapshot_if_possible(&self) -> Result<(), ClusterError> {
-        self.ensure_none_has_ended()?;
+        self.ensure_no_node_has_exited()?;
 
         let has_majority = self.running.iter().any(|(id, node)| {
             let (reachable, unreachable) = self.partition_members_by_reachability(*id, node);
@@ -176,7 +176,7 @@ impl Cluster {
     /// Isolates a follower until it needs a snapshot, and checks its state after it has installed
     /// one.
     async fn verify_snapshot_installation(&self, follower: NodeId) -> Result<(), ClusterError> {
-        let saved_links = self.network.save_links();
+        let saved_links = self.network.restore_links_on_drop();
         self.isolate(follower);
         self.snapshot().await?;
         drop(saved_links);
@@ -269,7 +269,7 @@ impl Cluster {
     async fn find_leader(&self) -> Result<(NodeId, &NodeControl), ClusterError> {
         wait_for("a leader", async {
             loop {
-                self.ensure_none_has_ended()?;
+                self.ensure_no_node_has_exited()?;
                 for (id, node) in &self.running {
                     if self.is_confirmed_leader(*id, node).await {
                         return Ok((*id, node));
@@ -295,13 +295,13 @@ impl Cluster {
         let mut statuses = Vec::new();
         for node in ids.iter().filter_map(|id| self.running.get(id)) {
             let status = node.status().await;
-            self.ensure_none_has_ended()?;
+            self.ensure_no_node_has_exited()?;
             statuses.push(status?);
         }
         Ok(statuses)
     }
 
-    fn ensure_none_has_ended(&self) -> Result<(), ClusterError> {
+    fn ensure_no_node_has_exited(&self) -> Result<(), ClusterError> {
         for (&node, control) in &self.running {
             if let Some(exit) = control.exit() {
                 return Err(ClusterError::Ended { node, exit });

@@ -29,7 +29,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the test cluster polls a condition or retries a start.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of entries between two snapshots.
-const SNAPSHOT_EVERY: u64 = 10;
+const ENTRIES_PER_SNAPSHOT: u64 = 10;
 
 /// The nodes of a test, with the ids 1, 2 and so on. They stop when this is dropped.
 ///
@@ -125,7 +125,7 @@ impl Cluster {
             config.election_timeout = Duration::from_millis(500);
             config.heartbeat = Duration::from_millis(50);
             config.segment_bytes = 1 << 20;
-            config.snapshot_every = SNAPSHOT_EVERY;
+            config.snapshot_every = ENTRIES_PER_SNAPSHOT;
             config.snapshot_tail = 2;
             cluster.configs.insert(NodeId(id), config);
         }
@@ -322,7 +322,7 @@ where
     wait_for("the start of a node", async {
         loop {
             match application(config.clone()).await {
-                Err(error) if is_in_use(&error) => {}
+                Err(error) if is_resource_in_use_error(&error) => {}
                 started => return Ok(started?),
             }
             sleep(POLL_INTERVAL).await;
@@ -331,7 +331,7 @@ where
     .await
 }
 
-fn is_in_use(error: &StartError) -> bool {
+fn is_resource_in_use_error(error: &StartError) -> bool {
     match error {
         StartError::Directory(DirectoryError::Open { source, .. }) => {
             matches!(source, OpenError::Locked { .. })

@@ -62,7 +62,7 @@ impl Network {
     }
 
     /// Returns a guard that reverts all later changes of the links.
-    pub(super) fn save_links(&self) -> SavedLinks<'_> {
+    pub(super) fn restore_links_on_drop(&self) -> SavedLinks<'_> {
         SavedLinks {
             network: self,
             cut_links: self.0.borrow().cut_links.clone(),

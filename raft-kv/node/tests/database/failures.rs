@@ -114,7 +114,7 @@ async fn a_database_failure_stops_the_node_and_a_restart_resumes() {
 }
 
 #[tokio::test]
-async fn a_database_that_forgets_the_records_is_rejected_at_its_first_start() {
+async fn a_database_that_does_not_store_node_records_is_rejected_at_first_start() {
     let mut cluster = Cluster::new(1);
     cluster.faults[0].set_apply_fault(Some(ApplyFault::ForgetsRecords));
     let rejection = cluster.try_start::<1>(0).await.unwrap_err().to_string();

@@ -14,7 +14,7 @@ use crate::helpers::{WAIT_TIMEOUT, wait_for_some};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn compaction_needs_no_image_and_no_further_files() {
+async fn log_compaction_creates_no_database_image_or_extra_files() {
     // With two nodes, each entry is in both logs before it is committed. So neither falls behind.
     let mut cluster = Cluster::new(2).started().await;
     for _ in 0..3 {

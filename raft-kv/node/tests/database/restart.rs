@@ -14,7 +14,7 @@ use crate::helpers::{CounterNode, wait_for_some, with_timeout};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_restart_continues_and_applies_nothing_twice() {
+async fn a_restarted_node_resumes_without_applying_a_command_twice() {
     let mut cluster = Cluster::new(3).started().await;
     cluster.compact(1).await;
     cluster.assert_counts().await;
@@ -155,7 +155,7 @@ async fn a_database_that_no_node_has_created_is_rejected() {
 }
 
 #[tokio::test]
-async fn the_snapshot_of_a_state_in_memory_is_rejected_and_kept() {
+async fn a_database_node_rejects_an_in_memory_snapshot_without_deleting_it() {
     let mut cluster = Cluster::new(1);
     let node = cluster.nodes.start(1, CounterNode::start).await.unwrap();
     node.apply(7).await.unwrap();

@@ -36,7 +36,7 @@ impl State for Notes {
 }
 
 #[tokio::test]
-async fn an_unreadable_default_is_rejected_at_the_first_start() {
+async fn an_undecodable_default_state_is_rejected_at_the_first_start() {
     let started = Cluster::new(1).start(1, Replicated::<Note>::start).await;
     assert_fails(started, "missing field `text`");
 }
@@ -72,7 +72,7 @@ impl State for Deep {
 }
 
 #[tokio::test]
-async fn a_state_and_an_output_that_are_too_deep_stop_no_node() {
+async fn too_deeply_nested_state_or_output_fails_without_stopping_the_node() {
     let mut cluster = Cluster::new(1);
     let node = cluster.start(1, Replicated::<Deep>::start).await.unwrap();
     node.apply(255).await.unwrap();

@@ -114,7 +114,7 @@ async fn the_next_version_restores_a_backup() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn an_unfinished_upgrade_is_no_fault_and_can_be_undone() {
+async fn a_partial_rolling_upgrade_reports_no_disk_fault_and_can_be_rolled_back() {
     let mut cluster = Cluster::new(3);
     let old = cluster.start_all(Version::<1>::start).await.unwrap();
     let new = cluster.restart(3, Version::<2>::start).await.unwrap();
@@ -161,7 +161,7 @@ impl<const NEEDS: u16> State for Points<NEEDS> {
 }
 
 #[test]
-fn an_unchanged_state_needs_no_convert() {
+fn an_upgrade_with_an_unchanged_state_type_needs_no_conversion() {
     assert_convertible::<Values<Point>, Points<2>>([Point { x: 1, y: 2 }]);
 }
 

@@ -12,13 +12,13 @@ use raft_kv_files::history::{
     Archive, EVENT_OVERHEAD_BYTES, Position, Unavailable, WatchChunk, WatchRead,
 };
 use raft_kv_store::history::{History, KeyChange};
-use raft_kv_store::large_value::with_evicted;
+use raft_kv_store::large_value::read_loading_evicted;
 use raft_kv_store::{Item, Store};
 
 use super::{Notifications, WatchId, Watcher, Watchers};
 
 /// The retry interval of watchers whose changes the node still has to fetch, in milliseconds.
-const STALLED_RETRY_MS: u64 = 500;
+const STALLED_WATCHER_RETRY_MS: u64 = 500;
 
 /// A read of a watcher's next changes, which runs on a background thread.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl BackgroundRead {
             } => (changes, *want_previous, *next),
         };
 
-        with_evicted(usize::MAX, |fetch| {
+        read_loading_evicted(usize::MAX, |fetch| {
             let revisions = changes
                 .chunk_by(|a, b| a.0 == b.0)
                 .filter_map(|revision_changes| {
@@ -203,13 +203,13 @@ impl<C: Ord + Copy> BackgroundReadQueue<C> {
 
 impl<C: Ord + Copy> Watchers<C> {
     /// Takes the background read that the last [`poll`](Self::poll) has prepared, if any. Run it on
-    /// another thread, and pass its result to [`finish_read`](Self::finish_read).
-    pub fn take_read(&mut self) -> Option<BackgroundRead> {
+    /// another thread, and pass its result to [`finish_background_read`](Self::finish_background_read).
+    pub fn take_background_read(&mut self) -> Option<BackgroundRead> {
         self.background.prepared_read.take()
     }
 
     /// Stores the result of a background read, which the next [`poll`](Self::poll) delivers.
-    pub fn finish_read(&mut self, result: io::Result<WatchChunk>) {
+    pub fn finish_background_read(&mut self, result: io::Result<WatchChunk>) {
         self.background.read_result = Some(result);
     }
 
@@ -221,17 +221,21 @@ impl<C: Ord + Copy> Watchers<C> {
         notifications: &mut Notifications<C>,
     ) {
         if now_ms >= self.background.retry_at_ms && self.background.retrying.is_empty() {
-            self.background.retry_at_ms = now_ms + STALLED_RETRY_MS;
+            self.background.retry_at_ms = now_ms + STALLED_WATCHER_RETRY_MS;
             self.background.retrying = std::mem::take(&mut self.background.stalled);
         }
 
         // Retry only a limited number of stalled watchers in one round, because all of them may be
         // stalled.
-        for _ in 0..self.limits.work_max.div_ceil(super::MESSAGE_WORK) {
+        for _ in 0..self
+            .limits
+            .work_max
+            .div_ceil(super::MESSAGE_COST_IN_CHANGES)
+        {
             let Some(id) = self.background.retrying.pop_first() else {
                 break;
             };
-            self.unsync(id, 0);
+            self.mark_unsynced(id, 0);
         }
 
         let Some(result) = self.background.read_result.take() else {
@@ -266,7 +270,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.push_message(id, Ok(WatchReply::Progress { revision }), 0, notifications);
         }
         self.push_changes(id, changes, next.change_index > 0, notifications);
-        self.unsync(id, 0);
+        self.mark_unsynced(id, 0);
     }
 
     fn background_read_for(
@@ -304,7 +308,11 @@ impl<C: Ord + Copy> Watchers<C> {
         archive: &Archive,
         notifications: &mut Notifications<C>,
     ) {
-        for _ in 0..self.limits.work_max.div_ceil(super::MESSAGE_WORK) {
+        for _ in 0..self
+            .limits
+            .work_max
+            .div_ceil(super::MESSAGE_COST_IN_CHANGES)
+        {
             let next = self
                 .background
                 .can_start_read()
@@ -323,7 +331,7 @@ impl<C: Ord + Copy> Watchers<C> {
             match available {
                 // Requeue the watcher as unsynced if other watchers have filled its connection's
                 // window meanwhile.
-                Ok(()) if !self.flow_control.has_capacity(id.0) => self.unsync(id, 0),
+                Ok(()) if !self.flow_control.has_capacity(id.0) => self.mark_unsynced(id, 0),
                 Ok(()) => {
                     self.background.in_progress = Some((id, watcher.queue_ticket));
                     self.background.prepared_read =

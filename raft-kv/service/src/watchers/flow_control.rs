@@ -22,7 +22,7 @@ pub type WatchId<C> = (C, u64);
 
 /// A connection's window is at most the free part of the node's in-flight limit, divided by this
 /// number.
-const WINDOW_DIVISOR: u64 = 16;
+const FREE_BYTES_TO_WINDOW_RATIO: u64 = 16;
 
 /// The flow control state of all connections that have unsynced watchers or messages in flight.
 #[derive(Debug)]
@@ -68,24 +68,30 @@ impl<C> FlowControl<C> {
             .limits
             .in_flight_bytes_max
             .saturating_sub(self.in_flight_bytes);
-        self.limits.window_bytes.min(bytes_left / WINDOW_DIVISOR)
+        self.limits
+            .window_bytes
+            .min(bytes_left / FREE_BYTES_TO_WINDOW_RATIO)
     }
 }
 
 impl<C: Ord + Copy> FlowControl<C> {
     /// Adds an unsynced watcher of a user.
-    pub(super) fn add_unsynced(&mut self, (connection, request_id): WatchId<C>, user: &Bytes) {
+    pub(super) fn add_unsynced_watcher(
+        &mut self,
+        (connection, request_id): WatchId<C>,
+        user: &Bytes,
+    ) {
         let flow = self.flows.entry(connection).or_default();
         flow.user = user.clone();
         flow.unsynced.insert(request_id);
-        self.requeue_or_forget(connection);
+        self.requeue_or_forget_connection(connection);
     }
 
     /// Removes a watcher that has ended or is synced.
-    pub(super) fn remove_unsynced(&mut self, (connection, request_id): WatchId<C>) {
+    pub(super) fn remove_unsynced_watcher(&mut self, (connection, request_id): WatchId<C>) {
         if let Some(flow) = self.flows.get_mut(&connection) {
             flow.unsynced.remove(&request_id);
-            self.requeue_or_forget(connection);
+            self.requeue_or_forget_connection(connection);
         }
     }
 
@@ -122,22 +128,22 @@ impl<C: Ord + Copy> FlowControl<C> {
         flow.in_flight_bytes -= bytes;
         flow.bytes_up_to_progress = flow.bytes_up_to_progress.saturating_sub(bytes);
         self.in_flight_bytes += flow.in_flight_bytes.min(window);
-        self.requeue_or_forget(connection)
+        self.requeue_or_forget_connection(connection)
     }
 
     /// Whether a connection may receive another message with changes.
     pub(super) fn has_capacity(&self, connection: C) -> bool {
-        self.in_flight_to(connection) <= self.window_bytes()
+        self.bytes_in_flight_to(connection) <= self.window_bytes()
     }
 
     /// Whether a client reads too slowly even for small messages: more than two windows are in
     /// flight to it. One window would be too low, because other watches of the connection may keep
     /// it full.
-    pub(super) fn is_stuck(&self, connection: C) -> bool {
-        self.in_flight_to(connection) > 2 * self.limits.window_bytes
+    pub(super) fn is_client_too_slow(&self, connection: C) -> bool {
+        self.bytes_in_flight_to(connection) > 2 * self.limits.window_bytes
     }
 
-    fn in_flight_to(&self, connection: C) -> u64 {
+    fn bytes_in_flight_to(&self, connection: C) -> u64 {
         self.flows
             .get(&connection)
             .map_or(0, |flow| flow.in_flight_bytes)
@@ -158,13 +164,13 @@ impl<C: Ord + Copy> FlowControl<C> {
             // last case, it is queued again when a message is sent.
             flow.is_queued = false;
             self.ready.pop();
-            self.requeue_or_forget(connection);
+            self.requeue_or_forget_connection(connection);
         }
         false
     }
 
     /// Returns the unsynced watcher to serve next, and its user. Report the cost of serving it with
-    /// [`add_work`](Self::add_work).
+    /// [`charge_user`](Self::charge_user).
     pub(super) fn next_watcher(&mut self) -> Option<(Bytes, WatchId<C>)> {
         if !self.has_ready_watcher() {
             return None;
@@ -180,13 +186,13 @@ impl<C: Ord + Copy> FlowControl<C> {
     }
 
     /// Charges a user for serving one of its watchers, for fair queueing.
-    pub(super) fn add_work(&mut self, user: &Bytes, work: usize) {
-        self.ready.add_work(user, work as u64);
+    pub(super) fn charge_user(&mut self, user: &Bytes, work: usize) {
+        self.ready.charge_user(user, work as u64);
     }
 
     /// Queues a connection that has become ready, or forgets it if it has neither unsynced watchers
     /// nor messages in flight. Returns whether it was queued.
-    fn requeue_or_forget(&mut self, connection: C) -> bool {
+    fn requeue_or_forget_connection(&mut self, connection: C) -> bool {
         let has_capacity = self.has_capacity(connection);
         let Some(flow) = self.flows.get_mut(&connection) else {
             return false;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use raft_kv_api::range_ends::range_ends;
 use raft_kv_api::{Event, KeyRange};
 
-use super::MESSAGE_WORK;
+use super::MESSAGE_COST_IN_CHANGES;
 
 /// Comparing a key with this many watched ranges costs as much as scanning one change of the
 /// history.
-const RANGES_PER_WORK_UNIT: usize = 8;
+const RANGE_CHECKS_PER_COST_UNIT: usize = 8;
 
 /// Maps a changed key to its watchers: those of the key itself, of a prefix, or of a range.
 #[derive(Debug)]
@@ -99,11 +99,11 @@ impl<K: Ord + Copy> WatcherIndex<K> {
             .key_and_prefix_watchers(event_key(event))
             .map(BTreeSet::len)
             .sum::<usize>();
-        watchers * MESSAGE_WORK + self.ranges.len() / RANGES_PER_WORK_UNIT
+        watchers * MESSAGE_COST_IN_CHANGES + self.ranges.len() / RANGE_CHECKS_PER_COST_UNIT
     }
 
     /// The watchers that may match an event: those of its key and prefixes, and all range watchers.
-    pub(super) fn candidates(&self, event: &Event) -> Vec<K> {
+    pub(super) fn candidate_watchers(&self, event: &Event) -> Vec<K> {
         let ranges = self.ranges.keys();
         self.key_and_prefix_watchers(event_key(event))
             .flatten()

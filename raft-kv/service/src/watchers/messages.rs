@@ -15,7 +15,7 @@ const _: () =
     assert!(2 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + (64 << 10) <= CLIENT_FRAME_BYTES_MAX as usize);
 
 /// Splits changes into messages of about `message_bytes_max`, and returns each with its size.
-/// `is_unfinished` tells whether more events of the last revision follow.
+/// `ends_inside_word` tells whether more events of the last revision follow.
 pub(super) fn split_into_messages(
     changes: Vec<Change>,
     want_previous: bool,
@@ -31,7 +31,7 @@ pub(super) fn split_into_messages(
         // Reserve space for one event, because most revisions have only one.
         let mut revision_events: Vec<Event> = Vec::with_capacity(1);
         for event in change.events {
-            let event = strip_unwanted_previous(event, want_previous);
+            let event = strip_unwanted_previous_value(event, want_previous);
             let bytes = event_bytes(&event);
 
             // Start a new message at the size limit, unless this one is empty: a single event may
@@ -72,7 +72,7 @@ pub(super) fn split_into_messages(
 }
 
 /// Removes the previous value from an event, unless the watcher wants it.
-fn strip_unwanted_previous(mut event: Event, want_previous: bool) -> Event {
+fn strip_unwanted_previous_value(mut event: Event, want_previous: bool) -> Event {
     if !want_previous {
         match &mut event {
             Event::Put { previous, .. } => *previous = None,

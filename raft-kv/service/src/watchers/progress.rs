@@ -11,7 +11,7 @@ use std::ops::Bound;
 use raft_kv_api::{Revision, WatchReply};
 use raft_kv_store::Store;
 
-use super::{MESSAGE_WORK, Notifications, WatchId, Watchers};
+use super::{MESSAGE_COST_IN_CHANGES, Notifications, WatchId, Watchers};
 
 /// The schedule of regular progress notifications, and the clients' explicit requests for one.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.watchers.range((from, Bound::Unbounded)).next()
         {
             self.progress.pass_cursor = Some(Bound::Excluded((connection, u64::MAX)));
-            work_left = work_left.saturating_sub(MESSAGE_WORK);
+            work_left = work_left.saturating_sub(MESSAGE_COST_IN_CHANGES);
             if self.flow_control.has_progress_in_flight(connection) {
                 continue;
             }
@@ -102,7 +102,7 @@ impl<C: Ord + Copy> Watchers<C> {
             for (&(_, request_id), watcher) in self.watchers.range_mut(of_connection) {
                 // Report progress only to idle watchers. The changes that a busy watcher has
                 // received show its progress.
-                if !watcher.had_recent_changes && watcher.has_reached(self.synced_revision) {
+                if !watcher.had_recent_changes && watcher.is_synced_up_to(self.synced_revision) {
                     idle.push(request_id);
                 }
                 watcher.had_recent_changes = false;
@@ -128,13 +128,13 @@ impl<C: Ord + Copy> Watchers<C> {
             && is_due(&self.progress, self.synced_revision)
             && let Some((_, id)) = self.progress.requests.pop_first()
         {
-            work_left = work_left.saturating_sub(MESSAGE_WORK);
+            work_left = work_left.saturating_sub(MESSAGE_COST_IN_CHANGES);
 
             // Skip unsynced watchers, because a progress message promises that all changes up to
             // its revision were sent.
             let watcher = self.watchers.get(&id);
-            if watcher.is_some_and(|watcher| watcher.has_reached(self.synced_revision))
-                && !self.flow_control.is_stuck(id.0)
+            if watcher.is_some_and(|watcher| watcher.is_synced_up_to(self.synced_revision))
+                && !self.flow_control.is_client_too_slow(id.0)
             {
                 self.push_progress(id.0, vec![id.1], notifications);
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raft_core::{MemberId, Membership, NodeId};
 use raft_log_sim::Fault as DiskFault;
-use raft_node_replica::convert;
+use raft_node_replica::type_conversions;
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -361,7 +361,7 @@ impl<A: App> World<A> {
         };
 
         let own = process.replica.identity();
-        let mut identity = convert::identity_to_net(own);
+        let mut identity = type_conversions::handshake_identity(own);
         identity.incarnation = amount + 1;
 
         // Without a committed membership, a node accepts every node of its cluster. So these

@@ -4,7 +4,7 @@
 use fastrand::Rng;
 use raft_core::{Boot, ChangeStep, MemberId, MembershipChange, NodeId};
 use raft_net_tcp::Hello;
-use raft_node_replica::{convert, standbys};
+use raft_node_replica::{standbys, type_conversions};
 
 use super::standby::host_of;
 use crate::app::App;
@@ -26,8 +26,8 @@ impl<A: App> World<A> {
             return;
         };
 
-        let node = convert::member_from_net(&hello.identity);
-        let release = convert::node_info(hello).release;
+        let node = type_conversions::member_from_handshake(&hello.identity);
+        let release = type_conversions::node_info(hello).release;
         let boot = Boot(hello.identity.boot);
         process.replica.on_node_without_cluster(node, boot, release);
         self.schedule_round(host);
@@ -45,7 +45,7 @@ impl<A: App> World<A> {
             .filter(|(channel, peer)| peer.open && !channel.bulk);
         let remotes = open.filter_map(|(_, peer)| self.net.links.get(&peer.link?)?.dialer.remote);
         let connected = remotes
-            .map(|remote| convert::member_from_net(&remote))
+            .map(|remote| type_conversions::member_from_handshake(&remote))
             .collect();
         process.replica.set_connected_peers(connected);
     }

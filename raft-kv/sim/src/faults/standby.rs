@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange};
-use raft_node_replica::{Replica, convert, standbys};
+use raft_node_replica::{Replica, standbys, type_conversions};
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -95,7 +95,7 @@ impl<A: App> World<A> {
 
         let known = now.member(member.node);
         let mut context = known.map_or_else(Default::default, |member| {
-            convert::member_context(&member.context)
+            type_conversions::member_context(&member.context)
         });
         context.address = address(host_of(member));
         context.is_standby = true;

@@ -337,7 +337,7 @@ impl Server {
     }
 
     fn wake_if_asked(&self, sim: &mut SimContext<'_, Kv>) {
-        if self.driver.take_wake() {
+        if self.driver.take_wakeup_request() {
             sim.emit(Effect::WakeNode { host: self.host });
         }
     }

@@ -10,7 +10,7 @@ use raft_net_tcp::{
 };
 use raft_node_protocol::wire::kind;
 use raft_node_replica::wire::decode_envelope;
-use raft_node_replica::{PeerEvent, convert};
+use raft_node_replica::{PeerEvent, type_conversions};
 use raft_node_runtime::{UnverifiedConnection, decode_frame, disconnected_event};
 
 use crate::app::{App, ClientRequest, OutgoingFrame};
@@ -273,7 +273,7 @@ impl<A: App> World<A> {
         }
 
         let connected = PeerEvent::Connected {
-            from: convert::member_from_net(&hello.identity),
+            from: type_conversions::member_from_handshake(&hello.identity),
             address: None,
         };
         self.queue_peer_event(host, connected);
@@ -422,7 +422,7 @@ impl<A: App> World<A> {
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
-                let from = convert::member_from_net(&remote);
+                let from = type_conversions::member_from_handshake(&remote);
                 let event = match &mut end.unverified {
                     Some(unverified) => unverified.buffer_frame(frame.clone()),
                     None => decode_frame(&remote, frame.clone())

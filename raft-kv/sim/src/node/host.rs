@@ -14,7 +14,7 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::fetch::FetchConfig;
 use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{
-    Backend, ClusterOrigin, RecoveredDisk, Replica, ReplicaConfig, StartParams, convert,
+    Backend, ClusterOrigin, RecoveredDisk, Replica, ReplicaConfig, StartParams, type_conversions,
 };
 use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
@@ -513,8 +513,10 @@ impl<A: App> World<A> {
             let records = reader
                 .read(from, 1 << 20)
                 .map_err(|error| format!("node {}: {error}", host + 1))?;
-            entries
-                .extend(convert::entries_from_records(records).map_err(|error| error.to_string())?);
+            entries.extend(
+                type_conversions::entries_from_records(records)
+                    .map_err(|error| error.to_string())?,
+            );
         }
 
         Ok(StoredLog {

@@ -26,7 +26,7 @@ impl<A: App> World<A> {
             Notice::Core(CoreEvent::RoleChanged { term, role, .. }) => {
                 let leads = *role == RoleName::Leader;
                 let led = std::mem::replace(&mut process.was_leader, leads);
-                let deposed = led && !leads && process.replica.open_requests() > 0;
+                let deposed = led && !leads && process.replica.open_request_count() > 0;
                 let member = process.replica.identity().member;
                 let role = *role;
                 let term = *term;

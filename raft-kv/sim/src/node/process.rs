@@ -396,7 +396,7 @@ impl<A: App> World<A> {
 
         process
             .request_counts
-            .check(host, process.replica.open_requests())?;
+            .check(host, process.replica.open_request_count())?;
         let Some(raft) = process.replica.raft() else {
             return Ok(());
         };

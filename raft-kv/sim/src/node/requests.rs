@@ -54,10 +54,10 @@ impl<A: App> World<A> {
         let limit = self.setup.tuning.backlog_bytes_max;
 
         process.request_counts.taken += (writes.len() + reads.len()) as u64;
-        let open_before = process.replica.open_requests();
+        let open_before = process.replica.open_request_count();
         process.replica.write(writes);
         // A leader that stops, or whose disk hangs, takes writes only to reject them.
-        let has_accepted = process.replica.open_requests() > open_before;
+        let has_accepted = process.replica.open_request_count() > open_before;
         if has_accepted && led && bytes >= limit {
             return Err(Violation {
                 invariant: "I18 a leader accepts no writes while its disk is behind",

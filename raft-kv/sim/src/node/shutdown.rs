@@ -71,7 +71,7 @@ impl<A: App> World<A> {
         if process.led_at_stop_request && !process.leads() {
             self.marks.hit(Mark::StoppedAfterTransfer);
         }
-        let open = process.replica.open_requests() > 0;
+        let open = process.replica.open_request_count() > 0;
 
         // Stopping the replica responds to all requests that are still open.
         process.replica.stop();

@@ -47,7 +47,7 @@ impl Connection {
         let mut failures = Vec::new();
         let mut has_etcd_responded = false;
         for endpoint in options.parse_endpoints()? {
-            let opened = Self::open_member(endpoint.clone(), options);
+            let opened = Self::connect_to_member(endpoint.clone(), options);
             let error = match with_timeout(options.connect_timeout, opened).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => error,
@@ -62,7 +62,10 @@ impl Connection {
         Err(MoveError::Connect(failures.join("; ")))
     }
 
-    async fn open_member(endpoint: Endpoint, options: &EtcdOptions) -> Result<Self, BoxError> {
+    async fn connect_to_member(
+        endpoint: Endpoint,
+        options: &EtcdOptions,
+    ) -> Result<Self, BoxError> {
         let request_sender = if endpoint.is_unix {
             let stream = system::connect_unix(&endpoint.address).await?;
             start_tls_and_http2(stream, &endpoint, options).await?

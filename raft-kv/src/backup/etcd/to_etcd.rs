@@ -11,7 +11,7 @@ use raft_kv_etcd::proto::etcdserverpb::{
 };
 use raft_kv_store::Item;
 use raft_kv_store::backup::{Backup, BackupError, BackupState};
-use raft_kv_store::large_value::with_evicted;
+use raft_kv_store::large_value::read_loading_evicted;
 
 use super::connection::Connection;
 use super::{EtcdOptions, MoveError, Moved, read_revision_and_key_count};
@@ -56,9 +56,9 @@ pub async fn to_etcd(
 
     let mut remaining_items = &items[..];
     let mut expired_keys = 0;
-    while let Some(batch) = remaining_items.split_off(..batch_length(remaining_items)) {
+    while let Some(batch) = remaining_items.split_off(..next_batch_key_count(remaining_items)) {
         // Fetch the large values, most of which are still only in the backup file.
-        let kvs = with_evicted(usize::MAX, |fetch| {
+        let kvs = read_loading_evicted(usize::MAX, |fetch| {
             batch
                 .iter()
                 .map(|item| item.to_key_value(fetch))
@@ -96,7 +96,7 @@ pub async fn to_etcd(
 
 /// The number of leading `items` to write in one transaction. A key with a lease gets a revision of
 /// its own, because revisions decide the order in the queue of a lock.
-fn batch_length(items: &[&Item]) -> usize {
+fn next_batch_key_count(items: &[&Item]) -> usize {
     let mut bytes = 0;
     let fits = |item: &&&Item| {
         bytes += item.key().len() + item.value_len();

@@ -9,7 +9,7 @@ use std::thread;
 use raft_kv::Server;
 use tracing::error;
 
-use crate::line_queue::LineQueue;
+use crate::nonblocking_output::LineQueue;
 use crate::system;
 
 /// The queue of audit records that are not yet written to the file.
@@ -54,5 +54,8 @@ fn report_lost_records(reason: String) {
 }
 
 fn open_for_append(path: &Path) -> io::Result<File> {
-    system::private_file().append(true).create(true).open(path)
+    system::private_file_options()
+        .append(true)
+        .create(true)
+        .open(path)
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, StartError};
 use raft_kv_command_line::quoting::quote_path;
 use raft_log::OpenError;
-use raft_node_disk::verify::Findings;
+use raft_node_disk::offline_verification::Findings;
 use raft_node_disk::{DirectoryError, NoRepair};
 use raft_node_replica::bootstrap::BootstrapError;
 
@@ -34,13 +34,13 @@ pub(crate) fn for_start_error(error: &StartError) -> Option<String> {
             why: NoRepair::OnlyVoter { .. },
             ..
         }) => Some("without a backup, save what is left with `raft-kv recover`".into()),
-        NodeStartError::Directory(DirectoryError::Halted { dir, .. }) => Some(for_halt(dir)),
+        NodeStartError::Directory(DirectoryError::Halted { dir, .. }) => Some(for_halted_node(dir)),
         _ => None,
     }
 }
 
 /// The hint for a node that has halted because of a split brain.
-fn for_halt(data_dir: &Path) -> String {
+fn for_halted_node(data_dir: &Path) -> String {
     format!(
         "save its data with `raft-kv recover {} --out halted.snap`; then see \"Halted nodes\" in docs/operations/recovery.md",
         quote_path(data_dir)
@@ -63,10 +63,10 @@ fn is_permission_denied(error: &DirectoryError) -> bool {
 }
 
 /// The hint for a node that has stopped because of an error.
-pub(crate) fn for_exit(exit: &Exit, data_dir: &Path) -> Option<String> {
+pub(crate) fn for_node_exit(exit: &Exit, data_dir: &Path) -> Option<String> {
     match exit {
         Exit::Fatal(Fatal::CannotBootstrap(error)) => for_bootstrap(error),
-        Exit::Fatal(fatal) if fatal.reason_to_halt().is_some() => Some(for_halt(data_dir)),
+        Exit::Fatal(fatal) if fatal.reason_to_halt().is_some() => Some(for_halted_node(data_dir)),
         _ => None,
     }
 }

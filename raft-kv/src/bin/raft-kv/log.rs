@@ -16,7 +16,7 @@ use raft_log::{
     OpenError, OsFiles, OwnedRecord, Position, ReadError, SnapshotReadError, SnapshotReader,
     peek_identity,
 };
-use raft_node_disk::verify::{Findings, IntactLog};
+use raft_node_disk::offline_verification::{Findings, IntactLog};
 use raft_node_disk::{halt_file, restored_state};
 use raft_node_machine::SessionTable;
 use raft_node_machine::wire::read_head_and_ids;
@@ -162,11 +162,11 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
         .map(|mut verified| verify_node_files(&mut verified, &inspection, &flags.dir))
     {
         Ok(Ok(checked)) => checked,
-        Ok(Err(CannotVerify::NotANode(reason))) => {
+        Ok(Err(VerifyError::NotANode(reason))) => {
             let message = format!("the log is intact, but {reason}");
             return report_failure(format, true, message, json!({ "code": "not_a_node" }));
         }
-        Ok(Err(CannotVerify::OtherRelease(reason))) => {
+        Ok(Err(VerifyError::OtherRelease(reason))) => {
             let message =
                 format!("the log is intact, but another release has written it: {reason}");
             return report_failure(format, true, message, json!({ "code": "unknown_version" }));
@@ -280,7 +280,7 @@ fn open_error_json(error: &OpenError) -> Value {
 }
 
 /// Why the other files beside an intact log cannot be checked.
-enum CannotVerify {
+enum VerifyError {
     NotANode(String),
     OtherRelease(String),
 }
@@ -291,20 +291,20 @@ fn verify_node_files(
     verified: &mut Verified<OsFiles>,
     inspection: &Inspection,
     dir: &Path,
-) -> Result<(OutputLine, Findings), CannotVerify> {
+) -> Result<(OutputLine, Findings), VerifyError> {
     if is_foreign_identity(&verified.identity) {
         let identity = format_foreign_identity(&verified.identity);
-        return Err(CannotVerify::NotANode(format!(
+        return Err(VerifyError::NotANode(format!(
             "does not belong to raft-kv: its identity is {identity}"
         )));
     }
 
     let identity = wire::decode_identity(verified.identity.clone().into())
-        .map_err(|error| CannotVerify::OtherRelease(error.to_string()))?;
+        .map_err(|error| VerifyError::OtherRelease(error.to_string()))?;
 
     let restored = SnapshotReader::open_file(&OsFiles, &restored_state::path(dir));
     if let Err(error @ SnapshotReadError::UnknownVersion { .. }) = restored {
-        return Err(CannotVerify::OtherRelease(error.to_string()));
+        return Err(VerifyError::OtherRelease(error.to_string()));
     }
 
     let recovery = &verified.recovery;
@@ -321,9 +321,9 @@ fn verify_node_files(
     let disk = raft_node_disk::recover_raft_state(recovery, &verified.reader, read_head).map_err(
         |error| {
             if error.is_other_version() {
-                CannotVerify::OtherRelease(error.to_string())
+                VerifyError::OtherRelease(error.to_string())
             } else {
-                CannotVerify::NotANode(format!("its content does not belong to a node: {error}"))
+                VerifyError::NotANode(format!("its content does not belong to a node: {error}"))
             }
         },
     )?;
@@ -412,7 +412,7 @@ fn summary_line(
 /// Whether a log's identity belongs to another application, and not to any release of raft-kv.
 fn is_foreign_identity(identity: &[u8]) -> bool {
     let decoded = wire::decode_identity(identity.to_vec().into());
-    decoded.is_err_and(|error| !raft_node_disk::is_other_version(&error))
+    decoded.is_err_and(|error| !raft_node_disk::is_other_format_version(&error))
 }
 
 /// Formats the log identity of another application: as quoted text if it is printable, else as hex.

@@ -11,8 +11,8 @@ mod etcd_flag_advice;
 #[cfg(feature = "etcd")]
 mod etcd_migration;
 mod flags;
-mod line_queue;
 mod log;
+mod nonblocking_output;
 mod recovery_report;
 mod serve;
 mod settings;
@@ -238,11 +238,11 @@ pub(crate) fn exit_on_signal(
         .map_err(signal_failure)?;
 
     let guard = runtime.enter();
-    let mut signals = StopSignals::catch().map_err(signal_failure)?;
+    let mut signals = StopSignals::install_handler().map_err(signal_failure)?;
     drop(guard);
 
     thread::spawn(move || {
-        let (_, signal_number) = runtime.block_on(signals.next());
+        let (_, signal_number) = runtime.block_on(signals.wait_for_signal());
 
         let result = clean_up();
         // Do not block if standard error is a pipe that is not being read.

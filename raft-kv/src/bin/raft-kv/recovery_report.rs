@@ -19,7 +19,7 @@ pub(crate) fn write_text(
     flags: &RecoverFlags,
     recovered: &Recovered,
 ) -> io::Result<()> {
-    write_sources(out, recovered)?;
+    write_source_directories(out, recovered)?;
 
     let last = recovered.backup.last;
     write!(
@@ -70,7 +70,7 @@ fn has_halted_node(recovered: &Recovered) -> bool {
 }
 
 /// Prints a line for each directory, for each file that was not used, and for each correction.
-fn write_sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
+fn write_source_directories(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     for candidate in &recovered.report.used_directories {
         write!(out, "{}: used; ", candidate.dir.display())?;
         if let Some(member) = &candidate.member {
@@ -313,7 +313,7 @@ pub(crate) fn to_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "voters": voter_ids(recovered),
         "missing": absent,
         "damaged": corrupt,
-        "unapplied": recovered.report.unapplied.map(unapplied_json),
+        "unapplied": recovered.report.unapplied.map(unapplied_entries_json),
         "lost_keys": escaped_keys(&lost.named),
         "lost_or_ended_keys": escaped_keys(&lost.maybe_ended),
         "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
@@ -335,7 +335,7 @@ fn older_state_json(older: &OlderState) -> Value {
     })
 }
 
-fn unapplied_json(entries: Unapplied) -> Value {
+fn unapplied_entries_json(entries: Unapplied) -> Value {
     json!({
         "first_index": entries.first.0,
         "last_index": entries.newest.index.0,

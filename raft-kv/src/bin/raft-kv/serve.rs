@@ -30,7 +30,7 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
         warn!("{warning}");
     }
 
-    system::prepare_for_node();
+    system::tune_process_for_node();
 
     // Connections and the node loop share one thread. They wait for each other most of the time,
     // and waking another thread would take longer than its work. The log and snapshots have their
@@ -61,13 +61,13 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
     // Handle signals before anything that takes long, so that none is lost.
     let signal_failure =
         |error| Failure::new(EXIT_OTHER, format!("cannot receive signals: {error}"));
-    let mut stop_signals = StopSignals::catch().map_err(signal_failure)?;
+    let mut stop_signals = StopSignals::install_handler().map_err(signal_failure)?;
     // Without certificates, SIGHUP keeps its default effect, so that closing the terminal ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
     let reloads_on_sighup = settings.server_config.node.tls_dir.is_some()
         || std::env::var_os("NOTIFY_SOCKET").is_some();
     let mut reload_signal = if reloads_on_sighup {
-        Some(ReloadSignal::catch().map_err(signal_failure)?)
+        Some(ReloadSignal::install_handler().map_err(signal_failure)?)
     } else {
         None
     };
@@ -98,7 +98,7 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
     let exit = loop {
         let signal = tokio::select! {
             exit = server.ended() => break exit,
-            (name, _) = stop_signals.next() => Some(name),
+            (name, _) = stop_signals.wait_for_signal() => Some(name),
             () = &mut stdin_ended, if !is_stopping => None,
             () = wait_for_reload_signal(&mut reload_signal) => {
                 // Reload in a task, because the disk may hang, and the node must still react to
@@ -137,7 +137,7 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
             Ok(())
         }
         exit => Err(Failure {
-            hint: error_hints::for_exit(&exit, &data_dir),
+            hint: error_hints::for_node_exit(&exit, &data_dir),
             ..Failure::new(exit_status(&exit), exit.to_string())
         }),
     }
@@ -146,7 +146,7 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
 /// Waits for the reload signal, or forever if `signal` is None.
 async fn wait_for_reload_signal(signal: &mut Option<ReloadSignal>) {
     match signal {
-        Some(signal) => signal.next().await,
+        Some(signal) => signal.wait_for_signal().await,
         None => std::future::pending().await,
     }
 }

@@ -8,11 +8,11 @@ use std::{panic, thread};
 
 use tracing::error;
 
-use crate::line_queue::LineQueue;
+use crate::nonblocking_output::LineQueue;
 
 /// The queue of log lines that are not yet written to standard error.
 pub(crate) static QUEUE: LineQueue = LineQueue::new();
-static IS_QUEUED: AtomicBool = AtomicBool::new(false);
+static IS_OUTPUT_QUEUED: AtomicBool = AtomicBool::new(false);
 
 /// Starts the thread that writes queued lines, so that a slow reader of standard error cannot block
 /// the process.
@@ -20,7 +20,7 @@ pub(crate) fn start_writer() -> io::Result<()> {
     thread::Builder::new()
         .name("stderr".into())
         .spawn(|| QUEUE.run_writer(write_queued_lines))?;
-    IS_QUEUED.store(true, Ordering::Relaxed);
+    IS_OUTPUT_QUEUED.store(true, Ordering::Relaxed);
 
     // The default panic hook could block on standard error, but a node that panics must exit.
     panic::set_hook(Box::new(|panic| {
@@ -53,7 +53,7 @@ fn write_queued_lines(lines: &[u8], dropped: u64) {
 /// Writes the last lines of the process. Waits for the reader, but only for a second if lines are
 /// queued.
 pub(crate) fn write_before_exit(lines: &str) {
-    if IS_QUEUED.load(Ordering::Relaxed) {
+    if IS_OUTPUT_QUEUED.load(Ordering::Relaxed) {
         QUEUE.push_unbounded(lines.as_bytes());
         QUEUE.flush();
     } else {

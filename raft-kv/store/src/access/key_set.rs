@@ -59,7 +59,7 @@ impl KeySet {
 }
 
 /// Whether each key of a range is in at least one of the sets. Allocates nothing.
-pub(super) fn cover_range<'a>(
+pub(super) fn sets_cover_range<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
     range: Option<RangeEnds<'a>>,
 ) -> bool {
@@ -69,7 +69,7 @@ pub(super) fn cover_range<'a>(
     // The sets cover all keys of the range that are lower than this key.
     let mut next = range.from;
     loop {
-        let end = match furthest_end(sets.clone(), next) {
+        let end = match furthest_interval_end(sets.clone(), next) {
             None => return false,
             Some(None) => return true,
             Some(Some(end)) => end,
@@ -83,13 +83,13 @@ pub(super) fn cover_range<'a>(
 
 /// Whether each key of a lease is in at least one of the sets. The time depends on the number of
 /// intervals, and hardly on the number of keys.
-pub(super) fn cover_lease_keys<'a>(
+pub(super) fn sets_cover_lease_keys<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
     keys: LeaseKeys<'_>,
 ) -> bool {
     let mut next = keys.iter_from(&[]).next();
     while let Some(key) = next {
-        match furthest_end(sets.clone(), key) {
+        match furthest_interval_end(sets.clone(), key) {
             None => return false,
             Some(None) => return true,
             // Skips all keys within this interval.
@@ -101,7 +101,7 @@ pub(super) fn cover_lease_keys<'a>(
 
 /// The furthest end of the intervals that contain a key, like
 /// [`KeySet::end_of_interval_containing`].
-fn furthest_end<'a>(
+fn furthest_interval_end<'a>(
     sets: impl Iterator<Item = &'a KeySet>,
     key: &[u8],
 ) -> Option<Option<&'a Bytes>> {
@@ -178,14 +178,14 @@ mod tests {
             let model = all_short_keys().iter().filter(|key| asked.contains(key)).all(allowed);
             let sets: Vec<KeySet> =
                 grants.iter().map(|grants| KeySet::from_ranges(grants.iter())).collect();
-            prop_assert_eq!(cover_range(sets.iter(), range_ends(&asked)), model);
+            prop_assert_eq!(sets_cover_range(sets.iter(), range_ends(&asked)), model);
             let mut leases = Leases::default();
             leases.add(Lease::new(1, raft_core::Index(1), 1000, Bytes::new()));
             let each = all_short_keys().into_iter().filter(|key| asked.contains(key));
             each.for_each(|key| leases.move_key(&key, 0, 1));
-            prop_assert_eq!(cover_lease_keys(sets.iter(), leases.keys(1)), model);
+            prop_assert_eq!(sets_cover_lease_keys(sets.iter(), leases.keys(1)), model);
             let one = KeySet::from_ranges(all);
-            prop_assert_eq!(cover_range([&one].into_iter(), range_ends(&asked)), model);
+            prop_assert_eq!(sets_cover_range([&one].into_iter(), range_ends(&asked)), model);
         }
     }
 }

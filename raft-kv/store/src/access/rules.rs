@@ -15,10 +15,10 @@ use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
 use raft_kv_api::{KeyRange, LeaseId, RequestError};
 use raft_node_machine::hash::ItemHash;
 
-use super::key_set::{KeySet, cover_lease_keys, cover_range};
+use super::key_set::{KeySet, sets_cover_lease_keys, sets_cover_range};
 use super::required_permissions::{RequestedKeys, Requirement, RequirementCheck};
-use crate::hash_kinds;
 use crate::leases::LeaseKeys;
+use crate::state_hash_tags;
 
 /// The maximum number of users whose unauthorized requests are counted while authentication is
 /// disabled.
@@ -99,7 +99,7 @@ impl AccessRules {
         let encoded = access.encode();
         Self {
             version,
-            hash: ItemHash::new(hash_kinds::ACCESS)
+            hash: ItemHash::new(state_hash_tags::ACCESS)
                 .word(version)
                 .bytes(&encoded)
                 .finish(),
@@ -117,7 +117,7 @@ impl AccessRules {
 
     /// Rules with authentication enabled and no users: nodes and `admin` may do everything, and
     /// others nothing.
-    pub(crate) fn only_admin() -> Self {
+    pub(crate) fn allowing_only_admin() -> Self {
         let access = Access {
             auth_enabled: true,
             ..Access::default()
@@ -156,7 +156,7 @@ impl AccessRules {
     /// Whether there are no permissions to check: authentication is disabled, and the document has
     /// no users, roles or removed users.
     #[must_use]
-    pub fn has_nothing_to_check(&self) -> bool {
+    pub fn has_no_access_control(&self) -> bool {
         // No `..` here, so that the compiler reports a new field of the document.
         let Access {
             auth_enabled,
@@ -176,10 +176,10 @@ impl AccessRules {
     /// Whether a user was removed, and not added again. Such a user may do nothing, even while
     /// authentication is disabled.
     pub(crate) fn is_removed(&self, user: &[u8]) -> bool {
-        self.was_removed(user) && !self.users.contains_key(user)
+        self.is_listed_as_removed(user) && !self.users.contains_key(user)
     }
 
-    fn was_removed(&self, user: &[u8]) -> bool {
+    fn is_listed_as_removed(&self, user: &[u8]) -> bool {
         let removed = &self.access.removed;
         !removed.is_empty() && str::from_utf8(user).is_ok_and(|user| removed.contains(user))
     }
@@ -203,7 +203,7 @@ impl AccessRules {
     }
 
     /// The storage quota that an admin has set for a user, in percent of `--state-max`.
-    pub(crate) fn data_percent(&self, user: &[u8]) -> Option<u8> {
+    pub(crate) fn storage_quota_percent(&self, user: &[u8]) -> Option<u8> {
         self.access.data_percent(str::from_utf8(user).ok()?)
     }
 
@@ -247,7 +247,7 @@ impl AccessRules {
             Some(hash) => is_valid(hash),
             // Reject a certificate with the name of a removed user, even if the name is in use
             // again.
-            None if self.was_removed(&caller.user) => false,
+            None if self.is_listed_as_removed(&caller.user) => false,
             None if caller.by_common_name => !self.is_admin(&caller.user),
             // A client without TLS has no user. It is accepted only while authentication is
             // disabled.
@@ -290,7 +290,7 @@ impl AccessRules {
             {
                 // Count the denial only if users are defined. Otherwise every request would count,
                 // which says nothing.
-                if !self.has_nothing_to_check() {
+                if !self.has_no_access_control() {
                     self.count_unauthorized(denied);
                 }
                 Ok(())
@@ -308,8 +308,8 @@ impl AccessRules {
     /// Whether a user could read and write all keys of a lease if authentication were enabled.
     pub(crate) fn may_read_and_write(&self, user: &[u8], keys: LeaseKeys<'_>) -> bool {
         let covers_keys = |granted: &Vec<Arc<GrantedKeys>>| {
-            cover_lease_keys(granted.iter().map(|key_sets| &key_sets.read), keys)
-                && cover_lease_keys(granted.iter().map(|key_sets| &key_sets.write), keys)
+            sets_cover_lease_keys(granted.iter().map(|key_sets| &key_sets.read), keys)
+                && sets_cover_lease_keys(granted.iter().map(|key_sets| &key_sets.write), keys)
         };
         self.is_admin(user) || self.users.get(user).is_some_and(covers_keys)
     }
@@ -331,15 +331,15 @@ impl AccessRules {
             Requirement::KnownUser => granted.is_some(),
             Requirement::Read(keys) => granted.is_some_and(|granted| {
                 let sets = granted.iter().map(|key_sets| &key_sets.read);
-                cover_range(sets, ends_of(keys))
+                sets_cover_range(sets, requested_range_ends(keys))
             }),
             Requirement::Write(keys) => granted.is_some_and(|granted| {
                 let sets = granted.iter().map(|key_sets| &key_sets.write);
-                cover_range(sets, ends_of(keys))
+                sets_cover_range(sets, requested_range_ends(keys))
             }),
             Requirement::WriteKeysOfLease(_, keys) => granted.is_some_and(|granted| {
                 let sets = granted.iter().map(|key_sets| &key_sets.write);
-                cover_lease_keys(sets, keys)
+                sets_cover_lease_keys(sets, keys)
             }),
             Requirement::Backup => {
                 let all = Requirement::Read(RequestedKeys::Range(&KeyRange::Prefix(Bytes::new())));
@@ -404,7 +404,7 @@ impl AccessRules {
     }
 
     /// The requests that would have been rejected if authentication were enabled, by user.
-    pub(crate) fn would_reject(&self) -> Vec<WouldReject> {
+    pub(crate) fn unauthorized_requests(&self) -> Vec<WouldReject> {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
         let ago = |unauthorized: &WouldReject| WouldReject {
             ago_ms: now_ms.saturating_sub(unauthorized.ago_ms),
@@ -440,7 +440,7 @@ impl AccessRules {
     }
 
     /// For how long unauthorized requests have been counted, in milliseconds.
-    pub(crate) fn counting_duration_ms(&self) -> u64 {
+    pub(crate) fn unauthorized_count_period_ms(&self) -> u64 {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
         now_ms.saturating_sub(self.counting_since_ms)
     }
@@ -510,7 +510,7 @@ fn with_copied_keys(action: DeniedAction) -> DeniedAction {
     }
 }
 
-fn ends_of(keys: RequestedKeys<'_>) -> Option<RangeEnds<'_>> {
+fn requested_range_ends(keys: RequestedKeys<'_>) -> Option<RangeEnds<'_>> {
     match keys {
         RequestedKeys::One(key) => Some(key_ends(key)),
         RequestedKeys::Range(keys) => range_ends(keys),

@@ -10,11 +10,11 @@ use crate::item::{Item, Metadata};
 use crate::large_value::FetchValue;
 
 /// Comparing this many bytes takes as long as visiting a key.
-const COMPARED_BYTES_PER_VISIT: usize = 1024;
+const COMPARED_BYTES_PER_KEY_VISIT: usize = 1024;
 /// Comparing a large value counts as at least this many visits, because it may be evicted.
-const VISITS_PER_LARGE_VALUE: usize = 10;
+const KEY_VISITS_PER_LARGE_VALUE: usize = 10;
 /// A search of the history counts as this many visits. It may sort all replicated changes.
-const VISITS_PER_HISTORY_SEARCH: usize = VISITED_KEYS_MAX / 2;
+const KEY_VISITS_PER_HISTORY_SEARCH: usize = VISITED_KEYS_MAX / 2;
 
 impl Store {
     /// Returns the first condition that is false, or `None` if all are true.
@@ -57,9 +57,9 @@ impl Store {
     }
 
     /// The cost of a condition beyond one lookup, as a number of visited keys.
-    pub(crate) fn visited_by_condition(&self, condition: &Condition) -> usize {
+    pub(crate) fn keys_visited_by_condition(&self, condition: &Condition) -> usize {
         if condition.searches_history() {
-            return VISITS_PER_HISTORY_SEARCH;
+            return KEY_VISITS_PER_HISTORY_SEARCH;
         }
 
         let count = if condition.is_for_one_key() {
@@ -71,7 +71,7 @@ impl Store {
             return count;
         };
 
-        let visits = count.saturating_mul(1 + value.len() / COMPARED_BYTES_PER_VISIT);
+        let visits = count.saturating_mul(1 + value.len() / COMPARED_BYTES_PER_KEY_VISIT);
         if visits > VISITED_KEYS_MAX {
             return visits;
         }
@@ -85,7 +85,9 @@ impl Store {
         let large = read.filter_map(Item::value_digest);
         visits.max(
             large
-                .map(|digest| VISITS_PER_LARGE_VALUE.max(digest.length / COMPARED_BYTES_PER_VISIT))
+                .map(|digest| {
+                    KEY_VISITS_PER_LARGE_VALUE.max(digest.length / COMPARED_BYTES_PER_KEY_VISIT)
+                })
                 .sum(),
         )
     }

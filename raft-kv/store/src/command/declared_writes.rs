@@ -91,7 +91,7 @@ impl<'a> DeclaredWrites<'a> {
     }
 
     /// Executes a command, and panics if it writes more than this declaration allows.
-    pub(super) fn assert_covers(
+    pub(super) fn execute_and_assert_declared(
         &self,
         store: &mut Store,
         user: &[u8],
@@ -148,7 +148,7 @@ impl<'a> DeclaredWrites<'a> {
             assert!(
                 writes
                     .iter()
-                    .any(|write| after.metadata().lease == write.lease_after(before)),
+                    .any(|write| after.metadata().lease == write.lease_after_write(before)),
                 "a command must declare the lease of each key"
             );
         }
@@ -166,7 +166,7 @@ impl KeyWrite<'_> {
     }
 
     /// The lease of the key after the write; 0 for none. `before` is the key's current item.
-    pub(crate) fn lease_after(&self, before: Option<&Item>) -> LeaseId {
+    pub(crate) fn lease_after_write(&self, before: Option<&Item>) -> LeaseId {
         match before {
             Some(item) if self.keeps_lease => item.metadata().lease,
             _ => self.lease,
@@ -193,7 +193,7 @@ mod tests {
         Put::new("a", "1").execute(&mut store, origin);
 
         let writes = declared.writes(&store);
-        writes.assert_covers(&mut store, origin.user, |store| {
+        writes.execute_and_assert_declared(&mut store, origin.user, |store| {
             command.execute(store, origin)
         });
     }

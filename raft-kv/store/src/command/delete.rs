@@ -5,7 +5,7 @@ use raft_kv_api::{CommandReply, Delete, DeleteReply};
 use super::transaction::TransactionExecution;
 use super::{DeclaredWrites, Execute, Origin};
 use crate::Store;
-use crate::large_value::{FetchValue, fetch_or_panic};
+use crate::large_value::{FetchValue, read_evicted_or_panic};
 
 impl Execute for Delete {
     fn writes(&self, _: &Store) -> DeclaredWrites<'_> {
@@ -14,7 +14,7 @@ impl Execute for Delete {
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // Execute the deletion like a transaction with one step, so that both have the same limits.
-        let fetch = &mut fetch_or_panic;
+        let fetch = &mut read_evicted_or_panic;
         let mut execution = TransactionExecution::new(store, origin.user, fetch);
         let (count, previous) = match execution.delete(store, self) {
             Ok(deleted) => deleted,

@@ -34,7 +34,7 @@ impl Execute for Grant {
         let owner = Bytes::copy_from_slice(origin.user);
         let granted = Lease::new(lease, origin.index, self.ttl_ms, owner);
         store.leases.add(granted);
-        store.lessor.on_granted(lease, self.ttl_ms);
+        store.lessor.on_lease_granted(lease, self.ttl_ms);
         CommandReply::Granted(GrantReply { lease })
     }
 }
@@ -80,7 +80,7 @@ impl Execute for LeaseCheckpoint {
                 .leases
                 .was_granted_at_or_before(lease, self.granted_until_index)
             {
-                store.leases.set_remaining(lease, remaining_ms);
+                store.leases.set_remaining_ms(lease, remaining_ms);
             }
         }
         store.lessor.on_checkpoint_applied(self);
@@ -97,7 +97,7 @@ impl Store {
                 continue;
             };
             // The leader must not propose the expiry of this lease again.
-            self.lessor.on_ended(id);
+            self.lessor.on_lease_ended(id);
             for key in keys {
                 self.delete(&KeyRange::Key(key), &mut events);
             }

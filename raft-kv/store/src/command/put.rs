@@ -8,7 +8,7 @@ use super::{DeclaredWrites, Execute, KeyWrite, Origin, ValueWrite};
 use crate::Store;
 use crate::history::KeyChange;
 use crate::item::{Item, ItemId};
-use crate::large_value::{FetchValue, fetch_or_panic};
+use crate::large_value::{FetchValue, read_evicted_or_panic};
 use crate::leases::Leases;
 
 impl Execute for Put {
@@ -50,7 +50,7 @@ impl Execute for Put {
         });
 
         let previous = match &before {
-            Some(item) if self.want_previous => Some(item.to_key_value(&mut fetch_or_panic)),
+            Some(item) if self.want_previous => Some(item.to_key_value(&mut read_evicted_or_panic)),
             _ => None,
         };
 

@@ -13,7 +13,7 @@ use super::{DeclaredWrites, Execute, Origin, put};
 use crate::Store;
 use crate::item::{Item, ItemId};
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
-use crate::large_value::{FetchValue, fetch_or_panic};
+use crate::large_value::{FetchValue, read_evicted_or_panic};
 use crate::query::sorts_values;
 
 /// The most keys that a transaction may compare in ranges, sort or filter. Every replica
@@ -21,10 +21,10 @@ use crate::query::sorts_values;
 pub(super) const VISITED_KEYS_MAX: usize = 10_000;
 
 /// The most bytes of values that all queries of a transaction together may sort.
-const SORTED_BYTES_MAX: usize = 1 << 20;
+const SORTED_VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Counting this many keys takes as long as visiting one.
-const COUNTED_KEYS_PER_VISIT: usize = 10_000;
+const COUNTED_KEYS_PER_KEY_VISIT: usize = 10_000;
 
 impl Execute for Transaction {
     fn writes(&self, store: &Store) -> DeclaredWrites<'_> {
@@ -36,7 +36,7 @@ impl Execute for Transaction {
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
-        let fetch = &mut fetch_or_panic;
+        let fetch = &mut read_evicted_or_panic;
         let mut execution = TransactionExecution::new(store, origin.user, fetch);
         // The steps change only a draft, so a rejected step leaves the store unchanged.
         let (succeeded, steps) = match execution.execute(store, self) {
@@ -90,13 +90,13 @@ impl Store {
     /// Whether a read-only transaction may visit more than about `keys_max` keys. The estimate
     /// takes no longer than visiting them.
     #[must_use]
-    pub fn may_visit_more_than(&self, transaction: &Transaction, keys_max: usize) -> bool {
-        self.visits_left_after(transaction, keys_max).is_none()
+    pub fn may_visit_more_keys_than(&self, transaction: &Transaction, keys_max: usize) -> bool {
+        self.key_visits_left_after(transaction, keys_max).is_none()
     }
 
     /// Subtracts the keys that a read-only transaction visits from `left`. `None` if it may visit
     /// more.
-    fn visits_left_after(&self, transaction: &Transaction, left: usize) -> Option<usize> {
+    fn key_visits_left_after(&self, transaction: &Transaction, left: usize) -> Option<usize> {
         // Treat a condition on a range as over the limit, because it may read many large values.
         if !transaction.conditions.iter().all(Condition::is_for_one_key) {
             return None;
@@ -113,8 +113,8 @@ impl Store {
         transaction.steps().try_fold(left, |left, step| {
             let left = left.checked_sub(1)?;
             match step {
-                Step::Get(query) => left.checked_sub(self.visited_by_query(query)),
-                Step::Transaction(nested) => self.visits_left_after(nested, left),
+                Step::Get(query) => left.checked_sub(self.keys_visited_by_query(query)),
+                Step::Transaction(nested) => self.key_visits_left_after(nested, left),
                 Step::Put(_) | Step::Delete(_) => None,
             }
         })
@@ -148,7 +148,7 @@ impl<'a> TransactionExecution<'a> {
             draft: TransactionDraft::default(),
             reply_budget: ReplyBudget::new(store),
             visits_left: VISITED_KEYS_MAX,
-            sorted_bytes_left: SORTED_BYTES_MAX,
+            sorted_bytes_left: SORTED_VALUE_BYTES_MAX,
             deletions_left: DELETED_MAX,
         }
     }
@@ -173,7 +173,7 @@ impl<'a> TransactionExecution<'a> {
         transaction: &Transaction,
     ) -> Result<(), Rejection> {
         for condition in &transaction.conditions {
-            self.charge_visits(store.visited_by_condition(condition))?;
+            self.charge_key_visits(store.keys_visited_by_condition(condition))?;
         }
 
         let succeeded = store
@@ -270,7 +270,7 @@ impl<'a> TransactionExecution<'a> {
     fn get(&mut self, store: &Store, query: &Query) -> Result<QueryReply, Rejection> {
         let count = self.count_keys(store, &query.keys)?;
         if query.scans_whole_range() {
-            self.charge_visits(count)?;
+            self.charge_key_visits(count)?;
         }
         if sorts_values(query) && count > 1 {
             let bytes = self.draft.value_bytes(&store.keys, &query.keys);
@@ -296,11 +296,11 @@ impl<'a> TransactionExecution<'a> {
     /// Counts the keys in a range, and charges the work to the budget of visited keys.
     fn count_keys(&mut self, store: &Store, keys: &KeyRange) -> Result<usize, Rejection> {
         let (count, changes) = self.draft.count(&store.keys, keys);
-        self.charge_visits(changes + count / COUNTED_KEYS_PER_VISIT)?;
+        self.charge_key_visits(changes + count / COUNTED_KEYS_PER_KEY_VISIT)?;
         Ok(count)
     }
 
-    fn charge_visits(&mut self, keys: usize) -> Result<(), Rejection> {
+    fn charge_key_visits(&mut self, keys: usize) -> Result<(), Rejection> {
         let left = self.visits_left.checked_sub(keys);
         self.visits_left = left.ok_or(Rejection::TooManyKeys)?;
         Ok(())

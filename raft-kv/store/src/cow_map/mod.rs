@@ -88,8 +88,8 @@ impl<T: Keyed + Clone> CowMap<T> {
 
     /// The positions of the keys in `from..to`.
     fn positions(&self, from: &[u8], to: Option<&[u8]>) -> Range<usize> {
-        let start = self.root.count_before(from);
-        let end = to.map_or(self.len, |to| self.root.count_before(to));
+        let start = self.root.count_items_before(from);
+        let end = to.map_or(self.len, |to| self.root.count_items_before(to));
         start..end.max(start)
     }
 
@@ -122,7 +122,7 @@ impl<T: Keyed + Clone> CowMap<T> {
     /// Removes the item of a key, and returns it.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<T> {
         self.get(key)?;
-        let position = self.root.count_before(key);
+        let position = self.root.count_items_before(key);
 
         let mut removed = None;
         self.remove_positions(position..position + 1, |item| removed = Some(item));
@@ -181,7 +181,7 @@ impl CowMap<Item> {
 
         let mut items = Vec::with_capacity(keys.len());
         let searches = leaves.iter().zip(keys);
-        items.extend(searches.filter_map(|(leaf, key)| leaf.guess_by_word(key)));
+        items.extend(searches.filter_map(|(leaf, key)| leaf.guess_by_cached_key_bytes(key)));
         black_box(
             items
                 .iter()

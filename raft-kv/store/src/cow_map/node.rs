@@ -105,13 +105,13 @@ impl<T: Keyed + Clone> Node<T> {
     }
 
     /// The number of items with a lower key.
-    pub(super) fn count_before(&self, key: &[u8]) -> usize {
+    pub(super) fn count_items_before(&self, key: &[u8]) -> usize {
         match self {
             Self::Leaf(items) => items.position_for(key),
             Self::Branch(children) => {
                 let at = children.child_index_for_key(key);
                 let items_before: usize = children.iter().take(at).map(|child| child.len).sum();
-                items_before + children.child(at).node.count_before(key)
+                items_before + children.child(at).node.count_items_before(key)
             }
         }
     }
@@ -161,7 +161,7 @@ impl<T: Keyed + Clone> Node<T> {
             }
             Self::Branch(children) => {
                 let children = Arc::make_mut(children);
-                let at = children.insert_below(item, position)?;
+                let at = children.insert_into_child(item, position)?;
                 Self::Branch(split_if_too_wide(children, at)?)
             }
         };
@@ -176,7 +176,9 @@ impl<T: Keyed + Clone> Node<T> {
     ) {
         match self {
             Self::Leaf(items) => Arc::make_mut(items).drain(positions).for_each(on_removed),
-            Self::Branch(children) => Arc::make_mut(children).remove_below(positions, on_removed),
+            Self::Branch(children) => {
+                Arc::make_mut(children).remove_from_children(positions, on_removed);
+            }
         }
     }
 
@@ -233,7 +235,7 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
     }
 
     /// Inserts an item below a child. If that child is split, returns the index of the new child.
-    fn insert_below(&mut self, item: T, position: InsertPosition) -> Option<usize> {
+    fn insert_into_child(&mut self, item: T, position: InsertPosition) -> Option<usize> {
         let at = match position {
             InsertPosition::ByKey => self.child_index_for_key(item.key()),
             InsertPosition::Last => self.len() - 1,
@@ -253,7 +255,7 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
         Some(at + 1)
     }
 
-    fn remove_below(&mut self, positions: Range<usize>, on_removed: &mut impl FnMut(T)) {
+    fn remove_from_children(&mut self, positions: Range<usize>, on_removed: &mut impl FnMut(T)) {
         let (first, mut offset) = self.child_index_for_position(positions.start);
         let mut at = first;
         while offset < positions.end {

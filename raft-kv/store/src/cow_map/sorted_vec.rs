@@ -99,7 +99,7 @@ impl<T: Keyed> SortedVec<T> {
 
     /// Guesses the element of a key from the cached words alone. The guess is usually right if the
     /// key exists.
-    pub(super) fn guess_by_word(&self, key: &[u8]) -> Option<&T> {
+    pub(super) fn guess_by_cached_key_bytes(&self, key: &[u8]) -> Option<&T> {
         let word = key_word(key, self.common_prefix_len);
         self.get(self.key_words.partition_point(|other| *other < word))
     }
@@ -120,7 +120,7 @@ impl<T: Keyed> SortedVec<T> {
 
         // If the new key lacks the common prefix, all cached words must be computed again.
         if !has_prefix {
-            self.recompute_words();
+            self.recompute_key_words();
         }
     }
 
@@ -153,8 +153,8 @@ impl<T: Keyed> SortedVec<T> {
         self.key_words.shrink_to_fit();
         self.elements.shrink_to_fit();
 
-        self.recompute_words();
-        rest.recompute_words();
+        self.recompute_key_words();
+        rest.recompute_key_words();
         rest
     }
 
@@ -162,7 +162,7 @@ impl<T: Keyed> SortedVec<T> {
     pub(super) fn append(&mut self, mut next: Self) {
         self.key_words.append(&mut next.key_words);
         self.elements.append(&mut next.elements);
-        self.recompute_words();
+        self.recompute_key_words();
     }
 
     /// Changes the first element. Its key may change, but must stay lower than the second key.
@@ -173,7 +173,7 @@ impl<T: Keyed> SortedVec<T> {
     }
 
     /// Computes the common prefix and all words again.
-    fn recompute_words(&mut self) {
+    fn recompute_key_words(&mut self) {
         // The keys are sorted, so a prefix of the first and the last key is a prefix of all.
         let (Some(first), Some(last)) = (self.first(), self.last()) else {
             return;

@@ -27,11 +27,11 @@ use raft_node_machine::hash::{HashSum, ItemHash};
 
 use super::Settings;
 use super::cow_queue::CowQueue;
-use crate::hash_kinds;
 use crate::item::Item;
-use crate::large_value::{FetchValue, without_evicted};
+use crate::large_value::{FetchValue, read_skipping_evicted};
+use crate::state_hash_tags;
 pub use search::SearchStep;
-use search::{OpenRuns, Runs, open_runs, without_sorted_keys};
+use search::{OpenRevisionRuns, RevisionRuns, open_runs, without_sorted_keys};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -59,7 +59,7 @@ impl KeyChange {
 
     fn hash(&self, revision: Revision) -> u64 {
         let item = |item: &Option<Item>| item.as_ref().map_or(0, Item::hash);
-        let hash = ItemHash::new(hash_kinds::HISTORY_CHANGE).word(revision);
+        let hash = ItemHash::new(state_hash_tags::HISTORY_CHANGE).word(revision);
         hash.word(item(&self.before))
             .word(item(&self.after))
             .finish()
@@ -156,14 +156,14 @@ struct RevisionChanges {
     /// The memory that the changes retain, in bytes.
     retained_bytes: u64,
     /// The totals of all earlier revisions that were in memory.
-    totals_before: Totals,
-    runs: Runs,
+    totals_before: RunningByteTotals,
+    runs: RevisionRuns,
 }
 
 /// Running totals over all revisions so far, in bytes. The difference of two totals describes the
 /// revisions between them.
 #[derive(Clone, Copy, Default)]
-struct Totals {
+struct RunningByteTotals {
     /// The size of the changes with their old and new items; see [`History::size_bytes`].
     size_bytes: u64,
     /// The size of only the new items; see [`History::added_bytes`].
@@ -173,13 +173,13 @@ struct Totals {
 }
 
 impl RevisionChanges {
-    fn new(revision: Revision, events: KeyChanges, totals_before: Totals) -> Self {
+    fn new(revision: Revision, events: KeyChanges, totals_before: RunningByteTotals) -> Self {
         let hashes = events.iter().map(|change| change.hash(revision));
         Self {
             hash: hashes.fold(0, u64::wrapping_add),
             retained_bytes: events.iter().map(KeyChange::retained_bytes).sum(),
             totals_before,
-            runs: Runs::default(),
+            runs: RevisionRuns::default(),
             events,
         }
     }
@@ -236,8 +236,8 @@ pub struct History {
     /// The hash of the replicated changes.
     hash: HashSum,
     /// The totals of all revisions that were in memory.
-    totals: Totals,
-    open_runs: OpenRuns,
+    totals: RunningByteTotals,
+    open_runs: OpenRevisionRuns,
     /// Whether old revisions stay in memory until they are released. It is not replicated.
     pub(super) retains_old_revisions: bool,
 }
@@ -271,7 +271,7 @@ impl History {
             revisions: CowQueue::default(),
             bytes: 0,
             hash: HashSum::default(),
-            totals: Totals::default(),
+            totals: RunningByteTotals::default(),
             open_runs: open_runs(first_in_memory),
             retains_old_revisions: false,
         }
@@ -308,7 +308,7 @@ impl History {
     }
 
     /// The changes of each revision in memory, from `revision` on.
-    fn starting_at(&self, revision: Revision) -> impl Iterator<Item = &RevisionChanges> {
+    fn revisions_from(&self, revision: Revision) -> impl Iterator<Item = &RevisionChanges> {
         let skipped = usize::try_from(revision.saturating_sub(self.first_in_memory));
         self.revisions.iter_from(skipped.unwrap_or(usize::MAX))
     }
@@ -321,7 +321,7 @@ impl History {
 
     /// The running totals before `revision`, or before the first revision in memory if that is
     /// later.
-    fn totals_before(&self, revision: Revision) -> Totals {
+    fn totals_before(&self, revision: Revision) -> RunningByteTotals {
         let changes = self.get(revision.max(self.first_in_memory));
         changes.map_or(self.totals, |changes| changes.totals_before)
     }
@@ -347,7 +347,7 @@ impl History {
 
     /// Computes the hash and the size again from the changes.
     #[cfg(test)]
-    pub(super) fn recomputed(&self) -> (u64, u64) {
+    pub(super) fn recomputed_hash_and_bytes(&self) -> (u64, u64) {
         let mut sum = HashSum::default();
         let mut bytes = 0;
         for (revision, events) in self.iter_replicated() {
@@ -372,7 +372,7 @@ impl History {
     /// The revisions in memory from `from` on, with their changes.
     pub fn iter_from(&self, from: Revision) -> impl Iterator<Item = (Revision, &[KeyChange])> {
         let revisions = from.max(self.first_in_memory)..;
-        revisions.zip(self.starting_at(from).map(|changes| &*changes.events))
+        revisions.zip(self.revisions_from(from).map(|changes| &*changes.events))
     }
 
     /// Adds the changes of the next revision. The oldest revisions that exceed the limits leave the
@@ -415,7 +415,7 @@ impl History {
         self.hash.add(changes.hash);
 
         let count = changes.events.len();
-        self.end_runs_before(count);
+        self.end_runs_before_large_revision(count);
         self.revisions.push_back(changes);
         self.extend_runs(count);
     }
@@ -579,7 +579,7 @@ impl History {
 
             let all = step.changes.iter();
             let matching = all.filter(|change| keys.is_none_or(|keys| change.is_in_range(keys)));
-            let (events, evicted): (Vec<Event>, _) = without_evicted(|fetch| {
+            let (events, evicted): (Vec<Event>, _) = read_skipping_evicted(|fetch| {
                 let events = matching.filter_map(|change| change.to_event(want_previous, fetch));
                 events.collect()
             });

@@ -20,11 +20,11 @@ const LONG_RUN_CHANGES: usize = 4096;
 const SHORT_RUN_CHANGES: usize = 64;
 
 /// Looking up keys in a [`RevisionRun`] costs as much as visiting this number of changes.
-const LOOKUP_WORK: usize = 8;
+const LOOKUP_COST_IN_CHANGES: usize = 8;
 
 /// The long run and the short run that start at a revision. Each is `None` unless such a run is
 /// complete.
-pub(super) type Runs = [Option<Arc<RevisionRun>>; 2];
+pub(super) type RevisionRuns = [Option<Arc<RevisionRun>>; 2];
 
 /// An index of the keys that consecutive revisions have changed. The first revision owns the run,
 /// so the run is freed with that revision.
@@ -36,7 +36,7 @@ pub(super) struct RevisionRun {
 }
 
 impl RevisionRun {
-    fn ending_at(end: Revision) -> Arc<Self> {
+    fn ending_before_revision(end: Revision) -> Arc<Self> {
         let keys = OnceLock::new();
         Arc::new(Self { end, keys })
     }
@@ -45,21 +45,23 @@ impl RevisionRun {
 /// A group of consecutive revisions that is still growing, and becomes a [`RevisionRun`] when it
 /// ends.
 #[derive(Clone, Copy)]
-pub(super) struct OpenRun {
+pub(super) struct OpenRevisionRun {
     first: Revision,
     changes: usize,
 }
 
-pub(super) type OpenRuns = [OpenRun; 2];
+pub(super) type OpenRevisionRuns = [OpenRevisionRun; 2];
 
-pub(super) fn open_runs(first: Revision) -> OpenRuns {
-    [OpenRun { first, changes: 0 }; 2]
+pub(super) fn open_runs(first: Revision) -> OpenRevisionRuns {
+    [OpenRevisionRun { first, changes: 0 }; 2]
 }
 
 /// Copies the runs without their sorted keys, whose items may have been discarded from the history.
-pub(super) fn without_sorted_keys(runs: &Runs) -> Runs {
-    runs.each_ref()
-        .map(|run| run.as_ref().map(|run| RevisionRun::ending_at(run.end)))
+pub(super) fn without_sorted_keys(runs: &RevisionRuns) -> RevisionRuns {
+    runs.each_ref().map(|run| {
+        run.as_ref()
+            .map(|run| RevisionRun::ending_before_revision(run.end))
+    })
 }
 
 /// One step of a [search](History::search), which visits a revision or skips a run of revisions.
@@ -141,14 +143,14 @@ impl History {
         first: Revision,
         work: &mut usize,
     ) -> &'a [Item] {
-        *work += LOOKUP_WORK;
+        *work += LOOKUP_COST_IN_CHANGES;
         if let Some(items) = run.keys.get() {
             return items;
         }
 
         // Sort the keys outside of `get_or_init`, so that the node loop never waits for another
         // thread.
-        let revisions = self.starting_at(first).take((run.end - first) as usize);
+        let revisions = self.revisions_from(first).take((run.end - first) as usize);
         let changes = revisions.flat_map(|changes| changes.events.iter());
         let mut items: Vec<&Item> = changes.filter_map(KeyChange::item).collect();
         *work += items.len();
@@ -162,7 +164,7 @@ impl History {
 
     /// Ends the open short run if the next revision has many changes. That revision then begins a
     /// run, so that each search can skip it.
-    pub(super) fn end_runs_before(&mut self, changes: usize) {
+    pub(super) fn end_runs_before_large_revision(&mut self, changes: usize) {
         if changes >= SHORT_RUN_CHANGES {
             self.end_runs([LONG_RUN_CHANGES, 1]);
         }
@@ -190,7 +192,7 @@ impl History {
             let position = open.first.checked_sub(self.first_in_memory);
             let first = position.and_then(|position| self.revisions.get_mut(position as usize));
             if let Some(slot) = first.and_then(|first| first.runs.get_mut(level)) {
-                *slot = Some(RevisionRun::ending_at(end));
+                *slot = Some(RevisionRun::ending_before_revision(end));
             }
             open.first = end;
             open.changes = 0;

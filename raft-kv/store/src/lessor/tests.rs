@@ -50,7 +50,7 @@ fn lease_never_expires_before_its_ttl_has_passed() {
             // The last time that the node read before the grant.
             let mut read_ms = 5000;
             lessor.tick(Some(Term(1)), read_ms as u32, &Leases::default());
-            lessor.on_granted(1, TTL_MS);
+            lessor.on_lease_granted(1, TTL_MS);
             if kept_alive {
                 lessor.tick(Some(Term(1)), 0, &leases);
                 assert!(lessor.keep_alive(1, leases.get(1).unwrap()).is_ok());
@@ -102,7 +102,7 @@ fn lease_expiry_is_proposed_again_until_applied() {
     assert_eq!(lessor.tick(Some(Term(1)), 1010, &leases), [[1]]);
     assert!(lessor.tick(Some(Term(1)), 999, &leases).is_empty());
     assert_eq!(lessor.tick(Some(Term(1)), 1, &leases), [[1]]);
-    lessor.on_ended(1);
+    lessor.on_lease_ended(1);
     assert!(lessor.tick(Some(Term(1)), 9999, &leases).is_empty());
 }
 
@@ -114,7 +114,7 @@ fn only_the_leader_tracks_lease_deadlines() {
     assert!(lessor.tick(None, 9999, &leases).is_empty());
     assert_eq!(lessor.remaining_ms(1), None);
     assert!(lessor.keep_alive(1, leases.get(1).unwrap()).is_err());
-    lessor.on_granted(2, 1000);
+    lessor.on_lease_granted(2, 1000);
     assert_eq!(lessor.remaining_ms(2), None);
 }
 
@@ -143,8 +143,8 @@ fn leases_with_many_keys_do_not_expire_in_the_same_tick() {
     lessor.tick(Some(Term(1)), 0, &leases);
     assert_eq!(lessor.tick(Some(Term(1)), 1010, &leases), [[1, 2]]);
     assert!(lessor.tick(Some(Term(1)), 10, &leases).is_empty());
-    lessor.on_ended(1);
-    lessor.on_ended(2);
+    lessor.on_lease_ended(1);
+    lessor.on_lease_ended(2);
     assert_eq!(lessor.tick(Some(Term(1)), 10, &leases), [[3, 4]]);
 }
 
@@ -191,7 +191,7 @@ fn many_long_leases_keep_their_remaining_times() {
         checkpoint
             .leases
             .iter()
-            .for_each(|&(lease, ms)| leases.set_remaining(lease, ms));
+            .for_each(|&(lease, ms)| leases.set_remaining_ms(lease, ms));
         lessor.on_checkpoint_applied(&checkpoint);
     }
 }

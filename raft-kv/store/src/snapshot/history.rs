@@ -31,13 +31,13 @@ pub(super) fn write(
     history: &History,
     form: SnapshotForm,
 ) -> io::Result<()> {
-    let mut is_current = is_current_by_change(history).into_iter();
+    let mut is_current = current_item_flags(history).into_iter();
     for (_, events) in Item::prefetching(history.iter_replicated(), |(_, events)| {
         items_of_first_change(events)
     }) {
         out.u64(events.len() as u64)?;
         for (change, is_current) in events.iter().zip(&mut is_current) {
-            let items = encodings(history, change, is_current);
+            let items = tagged_items_of_change(history, change, is_current);
             out.bytes(&items.map(|(_, encoding)| encoding))?;
             out.length_prefixed(change.key().unwrap_or_default())?;
             for item in inline_items(items) {
@@ -61,25 +61,31 @@ pub(super) fn history_only_items(history: &History) -> impl Iterator<Item = &Ite
     history
         .iter_replicated()
         .flat_map(|(_, events)| events)
-        .zip(is_current_by_change(history))
-        .flat_map(|(change, is_current)| inline_items(encodings(history, change, is_current)))
+        .zip(current_item_flags(history))
+        .flat_map(|(change, is_current)| {
+            inline_items(tagged_items_of_change(history, change, is_current))
+        })
 }
 
 /// The items before and after a change, each with how the snapshot stores it.
-type Encodings<'a> = [(Option<&'a Item>, u8); 2];
+type TaggedItems<'a> = [(Option<&'a Item>, u8); 2];
 
-fn encodings<'a>(history: &History, change: &'a KeyChange, is_current: bool) -> Encodings<'a> {
+fn tagged_items_of_change<'a>(
+    history: &History,
+    change: &'a KeyChange,
+    is_current: bool,
+) -> TaggedItems<'a> {
     // An item from a replicated revision was created by an earlier change in this snapshot.
     let is_from_earlier_change = |item: &Item| item.id().revision >= history.first_replicated();
     let before = change.before.as_ref();
     let after = change.after.as_ref();
     [
-        (before, encoding_of(before, is_from_earlier_change)),
-        (after, encoding_of(after, |_| is_current)),
+        (before, tag_of_item(before, is_from_earlier_change)),
+        (after, tag_of_item(after, |_| is_current)),
     ]
 }
 
-fn inline_items(items: Encodings<'_>) -> impl Iterator<Item = &Item> {
+fn inline_items(items: TaggedItems<'_>) -> impl Iterator<Item = &Item> {
     items
         .into_iter()
         .filter_map(|(item, encoding)| item.filter(|_| encoding == TAG_INLINE))
@@ -87,7 +93,7 @@ fn inline_items(items: Encodings<'_>) -> impl Iterator<Item = &Item> {
 
 /// For each change in order, whether its result is still the current item of the key. It is not if
 /// a later change replaced it.
-pub(crate) fn is_current_by_change(history: &History) -> Vec<bool> {
+pub(crate) fn current_item_flags(history: &History) -> Vec<bool> {
     // The position of the first change of each revision.
     let mut first_positions = Vec::with_capacity(history.replicated_len());
     let mut count = 0;
@@ -128,7 +134,7 @@ fn position_of_creating_change(events: &[KeyChange], replaced: &Item) -> Option<
 }
 
 /// How the snapshot stores an item: not at all, inline, or by reference.
-fn encoding_of(item: Option<&Item>, is_elsewhere: impl FnOnce(&Item) -> bool) -> u8 {
+fn tag_of_item(item: Option<&Item>, is_elsewhere: impl FnOnce(&Item) -> bool) -> u8 {
     match item {
         None => TAG_NONE,
         Some(item) if item.is_compacted() => TAG_COMPACTED,

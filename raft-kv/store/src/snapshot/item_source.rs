@@ -30,7 +30,7 @@ pub(crate) struct ItemSource {
 
 impl ItemSource {
     /// Uses the items of `original` wherever the snapshot has equal ones.
-    pub(crate) fn shared_with(original: &Store) -> Self {
+    pub(crate) fn sharing_items_with(original: &Store) -> Self {
         Self {
             original: Some(original.keys.clone()),
             ..Self::default()
@@ -83,7 +83,7 @@ impl<R: io::Read> io::Read for PositionTrackingReader<R> {
 
 impl Store {
     /// Lets the next restore leave large values in the snapshot file, instead of loading them.
-    pub fn leave_values_in(&mut self, file: ValuesInFile) {
+    pub fn leave_values_in_file(&mut self, file: ValuesInFile) {
         self.item_source.file = Some(file);
     }
 
@@ -137,7 +137,7 @@ impl ItemReader {
 
     /// For a checkpoint, reads the list of history-only ids, and uses it to separate the supplied
     /// items into current and old items.
-    pub(super) fn begin_keys(
+    pub(super) fn begin_key_section(
         &mut self,
         from: &mut FieldReader<'_>,
     ) -> Result<(), StoreSnapshotError> {

@@ -33,7 +33,7 @@ use item_source::ItemReader;
 pub use error::{StoreSnapshotError, StoreSnapshotPosition};
 
 #[cfg(test)]
-pub(super) use history::is_current_by_change;
+pub(super) use history::current_item_flags;
 pub(crate) use item_source::ItemSource;
 pub use item_source::ValuesInFile;
 pub use salvage::IntactKeyRun;
@@ -251,7 +251,9 @@ impl Store {
 
 /// Reads the part of a snapshot before the keys. Returns a store without keys and history, and the
 /// key counts that the snapshot declares.
-fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, KeyCounts), StoreSnapshotError> {
+fn read_sections_before_keys(
+    from: &mut FieldReader<'_>,
+) -> Result<(Store, KeyCounts), StoreSnapshotError> {
     let common_header = read_common_header(from, CLUSTER_VERSION_MAX)?;
     read_after_common_header(from, common_header, CLUSTER_VERSION_MAX)
 }
@@ -497,7 +499,7 @@ fn read_keys(
     counts: &KeyCounts,
     items: &mut ItemReader,
 ) -> Result<(), StoreSnapshotError> {
-    items.begin_keys(from)?;
+    items.begin_key_section(from)?;
     for number in 1..=counts.total {
         from.set_section("key", number);
         let item = items.next_current_item(from)?;

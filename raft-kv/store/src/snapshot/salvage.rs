@@ -8,17 +8,17 @@ use raft_core::Index;
 use raft_kv_api::{KeyRange, LeaseId};
 
 use super::field_io::FieldReader;
-use super::{StoreSnapshotError, history, read_before_keys};
+use super::{StoreSnapshotError, history, read_sections_before_keys};
 use crate::access::AccessRules;
 use crate::history::History;
 use crate::item::{Item, ItemId};
 use crate::leases::Lease;
-use crate::recovery_losses::RecoveryLosses;
+use crate::recovery_lost_keys::RecoveryLosses;
 use crate::{ItemIds, Settings, Store};
 
 /// The time to live of a lease that replaces a lost one, in milliseconds. Without a lease, the key
 /// of a lock would stay forever.
-const SUBSTITUTE_TTL_MS: u64 = 60_000;
+const SUBSTITUTE_LEASE_TTL_MS: u64 = 60_000;
 
 /// Intact bytes of a snapshot that begin with a key.
 #[derive(Clone, Copy, Debug)]
@@ -45,14 +45,14 @@ impl Store {
         let mut keys = KeySalvage::new(at, &mut from)?;
 
         if let Some(count) = keys.declared_key_count {
-            keys.read_run(&mut from, count);
+            keys.read_intact_key_run(&mut from, count);
         }
         for &IntactKeyRun {
             keys_left,
             mut bytes,
         } in runs
         {
-            keys.read_run(&mut FieldReader::new(&mut bytes), keys_left);
+            keys.read_intact_key_run(&mut FieldReader::new(&mut bytes), keys_left);
         }
         Ok(keys.finish())
     }
@@ -69,7 +69,7 @@ impl Store {
         mut items: Vec<Item>,
     ) -> Result<(Self, RecoveryLosses), StoreSnapshotError> {
         let mut from = FieldReader::new(&mut start);
-        let (mut store, counts) = read_before_keys(&mut from)?;
+        let (mut store, counts) = read_sections_before_keys(&mut from)?;
 
         let past_ids = ItemIds::decode(from.length_prefixed()?)
             .map_err(|_| from.malformed("the ids do not ascend"))?;
@@ -95,7 +95,7 @@ impl Store {
     pub(crate) fn insert_salvaged(&mut self, item: Item) {
         let lease = item.metadata().lease;
         if lease != 0 && self.leases.get(lease).is_none() {
-            let substitute = Lease::new(lease, Index(1), SUBSTITUTE_TTL_MS, Bytes::new());
+            let substitute = Lease::new(lease, Index(1), SUBSTITUTE_LEASE_TTL_MS, Bytes::new());
             self.leases.add(substitute);
         }
         self.put(item.key(), |_| item.clone());
@@ -123,12 +123,13 @@ struct KeySalvage {
 
 impl KeySalvage {
     fn new(at: Index, from: &mut FieldReader<'_>) -> Result<Self, StoreSnapshotError> {
-        let (store, declared_key_count, key_counts_by_lease) = match read_before_keys(from) {
+        let (store, declared_key_count, key_counts_by_lease) = match read_sections_before_keys(from)
+        {
             Ok((store, counts)) => (store, Some(counts.total), counts.by_lease),
             Err(StoreSnapshotError::Truncated { .. }) => {
                 let mut store = Store::new(Settings::default());
                 // Authentication may have been enabled, so allow only `admin` to access the data.
-                store.rules = AccessRules::only_admin().into();
+                store.rules = AccessRules::allowing_only_admin().into();
                 (store, None, Vec::new())
             }
             Err(error) => return Err(error),
@@ -145,7 +146,7 @@ impl KeySalvage {
     }
 
     /// Reads a run of intact keys, and the history if it follows.
-    fn read_run(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
+    fn read_intact_key_run(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
         for left in (1..=keys_left).rev() {
             let Ok(item) = from.item() else { return };
 
@@ -160,7 +161,7 @@ impl KeySalvage {
 
             self.store.revision = self.store.revision.max(item.id().revision);
             self.store.insert_salvaged(item);
-            self.losses.decrement_unnamed();
+            self.losses.decrement_unnamed_key_count();
         }
 
         if self.declared_key_count.is_some() {

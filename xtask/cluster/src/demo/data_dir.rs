@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_directory_is_never_changed() {
+    fn directory_not_created_by_the_demo_is_rejected_and_left_unchanged() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("precious"), "x").unwrap();
 

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_entries_are_kept() {
+    fn entry_list_drops_the_oldest_log_entries_beyond_its_limit() {
         let mut entries = Entries::default();
         for index in 1..=300 {
             entries.add(&command(index, 1, "put", "a"), index, None);

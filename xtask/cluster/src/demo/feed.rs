@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_a_process_are_reported() {
+    fn feed_reports_node_starts_stops_isolation_and_reconnection() {
         let process = |state, isolated| Process {
             state,
             isolated,

@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_can_be_replaced() {
+    fn forwarder_accepts_a_new_connection_after_breaking_one() {
         let forwarder = Forwarder::new();
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"before");

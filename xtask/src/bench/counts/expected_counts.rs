@@ -174,13 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn a_count_may_at_most_double_in_a_grown_store() {
+    fn counter_that_more_than_doubles_in_a_larger_store_is_reported() {
         let growth = growth("put", [10.0, 10.0, 10.0], [20.0, 20.5, 5.0]);
         assert_eq!(growth, ["put: allocations grew from 10.00 to 20.50"]);
     }
 
     #[test]
-    fn load_without_expected_counts_fails() {
+    fn workload_missing_from_the_expected_counts_file_is_reported() {
         let rises = figures().rises("get", [1.0; 3]);
         assert_eq!(rises, ["get: the file lacks this load"]);
     }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn each_count_has_its_own_median() {
+    fn median_across_runs_is_computed_separately_for_each_counter() {
         let turns = [[2.0, 90.0, 7.0], [1.0, 5.0, 99.0], [30.0, 4.0, 8.0]];
         assert_eq!(medians(turns), [2.0, 5.0, 8.0]);
     }

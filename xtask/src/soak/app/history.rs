@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_of_unknown_outcome_may_arrive_late_or_never() {
+    fn history_check_accepts_an_unacknowledged_write_as_present_or_absent() {
         check(2, "first second").unwrap();
         check(3, "first second unknown").unwrap();
     }

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_reply_is_no_violation() {
+    fn ledger_writer_continues_without_a_violation_after_a_lost_reply() {
         let (mut writer, store) = writer_after(3);
         store.state().loses_next_reply = true;
 

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_may_lose_the_lock_to_the_next_one() {
+    fn write_of_a_former_lock_holder_is_fenced_and_is_no_violation() {
         let mut store = FaultyStore::default();
         let [first, second] = queue(&store);
         assert!(first.write_register(&mut store).unwrap());

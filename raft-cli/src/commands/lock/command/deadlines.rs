@@ -24,28 +24,28 @@ const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
 
 /// A point in time, in milliseconds since the machine started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) struct Moment(pub(super) u64);
+pub(super) struct Uptime(pub(super) u64);
 
-impl Moment {
-    pub(super) fn now() -> Moment {
+impl Uptime {
+    pub(super) fn now() -> Uptime {
         let now = clock_gettime(CLOCK);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let millis = u64::try_from(now.tv_nsec / 1_000_000).unwrap_or(0);
-        Moment(seconds * 1000 + millis)
+        Uptime(seconds * 1000 + millis)
     }
 
-    pub(super) fn plus(self, time: Duration) -> Moment {
+    pub(super) fn plus(self, time: Duration) -> Uptime {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Moment(self.0.saturating_add(millis))
+        Uptime(self.0.saturating_add(millis))
     }
 
-    fn minus(self, time: Duration) -> Moment {
+    fn minus(self, time: Duration) -> Uptime {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Moment(self.0.saturating_sub(millis))
+        Uptime(self.0.saturating_sub(millis))
     }
 
     /// Time since `earlier`. Zero if that is later.
-    pub(super) fn since(self, earlier: Moment) -> Duration {
+    pub(super) fn since(self, earlier: Uptime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
@@ -54,16 +54,16 @@ impl Moment {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Deadlines {
     /// When to send SIGTERM.
-    pub(super) terminate: Moment,
+    pub(super) terminate: Uptime,
     /// When to send SIGKILL.
-    pub(super) kill: Moment,
+    pub(super) kill: Uptime,
 }
 
 impl Deadlines {
     /// The deadlines for a lost lock: the command must end at once.
     pub(super) const PASSED: Deadlines = Deadlines {
-        terminate: Moment(0),
-        kill: Moment(0),
+        terminate: Uptime(0),
+        kill: Uptime(0),
     };
 
     /// Computes the deadlines for a lock that is held until `until`, by a lease with the time to
@@ -71,7 +71,7 @@ impl Deadlines {
     ///
     /// SIGKILL is sent a twentieth of the TTL before the end, and SIGTERM a tenth before that,
     /// within limits. The rest of the TTL is for renewing the lease.
-    pub(super) fn new(until: Moment, ttl: Duration) -> Deadlines {
+    pub(super) fn new(until: Uptime, ttl: Duration) -> Deadlines {
         let kill = until.minus((ttl / 20).clamp(KILL_MARGIN_MIN, KILL_MARGIN_MAX));
         Deadlines {
             terminate: kill.minus((ttl / 10).clamp(KILL_MARGIN_MIN, GRACE_PERIOD_MAX)),
@@ -85,7 +85,7 @@ impl Deadlines {
     }
 
     /// When to send SIGKILL to a command that gets SIGTERM at `now`.
-    pub(super) fn kill_after_sigterm(&self, now: Moment) -> Moment {
+    pub(super) fn kill_after_sigterm(&self, now: Uptime) -> Uptime {
         self.kill.min(now.plus(self.grace_period()))
     }
 }
@@ -97,15 +97,15 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn arithmetic_on_moments_does_not_overflow() {
-        let now = Moment::now();
-        assert!(now > Moment(0));
-        assert!(Moment::now() >= now);
+    fn uptime_arithmetic_does_not_overflow() {
+        let now = Uptime::now();
+        assert!(now > Uptime(0));
+        assert!(Uptime::now() >= now);
         let second = Duration::from_secs(1);
         assert_eq!(now.plus(second).since(now), second);
         assert_eq!(now.since(now.plus(second)), Duration::ZERO);
-        assert_eq!(Moment(5).minus(second), Moment(0));
-        assert_eq!(Moment(5).plus(Duration::MAX), Moment(u64::MAX));
+        assert_eq!(Uptime(5).minus(second), Uptime(0));
+        assert_eq!(Uptime(5).plus(Duration::MAX), Uptime(u64::MAX));
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
             (60 * SECOND, 7_000, 1_000),
             (3600 * SECOND, 11_000, 1_000),
         ];
-        let until = Moment(1_000_000);
+        let until = Uptime(1_000_000);
         for (ttl, terminate, kill) in cases {
             let deadlines = Deadlines::new(until, ttl);
             assert_eq!(
@@ -132,21 +132,21 @@ mod tests {
     }
 
     #[test]
-    fn an_early_sigterm_leaves_the_same_grace_period() {
-        let deadlines = Deadlines::new(Moment(100_000), 10 * SECOND);
+    fn sigkill_follows_an_early_sigterm_after_one_grace_period() {
+        let deadlines = Deadlines::new(Uptime(100_000), 10 * SECOND);
         assert_eq!(deadlines.grace_period(), SECOND);
-        assert_eq!(deadlines.kill_after_sigterm(Moment(50_000)), Moment(51_000));
-        assert_eq!(deadlines.kill_after_sigterm(Moment(99_000)), Moment(99_500));
+        assert_eq!(deadlines.kill_after_sigterm(Uptime(50_000)), Uptime(51_000));
+        assert_eq!(deadlines.kill_after_sigterm(Uptime(99_000)), Uptime(99_500));
         assert_eq!(
-            deadlines.kill_after_sigterm(Moment(200_000)),
-            Moment(99_500)
+            deadlines.kill_after_sigterm(Uptime(200_000)),
+            Uptime(99_500)
         );
     }
 
     #[test]
     fn lost_lock_leaves_no_grace_period() {
         let deadlines = Deadlines::PASSED;
-        assert!(deadlines.terminate <= Moment::now());
-        assert_eq!(deadlines.kill_after_sigterm(Moment(7)), Moment(0));
+        assert!(deadlines.terminate <= Uptime::now());
+        assert_eq!(deadlines.kill_after_sigterm(Uptime(7)), Uptime(0));
     }
 }

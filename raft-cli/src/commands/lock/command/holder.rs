@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::deadlines::{Deadlines, Moment};
+use super::deadlines::{Deadlines, Uptime};
 use super::launch::{GRACE_PERIOD_ARG, KILL_AT_ONCE_ARG, WATCHDOG_ARG, current_binary};
 use super::messages::{
     EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, send_with_descriptor,
@@ -34,12 +34,12 @@ const WATCHDOG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// both.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether a killed process group is gone.
-const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const PROCESS_GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait until a killed process group is gone.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time until which the lock is certainly held. None if the lock is lost.
-pub(super) type HeldUntil = Option<Moment>;
+pub(super) type HeldUntil = Option<Uptime>;
 
 /// The command to run under a lock.
 pub(super) struct CommandSpec<'a> {
@@ -82,7 +82,7 @@ pub(super) async fn run(
     signals: Signals,
 ) -> io::Result<CommandEnd> {
     let mut holder = LockHolder::start(task, held_until)?;
-    let end = match holder.serve_watchdog(signals).await {
+    let end = match holder.exchange_watchdog_messages(signals).await {
         Some(end) => end,
         None => holder.end_without_watchdog().await,
     };
@@ -110,7 +110,7 @@ struct LockHolder {
     /// The process group of the command. None until it has started.
     group: Option<ProcessGroup>,
     /// When the lock expires, unless it is renewed.
-    lock_expiry: Moment,
+    lock_expiry: Uptime,
 }
 
 impl LockHolder {
@@ -147,7 +147,7 @@ impl LockHolder {
         drop(command);
 
         let until = *held_until.borrow_and_update();
-        let order = HolderMessage::SetDeadlines(deadlines(until, task.ttl));
+        let order = HolderMessage::SetDeadlines(signal_deadlines(until, task.ttl));
         // Ignore a send error: if the watchdog has ended, `exchange_watchdog_messages` notices
         // that.
         let _ = send_with_descriptor(&ours, &to_line(order), io::stdin());
@@ -160,13 +160,13 @@ impl LockHolder {
             socket: UnixStream::from_std(ours)?,
             terminal: Terminal::open(),
             group: None,
-            lock_expiry: until.unwrap_or_else(Moment::now),
+            lock_expiry: until.unwrap_or_else(Uptime::now),
         })
     }
 
     /// Exchanges messages with the watchdog until it reports the end of the command. Returns None
     /// if the watchdog exits without that report.
-    async fn serve_watchdog(&mut self, mut signals: Signals) -> Option<CommandEnd> {
+    async fn exchange_watchdog_messages(&mut self, mut signals: Signals) -> Option<CommandEnd> {
         let mut lines = LineBuffer::default();
         let mut is_lost = false;
         loop {
@@ -179,17 +179,17 @@ impl LockHolder {
                     is_lost = until.is_none();
                     // If the lock is lost, move its expiry to now: deleting its key ends it before
                     // its lease expires.
-                    self.lock_expiry = until.unwrap_or_else(|| self.lock_expiry.min(Moment::now()));
-                    self.send(HolderMessage::SetDeadlines(deadlines(until, self.ttl)));
+                    self.lock_expiry = until.unwrap_or_else(|| self.lock_expiry.min(Uptime::now()));
+                    self.send_to_watchdog(HolderMessage::SetDeadlines(signal_deadlines(until, self.ttl)));
                 }
-                signal = signals.next() => self.send(HolderMessage::Forward(signal)),
+                signal = signals.next() => self.send_to_watchdog(HolderMessage::Forward(signal)),
                 read = self.socket.read(&mut bytes) => {
                     let count = read.unwrap_or(0);
                     if count == 0 || lines.push(bytes.get(..count).unwrap_or_default()).is_err() {
                         return None;
                     }
-                    while let Some(line) = lines.next() {
-                        if let Some(end) = self.on_report(&line) {
+                    while let Some(line) = lines.next_line() {
+                        if let Some(end) = self.on_watchdog_message(&line) {
                             return Some(end);
                         }
                     }
@@ -201,7 +201,7 @@ impl LockHolder {
 
     /// Handles a message of the watchdog. Returns how the command ended, if the message reports
     /// that.
-    fn on_report(&mut self, line: &str) -> Option<CommandEnd> {
+    fn on_watchdog_message(&mut self, line: &str) -> Option<CommandEnd> {
         match parse_message(line)? {
             WatchdogMessage::Started(id) => {
                 self.group = Pid::from_raw(id).map(ProcessGroup::new);
@@ -245,7 +245,7 @@ impl LockHolder {
         match signal {
             // The command uses the terminal from the background: move it to the foreground.
             Signal::TTIN | Signal::TTOU if terminal.give_foreground(group.id()) => {
-                self.send(HolderMessage::Forward(Signal::CONT.as_raw()));
+                self.send_to_watchdog(HolderMessage::Forward(Signal::CONT.as_raw()));
             }
             // The holder itself is in the background. Stop it too, until `fg` continues both.
             Signal::TTIN | Signal::TTOU => {
@@ -253,7 +253,7 @@ impl LockHolder {
             }
             // Ctrl-Z without a shell: nobody could continue the job, so the kernel would ignore it.
             Signal::TSTP if !terminal.has_shell() => {
-                self.send(HolderMessage::Forward(Signal::CONT.as_raw()));
+                self.send_to_watchdog(HolderMessage::Forward(Signal::CONT.as_raw()));
             }
             Signal::TSTP | Signal::STOP
                 // A stopped command in the foreground would block the terminal.
@@ -271,7 +271,7 @@ impl LockHolder {
     /// After the lock has expired, makes sure that the command ends: continues a stopped watchdog,
     /// and kills one that does not work.
     fn check_watchdog(&mut self) {
-        let now = Moment::now();
+        let now = Uptime::now();
         if now < self.lock_expiry {
             return;
         }
@@ -290,7 +290,7 @@ impl LockHolder {
 
     /// Sends a message to the watchdog without blocking. If the socket is full, the message is
     /// lost, and the watchdog ends the command by the earlier deadlines.
-    fn send(&self, order: HolderMessage) {
+    fn send_to_watchdog(&self, order: HolderMessage) {
         let _ = self.socket.try_write(to_line(order).as_bytes());
     }
 
@@ -303,10 +303,10 @@ impl LockHolder {
         let Some(group) = self.group else {
             // Compute the SIGTERM deadline, after which the watchdog would not have started the
             // command.
-            let terminate = deadlines(Some(self.lock_expiry), self.ttl).terminate;
+            let terminate = signal_deadlines(Some(self.lock_expiry), self.ttl).terminate;
             let reason = if was_killed {
                 EndReason::WatchdogKilled
-            } else if Moment::now() >= terminate {
+            } else if Uptime::now() >= terminate {
                 EndReason::LockLost
             } else {
                 EndReason::NotStarted
@@ -320,7 +320,7 @@ impl LockHolder {
             };
         };
 
-        let give_up = Moment::now().plus(KILL_TIMEOUT);
+        let give_up = Uptime::now().plus(KILL_TIMEOUT);
         loop {
             // Send SIGKILL in each round, because `signal` does nothing until a process of the
             // group is a child of this one.
@@ -328,7 +328,7 @@ impl LockHolder {
             group.reap();
 
             let is_group_gone = group.is_gone();
-            let now = Moment::now();
+            let now = Uptime::now();
             if is_group_gone || now >= give_up {
                 let reason = if now >= self.lock_expiry {
                     EndReason::LockLost
@@ -340,12 +340,12 @@ impl LockHolder {
                     is_group_gone,
                 };
             }
-            sleep(GROUP_CHECK_INTERVAL).await;
+            sleep(PROCESS_GROUP_POLL_INTERVAL).await;
         }
     }
 }
 
-fn deadlines(held_until: HeldUntil, ttl: Duration) -> Deadlines {
+fn signal_deadlines(held_until: HeldUntil, ttl: Duration) -> Deadlines {
     match held_until {
         Some(until) => Deadlines::new(until, ttl),
         None => Deadlines::PASSED,

@@ -87,7 +87,7 @@ impl LineBuffer {
     }
 
     /// Takes the next complete line, without its newline.
-    pub(super) fn next(&mut self) -> Option<String> {
+    pub(super) fn next_line(&mut self) -> Option<String> {
         let end = self.unread.iter().position(|&byte| byte == b'\n')?;
         let line: Vec<u8> = self.unread.drain(..=end).take(end).collect();
         Some(String::from_utf8_lossy(&line).into_owned())
@@ -145,7 +145,7 @@ pub(super) fn receive_with_descriptor(
 mod tests {
     use std::io::{Read, Write};
 
-    use super::super::deadlines::Moment;
+    use super::super::deadlines::Uptime;
     use super::*;
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
             assert!(line.len() < LINE_BYTES_MAX, "{line}");
             assert_eq!(parse_message(line.trim_end()), Some(message));
         }
-        let latest = Moment(u64::MAX);
+        let latest = Uptime(u64::MAX);
         check(HolderMessage::SetDeadlines(Deadlines {
             terminate: latest,
             kill: latest,
@@ -175,10 +175,10 @@ mod tests {
     fn line_buffer_joins_partial_lines_and_rejects_overlong_ones() {
         let mut lines = LineBuffer::default();
         lines.push(b"forward 1\nfor").unwrap();
-        assert_eq!(lines.next().as_deref(), Some("forward 1"));
-        assert_eq!(lines.next(), None);
+        assert_eq!(lines.next_line().as_deref(), Some("forward 1"));
+        assert_eq!(lines.next_line(), None);
         lines.push(b"ward 2\n").unwrap();
-        assert_eq!(lines.next().as_deref(), Some("forward 2"));
+        assert_eq!(lines.next_line().as_deref(), Some("forward 2"));
         assert!(lines.push(&[b'a'; LINE_BYTES_MAX + 1]).is_err());
     }
 

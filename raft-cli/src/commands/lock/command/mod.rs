@@ -47,7 +47,7 @@ use raft_kv_client::Lock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::deadlines::Moment;
+use self::deadlines::Uptime;
 use self::holder::{CommandEnd, CommandSpec, EndReason, HeldUntil};
 use self::launch::{KILL_AT_ONCE_ARG, LAUNCHER_ARG, WATCHDOG_ARG};
 pub(super) use self::signals::Signals;
@@ -202,7 +202,7 @@ impl LockRequest {
 fn held_until(lock: &Lock) -> HeldUntil {
     // Read the clock first. If the process is stopped between the two lines, the result is too
     // early and not too late.
-    let now = Moment::now();
+    let now = Uptime::now();
     let remaining = lock.remaining();
     (!remaining.is_zero()).then(|| now.plus(remaining))
 }

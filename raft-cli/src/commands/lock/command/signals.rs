@@ -92,11 +92,11 @@ impl Signals {
 /// Whether this process ignores a signal. Always false on systems without `/proc`.
 pub(super) fn is_ignored(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    ignored_mask(&status) >> (signal - 1) & 1 == 1
+    parse_ignored_signal_mask(&status) >> (signal - 1) & 1 == 1
 }
 
 /// Parses the mask of ignored signals in `/proc/PID/status`, one bit each.
-fn ignored_mask(status: &str) -> u64 {
+fn parse_ignored_signal_mask(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .unwrap_or(0)
@@ -110,9 +110,9 @@ mod tests {
     fn ignored_signals_are_read_from_the_status_of_a_process() {
         let status =
             "Name:\tx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\nSigCgt:\tff\n";
-        let mask = ignored_mask(status);
+        let mask = parse_ignored_signal_mask(status);
         assert_eq!(mask, 0x1001);
         assert_eq!(mask >> (Signal::HUP.as_raw() - 1) & 1, 1);
-        assert_eq!(ignored_mask(""), 0);
+        assert_eq!(parse_ignored_signal_mask(""), 0);
     }
 }

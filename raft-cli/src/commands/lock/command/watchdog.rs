@@ -21,7 +21,7 @@ use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::low_level::pipe;
 
 use super::EXIT_FAILED;
-use super::deadlines::{Deadlines, Moment};
+use super::deadlines::{Deadlines, Uptime};
 use super::launch::launcher_command;
 use super::messages::{
     EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, receive_with_descriptor,
@@ -34,7 +34,7 @@ use super::signals::is_ignored;
 /// time that the machine was suspended.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check whether an ending process group is gone. No event reports that.
-const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const PROCESS_GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a killed process. If it still exists then, it hangs in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -58,9 +58,9 @@ struct Watchdog {
 struct Termination {
     cause: EndCause,
     /// When to send SIGKILL.
-    kill_at: Moment,
+    kill_at: Uptime,
     /// When SIGKILL was sent. None until then.
-    killed_at: Option<Moment>,
+    killed_at: Option<Uptime>,
 }
 
 /// Runs the watchdog of a command. Its standard input is the socket to the holder.
@@ -94,7 +94,7 @@ fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> 
     holder.set_nonblocking(true)?;
 
     // Do not start the command after its SIGTERM deadline, which passes if the holder was paused.
-    if Moment::now() >= deadlines.terminate {
+    if Uptime::now() >= deadlines.terminate {
         return Ok(None);
     }
 
@@ -153,7 +153,7 @@ fn receive_first_message(
         }
 
         lines.push(bytes.get(..count).unwrap_or_default())?;
-        if let Some(line) = lines.next() {
+        if let Some(line) = lines.next_line() {
             return match (parse_message(&line), input) {
                 (Some(HolderMessage::SetDeadlines(deadlines)), Some(input)) => {
                     Ok(Some((deadlines, input)))
@@ -180,13 +180,13 @@ impl Watchdog {
                 None => {}
             }
 
-            let now = Moment::now();
+            let now = Uptime::now();
             if now >= self.deadlines.terminate {
                 self.terminate(EndCause::Deadline);
             }
             self.kill_if_due(now);
 
-            if let Some(cause) = self.final_cause(now) {
+            if let Some(cause) = self.end_cause_if_finished(now) {
                 let killed = ProcessStatus::Signaled(Signal::KILL.as_raw());
                 return self.send_to_holder(WatchdogMessage::Ended {
                     // Report SIGKILL if there is no exit status, because the killed command still
@@ -211,12 +211,12 @@ impl Watchdog {
         self.group.signal(Signal::CONT);
         self.termination = Some(Termination {
             cause,
-            kill_at: self.deadlines.kill_after_sigterm(Moment::now()),
+            kill_at: self.deadlines.kill_after_sigterm(Uptime::now()),
             killed_at: None,
         });
     }
 
-    fn kill_if_due(&mut self, now: Moment) {
+    fn kill_if_due(&mut self, now: Uptime) {
         if let Some(termination) = &mut self.termination
             && termination.killed_at.is_none()
             // Use the earlier of the two SIGKILL times, so that a renewal cannot postpone the kill.
@@ -228,24 +228,24 @@ impl Watchdog {
     }
 
     /// Returns why the command has ended, once its process group is gone or hangs despite SIGKILL.
-    fn final_cause(&self, now: Moment) -> Option<EndCause> {
+    fn end_cause_if_finished(&self, now: Uptime) -> Option<EndCause> {
         let termination = self.termination.as_ref()?;
         // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
         // lock expires.
-        let hangs = |killed: Moment| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
+        let hangs = |killed: Uptime| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
         let gone = self.status.is_some() && self.group.is_gone();
         (gone || termination.killed_at.is_some_and(hangs)).then_some(termination.cause)
     }
 
     /// Waits for a signal, a message, or the next check of the clock.
-    fn wait_for_event(&mut self, now: Moment) {
+    fn wait_for_event(&mut self, now: Uptime) {
         let time = match &self.termination {
             None => self
                 .deadlines
                 .terminate
                 .since(now)
                 .min(CLOCK_CHECK_INTERVAL),
-            Some(_) => GROUP_CHECK_INTERVAL,
+            Some(_) => PROCESS_GROUP_POLL_INTERVAL,
         };
         let timeout = Timespec {
             // Leave the seconds at 0, because both check intervals are shorter than a second.
@@ -281,7 +281,7 @@ impl Watchdog {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(count) if count > 0 => {
                     let pushed = self.lines.push(bytes.get(..count).unwrap_or_default());
-                    while let Some(line) = self.lines.next() {
+                    while let Some(line) = self.lines.next_line() {
                         self.on_holder_message(&line);
                     }
                     // Treat an overlong line, which no holder sends, like a closed socket.
@@ -298,7 +298,7 @@ impl Watchdog {
             Some(HolderMessage::SetDeadlines(deadlines)) => self.deadlines = deadlines,
             // Forward signals only before the SIGTERM deadline, so that SIGCONT cannot resume the
             // command later.
-            Some(HolderMessage::Forward(signal)) if Moment::now() < self.deadlines.terminate => {
+            Some(HolderMessage::Forward(signal)) if Uptime::now() < self.deadlines.terminate => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     self.group.signal(signal);
                 }

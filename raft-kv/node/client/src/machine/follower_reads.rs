@@ -6,7 +6,7 @@
 
 use raft_node_protocol::{Freshness, Protocol, Request};
 
-use super::extension::Read;
+use super::read_and_stream_traits::Read;
 use super::{Attempt, AttemptPurpose, Extension, Machine, ReadFrom, RequestKey, Submission, Time};
 
 /// A silent follower gets no reads for this multiple of `Config::pass_on_after`.
@@ -95,6 +95,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.drop_attempt(id);
-        self.requeue(key, false);
+        self.requeue_request(key, false);
     }
 }

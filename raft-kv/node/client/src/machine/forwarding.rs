@@ -62,7 +62,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Tries forwarding to each endpoint that has requests waiting for a connection, because the
     /// client has just reached a node that may forward.
-    pub(super) fn forward_awaited_connections(&mut self) {
+    pub(super) fn forward_pending_connections(&mut self) {
         for index in 0..self.endpoints.slot_count() {
             let endpoint = self.endpoints.get(index);
             if endpoint.is_some_and(|endpoint| !endpoint.requests_awaiting_connection.is_empty()) {

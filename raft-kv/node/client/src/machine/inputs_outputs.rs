@@ -2,7 +2,7 @@
 
 use raft_node_protocol::{Admin, Header, LogOperation, Never, Protocol, Reply, Request};
 
-use super::extension::{Extension, Message, Read};
+use super::read_and_stream_traits::{Extension, Message, Read};
 use super::streams::StreamKey;
 use crate::failure::Failure;
 

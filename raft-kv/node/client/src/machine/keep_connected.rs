@@ -123,6 +123,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.probe_status(now, index);
             }
         }
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 }

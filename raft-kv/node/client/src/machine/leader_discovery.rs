@@ -334,7 +334,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     self.mark_maybe_applied(key, true);
                     return Some(key);
                 }
-                self.requeue(key, true);
+                self.requeue_request(key, true);
                 None
             }
         }

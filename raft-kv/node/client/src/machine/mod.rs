@@ -29,13 +29,13 @@
 mod backoff;
 mod config;
 mod endpoint;
-mod extension;
 mod follower_reads;
 mod forwarding;
 mod inputs_outputs;
 mod keep_connected;
 mod leader_discovery;
 mod permanent_failure;
+mod read_and_stream_traits;
 mod responses;
 mod send;
 mod session;
@@ -52,11 +52,11 @@ use self::backoff::Backoff;
 pub(crate) use self::config::DURATION_MAX;
 pub use self::config::{Config, ReadFrom};
 use self::endpoint::{Endpoint, EndpointIndex, Endpoints, LinkState, Route};
-pub use self::extension::{Extension, Message, Read, Stream, StreamReplyKind};
 pub use self::inputs_outputs::{
     ConnectionId, Output, RequestKey, RequestOutcome, SendFailure, Submission,
 };
 use self::keep_connected::ReconnectSchedule;
+pub use self::read_and_stream_traits::{Extension, Message, Read, Stream, StreamReplyKind};
 use self::session::{Session, WriteNumber};
 pub use self::streams::StreamKey;
 use self::streams::Streams;
@@ -315,12 +315,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     Some((attempt, request)) => {
                         self.start_attempt(now, attempt, request);
                     }
-                    None => self.enqueue(key),
+                    None => self.enqueue_request(key),
                 }
             }
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
         key
     }
 
@@ -337,7 +337,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.credentials_rejected_since = None;
         if self.is_other_cluster(cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
-            self.run_due_work(now);
+            self.run_timers_and_send(now);
             return;
         }
 
@@ -361,13 +361,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.schedule_refresh(now);
-        self.forward_awaited_connections();
+        self.forward_pending_connections();
         // Ask the newly connected node who leads, if the client is looking for the leader.
         if self.needs_leader_discovery(now) {
             self.probe_status(now, index);
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// Reports the protocol that a connection has negotiated, before it is
@@ -410,7 +410,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
         self.drop_connection(now, index, connection, state);
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// Reports a request that was not sent.
@@ -431,7 +431,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         // Handle the requests of streams separately, because they have their own queues.
         if let Some(purpose @ (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream)) = purpose {
             self.stream_not_sent(now, request_id, purpose, rejection);
-            return self.run_due_work(now);
+            return self.run_timers_and_send(now);
         }
 
         let Some(attempt) = self.drop_attempt(request_id) else {
@@ -447,19 +447,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     let state = EndpointState::Lost("the request was not sent".to_owned());
                     self.fail(key, Cause::Endpoint(state));
                 }
-                None => self.requeue(key, false),
+                None => self.requeue_request(key, false),
             }
         } else if attempt.purpose == AttemptPurpose::RegisterSession {
             // Reset the session, so that the next write registers one again.
             self.session = Session::None;
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// Advances the machine's clock, and handles all timeouts that are due.
     pub fn tick(&mut self, now: Time) {
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
         // A request that was just sent can make a silent leader suspect again. Start the discovery
         // round now, so that the caller needs no second tick at the same time.
         self.discover_leader_if_due(now);
@@ -548,7 +548,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Does the work that is due after an input: timeouts, leader discovery, sending, and
     /// connection upkeep.
-    fn run_due_work(&mut self, now: Time) {
+    fn run_timers_and_send(&mut self, now: Time) {
         self.now = now;
         // Expire requests first, so that no expired request is sent.
         self.fire_request_timers(now);
@@ -588,7 +588,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                         self.redirect_late_read_to_leader(now, key, id);
                     }
                     Some(id) => self.retry_stale_read_elsewhere(now, key, id),
-                    None => self.enqueue(key),
+                    None => self.enqueue_request(key),
                 }
             }
         }
@@ -635,15 +635,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Queues a request again after an attempt has ended.
-    fn requeue(&mut self, key: RequestKey, may_be_applied: bool) {
+    fn requeue_request(&mut self, key: RequestKey, may_be_applied: bool) {
         self.mark_maybe_applied(key, may_be_applied);
         if let Some(open) = self.requests.get_mut(&key) {
             open.attempt = None;
         }
-        self.enqueue(key);
+        self.enqueue_request(key);
     }
 
-    fn enqueue(&mut self, key: RequestKey) {
+    fn enqueue_request(&mut self, key: RequestKey) {
         let Some(open) = self.requests.get(&key) else {
             return;
         };
@@ -704,7 +704,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // Release the sequence number, so that the cluster may discard the cached reply.
         if let (Some(number), Session::Open(session)) = (open.number, &mut self.session) {
-            session.release(number);
+            session.release_sequence(number);
         }
 
         self.outputs.push_back(Output::Complete { key, outcome });

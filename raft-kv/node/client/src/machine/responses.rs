@@ -4,7 +4,7 @@ use raft_node_protocol::wire::UNSOLICITED_REQUEST_ID;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, Response, SessionReply};
 
 use super::endpoint::{Endpoint, EndpointIndex};
-use super::extension::Read;
+use super::read_and_stream_traits::Read;
 use super::session::{OpenSession, Session};
 use super::{
     Attempt, AttemptPurpose, ConnectionId, Extension, Machine, RequestKey, RequestOutcome,
@@ -13,7 +13,7 @@ use super::{
 use crate::failure::{Cause, EndpointState};
 
 /// The number of denied probes per connected node after which the denial counts as final.
-const DENIALS_PER_NODE_MAX: usize = 3;
+const DENIED_PROBES_PER_NODE_MAX: usize = 3;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Handles a response. Ignores it if its attempt has already ended.
@@ -54,13 +54,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if self.is_other_cluster(response.header.cluster) {
             let state = EndpointState::OtherCluster;
             self.disconnect(now, attempt.endpoint, connection, state);
-            return self.run_due_work(now);
+            return self.run_timers_and_send(now);
         }
 
         if let AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream = attempt.purpose {
             // Keep the attempt of a stream, because one request gets many responses.
             self.on_stream_response(now, request_id, attempt, response);
-            return self.run_due_work(now);
+            return self.run_timers_and_send(now);
         }
 
         self.drop_attempt(request_id);
@@ -107,7 +107,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream, _) => {}
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     pub(super) fn on_unexpected_response(&mut self, now: Time, attempt: Attempt) {
@@ -257,9 +257,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
         open.maybe_applied = false;
         if let (Some(number), Session::Open(session)) = (open.number.take(), &mut self.session) {
-            session.release(number);
+            session.release_sequence(number);
         }
-        self.requeue(key, false);
+        self.requeue_request(key, false);
     }
 
     fn complete_with_reply(&mut self, key: RequestKey, header: Header, reply: Reply<P>) {
@@ -314,7 +314,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 )
             });
         if denying_count < connected_count
-            || self.denied_probes < DENIALS_PER_NODE_MAX * connected_count
+            || self.denied_probes < DENIED_PROBES_PER_NODE_MAX * connected_count
         {
             return;
         }
@@ -353,7 +353,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Some(key) = key {
             // Only the leader's error is final for a linearizable read.
             if !attempt.to_leader && self.is_linearizable_read(key) {
-                return self.requeue(key, false);
+                return self.requeue_request(key, false);
             }
             if error == RequestError::Busy && self.is_read(key) {
                 return self.delay_read(now, key);
@@ -432,12 +432,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         {
             *stale = false;
         }
-        self.requeue(key, false);
+        self.requeue_request(key, false);
     }
 
     fn retry(&mut self, key: Option<RequestKey>, may_be_applied: bool) {
         if let Some(key) = key {
-            self.requeue(key, may_be_applied);
+            self.requeue_request(key, may_be_applied);
         }
     }
 

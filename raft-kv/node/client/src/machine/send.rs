@@ -2,7 +2,7 @@
 
 use raft_node_protocol::{Command, Freshness, Protocol, Request};
 
-use super::extension::Read;
+use super::read_and_stream_traits::Read;
 use super::session::{Session, WriteNumber};
 use super::{
     Attempt, AttemptPurpose, Extension, KnownLeader, Machine, Output, RequestKey, Submission, Time,
@@ -107,7 +107,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 let number = match (open.number, &mut self.session) {
                     // A repeated write keeps its number. So the cluster recognizes it.
                     (Some(number), _) => number,
-                    (None, Session::Open(session)) => *open.number.insert(session.assign()),
+                    (None, Session::Open(session)) => {
+                        *open.number.insert(session.assign_sequence())
+                    }
                     (None, Session::None | Session::Registering) => {
                         unreachable!("`next_sendable` returns no new write without a session")
                     }
@@ -247,7 +249,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // Double the timeout, because a large reply or a slow network delays every node.
             open.stale_retry_after *= 2;
         }
-        self.requeue(key, false);
+        self.requeue_request(key, false);
     }
 
     /// Sends a request, and records the attempt as in flight. Returns its request id.

@@ -70,7 +70,7 @@ impl OpenSession {
     }
 
     /// Allocates the sequence number for a new write.
-    pub(super) fn assign(&mut self) -> WriteNumber {
+    pub(super) fn assign_sequence(&mut self) -> WriteNumber {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         self.outstanding.insert(sequence);
@@ -81,7 +81,7 @@ impl OpenSession {
     }
 
     /// Releases the sequence number of a write that has its reply or was abandoned.
-    pub(super) fn release(&mut self, number: WriteNumber) {
+    pub(super) fn release_sequence(&mut self, number: WriteNumber) {
         // A late response may belong to an earlier session.
         if number.session == self.id {
             self.outstanding.remove(&number.sequence);
@@ -97,24 +97,28 @@ mod tests {
     fn oldest_outstanding_write_limits_the_session_window() {
         let mut session = OpenSession::new(9, 3);
         assert_eq!(session.first_outstanding(), 1);
-        let numbers = [session.assign(), session.assign(), session.assign()];
+        let numbers = [
+            session.assign_sequence(),
+            session.assign_sequence(),
+            session.assign_sequence(),
+        ];
         assert_eq!(numbers.map(|n| n.sequence), [1, 2, 3]);
         assert!(!session.has_capacity());
 
-        session.release(numbers[1]);
-        session.release(numbers[2]);
+        session.release_sequence(numbers[1]);
+        session.release_sequence(numbers[2]);
         assert_eq!(session.first_outstanding(), 1);
         assert!(
             !session.has_capacity(),
             "only one is unanswered, but the span is full"
         );
 
-        session.release(WriteNumber {
+        session.release_sequence(WriteNumber {
             session: 8,
             sequence: 1,
         });
         assert_eq!(session.first_outstanding(), 1, "another session's number");
-        session.release(numbers[0]);
+        session.release_sequence(numbers[0]);
         assert_eq!(session.first_outstanding(), 4);
         assert!(session.has_capacity() && session.is_idle());
     }

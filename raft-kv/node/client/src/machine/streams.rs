@@ -21,7 +21,7 @@ use raft_node_protocol::{Protocol, Reply, Request, RequestError, Response};
 
 use super::backoff::Backoff;
 use super::endpoint::{Endpoint, EndpointIndex};
-use super::extension::{Extension, Message, Stream, StreamReplyKind};
+use super::read_and_stream_traits::{Extension, Message, Stream, StreamReplyKind};
 use super::{Attempt, AttemptPurpose, Config, ConnectionId, Machine, Output, ReadFrom, Time};
 use crate::failure::{Cause, Failure};
 
@@ -84,10 +84,10 @@ impl<S> Streams<S> {
 }
 
 /// After this number of failed checks, the streams of an endpoint move to another one.
-const FAILED_CHECKS_MAX: u32 = 3;
+const FAILED_LIVENESS_CHECKS_MAX: u32 = 3;
 
 /// The factor by which a stream's buffer may exceed its limit in the middle of a batch.
-const BATCH_BUFFER_FACTOR: usize = 16;
+const MID_BATCH_BUFFER_LIMIT_FACTOR: usize = 16;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Opens a stream. Its messages are [`Output::Streamed`], until its [end](Stream::end_message)
@@ -117,7 +117,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
         key
     }
 
@@ -129,7 +129,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.close_stream_attempt(id);
             }
         }
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// Sends a request to the node that serves a stream, if one does. `request` gets the id under
@@ -153,7 +153,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             });
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// Reports that the caller has consumed this many bytes of a stream, as
@@ -169,7 +169,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
         }
 
-        self.run_due_work(now);
+        self.run_timers_and_send(now);
     }
 
     /// The stream that an attempt belongs to, while it is active.
@@ -405,7 +405,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         open.pending_bytes += X::Stream::message_bytes(&message);
         let limit_factor = if open.cursor.is_within_batch() {
-            BATCH_BUFFER_FACTOR
+            MID_BATCH_BUFFER_LIMIT_FACTOR
         } else {
             1
         };
@@ -501,8 +501,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.cluster_contact_at = now.min(endpoint.cluster_contact_at + stall_time);
 
             endpoint.next_stream_check_at = now + check_interval;
-            if now >= endpoint.cluster_contact_at + check_interval * FAILED_CHECKS_MAX {
-                self.on_failed_checks(now, index);
+            if now >= endpoint.cluster_contact_at + check_interval * FAILED_LIVENESS_CHECKS_MAX {
+                self.on_failed_liveness_checks(now, index);
                 continue;
             }
 
@@ -525,7 +525,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Moves all streams of an endpoint that has failed its checks, unless that would only repeat
     /// the work of a slow node.
-    fn on_failed_checks(&mut self, now: Time, index: EndpointIndex) {
+    fn on_failed_liveness_checks(&mut self, now: Time, index: EndpointIndex) {
         let Some(endpoint) = self.endpoints.get(index) else {
             return;
         };
@@ -533,7 +533,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if endpoint.probe_id.is_some() {
             // Keep waiting while the node still responds to requests sent before the status
             // request.
-            if now < endpoint.last_served_at + self.config.stream_check * FAILED_CHECKS_MAX {
+            if now < endpoint.last_served_at + self.config.stream_check * FAILED_LIVENESS_CHECKS_MAX
+            {
                 return;
             }
             // The streams would return to the same queue, so connect to other nodes first.

@@ -30,7 +30,7 @@ pub(super) struct Applier {
     replies: VecDeque<(Index, Applied<EntryReply>)>,
     is_running: bool,
     /// Whether the replica waits for the reply to an entry that the database has not applied yet.
-    is_awaited: bool,
+    is_replica_waiting: bool,
     /// The backoff after the last batch has failed on a full disk.
     disk_full: Option<Backoff>,
     /// The entry whose command this release does not know, with the error that will stop the node.
@@ -42,8 +42,8 @@ impl Applier {
         self.is_running
     }
 
-    pub(super) fn is_awaited(&self) -> bool {
-        self.is_awaited
+    pub(super) fn is_replica_waiting(&self) -> bool {
+        self.is_replica_waiting
     }
 
     pub(super) fn disk_full(&self) -> Option<&str> {
@@ -54,7 +54,7 @@ impl Applier {
 
     /// Ends the replica's wait for a reply, so that it polls for the next entry's reply again.
     pub(super) fn wake_replica(&mut self) {
-        self.is_awaited = false;
+        self.is_replica_waiting = false;
     }
 
     /// Discards queued replies and errors after the database was closed or opened, because it may
@@ -79,7 +79,7 @@ impl Applier {
             return Poll::Ready(Err(fatal.clone()));
         }
         let Some(applied) = applied.filter(|applied| at.index <= applied.index) else {
-            self.is_awaited = true;
+            self.is_replica_waiting = true;
             return Poll::Pending;
         };
 

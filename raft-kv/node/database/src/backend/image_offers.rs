@@ -12,13 +12,13 @@ use crate::Image;
 use crate::image_transfer::{ObjectName, Offer, OfferResponse};
 use crate::manifest::Manifest;
 use crate::records::AppliedPosition;
-use crate::revocable::Revocable;
+use crate::revocable_handle::Revocable;
 
 /// How long an image is kept without a request, in election timeouts.
 const IMAGE_IDLE_TIMEOUTS: u64 = 10;
 /// The maximum number of images that are offered at a time. A member that needs a newer image
 /// waits.
-const IMAGES_MAX: usize = 2;
+const OFFERED_IMAGES_MAX: usize = 2;
 
 /// An image that is offered to other members, with its manifest.
 pub(crate) struct OfferedImage {
@@ -41,7 +41,7 @@ pub(crate) enum ObjectKind {
 }
 
 #[derive(Default)]
-pub(super) struct Offers {
+pub(super) struct ImageOffers {
     /// The offered images, oldest first, each with the tick of its last request.
     images: Vec<(Arc<OfferedImage>, u64)>,
     /// Whether a member has asked for a newer image than any that is offered.
@@ -51,10 +51,10 @@ pub(super) struct Offers {
     rejects_until_ticks: u64,
 }
 
-impl Offers {
+impl ImageOffers {
     /// Looks up a requested object. Returns `None` if this node does not have it. `healthy` is the
     /// position of the database, if the database is healthy.
-    pub(super) fn object(
+    pub(super) fn requested_object(
         &mut self,
         name: ObjectName,
         healthy: Option<AppliedPosition>,
@@ -65,14 +65,14 @@ impl Offers {
         let position = healthy.filter(|position| position.cluster != ClusterId::UNKNOWN)?;
 
         let readable = match name {
-            ObjectName::Manifest(id) => {
-                ObjectKind::Manifest(self.find_and_touch(|offer| offer.manifest_hash == id, now)?)
-            }
-            ObjectName::Blocks(id) => {
-                ObjectKind::Blocks(self.find_and_touch(|offer| offer.manifest_hash == id, now)?)
-            }
+            ObjectName::Manifest(id) => ObjectKind::Manifest(
+                self.find_and_renew_image(|offer| offer.manifest_hash == id, now)?,
+            ),
+            ObjectName::Blocks(id) => ObjectKind::Blocks(
+                self.find_and_renew_image(|offer| offer.manifest_hash == id, now)?,
+            ),
             ObjectName::Offer { needed_index } => {
-                match self.find_and_touch(|offer| offer.applied_index >= needed_index, now) {
+                match self.find_and_renew_image(|offer| offer.applied_index >= needed_index, now) {
                     Some(offered) => ObjectKind::OfferResponse(OfferResponse::Ready(offered.offer)),
                     None if now < self.rejects_until_ticks => return None,
                     None if position.applied.index.0 < needed_index => {
@@ -89,7 +89,7 @@ impl Offers {
     }
 
     /// Returns the newest image that matches the predicate, and resets its idle timer.
-    fn find_and_touch(
+    fn find_and_renew_image(
         &mut self,
         is_match: impl Fn(&Offer) -> bool,
         now: u64,
@@ -115,7 +115,10 @@ impl Offers {
         // Clear the request even if no image can be created now, because the waiting member repeats
         // it.
         let is_image_requested = std::mem::take(&mut self.is_image_requested);
-        if is_image_requested && is_healthy && !self.is_preparing && self.images.len() < IMAGES_MAX
+        if is_image_requested
+            && is_healthy
+            && !self.is_preparing
+            && self.images.len() < OFFERED_IMAGES_MAX
         {
             self.is_preparing = true;
             JobKind::PrepareOffer.start(context);

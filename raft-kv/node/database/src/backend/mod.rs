@@ -36,16 +36,16 @@ use crate::image_transfer::{ObjectName, OfferResponse};
 use crate::records::{AppliedPosition, upgrade_command};
 use crate::{DatabaseHost, Fault, ReadAccess};
 use applier::Applier;
+use image_offers::ImageOffers;
 pub use image_offers::Object;
-use image_offers::Offers;
 pub(crate) use image_offers::{ObjectKind, OfferedImage};
 pub use job::{Job, JobResult};
 pub(crate) use job::{JobKind, JobOutcome, ReplacementStep, StepOutcome};
 use replacement::Replacement;
-use state::{DatabaseState, Health, Task};
+use state::{DatabaseState, DatabaseTask, Health};
 
 /// How long the staged files of a failed replacement are kept, in election timeouts.
-const STAGED_RETENTION_TIMEOUTS: u64 = 60;
+const STAGED_FILES_RETENTION_TIMEOUTS: u64 = 60;
 /// The longest backoff after fetching a corrupt image, in election timeouts.
 const CORRUPT_IMAGE_BACKOFF_TIMEOUTS_MAX: u64 = 30;
 
@@ -63,7 +63,7 @@ pub struct DatabaseBackend {
     /// open.
     versions: FormatVersions,
     database: DatabaseState,
-    task: Task,
+    task: DatabaseTask,
     /// Whether the last round has found that the node needs the image of another member. Even a
     /// healthy database needs one if it is behind the snapshot that the node receives.
     needs_image: bool,
@@ -73,7 +73,7 @@ pub struct DatabaseBackend {
     /// last open.
     copied_at: Index,
     applier: Applier,
-    offers: Offers,
+    offers: ImageOffers,
     replacements: ReplacementHistory,
     backoff: Option<Backoff>,
     /// Whether the disk has recorded that the node belongs to a cluster.
@@ -122,12 +122,12 @@ impl DatabaseBackend {
             replica_applied: Index::ZERO,
             versions: FormatVersions::FIRST,
             database: DatabaseState::Closed,
-            task: Task::Idle,
+            task: DatabaseTask::Idle,
             needs_image: false,
             synced_index: Index::ZERO,
             copied_at: Index::ZERO,
             applier: Applier::default(),
-            offers: Offers::default(),
+            offers: ImageOffers::default(),
             replacements: ReplacementHistory::default(),
             backoff: None,
             has_cluster: false,
@@ -240,7 +240,7 @@ impl DatabaseBackend {
             return Health::Unreadable;
         }
 
-        match self.host.usage() {
+        match self.host.usage_level() {
             UsageLevel::Nothing => Health::Unreadable,
             UsageLevel::Reads => Health::ReadOnly,
             UsageLevel::Commands if self.corruption().is_some() => Health::Degraded,
@@ -323,15 +323,16 @@ impl DatabaseBackend {
 
         // Cancel the replacement if the database has caught up from the log meanwhile. Installing
         // an older image would lose entries.
-        let can_cancel =
-            matches!(&self.task, Task::Replacing(attempt) if !attempt.has_closed_database());
+        let can_cancel = matches!(&self.task, DatabaseTask::Replacing(attempt) if !attempt.has_closed_database());
         if has_state && can_cancel {
-            self.task = Task::Idle;
+            self.task = DatabaseTask::Idle;
         }
         match &mut self.task {
-            Task::Replacing(replacement) => return replacement.require_index(needed_index),
-            Task::Opening | Task::Syncing => return,
-            Task::Idle => {}
+            DatabaseTask::Replacing(replacement) => {
+                return replacement.raise_needed_index(needed_index);
+            }
+            DatabaseTask::Opening | DatabaseTask::Syncing => return,
+            DatabaseTask::Idle => {}
         }
 
         // Reopen a closed database, unless it is too corrupt to open. It is closed after a failed
@@ -344,28 +345,28 @@ impl DatabaseBackend {
             .active_backoff_cause()
             .is_some_and(|failure| failure.fault == Fault::Full);
         if is_closed && !is_full {
-            self.task = Task::Opening;
+            self.task = DatabaseTask::Opening;
             JobKind::Open(context.cluster()).start(context);
         } else if has_state {
-            self.make_durable(snapshot_index.unwrap_or_default(), context);
+            self.sync_database_up_to(snapshot_index.unwrap_or_default(), context);
         } else if !is_closed {
             self.begin_replacement(needed_index, context);
         }
     }
 
     /// Starts a sync of the database, unless it is durable up to `needed_index`.
-    fn make_durable(&mut self, needed_index: Index, context: &mut Context<'_>) {
+    fn sync_database_up_to(&mut self, needed_index: Index, context: &mut Context<'_>) {
         if needed_index <= self.synced_index {
             self.backoff = None;
         } else if self.active_backoff_cause().is_none() {
-            self.task = Task::Syncing;
+            self.task = DatabaseTask::Syncing;
             JobKind::Sync.start(context);
         }
     }
 
     /// Begins to fetch an image that has applied `needed_index`, unless an attempt has just failed.
     fn begin_replacement(&mut self, needed_index: Index, context: &Context<'_>) {
-        if self.has_new_sources(context) {
+        if self.has_untried_snapshot_sources(context) {
             self.backoff = None;
         }
         if self.active_backoff_cause().is_some() {
@@ -375,12 +376,12 @@ impl DatabaseBackend {
         let sources = self.image_sources(context);
         self.replacements.attempts += 1;
         self.replacements.was_for_snapshot = context.incoming_snapshot().is_some();
-        self.task = Task::Replacing(Box::new(Replacement::new(needed_index, sources)));
+        self.task = DatabaseTask::Replacing(Box::new(Replacement::new(needed_index, sources)));
     }
 
     /// Whether the node receives a snapshot, and the last attempt began without one. A snapshot
     /// comes with its own sources, so the failure of that attempt says nothing about them.
-    fn has_new_sources(&self, context: &Context<'_>) -> bool {
+    fn has_untried_snapshot_sources(&self, context: &Context<'_>) -> bool {
         context.incoming_snapshot().is_some() && !self.replacements.was_for_snapshot
     }
 
@@ -403,7 +404,7 @@ impl DatabaseBackend {
     }
 
     fn poll_replacement(&mut self, context: &mut Context<'_>) {
-        let Task::Replacing(replacement) = &mut self.task else {
+        let DatabaseTask::Replacing(replacement) = &mut self.task else {
             return;
         };
 
@@ -430,14 +431,14 @@ impl DatabaseBackend {
         context: &mut Context<'_>,
     ) -> Option<HashEvent<Job>> {
         self.replacements.progress_counter += 1;
-        let Task::Replacing(replacement) = &mut self.task else {
+        let DatabaseTask::Replacing(replacement) = &mut self.task else {
             unreachable!("a replacement does not end while a step runs");
         };
 
-        match done.and_then(|done| replacement.on_step(done)) {
+        match done.and_then(|done| replacement.on_step_outcome(done)) {
             Ok(None) => None,
             Ok(Some(position)) => {
-                self.task = Task::Idle;
+                self.task = DatabaseTask::Idle;
                 self.replacements.attempts = 0;
                 self.replacements.corrupt_images = 0;
                 self.backoff = None;
@@ -453,13 +454,14 @@ impl DatabaseBackend {
     }
 
     fn abort_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
-        let Task::Replacing(replacement) = mem::replace(&mut self.task, Task::Idle) else {
+        let DatabaseTask::Replacing(replacement) = mem::replace(&mut self.task, DatabaseTask::Idle)
+        else {
             unreachable!("only a running replacement fails");
         };
         self.replacements.found_no_intact_image =
             !replacement.has_closed_database() || failure.fault == Fault::Corrupt;
         JobKind::EndReplacement.start(context);
-        self.schedule_staged_removal(context);
+        self.schedule_staged_files_removal(context);
 
         // Back off for longer after each corrupt image: its source may not have detected the
         // corruption yet, and each attempt closes this node's database.
@@ -473,7 +475,7 @@ impl DatabaseBackend {
         }
         // Retry at once with the sources of an incoming snapshot. A backoff would abort the
         // snapshot transfer before they are asked.
-        if self.has_new_sources(context) && failure.fault != Fault::Full {
+        if self.has_untried_snapshot_sources(context) && failure.fault != Fault::Full {
             timeouts = 0;
         }
         self.backoff = Some(Backoff {
@@ -483,7 +485,7 @@ impl DatabaseBackend {
     }
 
     fn check_invariants(&self) {
-        if matches!(&self.task, Task::Replacing(attempt) if attempt.has_closed_database()) {
+        if matches!(&self.task, DatabaseTask::Replacing(attempt) if attempt.has_closed_database()) {
             let is_open = self.database.is_open();
             assert!(!is_open, "only its replacement opens the database again");
             assert!(
@@ -493,9 +495,10 @@ impl DatabaseBackend {
         }
     }
 
-    fn schedule_staged_removal(&mut self, context: &Context<'_>) {
-        self.replacements.remove_staged_at_ticks =
-            Some(context.ticks() + context.election_timeouts_to_ticks(STAGED_RETENTION_TIMEOUTS));
+    fn schedule_staged_files_removal(&mut self, context: &Context<'_>) {
+        self.replacements.remove_staged_at_ticks = Some(
+            context.ticks() + context.election_timeouts_to_ticks(STAGED_FILES_RETENTION_TIMEOUTS),
+        );
     }
 
     fn remove_expired_staged_files(&mut self, context: &mut Context<'_>) {
@@ -532,7 +535,7 @@ impl Backend for DatabaseBackend {
         let is_blocked = self.is_blocked();
         BackendStatus {
             versions: self.versions,
-            is_waiting_for_job: self.applier.is_awaited(),
+            is_waiting_for_job: self.applier.is_replica_waiting(),
             is_applying: self.applier.is_running(),
             applies_on_thread: true,
             // Report no backlog, because the Raft core already limits the entries that wait for the
@@ -638,7 +641,7 @@ impl Backend for DatabaseBackend {
     fn object_to_read(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
         let healthy = self.database.healthy_position();
         let object = ObjectName::decode(name).and_then(|name| {
-            match self.offers.object(name, healthy, self.now_ticks) {
+            match self.offers.requested_object(name, healthy, self.now_ticks) {
                 // Respond `Unhealthy` if this node needs an image itself. It will not catch up, so
                 // other members must not wait for it.
                 None | Some(Object(ObjectKind::OfferResponse(OfferResponse::Behind(_))))
@@ -654,7 +657,9 @@ impl Backend for DatabaseBackend {
 
     fn downloads(&mut self, priority: DownloadPriority) -> impl Iterator<Item = &mut Download> {
         let download = match (priority, &mut self.task) {
-            (DownloadPriority::Low, Task::Replacing(replacement)) => replacement.download(),
+            (DownloadPriority::Low, DatabaseTask::Replacing(replacement)) => {
+                replacement.current_download()
+            }
             _ => None,
         };
         download.into_iter()
@@ -687,14 +692,14 @@ impl Backend for DatabaseBackend {
             }
             JobOutcome::Hashed(at, scanned) => event = Some(HashEvent::ScanEnded(at, scanned)),
             JobOutcome::Synced(synced) => {
-                self.task = Task::Idle;
+                self.task = DatabaseTask::Idle;
                 match synced {
                     Ok(synced) => self.synced_index = synced,
                     Err(failure) => self.back_off(failure, context),
                 }
             }
             JobOutcome::Opened(opened) => {
-                self.task = Task::Idle;
+                self.task = DatabaseTask::Idle;
                 match opened {
                     Ok(position) => self.set_position(Some(position)),
                     Err(failure) => self.back_off(failure, context),
@@ -717,7 +722,7 @@ impl Backend for DatabaseBackend {
         // may have left.
         if !self.has_cluster {
             self.has_cluster = true;
-            self.schedule_staged_removal(context);
+            self.schedule_staged_files_removal(context);
         }
         self.now_ticks = context.ticks();
         self.update_health(context);

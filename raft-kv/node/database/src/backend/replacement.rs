@@ -33,7 +33,7 @@ pub(super) struct Replacement {
     /// The members that have not applied the needed entry yet.
     lagging_sources: BTreeMap<MemberId, SourceProgress>,
     has_closed_database: bool,
-    stage: Stage,
+    stage: ReplacementStage,
 }
 
 /// A source's applied index, and the tick of the request that first showed that index.
@@ -42,7 +42,7 @@ struct SourceProgress {
     since_ticks: u64,
 }
 
-enum Stage {
+enum ReplacementStage {
     /// Waits until the given tick before the next request for an offer.
     Pausing(u64),
     Asking(Download),
@@ -67,7 +67,7 @@ impl Replacement {
             asked_at_ticks: None,
             lagging_sources: BTreeMap::new(),
             has_closed_database: false,
-            stage: Stage::Pausing(0),
+            stage: ReplacementStage::Pausing(0),
         }
     }
 
@@ -78,21 +78,21 @@ impl Replacement {
 
     /// Increases the index that the image must have applied. An attempt that has already closed the
     /// database keeps its index and continues, because that makes the next attempt much shorter.
-    pub(super) fn require_index(&mut self, needed_index: Index) {
+    pub(super) fn raise_needed_index(&mut self, needed_index: Index) {
         if !self.has_closed_database {
             self.needed_index = self.needed_index.max(needed_index);
         }
     }
 
-    pub(super) fn download(&mut self) -> Option<&mut Download> {
+    pub(super) fn current_download(&mut self) -> Option<&mut Download> {
         match &mut self.stage {
-            Stage::Asking(download)
-            | Stage::FetchingManifest(_, download, _)
-            | Stage::FetchingBlocks { download, .. } => Some(download),
-            Stage::Pausing(_)
-            | Stage::HashingLocalFiles(_)
-            | Stage::Planning(_)
-            | Stage::Installing(_) => None,
+            ReplacementStage::Asking(download)
+            | ReplacementStage::FetchingManifest(_, download, _)
+            | ReplacementStage::FetchingBlocks { download, .. } => Some(download),
+            ReplacementStage::Pausing(_)
+            | ReplacementStage::HashingLocalFiles(_)
+            | ReplacementStage::Planning(_)
+            | ReplacementStage::Installing(_) => None,
         }
     }
 
@@ -108,8 +108,10 @@ impl Replacement {
         context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         match &mut self.stage {
-            Stage::Pausing(until) if context.ticks() >= *until => self.request_offer(context),
-            Stage::Asking(download) => {
+            ReplacementStage::Pausing(until) if context.ticks() >= *until => {
+                self.request_offer(context)
+            }
+            ReplacementStage::Asking(download) => {
                 let response = download.arrived().next();
                 if response.is_none()
                     && download
@@ -124,7 +126,7 @@ impl Replacement {
                 self.record_source_progress(response);
                 self.on_offer_response(response, may_close, context)
             }
-            Stage::FetchingManifest(offer, download, manifest) => {
+            ReplacementStage::FetchingManifest(offer, download, manifest) => {
                 let chunks: Vec<Block> = download.arrived().collect();
                 download.accept(chunks.len());
                 manifest.extend(chunks.iter().flat_map(|chunk| &chunk.content));
@@ -132,16 +134,16 @@ impl Replacement {
                     return Err(Failure::other("the manifest is longer than announced"));
                 }
                 if !download.is_complete() {
-                    return check_source(download, context);
+                    return ensure_source_has_image(download, context);
                 }
 
                 let offer = *offer;
                 let manifest = std::mem::take(manifest).into();
                 JobKind::Replace(ReplacementStep::Plan { offer, manifest }).start(context);
-                self.stage = Stage::Planning(offer);
+                self.stage = ReplacementStage::Planning(offer);
                 Ok(())
             }
-            Stage::FetchingBlocks { download, .. } if download.is_complete() => {
+            ReplacementStage::FetchingBlocks { download, .. } if download.is_complete() => {
                 let cluster = context.cluster();
                 let needed_index = self.needed_index;
                 JobKind::Replace(ReplacementStep::Install {
@@ -149,33 +151,37 @@ impl Replacement {
                     needed_index,
                 })
                 .start(context);
-                self.stage = Stage::Installing(context.ticks());
+                self.stage = ReplacementStage::Installing(context.ticks());
                 Ok(())
             }
-            Stage::FetchingBlocks { download, writing } if writing.is_none() => {
+            ReplacementStage::FetchingBlocks { download, writing } if writing.is_none() => {
                 let blocks: Vec<Block> = download.arrived().collect();
                 if blocks.is_empty() {
-                    return check_source(download, context);
+                    return ensure_source_has_image(download, context);
                 }
                 *writing = Some(blocks.len());
                 JobKind::Replace(ReplacementStep::WriteBlocks(blocks)).start(context);
                 Ok(())
             }
-            Stage::HashingLocalFiles(since) | Stage::Installing(since) => {
+            ReplacementStage::HashingLocalFiles(since) | ReplacementStage::Installing(since) => {
                 *progress_counter += u64::from(
                     context.ticks()
                         < *since + context.election_timeouts_to_ticks(FULL_READ_TIMEOUTS_MAX),
                 );
                 Ok(())
             }
-            Stage::Pausing(_) | Stage::Planning(_) | Stage::FetchingBlocks { .. } => Ok(()),
+            ReplacementStage::Pausing(_)
+            | ReplacementStage::Planning(_)
+            | ReplacementStage::FetchingBlocks { .. } => Ok(()),
         }
     }
 
     fn request_offer(&mut self, context: &Context<'_>) -> Result<(), Failure> {
         let needed_index = self.needed_index.0;
         self.asked_at_ticks.get_or_insert(context.ticks());
-        self.stage = Stage::Asking(self.fetch(ObjectName::Offer { needed_index }, iter::once(0))?);
+        self.stage = ReplacementStage::Asking(
+            self.download_from_current_source(ObjectName::Offer { needed_index }, iter::once(0))?,
+        );
         Ok(())
     }
 
@@ -206,7 +212,7 @@ impl Replacement {
     }
 
     /// Returns for how many ticks the current source has been behind without applying an entry.
-    fn stalled_ticks(&self, now: u64) -> u64 {
+    fn source_stalled_ticks(&self, now: u64) -> u64 {
         let progress = self.lagging_sources.get(&self.current_source());
         now - progress
             .expect("the response of the member was recorded")
@@ -243,24 +249,27 @@ impl Replacement {
         let now = context.ticks();
         let asked_at = self.asked_at_ticks.expect("the member was asked");
         let gives_up_at = asked_at + context.election_timeouts_to_ticks(FULL_READ_TIMEOUTS_MAX);
-        let pause = Stage::Pausing(now + context.election_timeouts_to_ticks(1) / 20 + 1);
+        let pause = ReplacementStage::Pausing(now + context.election_timeouts_to_ticks(1) / 20 + 1);
 
         self.stage = match response {
             Some(OfferResponse::Ready(offer)) if self.has_closed_database => {
                 let chunks = 0..offer.manifest_bytes.div_ceil(MANIFEST_CHUNK_BYTES);
-                let download = self.fetch(ObjectName::Manifest(offer.manifest_hash), chunks)?;
-                Stage::FetchingManifest(offer, download, Vec::new())
+                let download = self.download_from_current_source(
+                    ObjectName::Manifest(offer.manifest_hash),
+                    chunks,
+                )?;
+                ReplacementStage::FetchingManifest(offer, download, Vec::new())
             }
             Some(OfferResponse::Ready(Offer { block_bytes, .. })) if may_close => {
                 self.has_closed_database = true;
                 JobKind::Replace(ReplacementStep::HashLocalFiles { block_bytes }).start(context);
-                Stage::HashingLocalFiles(now)
+                ReplacementStage::HashingLocalFiles(now)
             }
             Some(OfferResponse::Ready(_) | OfferResponse::Preparing) if now < gives_up_at => pause,
             // Keep a lagging source that is catching up, and ask it again later. Under load every
             // follower lags, and giving up would let a corrupt database serve reads.
             Some(OfferResponse::Behind(_)) | None
-                if self.stalled_ticks(now) < context.repair_timeout_ticks() =>
+                if self.source_stalled_ticks(now) < context.repair_timeout_ticks() =>
             {
                 self.sources.rotate_left(1);
                 self.asked_at_ticks = None;
@@ -276,32 +285,37 @@ impl Replacement {
     }
 
     /// Handles the result of a step. Returns the position of the new database after the last step.
-    pub(super) fn on_step(
+    pub(super) fn on_step_outcome(
         &mut self,
         done: StepOutcome,
     ) -> Result<Option<AppliedPosition>, Failure> {
         match (&mut self.stage, done) {
-            (Stage::HashingLocalFiles(_), StepOutcome::LocalFilesHashed) => {
-                self.stage = Stage::Pausing(0);
+            (ReplacementStage::HashingLocalFiles(_), StepOutcome::LocalFilesHashed) => {
+                self.stage = ReplacementStage::Pausing(0);
             }
-            (&mut Stage::Planning(offer), StepOutcome::Planned(missing)) => {
+            (&mut ReplacementStage::Planning(offer), StepOutcome::Planned(missing)) => {
                 let missing = missing.into_iter().map(u64::from);
-                self.stage = Stage::FetchingBlocks {
-                    download: self.fetch(ObjectName::Blocks(offer.manifest_hash), missing)?,
+                self.stage = ReplacementStage::FetchingBlocks {
+                    download: self.download_from_current_source(
+                        ObjectName::Blocks(offer.manifest_hash),
+                        missing,
+                    )?,
                     writing: None,
                 };
             }
-            (Stage::FetchingBlocks { download, writing }, StepOutcome::Written) => {
+            (ReplacementStage::FetchingBlocks { download, writing }, StepOutcome::Written) => {
                 download.accept(writing.take().expect("blocks were being written"));
             }
-            (Stage::Installing(_), StepOutcome::Installed(position)) => return Ok(Some(position)),
+            (ReplacementStage::Installing(_), StepOutcome::Installed(position)) => {
+                return Ok(Some(position));
+            }
             _ => unreachable!("a replacement neither goes on nor ends while a step runs"),
         }
         Ok(None)
     }
 
     /// Begins to fetch blocks from the current source. Fails if no source is left.
-    fn fetch(
+    fn download_from_current_source(
         &self,
         name: ObjectName,
         blocks: impl Iterator<Item = u64> + Send + Sync + 'static,
@@ -321,7 +335,7 @@ impl Replacement {
 }
 
 /// Fails if the source is silent, or no longer has the image.
-fn check_source(download: &Download, context: &Context<'_>) -> Result<(), Failure> {
+fn ensure_source_has_image(download: &Download, context: &Context<'_>) -> Result<(), Failure> {
     match download.missing_block(context.repair_timeout_ticks()) {
         Some(_) => Err(Failure::other("the member has stopped sending its image")),
         None => Ok(()),
@@ -345,7 +359,7 @@ mod tests {
             attempt.sources.rotate_left(1);
             attempt.asked_at_ticks = Some(now);
             attempt.record_source_progress(Some(OfferResponse::Behind(applied)));
-            attempt.stalled_ticks(now)
+            attempt.source_stalled_ticks(now)
         };
 
         for round in 0..10 {

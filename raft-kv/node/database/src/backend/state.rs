@@ -85,7 +85,7 @@ impl DatabaseState {
 
 /// The running task that brings the database to the state that the replica needs. Each task begins
 /// and ends in `Idle`. A writable database keeps applying entries meanwhile.
-pub(super) enum Task {
+pub(super) enum DatabaseTask {
     /// No task is needed, or the backend backs off after a failure.
     Idle,
     /// A thread opens the closed database.
@@ -96,7 +96,7 @@ pub(super) enum Task {
     Replacing(Box<Replacement>),
 }
 
-impl Task {
+impl DatabaseTask {
     pub(super) fn is_replacing(&self) -> bool {
         matches!(self, Self::Replacing(_))
     }

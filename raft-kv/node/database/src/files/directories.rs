@@ -69,14 +69,14 @@ impl<F: Files> DatabaseDirs<F> {
     }
 
     /// Makes `staged` an empty directory.
-    pub(super) fn clear_staged(&self) -> io::Result<()> {
+    pub(super) fn clear_staged_dir(&self) -> io::Result<()> {
         self.files.create_dir(&self.staged)?;
         self.remove_files(&self.staged)
     }
 
     /// Commits the replacement of the database with the staged files. Their content must be
     /// durable, and the engine must have closed both databases.
-    pub(super) fn commit_staged(&self) -> io::Result<()> {
+    pub(super) fn commit_staged_files(&self) -> io::Result<()> {
         self.files.sync_dir(&self.staged)?;
         self.files.rename(&self.staged, &self.complete)
     }

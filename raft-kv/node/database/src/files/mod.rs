@@ -46,9 +46,9 @@ impl<F: Files> DatabaseFiles<F> {
             // Create a new database in the staging directory, and then install it like a fetched
             // one. So a crash never leaves a database without metadata records.
             if folder.list(&folder.current)?.is_empty() {
-                folder.clear_staged()?;
+                folder.clear_staged_dir()?;
                 host.create(&folder.staged)?;
-                self.replace_by_staged()?;
+                self.replace_with_staged_files()?;
             }
             host.open(&folder.current, cluster, self.incarnation)
         };
@@ -64,8 +64,8 @@ impl<F: Files> DatabaseFiles<F> {
         self.host.finish_scan(scan, is_cancelled).map(drop)
     }
 
-    fn replace_by_staged(&self) -> io::Result<()> {
-        self.folder.commit_staged()?;
+    fn replace_with_staged_files(&self) -> io::Result<()> {
+        self.folder.commit_staged_files()?;
         self.finish_replacement()
     }
 
@@ -82,15 +82,15 @@ impl<F: Files> DatabaseFiles<F> {
         let Self { folder, host, .. } = self;
         let files = read_file_list(at, from)?;
         self.finish_replacement()?;
-        folder.clear_staged()?;
+        folder.clear_staged_dir()?;
         extract_files(files, from, &folder.files, &folder.staged)?;
 
         let mut loaded = host.load_initial_state(&folder.staged)?;
         loaded.verify_and_sync(&|| false)?;
-        loaded.metadata.restart_at(at);
+        loaded.metadata.reset_for_new_cluster(at);
         loaded.save_metadata()?;
         drop(loaded);
-        Ok(self.replace_by_staged()?)
+        Ok(self.replace_with_staged_files()?)
     }
 }
 

@@ -13,7 +13,9 @@ use raft_node_replica::fetch::Block;
 use super::directories::{DatabaseDirs, SYNC_MARKER};
 use crate::backup_format::CHUNK_BYTES;
 use crate::image::read_exact_at;
-use crate::manifest::{BLOCKS_MAX, BlockLocation, FileEntry, Hash, Manifest, hash, invalid_data};
+use crate::manifest::{
+    BlockLocation, FileEntry, Hash, IMAGE_BLOCKS_MAX, Manifest, hash, invalid_data,
+};
 
 /// The hashes of the blocks in this node's old and staged database files, which need not be
 /// fetched.
@@ -56,7 +58,7 @@ impl LocalBlocks {
                     number,
                 })
             });
-            let capacity = (2 * BLOCKS_MAX as usize).saturating_sub(old_blocks.len());
+            let capacity = (2 * IMAGE_BLOCKS_MAX as usize).saturating_sub(old_blocks.len());
             old_blocks.extend(blocks.take(capacity));
         }
         old_blocks.sort_unstable_by_key(|block| (block.hash, block.file_index, block.number));
@@ -81,7 +83,7 @@ impl LocalBlocks {
         })
     }
 
-    fn old_block(&self, hash: &Hash) -> Option<OldBlock> {
+    fn find_old_block(&self, hash: &Hash) -> Option<OldBlock> {
         let at = self.old_blocks.partition_point(|block| block.hash < *hash);
         self.old_blocks
             .get(at)
@@ -114,7 +116,7 @@ fn hash_file<F: Files>(
 
     let entry = FileEntry {
         name: String::new(),
-        bytes: bytes.min(BLOCKS_MAX * block_bytes),
+        bytes: bytes.min(IMAGE_BLOCKS_MAX * block_bytes),
     };
     let mut hashes = Vec::new();
     let mut chunk = Vec::new();
@@ -176,7 +178,7 @@ impl<F: Files> StagedImage<F> {
 
             if is_staged {
                 continue;
-            } else if local_blocks.old_block(&hash).is_some() {
+            } else if local_blocks.find_old_block(&hash).is_some() {
                 blocks_to_copy.push(number as u32);
             } else {
                 blocks_to_fetch.push(number as u32);
@@ -211,7 +213,7 @@ impl<F: Files> StagedImage<F> {
             let (location, hash) = self.block(number.into())?;
             let old = self
                 .local_blocks
-                .old_block(&hash)
+                .find_old_block(&hash)
                 .expect("only blocks that the old files have are copied");
 
             let (_, file) = match source.take_if(|(file, _)| *file == old.file_index) {

@@ -22,7 +22,7 @@ use super::{DATABASE_DIR, DatabaseFiles};
 use crate::backup_format::{CHUNK_BYTES, database_closed_error, write_backup_state};
 use crate::erased_database::Failure;
 use crate::manifest::{Hash, hash};
-use crate::revocable::Revocable;
+use crate::revocable_handle::Revocable;
 use crate::{Fault, Image};
 
 /// The cap on the free space that a trial restore leaves in reserve. Below the cap, the reserve
@@ -110,7 +110,7 @@ impl<F: Files> DatabaseFiles<F> {
         let permit = self.trial_restores.acquire_permit(out)?;
         out.flush()?;
         let (image, position) = self.host.image(needed_index)?;
-        let dir = self.trial_dir(&image)?;
+        let dir = self.choose_trial_dir(&image)?;
 
         // Flush the output at each cancellation check. That shows progress to the client, and fails
         // if the client has disconnected.
@@ -138,7 +138,7 @@ impl<F: Files> DatabaseFiles<F> {
         )
     }
 
-    fn trial_dir(&self, image: &Revocable<Image>) -> io::Result<PathBuf> {
+    fn choose_trial_dir(&self, image: &Revocable<Image>) -> io::Result<PathBuf> {
         let entries = image
             .with(Image::file_list)
             .ok_or_else(database_closed_error)??;

@@ -62,7 +62,9 @@ impl<F: Files> DatabaseWorker<F> {
             JobKind::HashContent(scan) => {
                 JobOutcome::Hashed(scan.at, self.hash_content(scan, is_cancelled))
             }
-            JobKind::PrepareOffer => JobOutcome::OfferPrepared(self.prepare_offer(is_cancelled)),
+            JobKind::PrepareOffer => {
+                JobOutcome::OfferPrepared(self.prepare_image_offer(is_cancelled))
+            }
             JobKind::Replace(step) => {
                 JobOutcome::ReplacementStep(self.run_replacement_step(step, is_cancelled))
             }
@@ -71,7 +73,7 @@ impl<F: Files> DatabaseWorker<F> {
                 return Ok(None);
             }
             JobKind::RemoveStaged => {
-                self.remove_staged();
+                self.remove_staged_files();
                 return Ok(None);
             }
             JobKind::EndReplacement => {
@@ -112,7 +114,9 @@ impl<F: Files> DatabaseWorker<F> {
         let Some(synced) = self.database_files.host.sync(needed_index) else {
             return Ok(Err(Failure::other("the database is being replaced")));
         };
-        split_fatal(synced.map_err(|failure| failure.context("cannot sync the database")))
+        separate_fatal_failure(
+            synced.map_err(|failure| failure.context("cannot sync the database")),
+        )
     }
 
     fn open(&mut self, cluster: ClusterId) -> Result<Result<AppliedPosition, Failure>, Fatal> {
@@ -128,12 +132,12 @@ impl<F: Files> DatabaseWorker<F> {
             return Ok(opened);
         }
 
-        let opened = split_fatal(opened)?;
+        let opened = separate_fatal_failure(opened)?;
         if opened
             .as_ref()
             .is_err_and(|failure| failure.fault == Fault::Full)
         {
-            self.remove_staged();
+            self.remove_staged_files();
         }
         Ok(opened)
     }
@@ -147,7 +151,7 @@ impl<F: Files> DatabaseWorker<F> {
         scanned.map_err(|failure| failure.reason)
     }
 
-    fn prepare_offer(&self, is_cancelled: &dyn Fn() -> bool) -> Option<Arc<OfferedImage>> {
+    fn prepare_image_offer(&self, is_cancelled: &dyn Fn() -> bool) -> Option<Arc<OfferedImage>> {
         match self.make_image(is_cancelled) {
             Ok(offered) => Some(Arc::new(offered)),
             Err(Failure { reason: error, .. }) => {
@@ -189,12 +193,12 @@ impl<F: Files> DatabaseWorker<F> {
                 // data that the disk lacks. Also discard them on a full disk, where the log needs
                 // the space.
                 if (syncs && !is_cancelled()) || failure.fault == Fault::Full {
-                    self.remove_staged();
+                    self.remove_staged_files();
                 }
             })
     }
 
-    fn remove_staged(&mut self) {
+    fn remove_staged_files(&mut self) {
         self.staging = None;
         let folder = &self.database_files.folder;
         if let Err(error) = folder.remove_files(&folder.staged) {
@@ -275,7 +279,7 @@ impl<F: Files> DatabaseWorker<F> {
         loaded.verify_and_sync(is_cancelled).map_err(blame_image)?;
         drop(loaded);
 
-        self.database_files.replace_by_staged()?;
+        self.database_files.replace_with_staged_files()?;
         let position = self.database_files.open_database(Some(cluster))?;
         info!(applied = %position.applied, "database replaced");
         Ok(position)
@@ -305,7 +309,7 @@ fn read_block(offered: &OfferedImage, number: u64, out: &mut Vec<u8>) -> bool {
 }
 
 /// Separates the failures that stop the node from those that it can wait out or repair.
-fn split_fatal<T>(result: Result<T, Failure>) -> Result<Result<T, Failure>, Fatal> {
+fn separate_fatal_failure<T>(result: Result<T, Failure>) -> Result<Result<T, Failure>, Fatal> {
     match result {
         Err(failure) if failure.fault == Fault::Other => Err(Fatal::Database(failure.reason)),
         result => Ok(result),
@@ -345,7 +349,7 @@ impl<F: Files> BackendWorker<DatabaseBackend, F> for DatabaseWorker<F> {
     }
 
     /// Does nothing: a snapshot needs no particular image, because any newer image can replace it.
-    fn hold(&mut self, _: &BTreeSet<SnapshotFile>) {}
+    fn keep_snapshots_readable(&mut self, _: &BTreeSet<SnapshotFile>) {}
 
     fn read_blocks(&self, request: &FetchRequest, Object(object): Object) -> Bytes {
         pack_blocks(request, |block, out| match &object {

@@ -86,7 +86,7 @@ fn load_fault(records: &Records) -> Option<Fault> {
 /// Returns a copy of the records with a modified head, which has a valid checksum.
 fn with_modified_head(records: &Records, change: impl FnOnce(&mut Vec<u8>)) -> Records {
     let mut records = records.clone();
-    let head = records.get_mut(&HEAD_KEY).unwrap();
+    let head = records.get_mut(&HEAD_RECORD_KEY).unwrap();
     head.truncate(head.len() - 4);
     change(head);
     head.put_u32_le(crc32c::crc32c(head));
@@ -158,7 +158,7 @@ fn only_the_head_record_and_changed_sessions_are_written() {
 #[test]
 fn restore_removes_all_session_records() {
     let (mut metadata, mut records) = sample_metadata();
-    metadata.restart_at(LogId::new(1000, 1));
+    metadata.reset_for_new_cluster(LogId::new(1000, 1));
     store_changes(&mut metadata, &mut records);
 
     assert!(records.keys().eq(&[0]));
@@ -210,7 +210,7 @@ fn session_record_under_the_wrong_key_is_corruption() {
 #[test]
 fn missing_head_record_is_corruption_unless_there_are_no_records() {
     let (_, mut records) = sample_metadata();
-    records.remove(&HEAD_KEY);
+    records.remove(&HEAD_RECORD_KEY);
     assert_eq!(load_fault(&records), Some(Fault::Corrupt));
     assert_eq!(load_fault(&Records::new()), Some(Fault::Other));
 }
@@ -218,7 +218,7 @@ fn missing_head_record_is_corruption_unless_there_are_no_records() {
 #[test]
 fn truncated_head_record_with_a_valid_checksum_is_rejected() {
     let (_, records) = sample_metadata();
-    for length in 0..records[&HEAD_KEY].len() - 4 {
+    for length in 0..records[&HEAD_RECORD_KEY].len() - 4 {
         let short = with_modified_head(&records, |head| head.truncate(length));
         assert!(load_fault(&short).is_some(), "{length}");
     }
@@ -230,7 +230,7 @@ fn records_of_a_newer_release_are_rejected_but_not_reported_as_corrupt() {
     let newer_format = with_modified_head(&records, |head| head[0] = u8::MAX);
     assert_eq!(load_fault(&newer_format), Some(Fault::Other));
     // An export must not mistake these records for a database that no node has written.
-    assert!(crate::offline::last_applied(newer_format.into_iter().collect()).is_err());
+    assert!(crate::offline_backup::last_applied(newer_format.into_iter().collect()).is_err());
 
     apply(&mut metadata, &upgrade_command(1, 2), "");
     store_changes(&mut metadata, &mut records);

@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use raft_core::LogId;
 use raft_log::{Files, SnapshotWriter, Snapshots};
 use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
-use raft_node_replica::convert::snapshot_id;
+use raft_node_replica::type_conversions::snapshot_id;
 use raft_node_replica::{Backend, panic_message};
 
 use crate::{BackendFiles, LoadError, StateReader, StateSource};
@@ -82,10 +82,10 @@ pub fn read_head<F: Files>(
     let mut reader = snapshots
         .open(&snapshot_id(file))
         .map_err(io::Error::other)?;
-    check_head(wire::read_snapshot_head(&mut reader)?, file)
+    check_head_matches_file(wire::read_snapshot_head(&mut reader)?, file)
 }
 
-fn check_head(head: SnapshotHead, file: SnapshotFile) -> io::Result<SnapshotHead> {
+fn check_head_matches_file(head: SnapshotHead, file: SnapshotFile) -> io::Result<SnapshotHead> {
     if head.snapshot.last == file.last {
         return Ok(head);
     }
@@ -119,7 +119,7 @@ pub fn restore<D: BackendFiles<F>, F: Files>(
         .open(&snapshot_id(file))
         .map_err(io::Error::other)?;
     let (head, parts) = wire::read_head_and_ids(&mut reader)?;
-    check_head(head, file)?;
+    check_head_matches_file(head, file)?;
 
     let cancellable = Cancellable {
         inner: reader,

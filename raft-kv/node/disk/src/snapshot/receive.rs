@@ -6,10 +6,10 @@ use raft_core::ClusterId;
 use raft_log::{Files, SnapshotReceiver, Snapshots};
 use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
 use raft_node_replica::BlockWriteResult;
-use raft_node_replica::convert::snapshot_id;
 use raft_node_replica::fetch::Block;
+use raft_node_replica::type_conversions::snapshot_id;
 
-use super::check_head;
+use super::check_head_matches_file;
 use crate::is_disk_full;
 
 /// Writes the file of a snapshot that this node receives, block by block.
@@ -75,7 +75,10 @@ impl<F: Files> Receiver<F> {
         // Check the header of the complete file: despite correct checksums, it may belong to
         // another cluster.
         let (head, parts) = wire::read_head_and_ids(&mut draft.open()?)?;
-        self.head = Some(check_cluster(check_head(head, file)?, cluster)?);
+        self.head = Some(check_snapshot_cluster_id(
+            check_head_matches_file(head, file)?,
+            cluster,
+        )?);
         Ok(BlockWriteResult::Complete { parts })
     }
 
@@ -104,7 +107,7 @@ fn write_failure(error: &io::Error) -> BlockWriteResult {
     }
 }
 
-fn check_cluster(head: SnapshotHead, cluster: ClusterId) -> io::Result<SnapshotHead> {
+fn check_snapshot_cluster_id(head: SnapshotHead, cluster: ClusterId) -> io::Result<SnapshotHead> {
     // Compare both the stored cluster id and the hash of the first membership, which defines the
     // id.
     if head.cluster == cluster && wire::cluster_id(&head.initial_membership) == cluster {

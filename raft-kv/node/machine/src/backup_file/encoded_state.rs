@@ -33,12 +33,12 @@ pub struct JumpTooFar {
 pub struct EncodedState {
     sessions: SessionTable,
     kind: StateKind,
-    backup: Arc<OpenBackup>,
+    backup: Arc<OpenBackupFile>,
     hash: u64,
 }
 
 #[derive(Debug)]
-struct OpenBackup {
+struct OpenBackupFile {
     file: File,
     path: PathBuf,
     last: LogId,
@@ -51,7 +51,7 @@ impl EncodedState {
     /// # Errors
     /// The backup has changed, or cannot be read.
     pub fn reader(&self) -> io::Result<impl Read + use<>> {
-        let OpenBackup { file, path, last } = &*self.backup;
+        let OpenBackupFile { file, path, last } = &*self.backup;
         let input = BackupInput::from_file(file.try_clone()?, path);
         let (_, _, state) = read_sessions(&input, *last).map_err(io::Error::other)?;
         Ok(state)
@@ -92,7 +92,7 @@ impl BackupContent for EncodedState {
         let (sessions, kind, mut state) = read_sessions(input, last)?;
         let state = StateSnapshot::new(move |out| io::copy(&mut state, out).map(drop));
 
-        let backup = OpenBackup {
+        let backup = OpenBackupFile {
             file: input.file.try_clone().map_err(failed)?,
             path: input.path.to_owned(),
             last,
@@ -110,7 +110,7 @@ impl BackupContent for EncodedState {
     }
 
     fn hash(&self) -> u64 {
-        self.sessions.hash_with(self.hash)
+        self.sessions.combined_state_hash(self.hash)
     }
 
     fn summarize(&self, common: Summary) -> Summary {

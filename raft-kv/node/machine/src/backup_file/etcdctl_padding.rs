@@ -8,7 +8,7 @@ use raft_node_protocol::etcdctl_padding::{FIELDS_BYTES, MAGIC, SHA256_BYTES};
 use crate::system;
 
 /// The length of the backup in a file with padding. None if it has none, or cannot be read.
-pub(super) fn backup_bytes(file: &File) -> Option<u64> {
+pub(super) fn unpadded_backup_length(file: &File) -> Option<u64> {
     let file_bytes = file.metadata().ok()?.len();
     let fields_at = file_bytes.checked_sub(FIELDS_BYTES + SHA256_BYTES)?;
 

@@ -13,7 +13,7 @@ use crate::wire::{self, SnapshotHead};
 /// The compression, archive and encryption formats in which backups are often stored. Each has the
 /// offset and the magic bytes that identify it, a description, and the command that extracts the
 /// backup.
-const WRAPPER_FORMATS: [(usize, &[u8], &str, &str); 19] = [
+const ARCHIVE_AND_CIPHER_FORMATS: [(usize, &[u8], &str, &str); 19] = [
     (0, b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
     (0, b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
     (1, b"\x2a\x4d\x18", "compressed with zstd", "zstd -dc"),
@@ -72,7 +72,7 @@ impl<'a> BackupInput<'a> {
 
         let copy_error = |error| BackupError::Io {
             file: path.into(),
-            what: format!("cannot copy it to {}: {error}", temp_file::LABEL),
+            what: format!("cannot copy it to {}: {error}", temp_file::NAME_IN_ERRORS),
         };
         let mut copy = temp_file::create().map_err(copy_error)?;
         if io::copy(&mut file, &mut copy).map_err(copy_error)? == 0 {
@@ -121,7 +121,9 @@ impl<'a> BackupInput<'a> {
         // Try the whole file before looking for etcdctl's padding, because a value near the end of
         // a plain backup may look like padding.
         let whole = open_reader(self.file.metadata().map_err(to_backup_error)?.len());
-        whole.or_else(|error| open_reader(etcdctl_padding::backup_bytes(&self.file).ok_or(error)?))
+        whole.or_else(|error| {
+            open_reader(etcdctl_padding::unpadded_backup_length(&self.file).ok_or(error)?)
+        })
     }
 
     /// Converts a read error to a [`BackupError`], and distinguishes a file of another known format
@@ -139,7 +141,7 @@ impl<'a> BackupInput<'a> {
             return BackupError::SqliteFile { file };
         }
 
-        let mut wrappers = WRAPPER_FORMATS.into_iter();
+        let mut wrappers = ARCHIVE_AND_CIPHER_FORMATS.into_iter();
         match wrappers.find(|(offset, magic, ..)| has_magic(*offset, magic)) {
             // Report a compressed, encrypted or archived file only if the rest of the backup magic
             // is absent. Otherwise it is a backup with a corrupt first byte.

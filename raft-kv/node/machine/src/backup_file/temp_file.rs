@@ -7,7 +7,7 @@ use std::io;
 use crate::system;
 
 /// The name of the temporary file in error messages.
-pub(super) const LABEL: &str = system::TEMPORARY_FILE_LABEL;
+pub(super) const NAME_IN_ERRORS: &str = system::TEMPORARY_FILE_LABEL;
 
 /// Creates a file without a name, so that no data stays when the process is killed. It is in the
 /// directory for temporary files. Containers often have none, and then it is in memory.

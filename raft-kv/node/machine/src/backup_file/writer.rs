@@ -141,10 +141,10 @@ impl BackupWriter {
             what: "make the file",
             source,
         };
-        if let Some(stream) = open_stream(path)? {
+        if let Some(stream) = open_pipe_or_device(path)? {
             return Ok(Self {
                 file: temp_file::create()
-                    .map_err(|error| create_error(temp_file::LABEL.as_ref(), error))?,
+                    .map_err(|error| create_error(temp_file::NAME_IN_ERRORS.as_ref(), error))?,
                 path: path.to_path_buf(),
                 target: BackupTarget::Stream(stream),
             });
@@ -268,11 +268,11 @@ fn is_stdout_name(path: &Path) -> bool {
 
 /// Opens the pipe or the device at `path`. Returns `None` for a regular file, or if nothing is
 /// there.
-fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
+fn open_pipe_or_device(path: &Path) -> Result<Option<File>, BackupWriteError> {
     let opened = if is_stdout_name(path) {
         system::stdout()
     } else {
-        let Some(metadata) = find_stream(path)? else {
+        let Some(metadata) = pipe_or_device_metadata(path)? else {
             return Ok(None);
         };
         // Reuse standard output instead of reopening it: a socket cannot be opened by its path, and
@@ -296,7 +296,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
 }
 
 /// The metadata of the pipe or device at `path`. None for a regular file, or if nothing is there.
-fn find_stream(path: &Path) -> Result<Option<Metadata>, BackupWriteError> {
+fn pipe_or_device_metadata(path: &Path) -> Result<Option<Metadata>, BackupWriteError> {
     match path.metadata() {
         Ok(metadata) if metadata.is_dir() => Err(BackupWriteError::Directory(path.to_path_buf())),
         Ok(metadata) if is_stream(&metadata) => Ok(Some(metadata)),
@@ -337,9 +337,10 @@ impl Write for BackupWriter {
         let written = self.file.write(bytes);
         written.map_err(|error| match self.target {
             BackupTarget::File { .. } => error,
-            BackupTarget::Stream(_) => {
-                io::Error::new(error.kind(), format!("{}: {error}", temp_file::LABEL))
-            }
+            BackupTarget::Stream(_) => io::Error::new(
+                error.kind(),
+                format!("{}: {error}", temp_file::NAME_IN_ERRORS),
+            ),
         })
     }
 

@@ -12,7 +12,7 @@ mod value;
 
 pub use state_scan::{StateScan, StateScanResult, hash_of_snapshot};
 pub(crate) use type_shape::{TypeShape, component_hashes, hash_type_in_build};
-pub(crate) use value::{hash_value, is_unordered};
+pub(crate) use value::{hash_value, is_unordered_collection};
 
 /// Identifies the build of the state machine code that computes a node's outputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -13,13 +13,13 @@ use crate::{StateMachine, StateSnapshot, read_while_writing};
 
 /// The byte budget for the copies that are restored to test whether a state's hash is stable. A
 /// small state gets many copies, because a set of two elements often has the same order by chance.
-const COPIES_TOTAL_BYTES: usize = 256 << 10;
-const COPIES_MIN: usize = 2;
-const COPIES_MAX: usize = 24;
+const RESTORED_COPIES_TOTAL_BYTES: usize = 256 << 10;
+const RESTORED_COPIES_MIN: usize = 2;
+const RESTORED_COPIES_MAX: usize = 24;
 
 /// The largest snapshot that is buffered to restore further copies, unless the state machine has a
 /// `content_hash`.
-const BUFFERED_BYTES_MAX: usize = 16 << 20;
+const BUFFERED_SNAPSHOT_BYTES_MAX: usize = 16 << 20;
 
 /// The hash and the size of a whole state, as a [`StateScan`] has computed them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl<M: StateMachine> StateScan<M> {
         let at = self.at;
         let empty = self.empty.empty();
         let copy_hash = read_while_writing(self.snapshot, &mut sink, move |from| {
-            hash_of_copy(empty, at, from)
+            hash_of_restored_copy(empty, at, from)
         })?;
         let snapshot_hash = sink.checksum.finish();
 
@@ -97,7 +97,7 @@ impl<M> fmt::Debug for StateScan<M> {
     }
 }
 
-fn hash_of_copy(
+fn hash_of_restored_copy(
     mut copy: impl StateMachine,
     at: LogId,
     from: &mut dyn io::Read,
@@ -116,9 +116,9 @@ fn all_copies_have_hash(
     at: LogId,
     snapshot: &[u8],
 ) -> io::Result<bool> {
-    let copies = COPIES_TOTAL_BYTES / snapshot.len().max(1);
-    for _ in 1..copies.clamp(COPIES_MIN, COPIES_MAX) {
-        if hash_of_copy(empty.empty(), at, &mut &*snapshot)? != hash {
+    let copies = RESTORED_COPIES_TOTAL_BYTES / snapshot.len().max(1);
+    for _ in 1..copies.clamp(RESTORED_COPIES_MIN, RESTORED_COPIES_MAX) {
+        if hash_of_restored_copy(empty.empty(), at, &mut &*snapshot)? != hash {
             return Ok(false);
         }
     }
@@ -158,7 +158,8 @@ impl io::Write for SnapshotSink<'_> {
         self.checksum.add(bytes);
         match &mut self.buffered {
             Some(buffered)
-                if self.buffers_any_size || buffered.len() + bytes.len() <= BUFFERED_BYTES_MAX =>
+                if self.buffers_any_size
+                    || buffered.len() + bytes.len() <= BUFFERED_SNAPSHOT_BYTES_MAX =>
             {
                 buffered.extend_from_slice(bytes);
             }
@@ -200,7 +201,7 @@ mod tests {
         fn snapshot(&self) -> StateSnapshot {
             let set = Vec::from_iter(self.0.clone());
             StateSnapshot::new(move |out| {
-                out.write_all(&[set, vec![0; BUFFERED_BYTES_MAX]].concat())
+                out.write_all(&[set, vec![0; BUFFERED_SNAPSHOT_BYTES_MAX]].concat())
             })
         }
 
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_state_has_a_hash_only_if_its_order_is_stable() {
+    fn large_state_is_hashed_only_if_its_snapshot_order_is_deterministic() {
         assert!(hash(&LargeSetMachine::<BTreeSet<_>>((0..ELEMENTS).collect())).is_some());
         assert!(hash(&LargeSetMachine::<HashSet<_>>((0..ELEMENTS).collect())).is_none());
     }

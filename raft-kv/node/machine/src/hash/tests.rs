@@ -71,8 +71,10 @@ fn value_hash_ignores_the_order_of_maps_and_sets() {
     let sorted: BTreeMap<u8, BTreeSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();
     assert_eq!(hash_value(&random), hash_value(&sorted));
 
-    assert!(value::is_unordered::<std::iter::Copied<Keys<'_, u8, u8>>>());
-    assert!(!value::is_unordered::<&Vec<HashSet<u8>>>());
+    assert!(value::is_unordered_collection::<
+        std::iter::Copied<Keys<'_, u8, u8>>,
+    >());
+    assert!(!value::is_unordered_collection::<&Vec<HashSet<u8>>>());
 }
 
 #[test]

@@ -21,7 +21,7 @@ use serde::de::value::{MapDeserializer, StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
 use serde::forward_to_deserialize_any;
 
-use super::value::{hash_pair, hash_text, is_index_map, is_unordered};
+use super::value::{hash_pair, hash_text, is_index_map, is_unordered_collection};
 
 /// The structure of a type, as its `Deserialize` implementation reveals it.
 #[derive(Clone, Debug)]
@@ -144,10 +144,10 @@ fn trace_components<T: DeserializeOwned>() -> Vec<Option<TypeComponent>> {
 
 /// Returns a hash that identifies the type `T` in this build of the executable.
 pub(crate) fn hash_type_in_build<T: 'static>() -> u64 {
-    static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
+    static EXECUTABLE_HASH: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
 
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    hasher.hash_one((*EXECUTABLE, TypeId::of::<T>()))
+    hasher.hash_one((*EXECUTABLE_HASH, TypeId::of::<T>()))
 }
 
 /// Hashes the first 32 MiB of the running executable. They contain the code, and often the linker's
@@ -227,7 +227,7 @@ struct Tracer<'a> {
 }
 
 impl<'a> Tracer<'a> {
-    fn component<V>(self, kind: ComponentKind, child_count: usize) -> TypeComponent {
+    fn describe_component<V>(self, kind: ComponentKind, child_count: usize) -> TypeComponent {
         TypeComponent {
             field_hash: self.field_hash,
             name: self.name,
@@ -239,12 +239,16 @@ impl<'a> Tracer<'a> {
     }
 
     fn stop<V>(self, kind: ComponentKind, children: usize) -> TraceStop {
-        TraceStop::Reached(self.component::<V>(kind, children))
+        TraceStop::Reached(self.describe_component::<V>(kind, children))
     }
 
     /// Enters the next child on the path, or stops at this component if the path has ended. `V` is
     /// the component's visitor.
-    fn enter<V>(self, kind: ComponentKind, children: usize) -> Result<TracedChild<'a>, TraceStop> {
+    fn enter_child<V>(
+        self,
+        kind: ComponentKind,
+        children: usize,
+    ) -> Result<TracedChild<'a>, TraceStop> {
         let Some((&position, path)) = self.path.split_first() else {
             return Err(self.stop::<V>(kind, children));
         };
@@ -255,7 +259,7 @@ impl<'a> Tracer<'a> {
         })
     }
 
-    fn enter_named<V>(
+    fn enter_field_or_variant<V>(
         self,
         kind: ComponentKind,
         names: Names,
@@ -264,11 +268,11 @@ impl<'a> Tracer<'a> {
         if self.path.is_empty() {
             return Err(TraceStop::Reached(TypeComponent {
                 fixed_children: siblings,
-                ..self.component::<V>(kind, names.len())
+                ..self.describe_component::<V>(kind, names.len())
             }));
         }
 
-        let mut child = self.enter::<V>(kind, names.len())?;
+        let mut child = self.enter_child::<V>(kind, names.len())?;
         child.name = names.get(child.position).ok_or(TraceStop::Untraceable)?;
         child.tracer.field_hash = hash_pair(siblings, hash_text(child.name));
         child.tracer.name = child.name;
@@ -315,7 +319,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TraceStop> {
-        visitor.visit_some(self.enter::<V>(ComponentKind::Optional, 1)?.tracer)
+        visitor.visit_some(self.enter_child::<V>(ComponentKind::Optional, 1)?.tracer)
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
@@ -323,16 +327,16 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         _: Name,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        visitor.visit_newtype_struct(self.enter::<V>(ComponentKind::Newtype, 1)?.tracer)
+        visitor.visit_newtype_struct(self.enter_child::<V>(ComponentKind::Newtype, 1)?.tracer)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TraceStop> {
-        let kind = if is_unordered::<V::Value>() {
+        let kind = if is_unordered_collection::<V::Value>() {
             ComponentKind::Set
         } else {
             ComponentKind::List
         };
-        visitor.visit_seq(self.enter::<V>(kind, 1)?)
+        visitor.visit_seq(self.enter_child::<V>(kind, 1)?)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
@@ -340,7 +344,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        visitor.visit_seq(self.enter::<V>(ComponentKind::Tuple, length)?)
+        visitor.visit_seq(self.enter_child::<V>(ComponentKind::Tuple, length)?)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -358,7 +362,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         } else {
             ComponentKind::Map
         };
-        visitor.visit_map(self.enter::<V>(kind, 2)?)
+        visitor.visit_map(self.enter_child::<V>(kind, 2)?)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -367,7 +371,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         fields: Names,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        visitor.visit_map(self.enter_named::<V>(ComponentKind::Struct, fields)?)
+        visitor.visit_map(self.enter_field_or_variant::<V>(ComponentKind::Struct, fields)?)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -376,7 +380,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         variants: Names,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        match self.enter_named::<V>(ComponentKind::Enum, variants) {
+        match self.enter_field_or_variant::<V>(ComponentKind::Enum, variants) {
             Ok(variant) => visitor.visit_enum(variant),
             Err(TraceStop::Reached(mut component)) => {
                 // Let an enum gain variants without changing its shape, unless it has aliases: a
@@ -442,7 +446,7 @@ impl<'de> de::SeqAccess<'de> for TracedChild<'_> {
     ) -> Result<Option<S::Value>, TraceStop> {
         if self.position > 0 {
             self.position -= 1;
-            return seed.deserialize(SampleDeserializer).map(Some);
+            return seed.deserialize(PlaceholderDeserializer).map(Some);
         }
         // Always fail after the traced element. If its type ignores the error, the list would
         // otherwise never end.
@@ -496,9 +500,9 @@ impl<'de, 'a> de::EnumAccess<'de> for TracedChild<'a> {
 /// A deserializer that produces a placeholder value of most types. A tuple needs one for each
 /// element before the traced one.
 #[derive(Clone, Copy)]
-struct SampleDeserializer;
+struct PlaceholderDeserializer;
 
-impl de::IntoDeserializer<'_, TraceStop> for SampleDeserializer {
+impl de::IntoDeserializer<'_, TraceStop> for PlaceholderDeserializer {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -506,8 +510,8 @@ impl de::IntoDeserializer<'_, TraceStop> for SampleDeserializer {
     }
 }
 
-fn samples<'de>(count: usize) -> impl de::SeqAccess<'de, Error = TraceStop> {
-    de::value::SeqDeserializer::new(iter::repeat_n(SampleDeserializer, count))
+fn placeholder_sequence<'de>(count: usize) -> impl de::SeqAccess<'de, Error = TraceStop> {
+    de::value::SeqDeserializer::new(iter::repeat_n(PlaceholderDeserializer, count))
 }
 
 macro_rules! sample {
@@ -521,7 +525,7 @@ macro_rules! sample {
     };
 }
 
-impl<'de> Deserializer<'de> for SampleDeserializer {
+impl<'de> Deserializer<'de> for PlaceholderDeserializer {
     type Error = TraceStop;
 
     forward_to_deserialize_any! {
@@ -535,10 +539,10 @@ impl<'de> Deserializer<'de> for SampleDeserializer {
     sample!(deserialize_string() => visit_str("1"));
     sample!(deserialize_option() => visit_none());
     sample!(deserialize_newtype_struct(_: Name) => visit_newtype_struct(Self));
-    sample!(deserialize_seq() => visit_seq(samples(0)));
-    sample!(deserialize_tuple(length: usize) => visit_seq(samples(length)));
-    sample!(deserialize_tuple_struct(_: Name, length: usize) => visit_seq(samples(length)));
-    sample!(deserialize_struct(_: Name, fields: Names) => visit_seq(samples(fields.len())));
+    sample!(deserialize_seq() => visit_seq(placeholder_sequence(0)));
+    sample!(deserialize_tuple(length: usize) => visit_seq(placeholder_sequence(length)));
+    sample!(deserialize_tuple_struct(_: Name, length: usize) => visit_seq(placeholder_sequence(length)));
+    sample!(deserialize_struct(_: Name, fields: Names) => visit_seq(placeholder_sequence(fields.len())));
     sample!(deserialize_map() => visit_map(MapDeserializer::new(iter::empty::<((), ())>())));
     sample!(deserialize_enum(_: Name, _: Names) => visit_enum(U32Deserializer::new(0)));
 }

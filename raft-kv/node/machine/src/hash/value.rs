@@ -14,14 +14,14 @@ use super::{HashItemKind, ItemHash, TypeShape};
 
 // The kinds of values. The empty value of each kind hashes to the kind's number, such as 2 for
 // `false`.
-const NOTHING: u64 = 0;
-const INTEGER: u64 = 1;
-const BOOL: u64 = 2;
-const FLOAT: u64 = 3;
-const TEXT: u64 = 4;
-const LIST: u64 = 5;
-const MAP: u64 = 6;
-const EMPTY_HASH_MAX: u64 = MAP;
+const KIND_NONE: u64 = 0;
+const KIND_INTEGER: u64 = 1;
+const KIND_BOOL: u64 = 2;
+const KIND_FLOAT: u64 = 3;
+const KIND_TEXT: u64 = 4;
+const KIND_LIST: u64 = 5;
+const KIND_MAP: u64 = 6;
+const EMPTY_VALUE_HASH_MAX: u64 = KIND_MAP;
 
 /// Hashes a value whose type has the given shape. Returns `None` if its `Serialize` fails.
 pub(crate) fn hash_value(value: &impl Serialize, shape: &TypeShape) -> Option<u64> {
@@ -32,9 +32,10 @@ pub(crate) fn hash_value(value: &impl Serialize, shape: &TypeShape) -> Option<u6
 ///
 /// serde writes a set like a list, so only the name of the type tells them apart. A
 /// [`StateScan`](super::StateScan) notices the sets that this misses.
-pub(crate) fn is_unordered<T>() -> bool {
-    const TYPES: [&str; 4] = ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
-    const MODULES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
+pub(crate) fn is_unordered_collection<T>() -> bool {
+    const UNORDERED_TYPE_SUFFIXES: [&str; 4] =
+        ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
+    const UNORDERED_MODULE_PREFIXES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
 
     // Return early for the common `Vec`. The compiler evaluates this check at compile time.
     if type_name::<T>().starts_with("&alloc::vec::Vec<") {
@@ -47,8 +48,12 @@ pub(crate) fn is_unordered<T>() -> bool {
     // Skip iterator adapters, which have the order of their first type parameter.
     let collection = paths.find(|path| !path.starts_with("core::iter::"));
     collection.is_some_and(|path| {
-        TYPES.iter().any(|name| path.ends_with(name))
-            || MODULES.iter().any(|module| path.starts_with(module))
+        UNORDERED_TYPE_SUFFIXES
+            .iter()
+            .any(|name| path.ends_with(name))
+            || UNORDERED_MODULE_PREFIXES
+                .iter()
+                .any(|module| path.starts_with(module))
     })
 }
 
@@ -75,8 +80,8 @@ pub(super) fn hash_pair(first: u64, second: u64) -> u64 {
 #[inline]
 pub(super) fn hash_text(text: impl AsRef<[u8]>) -> u64 {
     match text.as_ref() {
-        [] => TEXT,
-        bytes => ItemHash::new(HashItemKind(TEXT)).bytes(bytes).finish(),
+        [] => KIND_TEXT,
+        bytes => ItemHash::new(HashItemKind(KIND_TEXT)).bytes(bytes).finish(),
     }
 }
 
@@ -144,11 +149,11 @@ impl<'a> Serializer for ValueHasher<'a> {
     integers!(serialize_i128: i128);
 
     fn serialize_bool(self, value: bool) -> HashResult {
-        Ok(hash_number(BOOL, value.into()))
+        Ok(hash_number(KIND_BOOL, value.into()))
     }
 
     fn serialize_u128(self, value: u128) -> HashResult {
-        Ok(hash_number(INTEGER, value))
+        Ok(hash_number(KIND_INTEGER, value))
     }
 
     fn serialize_f32(self, value: f32) -> HashResult {
@@ -162,7 +167,7 @@ impl<'a> Serializer for ValueHasher<'a> {
         } else {
             value.to_bits()
         };
-        Ok(hash_number(FLOAT, bits.into()))
+        Ok(hash_number(KIND_FLOAT, bits.into()))
     }
 
     fn serialize_char(self, value: char) -> HashResult {
@@ -178,22 +183,22 @@ impl<'a> Serializer for ValueHasher<'a> {
     }
 
     fn serialize_none(self) -> HashResult {
-        Ok(NOTHING)
+        Ok(KIND_NONE)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> HashResult {
         Ok(match value.serialize(self)? {
-            empty @ ..=EMPTY_HASH_MAX => hash_pair(NOTHING, empty),
+            empty @ ..=EMPTY_VALUE_HASH_MAX => hash_pair(KIND_NONE, empty),
             hash => hash,
         })
     }
 
     fn serialize_unit(self) -> HashResult {
-        Ok(NOTHING)
+        Ok(KIND_NONE)
     }
 
     fn serialize_unit_struct(self, _: Name) -> HashResult {
-        Ok(NOTHING)
+        Ok(KIND_NONE)
     }
 
     fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> HashResult {
@@ -218,16 +223,16 @@ impl<'a> Serializer for ValueHasher<'a> {
     fn serialize_seq(self, _: Option<usize>) -> Result<CompoundHasher<'a>, Error> {
         Ok(CompoundHasher {
             is_set: self.lists_are_sets,
-            ..self.begin_compound(LIST)
+            ..self.begin_compound(KIND_LIST)
         })
     }
 
     fn serialize_tuple(self, _: usize) -> Result<CompoundHasher<'a>, Error> {
-        Ok(self.begin_compound(LIST))
+        Ok(self.begin_compound(KIND_LIST))
     }
 
     fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<CompoundHasher<'a>, Error> {
-        Ok(self.begin_compound(LIST))
+        Ok(self.begin_compound(KIND_LIST))
     }
 
     fn serialize_tuple_variant(
@@ -242,13 +247,13 @@ impl<'a> Serializer for ValueHasher<'a> {
 
     fn serialize_map(self, _: Option<usize>) -> Result<MapHasher<'a>, Error> {
         Ok(MapHasher {
-            compound: self.begin_compound(MAP),
-            key: NOTHING,
+            compound: self.begin_compound(KIND_MAP),
+            key: KIND_NONE,
         })
     }
 
     fn serialize_struct(self, _: Name, _: usize) -> Result<CompoundHasher<'a>, Error> {
-        Ok(self.begin_compound(LIST))
+        Ok(self.begin_compound(KIND_LIST))
     }
 
     fn serialize_struct_variant(
@@ -266,20 +271,20 @@ impl<'a> Serializer for ValueHasher<'a> {
         entries: I,
     ) -> HashResult {
         let has_order = is_index_map::<I>();
-        let mut compound = self.begin_compound(MAP);
+        let mut compound = self.begin_compound(KIND_MAP);
         for (key, value) in entries {
             let mut key = key.serialize(self)?;
             if has_order {
                 key = hash_pair(compound.hash, key);
             }
-            compound.add_unordered(key, value.serialize(self)?);
+            compound.add_unordered_entry(key, value.serialize(self)?);
         }
         Ok(compound.hash)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> HashResult {
-        let mut compound = self.begin_compound(LIST);
-        compound.is_set = self.lists_are_sets || is_unordered::<I>();
+        let mut compound = self.begin_compound(KIND_LIST);
+        compound.is_set = self.lists_are_sets || is_unordered_collection::<I>();
         for item in items {
             compound.add_element(&item)?;
         }
@@ -298,7 +303,7 @@ impl CompoundHasher<'_> {
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         let value = value.serialize(self.hasher)?;
         if self.is_set {
-            self.add_unordered(NOTHING, value);
+            self.add_unordered_entry(KIND_NONE, value);
         } else {
             self.hash = hash_pair(self.hash, value);
         }
@@ -311,16 +316,16 @@ impl CompoundHasher<'_> {
         let value = value.serialize(ValueHasher::of_field(shape, name))?;
 
         let has_one_kind = type_name::<T>() != "serde_json::value::Value";
-        let is_absent = value == NOTHING || (has_one_kind && value <= EMPTY_HASH_MAX);
+        let is_absent = value == KIND_NONE || (has_one_kind && value <= EMPTY_VALUE_HASH_MAX);
         if !is_absent {
-            self.add_unordered(hash_text(name), value);
+            self.add_unordered_entry(hash_text(name), value);
         }
         Ok(())
     }
 
     /// Adds a key and its value to the hash, independently of their position.
     #[inline]
-    fn add_unordered(&mut self, key: u64, value: u64) {
+    fn add_unordered_entry(&mut self, key: u64, value: u64) {
         self.hash = self.hash.wrapping_add(hash_pair(key, value));
     }
 }
@@ -368,7 +373,7 @@ impl ser::SerializeMap for MapHasher<'_> {
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         let value = value.serialize(self.compound.hasher)?;
-        self.compound.add_unordered(self.key, value);
+        self.compound.add_unordered_entry(self.key, value);
         Ok(())
     }
 

@@ -105,11 +105,11 @@ impl SessionTable {
 
     /// A hash of the applied index, the sessions, and the hash of the rest of the state.
     #[must_use]
-    pub fn hash_with(&self, state: u64) -> u64 {
+    pub fn combined_state_hash(&self, state: u64) -> u64 {
         combine_state_hashes(self.applied, self.hash(), state)
     }
 
-    /// Like [`hash_with`](Self::hash_with), but without the cached replies, for the divergence
+    /// Like [`combined_state_hash`](Self::combined_state_hash), but without the cached replies, for the divergence
     /// check. Equal replies may have different bytes, and were already compared as outputs.
     #[must_use]
     pub fn hash_without_replies(&self, state: u64) -> u64 {
@@ -118,14 +118,14 @@ impl SessionTable {
 
     /// Advances the applied index over an entry that changes no session.
     pub fn skip(&mut self, at: Index) {
-        self.assert_next(at);
+        self.assert_is_next_index(at);
         self.applied = at;
     }
 
     /// Opens or ends a session. If the reply is [`SessionReply::Hashed`], the entry asks the caller
     /// to hash its state instead.
     pub fn apply_session_command(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
-        self.assert_next(at);
+        self.assert_is_next_index(at);
         self.applied = at;
 
         match (sender.numbers.session, sender.numbers.sequence) {
@@ -149,7 +149,7 @@ impl SessionTable {
         sender: CommandSender<'_>,
         apply: impl FnOnce() -> Result<Encoded, ApplyError>,
     ) -> Result<EntryReply, ApplyError> {
-        self.assert_next(at);
+        self.assert_is_next_index(at);
 
         // Apply a command without a session directly, without deduplication. It comes from the
         // leader itself, and is never retried or is idempotent.
@@ -189,7 +189,7 @@ impl SessionTable {
     }
 
     #[inline]
-    fn assert_next(&self, index: Index) {
+    fn assert_is_next_index(&self, index: Index) {
         // Panic on a skipped or repeated entry, because the replica would silently diverge from the
         // others.
         assert!(

@@ -189,7 +189,7 @@ impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         self.table
-            .hash_with(self.machine.state_hash().unwrap_or_default())
+            .combined_state_hash(self.machine.state_hash().unwrap_or_default())
     }
 
     /// Ends all sessions, and continues after the entry `at` of another log. See
@@ -246,7 +246,7 @@ impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
     }
 
     /// Opens or ends a session, or replies to a request to hash the state.
-    fn manage_session(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
+    fn handle_session_command(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
         let is_hash_request = sender.numbers.session == 0 && sender.numbers.sequence > 0;
         // Authorize the user again when applying, because permissions may have changed since the
         // leader's check.
@@ -307,9 +307,9 @@ impl<S: HostedMachine<Output = Encoded>> StateMachine for Sessions<S> {
         self.output_hash = 0;
         match decode_entry_content(at, payload, self.format_versions())? {
             EntryContent::Operation(sender, command) => self.apply_operation(at, sender, &command),
-            EntryContent::Session(sender) => {
-                Ok(EntryReply::Session(self.manage_session(at.index, sender)))
-            }
+            EntryContent::Session(sender) => Ok(EntryReply::Session(
+                self.handle_session_command(at.index, sender),
+            )),
             EntryContent::ToolkitVersion(version) => {
                 let version_max = self.release().toolkit_version_max;
                 let reply = self

@@ -123,7 +123,7 @@ impl Session {
 
     /// The bytes of replies that the session can drop without forgetting which commands were
     /// applied.
-    fn droppable_bytes(&self) -> u64 {
+    fn droppable_reply_bytes(&self) -> u64 {
         self.reply_bytes - self.reply_count() * CACHED_REPLY_OVERHEAD_BYTES
     }
 
@@ -160,7 +160,7 @@ impl Session {
     }
 
     /// Decides whether the command with this sequence number is new, a retry, or too far ahead.
-    fn decide(&mut self, sequence: u64, outstanding_max: u64) -> CommandDecision {
+    fn classify_sequence_number(&mut self, sequence: u64, outstanding_max: u64) -> CommandDecision {
         let session_reply = |reply| CommandDecision::Reply(EntryReply::Session(reply));
         if sequence < self.first_outstanding {
             // Report the reply as forgotten: the client has acknowledged it, so it was discarded.
@@ -336,7 +336,7 @@ impl SessionTable {
     /// Opens a session for a user. Its id is `index`, the index of the registering entry.
     pub(super) fn register(&mut self, index: u64, user: &[u8]) -> SessionId {
         self.insert(Session::new(index, user));
-        self.limit_sessions(index);
+        self.enforce_session_limit(index);
         index
     }
 
@@ -403,7 +403,8 @@ impl SessionTable {
                 .filter(|&(_, high)| high >= acknowledged);
         }
 
-        let decision = session.decide(numbers.sequence, self.settings.outstanding_max);
+        let decision =
+            session.classify_sequence_number(numbers.sequence, self.settings.outstanding_max);
         self.session_hash.add(session.hash());
         decision
     }
@@ -447,7 +448,7 @@ impl SessionTable {
         session.replies.insert(at, cached);
 
         let index = Index(session.last_used);
-        self.limit_replies(index, numbers.session);
+        self.enforce_reply_cache_limit(index, numbers.session);
     }
 
     /// Closes a session, if the user may use it.
@@ -491,7 +492,7 @@ impl SessionTable {
     /// Evicts sessions while there are too many. They always belong to the user with the most
     /// sessions, so that one user cannot evict the sessions of others. The session in use is never
     /// evicted.
-    fn limit_sessions(&mut self, in_use: SessionId) {
+    fn enforce_session_limit(&mut self, in_use: SessionId) {
         while self.sessions.len() as u64 > self.settings.sessions_max
             && let Some(oldest) = self.eviction_candidate(in_use)
         {
@@ -511,12 +512,12 @@ impl SessionTable {
 
     /// Evicts sessions if there are too many cached replies, and drops replies if they take too
     /// much memory.
-    fn limit_replies(&mut self, at: Index, in_use: SessionId) {
+    fn enforce_reply_cache_limit(&mut self, at: Index, in_use: SessionId) {
         // Limit the number of cache entries too: an entry stays for deduplication after its reply
         // is dropped, and takes memory.
         let count_max = self.settings.reply_bytes_max / 2 / CACHED_REPLY_OVERHEAD_BYTES;
         if self.reply_count > count_max {
-            for id in self.sessions_over_limit(Session::reply_count, count_max, in_use) {
+            for id in self.choose_sessions_to_free(Session::reply_count, count_max, in_use) {
                 self.end(id);
             }
         }
@@ -524,7 +525,9 @@ impl SessionTable {
         if self.reply_bytes > self.settings.reply_bytes_max {
             let overhead = self.reply_count * CACHED_REPLY_OVERHEAD_BYTES;
             let content_max = self.settings.reply_bytes_max.saturating_sub(overhead);
-            for id in self.sessions_over_limit(Session::droppable_bytes, content_max, in_use) {
+            for id in
+                self.choose_sessions_to_free(Session::droppable_reply_bytes, content_max, in_use)
+            {
                 self.drop_replies(at, id);
             }
         }
@@ -532,7 +535,7 @@ impl SessionTable {
 
     /// Chooses the sessions to evict or trim, so that the total `amount` of the others fits into
     /// `limit`. The session in use does not count.
-    fn sessions_over_limit(
+    fn choose_sessions_to_free(
         &self,
         amount: fn(&Session) -> u64,
         limit: u64,
@@ -554,7 +557,7 @@ impl SessionTable {
     /// Drops the content of a session's cached replies, and keeps only their sequence numbers.
     fn drop_replies(&mut self, at: Index, id: SessionId) {
         let session = Arc::make_mut(self.sessions.get_mut(&id).expect("the session is open"));
-        let freed = session.droppable_bytes();
+        let freed = session.droppable_reply_bytes();
         session.reply_bytes -= freed;
         self.reply_bytes -= freed;
 

@@ -127,7 +127,7 @@ fn entry_without_a_command_calls_skip_on_the_state_machine() {
 }
 
 #[test]
-fn a_retry_is_applied_once_with_any_state_machine() {
+fn retried_command_is_applied_once_with_any_state_machine() {
     let mut sessions = Sessions::new(Counter::default(), SessionSettings::default());
     let session = register(&mut sessions, "");
     let first = command("", session, 1, 1, b"a");

@@ -35,8 +35,8 @@ use crate::hash::{TypeShape, hash_value};
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
     let mut running = T::default();
     let mut restarted = T::default();
-    let hash_state = hasher(ValueKind::State);
-    let hash_output = hasher(ValueKind::Output);
+    let hash_state = divergence_hasher(ValueKind::State);
+    let hash_output = divergence_hasher(ValueKind::Output);
 
     for (command, number) in commands.into_iter().zip(1..) {
         // Encode the command, so that each copy of the state decodes its own, as each node does.
@@ -82,9 +82,9 @@ pub fn assert_convertible<Old: State, New: State>(
 ) {
     let mut old = Old::default();
     let mut new = New::default();
-    let hash_state = hasher(ValueKind::State);
-    let hash_old_output = hasher(ValueKind::Output);
-    let hash_new_output = hasher(ValueKind::Output);
+    let hash_state = divergence_hasher(ValueKind::State);
+    let hash_old_output = divergence_hasher(ValueKind::Output);
+    let hash_new_output = divergence_hasher(ValueKind::Output);
 
     let check = |old: &Old, new: &New, number: u64| {
         let old = OldState {
@@ -134,7 +134,9 @@ fn to_bytes<V: Serialize>(kind: ValueKind, value: &V) -> Vec<u8> {
 
 /// Returns a function that hashes a value as the divergence check does. It also encodes the value,
 /// as a node would.
-fn hasher<V: Serialize + DeserializeOwned + 'static>(kind: ValueKind) -> impl Fn(&V) -> u64 {
+fn divergence_hasher<V: Serialize + DeserializeOwned + 'static>(
+    kind: ValueKind,
+) -> impl Fn(&V) -> u64 {
     let shape = TypeShape::of::<V>();
     move |value| {
         to_bytes(kind, value);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MEMBERS_MAX;
 
-const ERROR_SUBJECT: &str = "membership";
+const NAME_IN_ERRORS: &str = "membership";
 
 /// The kind of an entry with a command.
 pub const PAYLOAD_COMMAND: u8 = 0;
@@ -74,9 +74,9 @@ fn encode_membership(membership: &Membership) -> Bytes {
 }
 
 fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
-    let packed = Reader::new(ERROR_SUBJECT, bytes)?.take_rest();
+    let packed = Reader::new(NAME_IN_ERRORS, bytes)?.take_rest();
     // Limit the list elements to those of a full membership: six lists of `MEMBERS_MAX` each.
-    let packed: PackedMembership = unpack(ERROR_SUBJECT, &packed, 6 * MEMBERS_MAX)?;
+    let packed: PackedMembership = unpack(NAME_IN_ERRORS, &packed, 6 * MEMBERS_MAX)?;
 
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
     let member = |packed: PackedMember| {
@@ -99,7 +99,7 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
         removed: ids(packed.removed),
     });
     membership.map_err(|error| DecodeError::Malformed {
-        what: ERROR_SUBJECT,
+        what: NAME_IN_ERRORS,
         detail: describe_membership_error(error),
     })
 }

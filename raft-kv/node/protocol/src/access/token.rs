@@ -13,7 +13,7 @@ use super::check_name;
 /// The prefix of every token, by which secret scanners recognize leaked tokens.
 const TOKEN_PREFIX: &str = "rkv_";
 /// The number of random letters and digits in a token, enough for 2^256 different secrets.
-const SECRET_LETTERS: usize = 43;
+const SECRET_LENGTH_CHARS: usize = 43;
 const ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// An authentication token. Its `Debug` output does not contain the secret.
@@ -34,7 +34,7 @@ impl Token {
     /// If the operating system provides no random numbers.
     pub fn generate(user: &str) -> io::Result<Self> {
         let mut text = format!("{TOKEN_PREFIX}{user}_");
-        let length = text.len() + SECRET_LETTERS;
+        let length = text.len() + SECRET_LENGTH_CHARS;
 
         while text.len() < length {
             let mut byte = [0];
@@ -52,7 +52,7 @@ impl Token {
 
     /// Creates the token of a user from the hash of a password.
     #[must_use]
-    pub fn from_password_hash(user: &str, hash: &[u8; SECRET_LETTERS]) -> Self {
+    pub fn from_password_hash(user: &str, hash: &[u8; SECRET_LENGTH_CHARS]) -> Self {
         let letter = |byte: &u8| ALPHABET.get(usize::from(*byte) % ALPHABET.len());
         let letters = hash.iter().filter_map(letter);
         let secret: String = letters.copied().map(char::from).collect();
@@ -69,7 +69,7 @@ impl Token {
         let text = text.trim();
         // The name may contain underscores, and the secret does not.
         let (user, secret) = text.strip_prefix(TOKEN_PREFIX)?.rsplit_once('_')?;
-        let is_secret = secret.len() == SECRET_LETTERS
+        let is_secret = secret.len() == SECRET_LENGTH_CHARS
             && secret.bytes().all(|letter| letter.is_ascii_alphanumeric());
 
         (is_secret && check_name(user).is_ok()).then(|| Self {

@@ -12,7 +12,7 @@ use super::{DecodeError, VERSION};
 
 /// Byte strings of at least this length are sent as chunks of their own, without a copy. For
 /// shorter ones, a copy is cheaper than another element in a vectored write and a reference count.
-pub const SHARE_BYTES_MIN: usize = 1024;
+pub const ZERO_COPY_BYTES_MIN: usize = 1024;
 
 /// The largest buffer that a thread keeps for encoding.
 const SCRATCH_BYTES_MAX: usize = 4096;
@@ -63,7 +63,7 @@ impl Chunks {
 
     /// Appends a byte string: shares it if it is long, and copies it otherwise.
     pub fn append_shared(&mut self, bytes: &Bytes) {
-        if bytes.len() < SHARE_BYTES_MIN {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
             self.extend(bytes);
         } else {
             self.finish_chunk();

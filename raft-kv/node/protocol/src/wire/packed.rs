@@ -14,7 +14,7 @@ use postcard::ser_flavors::Flavor;
 use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 
-use super::buffer::{Chunks, SHARE_BYTES_MIN, finish_buffer, take_scratch_buffer};
+use super::buffer::{Chunks, ZERO_COPY_BYTES_MIN, finish_buffer, take_scratch_buffer};
 use super::{DecodeError, Encoded};
 
 /// The maximum nesting depth of lists. Transactions have a lower limit.
@@ -149,7 +149,7 @@ impl Flavor for Chunks {
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         // Only the byte string that `shared::serialize` has announced is shared. All others are
         // copied.
-        if bytes.len() >= SHARE_BYTES_MIN
+        if bytes.len() >= ZERO_COPY_BYTES_MIN
             && let Some(long) = BYTES_TO_SHARE.take()
             && std::ptr::eq(&*long, bytes)
         {
@@ -170,7 +170,7 @@ pub mod shared {
     use super::*;
 
     pub fn serialize<S: Serializer>(bytes: &Bytes, out: S) -> Result<S::Ok, S::Error> {
-        if bytes.len() >= SHARE_BYTES_MIN {
+        if bytes.len() >= ZERO_COPY_BYTES_MIN {
             // serde passes only a slice to `try_extend`, which needs the `Bytes` to share its
             // memory.
             BYTES_TO_SHARE.set(Some(bytes.clone()));

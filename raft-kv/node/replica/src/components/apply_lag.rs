@@ -15,9 +15,9 @@ use crate::BackendStatus;
 /// The limit on unapplied bytes, as a multiple of `backlog_bytes_max`. Applying that much should
 /// take as long as the leader needs to notice a lost `AppendEntries`, so that the database is never
 /// idle.
-const APPLY_LAG_FACTOR: usize = 4;
+const UNAPPLIED_TO_BACKLOG_RATIO: usize = 4;
 /// Entry sizes are summed in chunks of about the limit on unapplied bytes divided by this number.
-const CHUNKS_PER_LIMIT: usize = 64;
+const ACCOUNTING_CHUNKS_PER_LIMIT: usize = 64;
 
 /// Tracks the size of the entries that were appended since the start, and may not be applied yet.
 #[derive(Debug, Default)]
@@ -46,7 +46,9 @@ impl ApplyLag {
         let last = last.id.index;
         let bytes = job.entries.iter().map(Entry::len_bytes).sum();
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.bytes < unapplied_bytes_max(local) / CHUNKS_PER_LIMIT => {
+            Some(chunk)
+                if chunk.bytes < unapplied_bytes_max(local) / ACCOUNTING_CHUNKS_PER_LIMIT =>
+            {
                 chunk.last = last;
                 chunk.bytes += bytes;
             }
@@ -77,5 +79,5 @@ fn unapplied_bytes_max(local: &LocalNode) -> usize {
     local
         .config
         .backlog_bytes_max
-        .saturating_mul(APPLY_LAG_FACTOR)
+        .saturating_mul(UNAPPLIED_TO_BACKLOG_RATIO)
 }

@@ -212,24 +212,25 @@ impl LocalNode {
     }
 
     /// The newest committed membership, if corruption has removed its entry from the log.
-    pub(crate) fn lost_membership(&self) -> Option<&Membership> {
+    pub(crate) fn membership_lost_from_log(&self) -> Option<&Membership> {
         let raft = self.raft()?;
         let (at, recorded) = self.recorded_membership.as_ref()?;
         let is_lost = raft.claim().is_some() && raft.status().membership_at.index < *at;
         is_lost.then_some(recorded)
     }
 
-    /// The log index of the [lost membership](Self::lost_membership), if that membership lists
+    /// The log index of the [lost membership](Self::membership_lost_from_log), if that membership lists
     /// `node` as removed and still contains this node.
-    pub(crate) fn lost_removal_index(&self, node: NodeId) -> Option<Index> {
-        let lost = self.lost_membership()?;
+    pub(crate) fn removal_index_lost_from_log(&self, node: NodeId) -> Option<Index> {
+        let lost = self.membership_lost_from_log()?;
         let (at, _) = self.recorded_membership.as_ref()?;
         (lost.removed().contains(&node) && lost.contains(self.me())).then_some(*at)
     }
 
     /// The newest known membership, even if corruption has removed its entry from the log.
     pub(crate) fn known_membership(&self) -> Option<&Membership> {
-        self.lost_membership().or(self.raft().map(Raft::membership))
+        self.membership_lost_from_log()
+            .or(self.raft().map(Raft::membership))
     }
 
     /// The other members that have started. Only these members may fetch this node's data.

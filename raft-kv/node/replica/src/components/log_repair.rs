@@ -25,10 +25,10 @@ use crate::wire::{BlockId, Inventory, decode_inventory};
 
 /// How long a node waits for a leader before its first repair attempt, and between two attempts, in
 /// election timeouts.
-const ATTEMPT_DELAY_TIMEOUTS: u64 = 2;
+const REPAIR_DELAY_ELECTION_TIMEOUTS: u64 = 2;
 /// How long a node waits before it retries a repair with unchanged inventories, in election
 /// timeouts. Each retry may read all data.
-const UNCHANGED_RETRY_TIMEOUTS: u64 = 15;
+const SAME_INVENTORY_RETRY_TIMEOUTS: u64 = 15;
 
 /// The data that a log repair could not fetch from any member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl LogRepair {
     }
 
     /// Excludes silent members from the sources of a repair attempt.
-    fn drop_sources(&mut self, attempt: &mut RepairAttempt, silent: &[NodeId]) {
+    fn drop_silent_sources(&mut self, attempt: &mut RepairAttempt, silent: &[NodeId]) {
         if !silent.is_empty() {
             attempt
                 .sources
@@ -199,7 +199,7 @@ impl LogRepair {
             && local.now_ticks < last.retry_at_ticks
         {
             self.next_attempt_at_ticks =
-                local.now_ticks + local.timeouts_to_ticks(ATTEMPT_DELAY_TIMEOUTS);
+                local.now_ticks + local.timeouts_to_ticks(REPAIR_DELAY_ELECTION_TIMEOUTS);
             return;
         }
 
@@ -208,7 +208,8 @@ impl LogRepair {
             sources,
             failure_reason: None,
         };
-        let retry_at_ticks = local.now_ticks + local.timeouts_to_ticks(UNCHANGED_RETRY_TIMEOUTS);
+        let retry_at_ticks =
+            local.now_ticks + local.timeouts_to_ticks(SAME_INVENTORY_RETRY_TIMEOUTS);
         self.last_attempt = Some(LastAttempt {
             inventories,
             retry_at_ticks,
@@ -263,7 +264,7 @@ impl LogRepair {
                 silent_sources,
                 ..
             }) => {
-                self.drop_sources(&mut attempt, &silent_sources);
+                self.drop_silent_sources(&mut attempt, &silent_sources);
                 attempt.inventories.exclude_snapshot(file);
 
                 // Keep only the first failure reason, because it concerns the most up-to-date log.
@@ -329,7 +330,7 @@ impl LogRepair {
         if download.is_complete() {
             self.fetch_entries(attempt, route, local);
         } else if let Some(not_found) = download.missing_block(local.repair_timeout_ticks()) {
-            self.drop_sources(&mut attempt, &not_found.silent_sources);
+            self.drop_silent_sources(&mut attempt, &not_found.silent_sources);
             self.end_attempt(attempt, local);
         } else {
             self.stage = RepairStage::FetchingEntries(attempt, route, download);
@@ -339,7 +340,7 @@ impl LogRepair {
     /// Ends a repair attempt, and records the missing data if the node still has a claim.
     fn end_attempt(&mut self, attempt: RepairAttempt, local: &LocalNode) {
         self.next_attempt_at_ticks =
-            local.now_ticks + local.timeouts_to_ticks(ATTEMPT_DELAY_TIMEOUTS);
+            local.now_ticks + local.timeouts_to_ticks(REPAIR_DELAY_ELECTION_TIMEOUTS);
         let raft = local.core();
         if raft.claim().is_none() {
             self.missing_data = None;
@@ -368,7 +369,7 @@ impl LogRepair {
 
 fn needs_repair(local: &LocalNode) -> bool {
     let has_claim = local.raft().and_then(Raft::claim).is_some();
-    has_claim && local.is_leaderless_for(ATTEMPT_DELAY_TIMEOUTS as u32)
+    has_claim && local.is_leaderless_for(REPAIR_DELAY_ELECTION_TIMEOUTS as u32)
 }
 
 /// Decodes a block of [`Object::Entries`].
@@ -414,7 +415,7 @@ mod tests {
 
         advance_ticks(
             &mut local,
-            ATTEMPT_DELAY_TIMEOUTS as u32 * ELECTION_TIMEOUT_TICKS,
+            REPAIR_DELAY_ELECTION_TIMEOUTS as u32 * ELECTION_TIMEOUT_TICKS,
         );
         for _ in 0..10 {
             requester.tick(1);

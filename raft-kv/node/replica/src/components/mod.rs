@@ -8,7 +8,7 @@ pub(crate) mod apply_lag;
 pub(crate) mod apply_queue;
 pub(crate) mod backpressure;
 pub(crate) mod commit_broadcast;
-pub(crate) mod corruption;
+pub(crate) mod corruption_repair;
 pub(crate) mod defragment;
 pub(crate) mod disk_and_cpu_delays;
 pub(crate) mod divergence_check;

@@ -8,14 +8,14 @@ use raft_core::{LogId, MemberId, Membership, NodeId};
 use super::local_node::ClusterPhase;
 use super::{LocalNode, Outbox};
 use crate::bootstrap::{Formed, NodeAddresses};
-use crate::{Action, NotApplied, convert};
+use crate::{Action, NotApplied, type_conversions};
 
 /// The maximum number of former members that this node still connects to.
 const FORMER_MEMBERS_MAX: usize = 8;
 /// For how many election timeouts this node connects to a former member, after its removal or after
 /// it has connected to this node. A removed node requests votes once per timeout, and the response
 /// tells it that it was removed.
-const FORMER_MEMBER_TIMEOUTS: u32 = 10;
+const FORMER_MEMBER_DIAL_TIMEOUTS: u32 = 10;
 
 /// Addresses that other nodes have announced.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ impl PeerAddresses {
     }
 
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
-        self.expire_learned(elapsed_ticks, local, out);
+        self.expire_learned_addresses(elapsed_ticks, local, out);
         self.forget_former_members(local, out);
     }
 
@@ -150,7 +150,12 @@ impl PeerAddresses {
     /// Forgets announced addresses after a while. Their leader may have been deposed, and the
     /// membership truncated from its log. A node that still needs them receives another
     /// announcement.
-    fn expire_learned(&mut self, elapsed_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
+    fn expire_learned_addresses(
+        &mut self,
+        elapsed_ticks: u32,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let learned = &mut self.learned;
         learned.ttl_ticks = learned.ttl_ticks.saturating_sub(elapsed_ticks);
         if learned.ttl_ticks == 0 && !std::mem::take(learned).addresses.is_empty() {
@@ -180,7 +185,12 @@ impl PeerAddresses {
         };
 
         let mut all = addresses(member.core.membership());
-        all.extend(local.lost_membership().into_iter().flat_map(addresses));
+        all.extend(
+            local
+                .membership_lost_from_log()
+                .into_iter()
+                .flat_map(addresses),
+        );
         // A node that has joined, but has no membership yet, keeps the last announced addresses.
         if all.is_empty() && self.learned.addresses.is_empty() {
             return;
@@ -265,14 +275,16 @@ impl PeerAddresses {
 
 /// The tick at which a connection to a former member ends, if it is made or renewed now.
 fn former_member_deadline(local: &LocalNode) -> u64 {
-    local.now_ticks + u64::from(FORMER_MEMBER_TIMEOUTS * local.election_timeout_ticks())
+    local.now_ticks + u64::from(FORMER_MEMBER_DIAL_TIMEOUTS * local.election_timeout_ticks())
 }
 
 /// The addresses of all members.
 pub fn addresses(membership: &Membership) -> NodeAddresses {
     membership
         .members()
-        .filter_map(|(member, context)| Some((member.node, convert::member_address(context)?)))
+        .filter_map(|(member, context)| {
+            Some((member.node, type_conversions::member_address(context)?))
+        })
         .collect()
 }
 

@@ -34,11 +34,11 @@ use super::LocalNode;
 use super::local_node::ClusterPhase;
 use super::peer_addresses::PeerAddresses;
 use crate::bootstrap::Formed;
-use crate::convert;
+use crate::type_conversions;
 
 /// The number of election timeouts without a leader after which a node listens to all nodes.
 /// Members that know the leader would have announced it by then.
-const LEADERLESS_TIMEOUTS: u32 = 5;
+const ACCEPT_ALL_AFTER_TIMEOUTS: u32 = 5;
 
 /// Whether this node accepts messages from `node`.
 pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalNode) -> bool {
@@ -48,7 +48,7 @@ pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalN
 
     // Always listen to the current leader: its log may show its removal before the entry that adds
     // it again. After a long time without a leader, listen to all nodes.
-    if raft.leader() == Some(node) || local.is_leaderless_for(LEADERLESS_TIMEOUTS) {
+    if raft.leader() == Some(node) || local.is_leaderless_for(ACCEPT_ALL_AFTER_TIMEOUTS) {
         return true;
     }
 
@@ -56,7 +56,7 @@ pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalN
     // be empty, or may end before the node's removal.
     let learned = addresses.learned();
     let is_announced = learned.addresses.contains_key(&node);
-    if let Some(removal) = local.lost_removal_index(node) {
+    if let Some(removal) = local.removal_index_lost_from_log(node) {
         return is_announced && learned.membership_at.index > removal;
     }
     if raft.may_know_as_member(node) {
@@ -104,10 +104,11 @@ pub(crate) fn accepts_unverified_announcement(
             .members()
             .any(|(other, other_context)| {
                 other == member
-                    && convert::member_address(other_context) != convert::member_address(context)
+                    && type_conversions::member_address(other_context)
+                        != type_conversions::member_address(context)
             })
     });
-    local.is_leaderless_for(LEADERLESS_TIMEOUTS)
+    local.is_leaderless_for(ACCEPT_ALL_AFTER_TIMEOUTS)
         && !membership.contains(from)
         && !moves_known_member
 }
@@ -145,7 +146,10 @@ mod tests {
         let mut local = node(1);
         let addresses = PeerAddresses::default();
 
-        advance_ticks(&mut local, LEADERLESS_TIMEOUTS * ELECTION_TIMEOUT_TICKS - 1);
+        advance_ticks(
+            &mut local,
+            ACCEPT_ALL_AFTER_TIMEOUTS * ELECTION_TIMEOUT_TICKS - 1,
+        );
         assert!(listens_to(NodeId(2), &addresses, &local));
         assert!(!listens_to(NodeId(9), &addresses, &local));
 

@@ -70,7 +70,7 @@ impl Pings {
     }
 
     /// Pings `members`, and forgets all other members. `last_index` is the last index of the log.
-    pub(crate) fn send(
+    pub(crate) fn send_pings(
         &mut self,
         members: &[MemberId],
         last_index: Index,
@@ -169,7 +169,7 @@ impl Pings {
     }
 
     /// Tells the core how long the other members have been silent for `reporter`.
-    pub(crate) fn report_silences(&self, reporter: MemberId, local: &mut LocalNode) {
+    pub(crate) fn report_silent_times_to_core(&self, reporter: MemberId, local: &mut LocalNode) {
         let Some(peer) = self.peers.get(&reporter) else {
             return;
         };
@@ -239,7 +239,7 @@ mod tests {
     fn process_suspension_does_not_count_as_peer_silence() {
         let local = node(1);
         let mut pings = Pings::default();
-        pings.send(&[member(2)], Index(1), &local, &mut Actions::new());
+        pings.send_pings(&[member(2)], Index(1), &local, &mut Actions::new());
 
         pings.tick(100 * ELECTION_TIMEOUT_TICKS, &local);
         assert_eq!(pings.silent_ms(member(2)), Some(100));
@@ -252,7 +252,7 @@ mod tests {
         let membership = voters(&[1, 2, 3]);
         let mut pings = Pings::default();
         let mut out = Actions::new();
-        pings.send(&[member(2)], Index(1), &local, &mut out);
+        pings.send_pings(&[member(2)], Index(1), &local, &mut out);
         pings.tick(5, &local);
 
         let mut receive_pong = |boot| {

@@ -12,7 +12,7 @@ use raft_core::NodeId;
 use super::LocalNode;
 
 /// For how many election timeouts a preferred voter must be healthy before the first transfer.
-const HEALTHY_WAIT_TIMEOUTS: u64 = 10;
+const HEALTHY_BEFORE_TRANSFER_TIMEOUTS: u64 = 10;
 /// How often the wait before a transfer doubles at most: to about ten minutes by default.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 /// The number of election timeouts without a transfer after which the backoff is reset.
@@ -53,7 +53,7 @@ impl PreferredLeader {
         if now - self.transferred_at_ticks >= local.timeouts_to_ticks(BACKOFF_RESET_TIMEOUTS) {
             self.recent_transfers = 0;
         }
-        let wait_ticks = local.timeouts_to_ticks(HEALTHY_WAIT_TIMEOUTS)
+        let wait_ticks = local.timeouts_to_ticks(HEALTHY_BEFORE_TRANSFER_TIMEOUTS)
             << self.recent_transfers.min(BACKOFF_DOUBLINGS_MAX);
 
         let priority = |node: &NodeId| {

@@ -99,7 +99,7 @@ impl<R> PendingReads<R> {
     ) {
         let is_follower = local.role() != RoleName::Leader;
         if is_follower {
-            let for_leader = take_with_freshness(&mut linearizable, Freshness::Linearizable);
+            let for_leader = take_reads_with_freshness(&mut linearizable, Freshness::Linearizable);
             if !for_leader.is_empty() {
                 fail_reads(for_leader, &addresses.not_leader_error(local), out);
             }
@@ -190,7 +190,7 @@ impl<R> PendingReads<R> {
 
     /// Serves the queued reads whose minimum index has now been applied.
     pub(crate) fn on_applied(&mut self, local: &LocalNode, out: &mut impl Outbox<ReadWaiter = R>) {
-        let ready = self.take_ready(local.applied);
+        let ready = self.take_ready_reads(local.applied);
         self.serve_or_queue(ready, local, out);
     }
 
@@ -223,7 +223,7 @@ impl<R> PendingReads<R> {
     }
 
     /// Removes and returns the queued reads whose minimum index is at most `applied`.
-    fn take_ready(&mut self, applied: Index) -> Vec<ReadRequest<R>> {
+    fn take_ready_reads(&mut self, applied: Index) -> Vec<ReadRequest<R>> {
         // The keys are sorted by index, so all reads before the split are ready.
         let later = self.awaiting_apply.split_off(&(applied.plus(1), 0));
         let ready = std::mem::replace(&mut self.awaiting_apply, later);
@@ -297,14 +297,14 @@ pub(crate) fn redirect_lagging_reads<R>(
     requests: &mut Vec<ReadRequest<R>>,
     out: &mut impl Outbox<ReadWaiter = R>,
 ) {
-    let redirected = take_with_freshness(requests, Freshness::LinearizableUnlessLagging);
+    let redirected = take_reads_with_freshness(requests, Freshness::LinearizableUnlessLagging);
     if !redirected.is_empty() {
         let reason = NotApplied::NotNow("this node lags behind the leader; ask the leader".into());
         fail_reads(redirected, &reason, out);
     }
 }
 
-fn take_with_freshness<R>(
+fn take_reads_with_freshness<R>(
     requests: &mut Vec<ReadRequest<R>>,
     freshness: Freshness,
 ) -> Vec<ReadRequest<R>> {

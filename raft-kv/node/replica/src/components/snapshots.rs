@@ -12,7 +12,7 @@ use super::local_node::ClusterPhase;
 
 /// The number of snapshots to remember: the newest one in the log, the next one, and one that is
 /// taken while another is received.
-const REMEMBERED_FILES_MAX: usize = 3;
+const TRACKED_SNAPSHOTS_MAX: usize = 3;
 
 /// The largest factor by which the configured snapshot interval is stretched for a large state.
 const SNAPSHOT_INTERVAL_FACTOR_MAX: u64 = 1 << 12;
@@ -50,7 +50,7 @@ impl Snapshots {
     pub(crate) fn remember_file(&mut self, file: SnapshotFile) {
         self.files.insert(file.last.index, file);
         // Keep several files: followers get the previous snapshot until the log refers to this one.
-        while self.files.len() > REMEMBERED_FILES_MAX {
+        while self.files.len() > TRACKED_SNAPSHOTS_MAX {
             self.files.pop_first();
         }
     }
@@ -63,13 +63,13 @@ impl Snapshots {
 
     /// Keeps the [`SnapshotMark`] with which the log will record a durable snapshot, until the log
     /// does so.
-    pub(crate) fn add_unrecorded_mark(&mut self, last: LogId, mark: SnapshotMark) {
+    pub(crate) fn add_unrecorded_snapshot(&mut self, last: LogId, mark: SnapshotMark) {
         self.unrecorded_marks.insert(last, mark);
     }
 
     /// Removes and returns the [`SnapshotMark`] of the snapshot at `last`, which the log is about
     /// to record.
-    pub(crate) fn take_unrecorded_mark(&mut self, last: LogId) -> Option<SnapshotMark> {
+    pub(crate) fn take_unrecorded_snapshot(&mut self, last: LogId) -> Option<SnapshotMark> {
         let mark = self.unrecorded_marks.remove(&last);
         // The marks of older snapshots are no longer needed.
         self.unrecorded_marks
@@ -84,7 +84,7 @@ impl Snapshots {
         head: SnapshotHead,
         finished: FinishedSnapshot,
     ) {
-        self.add_unrecorded_mark(file.last, SnapshotMark::Installed(finished));
+        self.add_unrecorded_snapshot(file.last, SnapshotMark::Installed(finished));
         self.last_received = Some((file, head));
     }
 

@@ -36,12 +36,12 @@ use super::pings::{Pings, silence_threshold_ms};
 use super::version_upgrade::{VersionUpgrade, is_membership_settled};
 use super::{LocalNode, Outbox};
 use crate::ticks::ticks_to_millis;
-use crate::unstarted_members::{is_unstarted, started_members, steps_to_rebind};
+use crate::unstarted_members::{is_unstarted, started_members, steps_to_change_incarnation};
 use crate::wire::{MemberContext, ReplacementCountdown};
-use crate::{Notice, convert};
+use crate::{Notice, type_conversions};
 
 /// The cooldown after a replacement, as a multiple of the time that a voter has to be silent.
-const COOLDOWN_FACTOR: u64 = 4;
+const COOLDOWN_TO_SILENCE_RATIO: u64 = 4;
 
 /// Decides when the leader replaces a dead voter, from the health of the members in its term. All
 /// times use the clock of [`Pings`].
@@ -89,7 +89,7 @@ enum ReplacementObstacle {
 
 /// An automatic membership change, and the notice to log if the core accepts it.
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct AutomaticChange {
     pub(crate) steps: Vec<ChangeStep>,
     pub(crate) notice: Option<Notice>,
 }
@@ -146,25 +146,29 @@ impl VoterReplacer {
     /// Returns the automatic membership changes that are due, most urgent first. Call this on the
     /// leader after pinging `pinged`. `wiped` lists the members that came back with a new data
     /// directory.
-    pub(crate) fn due_changes(
+    pub(crate) fn due_membership_changes(
         &mut self,
         pinged: &[MemberId],
         wiped: &[MemberId],
         situation: &ReplacementContext<'_>,
         out: &mut impl Outbox,
-    ) -> Vec<Change> {
-        self.update_observations(pinged, situation);
+    ) -> Vec<AutomaticChange> {
+        self.update_health_and_countdown(pinged, situation);
 
         let changes = [
             self.readmit_voter(wiped, situation, out),
             self.replace_dead_voter(situation, out),
             self.readmit_learner(wiped, situation),
-            self.countdown_update(situation),
+            self.due_countdown_change(situation),
         ];
         changes.into_iter().flatten().collect()
     }
 
-    fn update_observations(&mut self, pinged: &[MemberId], situation: &ReplacementContext<'_>) {
+    fn update_health_and_countdown(
+        &mut self,
+        pinged: &[MemberId],
+        situation: &ReplacementContext<'_>,
+    ) {
         let status = situation.status;
         let now_ms = situation.pings.awake_ms;
         let membership = &status.membership;
@@ -339,14 +343,14 @@ impl VoterReplacer {
         &mut self,
         situation: &ReplacementContext<'_>,
         out: &mut impl Outbox,
-    ) -> Option<Change> {
+    ) -> Option<AutomaticChange> {
         let membership = &situation.status.membership;
         standbys(membership).next()?;
 
         for voter in voters(membership).filter(|voter| situation.is_dead(*voter)) {
             match self.choose_standby(voter, situation) {
                 Ok(standby) => return Some(swap_roles(voter, standby, situation)),
-                Err(obstacle) => self.log_obstacle(voter, &obstacle, out),
+                Err(obstacle) => self.log_replacement_obstacle(voter, &obstacle, out),
             }
         }
         None
@@ -357,7 +361,7 @@ impl VoterReplacer {
         wiped: &[MemberId],
         situation: &ReplacementContext<'_>,
         out: &mut impl Outbox,
-    ) -> Option<Change> {
+    ) -> Option<AutomaticChange> {
         let after_ms = situation.readmit_after_ms()?;
         let membership = &situation.status.membership;
 
@@ -367,13 +371,13 @@ impl VoterReplacer {
             };
             match self.check_replacement_conditions(old, after_ms, situation) {
                 Ok(()) => return Some(readmission_change(old, new, after_ms, situation.status)),
-                Err(obstacle) => self.log_obstacle(old, &obstacle, out),
+                Err(obstacle) => self.log_replacement_obstacle(old, &obstacle, out),
             }
         }
         None
     }
 
-    fn log_obstacle(
+    fn log_replacement_obstacle(
         &mut self,
         voter: MemberId,
         obstacle: &ReplacementObstacle,
@@ -400,7 +404,7 @@ impl VoterReplacer {
         &self,
         wiped: &[MemberId],
         situation: &ReplacementContext<'_>,
-    ) -> Option<Change> {
+    ) -> Option<AutomaticChange> {
         let membership = &situation.status.membership;
         if self.remaining_countdown(situation).0.pause_ms > 0 {
             return None;
@@ -425,8 +429,8 @@ impl VoterReplacer {
                 return None;
             }
 
-            Some(Change {
-                steps: steps_to_rebind(old, new, member),
+            Some(AutomaticChange {
+                steps: steps_to_change_incarnation(old, new, member),
                 notice: Some(notice),
             })
         })
@@ -434,7 +438,7 @@ impl VoterReplacer {
 
     /// Returns the change that stores the remaining countdown in the membership, if it is due:
     /// regularly, and when the pause or the cooldown ends.
-    fn countdown_update(&self, situation: &ReplacementContext<'_>) -> Option<Change> {
+    fn due_countdown_change(&self, situation: &ReplacementContext<'_>) -> Option<AutomaticChange> {
         let status = situation.status;
         let recorded = countdown(&status.membership);
         let (left, counted_ms) = self.remaining_countdown(situation);
@@ -449,7 +453,7 @@ impl VoterReplacer {
         let steps = countdown_steps(status, left.pause_ms, left.cooldown_ms);
         let has_ended = recorded.pause_ms > 0 && left.pause_ms == 0;
         let notice = has_ended.then_some(Notice::ReplacementPauseEnded);
-        Some(Change { steps, notice })
+        Some(AutomaticChange { steps, notice })
     }
 
     /// The leader's status messages about replacements: one for a pause, one for each silent voter
@@ -508,9 +512,13 @@ impl VoterReplacer {
 }
 
 /// Builds the joint change that promotes `standby` to a voter, and makes `voter` a standby.
-fn swap_roles(voter: MemberId, standby: MemberId, situation: &ReplacementContext<'_>) -> Change {
+fn swap_roles(
+    voter: MemberId,
+    standby: MemberId,
+    situation: &ReplacementContext<'_>,
+) -> AutomaticChange {
     let status = situation.status;
-    let wait_ms = COOLDOWN_FACTOR * situation.replace_after_ms();
+    let wait_ms = COOLDOWN_TO_SILENCE_RATIO * situation.replace_after_ms();
     let mut steps = vec![
         ChangeStep::Role(voter, MemberRole::Learner),
         ChangeStep::Role(standby, MemberRole::Voter),
@@ -521,18 +529,25 @@ fn swap_roles(voter: MemberId, standby: MemberId, situation: &ReplacementContext
     }
 
     let notice = Some(Notice::ReplacingVoter { voter, standby });
-    Change { steps, notice }
+    AutomaticChange { steps, notice }
 }
 
 /// Builds the change that replaces a voter with the same node on a new data directory. The new
 /// member is promoted when it has caught up.
-fn readmission_change(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> Change {
+fn readmission_change(
+    old: MemberId,
+    new: MemberId,
+    after_ms: u64,
+    status: &Status,
+) -> AutomaticChange {
     let priority = status
         .membership
         .member(old.node)
         .map_or(0, |member| member.priority);
     let mut steps = vec![ChangeStep::Remove(old)];
-    for (member, context) in contexts_with_countdown(status, 0, after_ms * COOLDOWN_FACTOR) {
+    for (member, context) in
+        contexts_with_countdown(status, 0, after_ms * COOLDOWN_TO_SILENCE_RATIO)
+    {
         steps.push(if member == old {
             ChangeStep::Add {
                 member: new,
@@ -546,7 +561,7 @@ fn readmission_change(old: MemberId, new: MemberId, after_ms: u64, status: &Stat
     }
 
     let notice = Some(Notice::ReadmittingMember { old, new });
-    Change { steps, notice }
+    AutomaticChange { steps, notice }
 }
 
 /// The members that this node pings, if it is a voter: the other voters and the standbys, or all
@@ -575,7 +590,9 @@ pub fn standbys(membership: &Membership) -> impl Iterator<Item = MemberId> {
         let is_learner = membership
             .member(id.node)
             .is_some_and(|member| !member.promote);
-        is_learner && !membership.is_voter(*id) && convert::member_context(context).is_standby
+        is_learner
+            && !membership.is_voter(*id)
+            && type_conversions::member_context(context).is_standby
     });
     standbys.map(|(id, _)| id)
 }
@@ -594,8 +611,8 @@ pub fn pause_replacements(status: &Status, pause_ms: u64) -> Vec<ChangeStep> {
 }
 
 fn countdown(membership: &Membership) -> ReplacementCountdown {
-    let mut all =
-        (membership.members()).map(|(_, context)| convert::member_context(context).countdown);
+    let mut all = (membership.members())
+        .map(|(_, context)| type_conversions::member_context(context).countdown);
     let found = all.find(|countdown| *countdown != ReplacementCountdown::default());
     found.unwrap_or_default()
 }
@@ -622,7 +639,7 @@ fn contexts_with_countdown(
         },
     };
     status.membership.members().map(move |(member, context)| {
-        let mut context = convert::member_context(context);
+        let mut context = type_conversions::member_context(context);
         context.countdown = countdown;
         (member, context)
     })
@@ -709,7 +726,7 @@ mod tests {
                     continue;
                 }
                 self.pings
-                    .send(&pinged, Index(1), &self.local, &mut self.out);
+                    .send_pings(&pinged, Index(1), &self.local, &mut self.out);
                 self.deliver_pongs(is_confirmed);
 
                 let situation = ReplacementContext {
@@ -719,9 +736,9 @@ mod tests {
                     upgrade: &upgrade,
                     is_upgrade_pending: false,
                 };
-                let due = self
-                    .standbys
-                    .due_changes(&pinged, &[], &situation, &mut self.out);
+                let due =
+                    self.standbys
+                        .due_membership_changes(&pinged, &[], &situation, &mut self.out);
                 if let Some(change) = due.into_iter().next() {
                     return change.notice;
                 }

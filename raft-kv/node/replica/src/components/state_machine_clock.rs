@@ -22,7 +22,7 @@ pub(crate) struct StateMachineClock {
 impl StateMachineClock {
     /// Records whether the next round of the node loop accepts requests. A round takes its requests
     /// before it advances the clock.
-    pub(crate) fn record_round(&mut self, takes_requests: bool) {
+    pub(crate) fn record_request_acceptance(&mut self, takes_requests: bool) {
         self.has_accepted_requests |= takes_requests;
     }
 
@@ -66,14 +66,14 @@ mod tests {
     use crate::components::testing::{Cluster, TickRecorder};
 
     #[test]
-    fn time_without_accepted_requests_is_deferred_and_capped() {
+    fn clock_pauses_while_no_requests_are_accepted_and_catches_up_only_to_a_cap() {
         let mut cluster = Cluster::new();
         let local = cluster.leader();
         let mut clock = StateMachineClock::default();
         let mut backend = TickRecorder::backend();
 
         for (takes_requests, ticks) in [(true, 3), (false, 500), (true, 1), (true, 1)] {
-            clock.record_round(takes_requests);
+            clock.record_request_acceptance(takes_requests);
             clock.tick(ticks, &mut backend, local);
         }
         assert_eq!(
@@ -90,7 +90,7 @@ mod tests {
         let mut clock = StateMachineClock::default();
         let mut backend = TickRecorder::backend();
 
-        clock.record_round(true);
+        clock.record_request_acceptance(true);
         clock.tick(1, &mut backend, local);
         assert_eq!(backend.machine.ticks, [(None, 10)]);
     }

@@ -38,7 +38,7 @@ use crate::{Backend, NotApplied, Notice};
 /// The maximum number of nodes whose release is remembered: all possible members, and some others.
 const PEER_RELEASES_MAX: usize = 2 * Membership::MEMBERS_MAX;
 /// How long a leader keeps the entries of an older version for followers, in election timeouts.
-const CATCH_UP_TIMEOUTS: u64 = 30;
+const COMPACTION_DELAY_TIMEOUTS_MAX: u64 = 30;
 
 /// Tracks which release each node runs, and drives version upgrades. The methods' parameter
 /// `active` holds the versions of the applied state.
@@ -85,7 +85,7 @@ impl VersionUpgrade {
 
     /// Handles the outcome of the upgrade proposal. A committed upgrade stays pending until it is
     /// applied.
-    pub(crate) fn on_outcome(&mut self, outcome: Outcome) {
+    pub(crate) fn on_proposal_outcome(&mut self, outcome: Outcome) {
         if outcome == Outcome::Unknown {
             self.pending_upgrade = None;
         }
@@ -325,7 +325,8 @@ impl VersionUpgrade {
     /// older version.
     pub(crate) fn on_cluster_version_upgraded(&mut self, local: &mut LocalNode) {
         self.upgraded_at = local.applied;
-        self.compact_by_ticks = Some(local.now_ticks + local.timeouts_to_ticks(CATCH_UP_TIMEOUTS));
+        self.compact_by_ticks =
+            Some(local.now_ticks + local.timeouts_to_ticks(COMPACTION_DELAY_TIMEOUTS_MAX));
 
         // Take the snapshot now, and delay only the compaction for followers. The next release or a
         // repair may need the snapshot.
@@ -578,7 +579,7 @@ mod tests {
         let local = cluster.leader();
         assert!(upgrade.clone().take_due_compaction(true, local).is_some());
 
-        local.now_ticks += local.timeouts_to_ticks(CATCH_UP_TIMEOUTS);
+        local.now_ticks += local.timeouts_to_ticks(COMPACTION_DELAY_TIMEOUTS_MAX);
         assert!(upgrade.take_due_compaction(false, local).is_some());
     }
 

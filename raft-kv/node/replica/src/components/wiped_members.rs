@@ -23,7 +23,7 @@ pub(crate) struct WipedMembers {
 }
 
 impl WipedMembers {
-    pub(crate) fn set_connected(&mut self, connected: Vec<MemberId>) {
+    pub(crate) fn set_connected_peers(&mut self, connected: Vec<MemberId>) {
         self.connected = connected;
     }
 
@@ -83,7 +83,7 @@ impl WipedMembers {
     }
 
     /// Whether `current` is already recorded as the new incarnation of a wiped member.
-    pub(crate) fn is_recorded(&self, current: MemberId) -> bool {
+    pub(crate) fn is_known_as_wiped(&self, current: MemberId) -> bool {
         self.new_incarnations.get(&current.node) == Some(&current.incarnation)
     }
 

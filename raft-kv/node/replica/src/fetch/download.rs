@@ -70,7 +70,7 @@ pub struct Download {
     arrived_bytes: u64,
     /// The number of blocks that probably fill a response.
     blocks_per_request: usize,
-    source_applied_max: Index,
+    highest_source_applied_index: Index,
     /// When the requests were last checked for timeouts, in ticks.
     now_ticks: u64,
 }
@@ -99,7 +99,7 @@ impl Download {
             accepted_blocks: 0,
             arrived_bytes: 0,
             blocks_per_request: INITIAL_BLOCKS_PER_REQUEST,
-            source_applied_max: Index::ZERO,
+            highest_source_applied_index: Index::ZERO,
             now_ticks: 0,
         };
 
@@ -190,8 +190,8 @@ impl Download {
 
     /// The highest applied index of the sources that have lacked a block.
     #[must_use]
-    pub fn source_applied_max(&self) -> Index {
-        self.source_applied_max
+    pub fn highest_source_applied_index(&self) -> Index {
+        self.highest_source_applied_index
     }
 
     fn fill_slots(&mut self, count: usize) {
@@ -213,7 +213,7 @@ impl Download {
     }
 
     /// Marks requested blocks as wanted again, unless they have arrived.
-    fn mark_wanted(&mut self, blocks: &[RequestedBlock]) {
+    fn mark_for_retry(&mut self, blocks: &[RequestedBlock]) {
         for &block in blocks {
             if let Some(slot) = self.slot(block)
                 && matches!(slot.state, SlotState::Requested)
@@ -235,7 +235,7 @@ impl Download {
         while let Some((bit, blocks)) = (self.sources.iter_mut())
             .find_map(|source| Some((source.source_bit, source.expire_requests(config, now)?)))
         {
-            self.mark_wanted(&blocks);
+            self.mark_for_retry(&blocks);
             self.demote_source(bit);
         }
     }
@@ -354,13 +354,15 @@ impl Download {
 
         if request.is_overdue {
             let repeated = source.abandon_retries(&request);
-            self.mark_wanted(&repeated);
+            self.mark_for_retry(&repeated);
         } else {
-            self.mark_wanted(&request.blocks);
+            self.mark_for_retry(&request.blocks);
         }
         for (block, content) in request.blocks.into_iter().zip(contents) {
             if content.is_none() {
-                self.source_applied_max = self.source_applied_max.max(Index(response.applied));
+                self.highest_source_applied_index = self
+                    .highest_source_applied_index
+                    .max(Index(response.applied));
             }
             self.fill_slot(block, content, bit);
         }

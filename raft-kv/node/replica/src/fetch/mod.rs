@@ -35,7 +35,7 @@ pub use response::pack_blocks;
 const BLOCK_OVERHEAD_BYTES: u64 = 64;
 
 /// The burst size of the rate limit: an idle node saves up the bytes of this many ticks.
-const BURST_TICKS: i64 = 2;
+const RATE_LIMIT_BURST_TICKS: i64 = 2;
 
 /// The sizes, rate limit and timeout of downloads from other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl Requester {
 
         let per_tick = i64::try_from(self.config.bytes_per_tick).unwrap_or(i64::MAX);
         let earned = per_tick.saturating_mul(elapsed_ticks.into());
-        let budget_max = per_tick.saturating_mul(BURST_TICKS);
+        let budget_max = per_tick.saturating_mul(RATE_LIMIT_BURST_TICKS);
         self.budget_bytes = self.budget_bytes.saturating_add(earned).min(budget_max);
     }
 

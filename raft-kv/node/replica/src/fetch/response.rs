@@ -21,7 +21,7 @@ use super::BLOCK_OVERHEAD_BYTES;
 use crate::wire::{BlockId, FetchRequest};
 
 /// The length that marks a block of which the sender has no intact copy.
-const NO_COPY: u32 = u32::MAX;
+const MISSING_BLOCK_LENGTH: u32 = u32::MAX;
 /// Limit on the size that a request can ask for. The last block comes on top of it.
 const REQUESTED_BYTES_MAX: u32 = 1 << 20;
 /// Limit on the size of a response after decompression.
@@ -43,7 +43,7 @@ pub fn pack_blocks(
     for &id in &request.blocks {
         content.clear();
         if !read(id, &mut content) {
-            out.extend(NO_COPY.to_le_bytes());
+            out.extend(MISSING_BLOCK_LENGTH.to_le_bytes());
             continue;
         }
 
@@ -75,7 +75,7 @@ pub(super) fn unpack_blocks(
         }
 
         let length = rest.try_get_u32_le().ok()?;
-        if length == NO_COPY {
+        if length == MISSING_BLOCK_LENGTH {
             contents.push(None);
             continue;
         }

@@ -11,12 +11,12 @@ const RESPONSE_TIMEOUT_FACTOR: u64 = 4;
 const TIMEOUT_DOUBLINGS_MAX: u32 = 3;
 /// A source is slow if this many responses in a row have each taken at least
 /// [`SLOW_RESPONSE_TICKS`]. With the defaults, that is less than a tenth of the permitted rate.
-const SLOW_RESPONSES_MIN: u32 = 8;
+const CONSECUTIVE_SLOW_RESPONSES_MIN: u32 = 8;
 const SLOW_RESPONSE_TICKS: u64 = 3;
 /// Limit on the overdue requests that are kept, so that their late responses still count.
 const OVERDUE_REQUESTS_MAX: usize = 128;
 /// A window grows up to this multiple of its first size.
-pub(super) const WINDOW_GROWTH_MAX: usize = 8;
+pub(super) const WINDOW_GROWTH_FACTOR_MAX: usize = 8;
 
 /// A fetch request whose response has not arrived yet.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl Source {
         self.round_trip_ticks = Some(round_trip);
 
         self.window_growth = if ticks < 2 * round_trip {
-            (self.window_growth + 1).min((WINDOW_GROWTH_MAX - 1) * config.window)
+            (self.window_growth + 1).min((WINDOW_GROWTH_FACTOR_MAX - 1) * config.window)
         } else {
             self.window_growth.saturating_sub(1)
         };
@@ -114,7 +114,7 @@ impl Source {
     /// Whether this source is slow, and `other` may be much faster.
     pub(super) fn is_slower_than(&self, other: &Self) -> bool {
         let is_faster = |ticks: u64| 2 * ticks < self.response_ticks.unwrap_or(0);
-        self.slow_responses >= SLOW_RESPONSES_MIN
+        self.slow_responses >= CONSECUTIVE_SLOW_RESPONSES_MIN
             && other.consecutive_timeouts == 0
             && !other.was_last_response_empty
             && other.response_ticks.is_none_or(is_faster)

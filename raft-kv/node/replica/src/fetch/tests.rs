@@ -7,7 +7,7 @@ use fastrand::Rng;
 use raft_core::{Boot, Incarnation, Index, MemberId, NodeId};
 
 use super::response::unpack_blocks;
-use super::source::WINDOW_GROWTH_MAX;
+use super::source::WINDOW_GROWTH_FACTOR_MAX;
 use super::*;
 use crate::wire::BlockId;
 
@@ -205,7 +205,7 @@ fn fallback_sources_send_only_blocks_that_the_preferred_source_lacks() {
 }
 
 #[test]
-fn a_source_that_is_down_costs_one_timeout() {
+fn dead_source_delays_a_download_by_at_most_one_timeout() {
     let time = |is_down| {
         let mut servers = healthy_servers(2);
         servers[0].is_down = is_down;
@@ -245,7 +245,7 @@ fn download_switches_from_a_slow_source_to_a_faster_source() {
 
 /// A member ignores the retries of a request that it is working on.
 #[test]
-fn late_response_cancels_the_wait_for_retries() {
+fn download_stops_awaiting_retries_once_the_original_response_arrives() {
     let mut world = DownloadSimulation::new([3000; 10], healthy_servers(1));
     world.servers[0].busy_until = 2 * TIMEOUT_TICKS;
     world.exchange_messages();
@@ -283,7 +283,7 @@ fn download_reports_a_missing_block_and_fetches_the_rest() {
     };
     assert_eq!(world.run(TIMEOUT_TICKS), Some(not_found));
     assert!(world.now >= TIMEOUT_TICKS);
-    assert_eq!(world.download.source_applied_max(), Index(1));
+    assert_eq!(world.download.highest_source_applied_index(), Index(1));
 
     world.download.accept(1);
     world.accepted.push(world.blocks[5].clone());
@@ -312,7 +312,7 @@ fn window_limits_the_unaccepted_blocks() {
 
         let mut world = DownloadSimulation::new(sizes, servers);
         (0..1000).for_each(|_| world.exchange_messages());
-        assert!(world.sent_blocks()[0] <= 70 + (WINDOW_GROWTH_MAX + 1) * CONFIG.window);
+        assert!(world.sent_blocks()[0] <= 70 + (WINDOW_GROWTH_FACTOR_MAX + 1) * CONFIG.window);
     }
 }
 

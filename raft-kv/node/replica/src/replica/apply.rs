@@ -24,14 +24,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         mut fetch: impl FnMut(FetchJob) -> DiskEvent<B>,
     ) -> Result<(), Exit> {
         let mut waiting = VecDeque::new();
-        while self.divergence_check.replay.delays_start() {
+        while self.divergence_check.replay.must_replay_before_connecting() {
             match self.next_action() {
                 Some(Action::FetchLog(job)) => fetch(job).pass_to(self)?,
                 Some(Action::Fatal(reason)) => return Err(reason.into()),
                 Some(action) => waiting.push_back(action),
                 None => {
                     // The replay has no time limit, so its clock does not advance.
-                    if !self.apply_next(&|| Duration::ZERO) {
+                    if !self.run_next_apply_task(&|| Duration::ZERO) {
                         break;
                     }
                 }
@@ -47,7 +47,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
     /// if it waits for the disk, or if this round has no more time. `now` is the clock of
     /// [`Replica::advance`].
-    pub(super) fn apply_next(&mut self, now: &impl Fn() -> Duration) -> bool {
+    pub(super) fn run_next_apply_task(&mut self, now: &impl Fn() -> Duration) -> bool {
         if self.local.is_stopped || !self.has_entries_to_apply() {
             return false;
         }
@@ -116,7 +116,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.hashes.add_entry(entry, &applied, &self.backend);
         self.divergence_check
             .replay
-            .compare(&self.local, &mut self.actions);
+            .compare_replayed_outputs(&self.local, &mut self.actions);
 
         match (&entry.payload, applied) {
             (Payload::Command(_), Applied::Output { output, .. }) => {

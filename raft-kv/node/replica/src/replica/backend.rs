@@ -7,7 +7,7 @@ use super::Replica;
 use crate::{Backend, Context, Defragmentation, HashEvent};
 
 /// The interval between checks for files to remove or replace, in ticks.
-const FILE_MAINTENANCE_TICKS: u64 = 10;
+const FILE_MAINTENANCE_INTERVAL_TICKS: u64 = 10;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The backend, which has applied all entries up to
@@ -53,7 +53,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let context = Context {
             local: &mut self.local,
             actions: &mut self.actions,
-            incoming_snapshot: self.snapshot_receiver.receiving(),
+            incoming_snapshot: self.snapshot_receiver.incoming_snapshot(),
             unapplied: &self.unapplied,
         };
         (&mut self.backend, context)
@@ -64,7 +64,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         match backend.on_job_result(result, &mut context) {
             Some(HashEvent::ScanPrepared(job)) => context.start_hash_scan(job),
             Some(HashEvent::ScanEnded(at, scanned)) => self.local.hashes.end_scan(at, scanned),
-            Some(HashEvent::StateReplaced) => self.local.hashes.begin_run(self.local.applied),
+            Some(HashEvent::StateReplaced) => self.local.hashes.begin_hash_run(self.local.applied),
             None => {}
         }
         self.local.hashes.copied_at = self.backend.status().copied_at;
@@ -75,7 +75,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if self.local.now_ticks < self.next_file_maintenance_ticks || self.local.is_stopped {
             return;
         }
-        self.next_file_maintenance_ticks = self.local.now_ticks + FILE_MAINTENANCE_TICKS;
+        self.next_file_maintenance_ticks = self.local.now_ticks + FILE_MAINTENANCE_INTERVAL_TICKS;
 
         let has_freed_space = |at| {
             let garbage_since = self.backend.report().garbage_since;

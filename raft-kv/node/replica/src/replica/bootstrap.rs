@@ -19,7 +19,7 @@ use crate::{Backend, Fatal, GarbagePolicy, PeerMessage};
 
 /// The minimum time to wait for members to reconnect. They redial after at most five heartbeats, or
 /// after this time if that is longer.
-const REDIAL_TICKS_MIN: u32 = 30;
+const RECONNECT_WAIT_TICKS_MIN: u32 = 30;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles a bootstrap message. `from` is the sender according to the connection's handshake.
@@ -53,7 +53,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                             // for the existing one.
                             self.replace_state(self.backend.empty_state());
                             self.local.applied = Index::ZERO;
-                            self.local.hashes.begin_run(Index::ZERO);
+                            self.local.hashes.begin_hash_run(Index::ZERO);
                         }
                         self.local.phase = ClusterPhase::Joining;
                         self.on_membership_announced(from, &formed);
@@ -118,7 +118,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn delay_bootstrap(&mut self) {
         let redial_ticks = 5 * self.local.config.core.heartbeat_ticks;
         if let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase {
-            bootstrap.delay_start(redial_ticks.max(REDIAL_TICKS_MIN));
+            bootstrap.delay_start(redial_ticks.max(RECONNECT_WAIT_TICKS_MIN));
         }
     }
 
@@ -206,7 +206,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 &mut self.actions,
             );
             // Report each new data directory only once, also if the node connects again.
-            if !self.wiped.is_recorded(node) {
+            if !self.wiped.is_known_as_wiped(node) {
                 self.wiped
                     .report_if_wiped(node, &self.local, &mut self.actions);
             }

@@ -56,7 +56,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         let is_rejected = |(command, _): &(Bytes, W)| self.backend.check_command(command).is_err();
         if batch.iter().any(is_rejected) {
-            batch = self.reject_inapplicable(batch);
+            batch = self.reject_inapplicable_commands(batch);
         }
 
         self.writes
@@ -74,7 +74,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Rejects the commands that no node could apply, and returns the others.
-    fn reject_inapplicable(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
+    fn reject_inapplicable_commands(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
         let mut others = Vec::new();
         for write in batch {
             match self.backend.check_command(&write.0) {

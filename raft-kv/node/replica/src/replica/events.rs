@@ -16,7 +16,7 @@ use super::Replica;
 use crate::bootstrap::{BootstrapMessage, NodeAddresses};
 use crate::components::{Outbox, peer_filter};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
-use crate::{Backend, Exit, Fatal, Notice, convert};
+use crate::{Backend, Exit, Fatal, Notice, type_conversions};
 
 /// An event from a connection with another node. `from` is the node that its handshake named.
 ///
@@ -156,7 +156,7 @@ impl Corruption {
     pub fn in_snapshot(file: SnapshotFile, description: String) -> Self {
         Self {
             kind: FileKind::Snapshot,
-            name: convert::snapshot_id(file).file_name(),
+            name: type_conversions::snapshot_id(file).file_name(),
             description,
             repair: Some(RepairAction::ReplaceSnapshot(file)),
         }
@@ -285,7 +285,7 @@ impl<B: Backend> WorkerResult<B> {
                 let finished = finished.ok();
                 let file = finished
                     .as_ref()
-                    .map(|finished| convert::snapshot_file(finished.id()));
+                    .map(|finished| type_conversions::snapshot_file(finished.id()));
                 if let Some(finished) = finished {
                     // Record the first snapshot of a restored cluster as installed, because the log
                     // holds no entries before it.
@@ -294,7 +294,7 @@ impl<B: Backend> WorkerResult<B> {
                     } else {
                         SnapshotMark::Taken(finished)
                     };
-                    replica.snapshots.add_unrecorded_mark(last, mark);
+                    replica.snapshots.add_unrecorded_snapshot(last, mark);
                 }
                 replica.snapshot_taken(last, file);
             }
@@ -339,7 +339,9 @@ impl PeerEvent {
                     &mut replica.actions,
                 );
             }
-            Self::Unverified { from, message } => replica.receive_unverified(from, message),
+            Self::Unverified { from, message } => {
+                replica.receive_from_unverified_peer(from, message);
+            }
             Self::Verified {
                 from,
                 boot,
@@ -368,7 +370,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Sets whether clients cannot connect to this node. Then a leader transfers leadership to a
     /// voter that they can use.
-    pub fn set_unusable(&mut self, unusable: bool) {
+    pub fn set_client_port_unusable(&mut self, unusable: bool) {
         self.local.is_client_port_unusable = unusable;
         self.local.report_unusable();
     }
@@ -389,7 +391,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Sets the nodes that this node is connected to. A leader that readmits members needs this at
     /// least once a second.
     pub fn set_connected_peers(&mut self, connected: Vec<MemberId>) {
-        self.wiped.set_connected(connected);
+        self.wiped.set_connected_peers(connected);
     }
 
     /// Records that this node was removed from the cluster, now or before its start. Its log may
@@ -439,7 +441,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles a message of an unverified process, which may run on a copy of a data directory. The
     /// message matters only if this node does not know the sender's address, and so cannot verify
     /// it.
-    fn receive_unverified(&mut self, from: MemberId, message: PeerMessage) {
+    fn receive_from_unverified_peer(&mut self, from: MemberId, message: PeerMessage) {
         match message {
             PeerMessage::Bootstrap(BootstrapMessage::Formed(formed))
                 if peer_filter::accepts_unverified_announcement(from, &formed, &self.local) =>
@@ -471,7 +473,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
 
         if is_response {
-            self.pings.report_silences(from, &mut self.local);
+            self.pings
+                .report_silent_times_to_core(from, &mut self.local);
         }
     }
 

@@ -68,7 +68,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .for_each(&mut visit);
         self.log_repair.downloads().for_each(&mut visit);
         self.snapshot_receiver
-            .download()
+            .current_download()
             .into_iter()
             .for_each(&mut visit);
         self.backend

@@ -29,11 +29,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     fn check_without_cluster(&self) {
         assert!(
-            self.open_requests() == 0 && self.pending_membership_changes.is_empty(),
+            self.open_request_count() == 0 && self.pending_membership_changes.is_empty(),
             "a node without a cluster rejects all requests"
         );
         assert!(
-            self.unapplied.is_empty() && self.snapshot_receiver.receiving().is_none(),
+            self.unapplied.is_empty() && self.snapshot_receiver.incoming_snapshot().is_none(),
             "a node without a cluster gets neither entries nor snapshots"
         );
     }

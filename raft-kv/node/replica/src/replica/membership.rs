@@ -9,9 +9,9 @@ use raft_node_protocol::Problem;
 use super::Replica;
 use crate::components::Outbox;
 use crate::components::standby::{
-    Change, ReplacementContext, are_replacements_paused, members_to_ping,
+    AutomaticChange, ReplacementContext, are_replacements_paused, members_to_ping,
 };
-use crate::unstarted_members::change_to_bind;
+use crate::unstarted_members::change_to_bind_incarnation;
 use crate::{Action, Backend, NotApplied, Notice};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
@@ -62,11 +62,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// # Errors
     /// The errors of [`change_membership`](Self::change_membership).
-    pub fn bind_member(&mut self, started: MemberId) -> Result<(), NotApplied> {
+    pub fn bind_unstarted_member(&mut self, started: MemberId) -> Result<(), NotApplied> {
         let Some(status) = self.local.status() else {
             return Ok(());
         };
-        let Some(change) = change_to_bind(&status.membership, started) else {
+        let Some(change) = change_to_bind_incarnation(&status.membership, started) else {
             return Ok(());
         };
 
@@ -116,7 +116,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         let pinged = members_to_ping(&self.local, &status);
         self.pings
-            .send(&pinged, status.last.index, &self.local, &mut self.actions);
+            .send_pings(&pinged, status.last.index, &self.local, &mut self.actions);
         if status.role != RoleName::Leader {
             return;
         }
@@ -129,13 +129,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             is_upgrade_pending: self.is_version_upgrade_pending(),
         };
         let wiped = self.wiped.readmission_candidates(&self.local);
-        let due = self
-            .standbys
-            .due_changes(&pinged, &wiped, &situation, &mut self.actions);
+        let due =
+            self.standbys
+                .due_membership_changes(&pinged, &wiped, &situation, &mut self.actions);
 
         // Only one change runs at a time. A change that the core rejects is due again after the
         // next pings.
-        for Change { steps, notice } in due {
+        for AutomaticChange { steps, notice } in due {
             let change = MembershipChange { steps };
             if self.change_membership(change, status.membership_at).is_ok() {
                 self.actions.extend(notice.map(Action::Notice));
@@ -144,7 +144,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    fn standby_situation<'a>(&'a self, status: &'a Status) -> ReplacementContext<'a> {
+    fn replacement_context<'a>(&'a self, status: &'a Status) -> ReplacementContext<'a> {
         ReplacementContext {
             local: &self.local,
             status,
@@ -159,13 +159,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn replacement_problems(&self, status: &Status) -> Vec<Problem> {
         self.standbys
-            .replacement_problems(&self.standby_situation(status))
+            .replacement_problems(&self.replacement_context(status))
     }
 
     /// On the leader: the number of standbys that could replace a voter now.
     #[must_use]
-    pub fn ready_standbys(&self) -> Option<usize> {
+    pub fn ready_standby_count(&self) -> Option<usize> {
         self.standbys
-            .ready_standby_count(&self.standby_situation(&self.status()?))
+            .ready_standby_count(&self.replacement_context(&self.status()?))
     }
 }

@@ -36,7 +36,7 @@ use crate::components::apply_lag::ApplyLag;
 use crate::components::apply_queue::{ApplyQueue, ApplyTask};
 use crate::components::backpressure::LogBacklog;
 use crate::components::commit_broadcast::CommitBroadcast;
-use crate::components::corruption::CorruptionRepair;
+use crate::components::corruption_repair::CorruptionRepair;
 use crate::components::disk_and_cpu_delays::LocalDelays;
 use crate::components::divergence_check::DivergenceCheck;
 use crate::components::fetch_server::FetchServer;
@@ -200,7 +200,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                     .push_back(Action::MembershipChangeEnded { id, outcome });
             }
             Effect::Outcome(id, outcome) if self.upgrade.is_upgrade_proposal(id) => {
-                self.upgrade.on_outcome(outcome);
+                self.upgrade.on_proposal_outcome(outcome);
             }
             Effect::Outcome(id, outcome) => self.writes.on_outcome(id, outcome, &mut self.actions),
             Effect::Forked(fork) => self.fail(Fatal::Forked(fork)),
@@ -238,7 +238,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return self.next_action();
         }
 
-        while self.apply_next(&now) {
+        while self.run_next_apply_task(&now) {
             if let Some(action) = self.next_action() {
                 return Some(action);
             }
@@ -259,7 +259,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // its clients cannot renew their leases.
         let rejects_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
-            .record_round(self.accepts_requests() && !rejects_writes);
+            .record_request_acceptance(self.accepts_requests() && !rejects_writes);
 
         self.check_invariants();
         None

@@ -8,7 +8,7 @@ use crate::components::Outbox;
 use crate::components::local_node::ClusterPhase;
 use crate::components::membership_announcer::publish_committed_membership;
 use crate::wire::{self, FallbackMetadata, Metadata};
-use crate::{Action, Backend, Notice, convert};
+use crate::{Action, Backend, Notice, type_conversions};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
@@ -42,7 +42,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Encodes a persist job of the core as a batch for the log.
     pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
         let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
-        let mark = last.and_then(|last| self.snapshots.take_unrecorded_mark(last));
+        let mark = last.and_then(|last| self.snapshots.take_unrecorded_snapshot(last));
 
         let Identity {
             cluster, member, ..
@@ -63,7 +63,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .raft()
             .is_some_and(|raft| raft.leader().is_some());
 
-        let mut batch = convert::log_batch(cluster, job, mark);
+        let mut batch = type_conversions::log_batch(cluster, job, mark);
         batch.fallback = state.map(|state| encode_fallback(cluster, state, is_only_voter));
         batch.remove_corrupt_files = self.is_hard_state_without_claim && has_leader;
         batch

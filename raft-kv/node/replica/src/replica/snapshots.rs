@@ -5,7 +5,7 @@ use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
 use super::Replica;
 use crate::components::Outbox;
-use crate::components::corruption::replace_corrupt_snapshot;
+use crate::components::corruption_repair::replace_corrupt_snapshot;
 use crate::components::local_node::ClusterPhase;
 use crate::components::membership_announcer::publish_committed_membership;
 use crate::components::snapshot_transfer::AnnouncingLeader;
@@ -51,7 +51,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
 
         let recorded = self.local.core().status().snapshot;
-        self.local.hashes.begin_snapshot(recorded.index);
+        self.local.hashes.keep_sum_for_snapshot(recorded.index);
         self.take_snapshot(head, garbage);
     }
 
@@ -158,7 +158,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
         self.local.applied = last.index;
         self.local.applied_term = last.term;
-        self.local.hashes.begin_run(last.index);
+        self.local.hashes.begin_hash_run(last.index);
 
         // This node never applies the commands that the snapshot covers, so their outcome is
         // unknown.
@@ -203,7 +203,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 sources,
             } => {
                 let leader = AnnouncingLeader { member: from, term };
-                self.snapshot_receiver.on_announced(
+                self.snapshot_receiver.on_snapshot_announced(
                     leader,
                     file,
                     sources,
@@ -224,10 +224,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(ended) = self.snapshot_receiver.poll(&self.local, &mut self.actions) {
             self.on_repair_snapshot_ended(ended);
         }
-        if self.snapshot_receiver.waits_for_replay() && !self.backend.status().reuses_state {
-            self.snapshot_receiver.skip_replay();
+        if self.snapshot_receiver.waits_for_log_replay() && !self.backend.status().reuses_state {
+            self.snapshot_receiver.stop_waiting_for_replay();
         }
-        if !self.snapshot_receiver.waits_for_state() {
+        if !self.snapshot_receiver.waits_for_backend_state() {
             return;
         }
 
@@ -237,7 +237,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .expect("a snapshot waits for its state");
         let state = backend.fetch_state(snapshot, &mut context);
 
-        if self.snapshot_receiver.is_backend_progress(&state) {
+        if self.snapshot_receiver.has_backend_progressed(&state) {
             self.pings.record_repair_progress();
         }
         if let Some(ended) =
@@ -261,7 +261,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let Self { local, actions, .. } = self;
         if let Some(ended) =
             self.snapshot_receiver
-                .on_written(written, &mut self.snapshots, local, actions)
+                .on_blocks_written(written, &mut self.snapshots, local, actions)
         {
             self.on_repair_snapshot_ended(ended);
         }

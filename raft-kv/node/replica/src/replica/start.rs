@@ -283,14 +283,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         // Count the entries of a restored backup as applied, because the state machine already
         // holds its state.
         local.applied = local.applied.max(restored_up_to);
-        local.hashes.begin_run(local.applied);
+        local.hashes.begin_hash_run(local.applied);
 
         let mut replica = Self::new(local, backend, file);
         replica.divergence_check.replay = replay;
         replica
             .divergence_check
             .replay
-            .compare(&replica.local, &mut replica.actions);
+            .compare_replayed_outputs(&replica.local, &mut replica.actions);
         replica
             .addresses
             .start(addresses, &replica.local, &mut replica.actions);

@@ -53,7 +53,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// The number of writes and reads that have not completed yet.
     #[must_use]
-    pub fn open_requests(&self) -> usize {
+    pub fn open_request_count(&self) -> usize {
         self.writes.len() + self.reads.len()
     }
 
@@ -143,7 +143,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Whether the state can be compared with those of all members, as far as this node knows.
     #[must_use]
-    pub fn is_comparable(&self) -> bool {
+    pub fn is_state_comparable(&self) -> bool {
         self.divergence_check.is_comparable(&self.local)
     }
 
@@ -207,7 +207,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether this node is a voter according to a membership that corruption has removed from its
     /// log.
     pub fn is_voter_by_lost_membership(&self) -> bool {
-        let lost = self.local.lost_membership();
+        let lost = self.local.membership_lost_from_log();
         lost.is_some_and(|membership| membership.is_voter(self.local.me()))
     }
 }

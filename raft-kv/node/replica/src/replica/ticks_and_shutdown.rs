@@ -135,7 +135,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             // Also wait for the snapshot after a version upgrade, because the next release may be
             // unable to read older data.
             let has_work = self.awaits_upgrade_snapshot()
-                || self.open_requests() > 0
+                || self.open_request_count() > 0
                 || should_await_final_apply(&self.local);
             shutdown.can_stop(now, has_work, &self.local)
         })

@@ -14,7 +14,7 @@ use raft_node_machine::wire::{
     PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload, put_log_id,
     put_membership, read_log_id, read_membership,
 };
-use raft_node_protocol::wire::buffer::SHARE_BYTES_MIN;
+use raft_node_protocol::wire::buffer::ZERO_COPY_BYTES_MIN;
 use raft_node_protocol::wire::{Chunks, DecodeError, Reader, VERSION};
 
 use super::ENTRIES_MAX;
@@ -93,7 +93,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
         Message::ReadIndex { .. } | Message::SurveyRequest { .. } => {}
         Message::SurveyResponse { report, .. } => put_log_report(&mut out, report),
         Message::ReadIndexResponse { index, .. } => {
-            put_optional(&mut out, index.map(|index| index.0));
+            put_optional_u64(&mut out, index.map(|index| index.0));
         }
         Message::InstallSnapshot { snapshot, .. } => {
             put_log_id(&mut out, snapshot.last);
@@ -173,7 +173,7 @@ fn body_bytes(message: &Message) -> usize {
     };
     let row = |entry: &Entry| {
         let payload_bytes = entry.payload.len_bytes();
-        if payload_bytes < SHARE_BYTES_MIN {
+        if payload_bytes < ZERO_COPY_BYTES_MIN {
             ENTRY_ROW_BYTES + payload_bytes
         } else {
             ENTRY_ROW_BYTES
@@ -295,7 +295,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         READ_REQUEST => Message::ReadIndex { id },
         READ_RESPONSE => Message::ReadIndexResponse {
             id,
-            index: read_optional(reader)?.map(Index),
+            index: read_optional_u64(reader)?.map(Index),
         },
         SNAPSHOT_REQUEST => Message::InstallSnapshot {
             id,
@@ -353,12 +353,12 @@ fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> 
 }
 
 /// Writes a flag and a number, which is 0 if there is none.
-fn put_optional(out: &mut Vec<u8>, number: Option<u64>) {
+fn put_optional_u64(out: &mut Vec<u8>, number: Option<u64>) {
     out.put_u8(u8::from(number.is_some()));
     out.put_u64_le(number.unwrap_or_default());
 }
 
-fn read_optional(reader: &mut Reader) -> Result<Option<u64>, DecodeError> {
+fn read_optional_u64(reader: &mut Reader) -> Result<Option<u64>, DecodeError> {
     match (reader.bool()?, reader.u64()?) {
         (true, number) => Ok(Some(number)),
         (false, 0) => Ok(None),
@@ -371,7 +371,7 @@ fn put_log_report(out: &mut Vec<u8>, report: &LogReport) {
     put_log_id(out, report.last);
     put_log_id(out, report.committed);
     out.put_u64_le(report.acknowledged.0);
-    put_optional(out, report.leader.map(|leader| leader.0));
+    put_optional_u64(out, report.leader.map(|leader| leader.0));
 }
 
 fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
@@ -379,7 +379,7 @@ fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
         last: read_log_id(reader)?,
         committed: read_log_id(reader)?,
         acknowledged: Index(reader.u64()?),
-        leader: read_optional(reader)?.map(NodeId),
+        leader: read_optional_u64(reader)?.map(NodeId),
     })
 }
 

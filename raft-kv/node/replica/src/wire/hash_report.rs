@@ -8,7 +8,7 @@ use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
 
 /// Limit on the number of hashes in a report.
-const HASHES_MAX: usize = 256;
+const HASHES_PER_REPORT_MAX: usize = 256;
 
 /// A member's recent hashes, for the divergence check. Each hash is paired with the index of its
 /// entry, in ascending order.
@@ -66,7 +66,11 @@ pub fn encode_hash_report(report: &HashReport) -> Bytes {
 /// If the bytes are truncated or malformed.
 pub fn decode_hash_report(body: Bytes) -> Result<HashReport, DecodeError> {
     let what = "hash report";
-    unpack(what, &Reader::new(what, body)?.take_rest(), HASHES_MAX)
+    unpack(
+        what,
+        &Reader::new(what, body)?.take_rest(),
+        HASHES_PER_REPORT_MAX,
+    )
 }
 
 /// The hashes of a node's own outputs, as it keeps them for its next start.
@@ -94,5 +98,9 @@ pub fn encode_recorded_outputs(outputs: &RecordedOutputHashes) -> Vec<u8> {
 /// If the bytes are truncated or malformed.
 pub fn decode_recorded_outputs(bytes: Bytes) -> Result<RecordedOutputHashes, DecodeError> {
     let what = "record of outputs";
-    unpack(what, &Reader::new(what, bytes)?.take_rest(), HASHES_MAX)
+    unpack(
+        what,
+        &Reader::new(what, bytes)?.take_rest(),
+        HASHES_PER_REPORT_MAX,
+    )
 }

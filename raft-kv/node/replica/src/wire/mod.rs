@@ -10,10 +10,10 @@ mod envelope;
 mod fetch;
 mod hash_report;
 mod inventory;
+mod member_context_and_pings;
 mod metadata;
 mod peer_message;
 mod snapshot_announcement;
-mod standby;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +33,9 @@ pub use hash_report::{
 pub use inventory::{
     EntryRun, INVENTORY_ITEMS_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
 };
+pub use member_context_and_pings::{
+    MemberContext, PingMessage, ReplacementCountdown, decode_ping, encode_ping,
+};
 pub use metadata::{
     NodeInfo, decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
@@ -41,7 +44,6 @@ pub use peer_message::PeerMessage;
 pub use snapshot_announcement::{
     SnapshotMessage, SnapshotProgress, decode_snapshot_message, encode_snapshot_message,
 };
-pub use standby::{MemberContext, PingMessage, ReplacementCountdown, decode_ping, encode_ping};
 
 /// Limit on the entries in one `AppendEntries`. The core's `batch_bytes_max` counts at least 32
 /// bytes for each entry, so with up to 4 MiB it never exceeds this.

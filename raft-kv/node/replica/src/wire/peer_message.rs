@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocol_2_gets_a_survey_request_as_a_pre_vote_request() {
+    fn survey_request_is_encoded_as_pre_vote_for_protocol_version_2() {
         let boot = Boot(1);
         let member = MemberId {
             node: NodeId(1),

@@ -18,8 +18,10 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::Clients;
-use super::loop_requests::{ChangeOutcome, LoopRequest, ReadWaiter, RequestQueue, WriteWaiter};
-use super::membership_change::{MemberCommand, NewRole};
+use super::membership_change::{MemberCommand, NewMemberRole};
+use super::node_loop_requests::{
+    ChangeOutcome, LoopRequest, ReadWaiter, RequestQueue, WriteWaiter,
+};
 use super::response::not_applied_error;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
@@ -114,14 +116,14 @@ async fn execute<S: Service>(
             force,
         } => {
             let role = match (voter, standby) {
-                (false, false) => NewRole::Learner,
-                (false, true) => NewRole::Standby,
-                (true, false) => NewRole::Voter,
+                (false, false) => NewMemberRole::Learner,
+                (false, true) => NewMemberRole::Standby,
+                (true, false) => NewMemberRole::Voter,
                 (true, true) => {
                     return Err(RequestError::Invalid("a standby cannot be a voter".into()));
                 }
             };
-            build_add_command(clients, id, address, role, force)
+            build_add_member_command(clients, id, address, role, force)
                 .await
                 .map_err(not_applied_error)?
         }
@@ -176,11 +178,11 @@ pub(super) async fn read_state<S: Service, T: Send + 'static>(
 }
 
 /// Builds the command that adds the node at `address`, whether that node is running or not.
-async fn build_add_command<S: Service>(
+async fn build_add_member_command<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: String,
-    role: NewRole,
+    role: NewMemberRole,
     force: bool,
 ) -> Result<MemberCommand, NotApplied> {
     // Probe the node, because only the node itself knows the incarnation of its data directory.

@@ -17,10 +17,10 @@ use crate::service::{Admit, AdmitError};
 
 /// The memory charged to a read that waits for this node to apply an entry. The charge limits how
 /// many reads can wait, in total and for each user.
-const WAITING_READ_BYTES: usize = 4 << 10;
+const WAITING_READ_CHARGE_BYTES: usize = 4 << 10;
 
 /// The memory charged to a status request, whose reply lists all members and problems.
-const STATUS_BYTES: usize = 4 << 10;
+const STATUS_REQUEST_CHARGE_BYTES: usize = 4 << 10;
 
 /// A request that has passed authorization and validation.
 pub enum Admitted<A: Admit> {
@@ -60,13 +60,13 @@ impl<A: Admit> Admitted<A> {
 
     /// The memory that the request takes in addition to its encoding. A large reply is counted when
     /// it exists, so that nothing is reserved while a read is confirmed.
-    pub fn extra_bytes(&self) -> usize {
+    pub fn extra_memory_bytes(&self) -> usize {
         match self {
             Self::Read {
                 bytes, min_applied, ..
             } => waiting_read_bytes(*min_applied).max(*bytes),
             Self::Confirm { min_applied, .. } => waiting_read_bytes(*min_applied),
-            Self::Status => STATUS_BYTES,
+            Self::Status => STATUS_REQUEST_CHARGE_BYTES,
             Self::Write(_)
             | Self::OpenStream(_)
             | Self::Stream(_)
@@ -86,7 +86,7 @@ fn freshness(stale: bool) -> Freshness {
 
 fn waiting_read_bytes(min_applied: Index) -> usize {
     if min_applied > Index::ZERO {
-        WAITING_READ_BYTES
+        WAITING_READ_CHARGE_BYTES
     } else {
         0
     }

@@ -26,20 +26,20 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::admin::{call_node_loop, read_state};
-use super::loop_requests::{LoopRequest, RequestQueue};
 use super::metrics::ClientTraffic;
+use super::node_loop_requests::{LoopRequest, RequestQueue};
 use super::response::not_applied_error;
 use crate::random_u64;
 use crate::service::{ErrorOf, Service};
 
 /// Limit on the number of concurrent backups. Each may keep old values in memory until it ends.
-const BACKUPS_MAX: usize = 2;
+const CONCURRENT_BACKUPS_MAX: usize = 2;
 /// Limit on the number of complete backups whose last chunks can still be fetched again.
-const ENDED_BACKUPS_MAX: usize = 4;
+const RETAINED_ENDED_BACKUPS_MAX: usize = 4;
 /// Size of all chunks except the last one.
 const CHUNK_BYTES: usize = 512 << 10;
 /// How many chunks are encoded ahead of the client.
-const CHUNKS_AHEAD: usize = 4;
+const CHUNKS_ENCODED_AHEAD: usize = 4;
 /// How long a backup stays open without a request from its client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request waits for its chunk before it gets a "pending" reply, provided that the
@@ -76,9 +76,9 @@ struct OpenBackups {
 }
 
 impl OpenBackups {
-    fn on_end(&mut self, id: u64) {
+    fn record_ended_backup(&mut self, id: u64) {
         self.ended.push_back(id);
-        if self.ended.len() > ENDED_BACKUPS_MAX
+        if self.ended.len() > RETAINED_ENDED_BACKUPS_MAX
             && let Some(oldest) = self.ended.pop_front()
         {
             self.by_id.remove(&oldest);
@@ -121,7 +121,7 @@ enum EncoderEvent {
 impl Default for Backups {
     fn default() -> Self {
         Self {
-            slots: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            slots: Arc::new(Semaphore::new(CONCURRENT_BACKUPS_MAX)),
             open_backups: Mutex::default(),
         }
     }
@@ -129,7 +129,7 @@ impl Default for Backups {
 
 impl Backups {
     /// Returns the requested chunk. Starts a new backup first if the request's id is 0.
-    pub(super) async fn chunk<S: Service>(
+    pub(super) async fn fetch_chunk<S: Service>(
         self: &Arc<Self>,
         inbox: &RequestQueue<S>,
         caller: Caller,
@@ -200,7 +200,7 @@ impl Backups {
 
         // Avoid the id 0, with which a request starts a new backup.
         let id = random_u64().max(1);
-        let (encoder_events, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (encoder_events, chunks) = mpsc::channel(CHUNKS_ENCODED_AHEAD);
         // Encode on a separate thread, because a large state takes long.
         std::thread::Builder::new()
             .name("backup".into())
@@ -213,7 +213,7 @@ impl Backups {
         tokio::spawn(async move {
             let on_end = |is_complete| {
                 drop(slot);
-                backups.open_backups().on_end(id);
+                backups.open_backups().record_ended_backup(id);
                 if is_complete {
                     on_complete();
                 }
@@ -278,8 +278,8 @@ async fn take_state_image<S: Service>(
     state.ok_or_else(|| not_applied_error(NotApplied::Unconfirmed))
 }
 
-/// Serves the chunk requests of one backup until its client is idle. Calls `on_end` when the last
-/// chunk is encoded or the backup has failed, with `true` if the backup is complete.
+/// Serves the chunk requests of one backup until its client is idle. Calls `record_ended_backup`
+/// when the last chunk is encoded or the backup has failed, with `true` if the backup is complete.
 async fn serve_chunks(
     id: u64,
     encoder_events: mpsc::Receiver<EncoderEvent>,
@@ -460,7 +460,7 @@ mod tests {
     fn spawn_backup(
         slots: &Arc<Semaphore>,
     ) -> (mpsc::Sender<ChunkRequest>, mpsc::Sender<EncoderEvent>) {
-        let (encoder_events, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (encoder_events, chunks) = mpsc::channel(CHUNKS_ENCODED_AHEAD);
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         let slot = slots.clone().try_acquire_owned().unwrap();
         tokio::spawn(serve_chunks(7, chunks, requests, |_| drop(slot)));
@@ -551,7 +551,7 @@ mod tests {
         open.by_id
             .extend((1..=7).map(|id| (id, mpsc::channel(1).0)));
 
-        (2..=7).for_each(|id| open.on_end(id));
+        (2..=7).for_each(|id| open.record_ended_backup(id));
 
         assert_eq!(Vec::from_iter(open.by_id.into_keys()), [1, 4, 5, 6, 7]);
     }

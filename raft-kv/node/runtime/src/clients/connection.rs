@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted};
 use super::backup::BackupRequest;
-use super::loop_requests::{
+use super::member_announcements::Subscription;
+use super::metrics::RequestStart;
+use super::node_loop_requests::{
     LoopRequest, PendingRead, ReadWaiter, RequestQueue, StatusRequest, StreamRequest, Write,
     WriteWaiter,
 };
-use super::member_announcements::Subscription;
-use super::metrics::RequestStart;
 use super::quota::ConnectionQuota;
 use super::responder::{Responder, ResponseSender};
 use super::{Clients, admin};
@@ -70,7 +70,7 @@ pub(super) struct IncomingRequest<P: Protocol> {
 pub(super) trait RequestSource<P: Protocol> {
     /// Waits for the next requests. Returns `None` if there will be no more. The iterator decodes
     /// lazily, so that nothing is decoded for a rejected client.
-    fn next(
+    fn next_requests(
         &mut self,
     ) -> impl Future<Output = Option<impl Iterator<Item = IncomingRequest<P>> + Send>> + Send;
 }
@@ -187,7 +187,7 @@ impl<S: Service> Connection<S> {
 
         loop {
             let requests = tokio::select! {
-                requests = source.next() => requests,
+                requests = source.next_requests() => requests,
                 _ = closing.wait_for(|closing| *closing) => return ConnectionEnd::Stopped,
                 // End the connection, with its streams, when the client's credentials become
                 // invalid.
@@ -234,7 +234,7 @@ impl<S: Service> Connection<S> {
             let kind = request.as_ref().ok().map(Protocol::request_kind);
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
-            let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_bytes);
+            let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_memory_bytes);
 
             let permit = match self.quota.try_take(bytes) {
                 Some(permit) => permit,
@@ -412,7 +412,7 @@ impl<S: Service> Connection<S> {
             let traffic = clients.traffic.clone();
             let chunk = clients
                 .backups
-                .chunk(&inbox, caller, request, is_auth_enabled, traffic)
+                .fetch_chunk(&inbox, caller, request, is_auth_enabled, traffic)
                 .await;
 
             let header = clients.observed().header;

@@ -78,7 +78,10 @@ async fn forward<S: Service>(
     let (quota, _second_quota) = open_quota()
         .zip(open_quota())
         .ok_or("too many connections")?;
-    let _slot = clients.quota.try_take_socket().ok_or("too many sockets")?;
+    let _slot = clients
+        .quota
+        .try_take_socket_slot()
+        .ok_or("too many sockets")?;
 
     let hello = if caller.by_common_name {
         encode_common_name_hello(&String::from_utf8_lossy(&caller.user))
@@ -166,7 +169,7 @@ async fn relay_requests(client: &mut Receiver, member: &Sender) {
 async fn relay_responses(member: &mut Receiver, client: &Sender, quota: &ConnectionQuota) {
     while let Ok(frames) = member.recv_many().await {
         let bytes = frames.iter().map(|frame| frame.body.len()).sum();
-        let Some(memory) = quota.try_take_forwarded(bytes).map(Arc::new) else {
+        let Some(memory) = quota.try_take_forwarding_memory(bytes).map(Arc::new) else {
             return;
         };
 

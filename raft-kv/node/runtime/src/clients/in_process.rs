@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::Clients;
 use super::connection::{Connection, IncomingRequest, RequestSource};
-use super::loop_requests::RequestQueue;
 use super::metrics::ClientTraffic;
+use super::node_loop_requests::RequestQueue;
 use super::quota::USER_REQUESTS_MAX;
 use super::responder::{HeldResources, OutgoingResponse};
 use crate::config::{NodeConfig, dialable_address};
@@ -198,7 +198,7 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
 }
 
 impl<P: Protocol> RequestSource<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
+    async fn next_requests(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
         let mut received = Vec::new();
         if self.recv_many(&mut received, REQUEST_BATCH_MAX).await == 0 {
             return None;

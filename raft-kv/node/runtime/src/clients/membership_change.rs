@@ -6,7 +6,7 @@ use raft_core::{
 use raft_node_protocol::{PAUSE_MS_MAX, ProblemKind};
 use raft_node_replica::unstarted_members::{UNSTARTED, is_unstarted};
 use raft_node_replica::wire::MemberContext;
-use raft_node_replica::{NotApplied, convert, pause_replacements};
+use raft_node_replica::{NotApplied, pause_replacements, type_conversions};
 
 use crate::peers::ContactedNode;
 use crate::peers::process_verification::NodeProcess;
@@ -20,7 +20,7 @@ pub(crate) enum MemberCommand {
         /// Whether the operator has given the id of the node. Some clients give only an address.
         has_explicit_id: bool,
         address: String,
-        role: NewRole,
+        role: NewMemberRole,
         /// Whether to replace a member even if it is still reachable.
         force: bool,
     },
@@ -29,7 +29,7 @@ pub(crate) enum MemberCommand {
         /// The new member's id. `None` lets the cluster choose the id.
         id: Option<NodeId>,
         address: String,
-        role: NewRole,
+        role: NewMemberRole,
         /// Why no node was found at `address`.
         unreachable_reason: String,
     },
@@ -62,7 +62,7 @@ pub(crate) enum MemberCommand {
 
 /// The role that an operator asks for when adding a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NewRole {
+pub(crate) enum NewMemberRole {
     Voter,
     Standby,
     /// A learner. A node that is or was a member keeps its role instead.
@@ -134,7 +134,7 @@ impl MemberCommand {
                 if let (Some(_), Some(node)) = (&change, node) {
                     let found = node.clone()?;
                     check_same_incarnation(current, found.member, address)?;
-                    check_not_copy(&found, process_of(found.member.node), address)?;
+                    check_not_copied_directory(&found, process_of(found.member.node), address)?;
                 }
                 Ok(change)
             }
@@ -175,7 +175,7 @@ fn check_same_incarnation(
     let is_member = current.contains(found) || is_unstarted(current, found.node);
     match (is_member, found.node) {
         (true, _) => Ok(()),
-        (false, id) => conflict(
+        (false, id) => conflict_error(
             ProblemKind::MemberReplaced {
                 node: id.0,
                 address: address.to_owned(),
@@ -189,7 +189,7 @@ fn check_same_incarnation(
 }
 
 /// Rejects moving a member to a process with a copy of its data directory while `original` runs.
-fn check_not_copy(
+fn check_not_copied_directory(
     found: &ContactedNode,
     original: Option<NodeProcess>,
     address: &str,
@@ -200,7 +200,7 @@ fn check_not_copy(
 
     // The error is retryable, because the original process may have just been stopped.
     let node = found.member.node;
-    retry_later(
+    retry_later_error(
         ProblemKind::NeedsForce,
         &format!(
             "node {node} still runs at its old address, so the process at {address} is a copy; stop one of them"
@@ -214,7 +214,7 @@ fn plan_add(
     current: &Membership,
     member: MemberId,
     address: &str,
-    new_role: NewRole,
+    new_role: NewMemberRole,
     is_protected: impl Fn(NodeId) -> bool,
 ) -> PlannedChange {
     check_address_unused(current, member.node, address)?;
@@ -226,8 +226,8 @@ fn plan_add(
             MemberRole::Learner
         }
     };
-    let voter = new_role == NewRole::Voter;
-    let is_standby = new_role == NewRole::Standby;
+    let voter = new_role == NewMemberRole::Voter;
+    let is_standby = new_role == NewMemberRole::Standby;
     let mut context = MemberContext {
         address: address.to_owned(),
         is_standby,
@@ -252,7 +252,7 @@ fn plan_add(
                 "node {node} is already a member, at {current_address}; change its address"
             );
             let address = address.to_owned();
-            return conflict(ProblemKind::MemberMoved { node, address }, &reason);
+            return conflict_error(ProblemKind::MemberMoved { node, address }, &reason);
         }
         return if is_standby {
             plan_set_standby(current, member.node.0, true)
@@ -268,7 +268,7 @@ fn plan_add(
     }
     if is_protected(member.node) {
         // The error is retryable, because a member that has just stopped still seems reachable.
-        return retry_later(
+        return retry_later_error(
             ProblemKind::NeedsForce,
             &format!(
                 "member {} still answers at {}, and this is another node, which would replace it; give the new node another id",
@@ -281,7 +281,7 @@ fn plan_add(
     // The node lost its data directory, so it is a new member. It gets the same role as before, or
     // the one that it was waiting for.
     let should_vote = voter || (existing.promote && !is_standby) || current.is_voter(existing_id);
-    context.is_standby |= convert::member_context(&existing.context).is_standby;
+    context.is_standby |= type_conversions::member_context(&existing.context).is_standby;
     let add_again = ChangeStep::Add {
         member,
         context: context.encode(),
@@ -304,7 +304,7 @@ fn choose_node_id(current: &Membership, address: &str) -> Result<NodeId, NotAppl
     let highest = members.chain(current.removed().iter().copied()).max();
     match highest.unwrap_or_default().0.checked_add(1) {
         Some(id) => Ok(NodeId(id)),
-        None => conflict(
+        None => conflict_error(
             ProblemKind::MustJoin,
             "no higher id is left; start the node first",
         ),
@@ -314,7 +314,7 @@ fn choose_node_id(current: &Membership, address: &str) -> Result<NodeId, NotAppl
 /// Rejects adding a running member again at another address, where no node responds.
 fn check_same_address(current: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
     match current.member(node).map(address_of) {
-        Some(current_address) if current_address != address => conflict(
+        Some(current_address) if current_address != address => conflict_error(
             ProblemKind::Other,
             &format!(
                 "node {node} is a member already, and runs at {current_address}; no node answers at {address}; give a new node another id"
@@ -329,12 +329,12 @@ fn plan_add_unstarted(
     current: &Membership,
     node: NodeId,
     address: &str,
-    role: NewRole,
+    role: NewMemberRole,
     unreachable_reason: &str,
 ) -> PlannedChange {
     if current.member(node).is_some() && !is_unstarted(current, node) {
         // The error is retryable, because the node may have just been started.
-        return retry_later(
+        return retry_later_error(
             ProblemKind::MustJoin,
             &format!(
                 "node {node} is a member already, and cannot be reached: {unreachable_reason}; to replace the member, first start the new node, or remove the member"
@@ -369,7 +369,7 @@ fn plan_address_update(current: &Membership, id: u64, address: &str) -> PlannedC
     let (member, existing) = find_member(current, id)?;
     check_address_unused(current, member.node, address)?;
     let is_new_address = address_of(existing) != address;
-    let mut context = convert::member_context(&existing.context);
+    let mut context = type_conversions::member_context(&existing.context);
     address.clone_into(&mut context.address);
     Ok(is_new_address.then(|| MembershipChange::of(ChangeStep::Context(member, context.encode()))))
 }
@@ -379,7 +379,7 @@ fn plan_set_standby(current: &Membership, id: u64, standby: bool) -> PlannedChan
     let (member, existing) = find_member(current, id)?;
     check_not_voter(current, member)?;
 
-    let mut context = convert::member_context(&existing.context);
+    let mut context = type_conversions::member_context(&existing.context);
     let mut steps = Vec::new();
     if std::mem::replace(&mut context.is_standby, standby) != standby {
         steps.push(ChangeStep::Context(member, context.encode()));
@@ -434,7 +434,7 @@ fn plan_remove(
         .count();
     if current.is_voter(member) && reachable_count * 2 <= remaining_voters.len() && !force {
         // The error is retryable, because a new leader has not heard from any member yet.
-        return retry_later(
+        return retry_later_error(
             ProblemKind::NeedsForce,
             &format!(
                 "only {reachable_count} of the {} remaining voters can be reached, which is not a quorum, so the cluster would be unavailable; \
@@ -447,11 +447,11 @@ fn plan_remove(
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
 }
 
-fn conflict<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
+fn conflict_error<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
     Err(NotApplied::Conflict(kind.with_text(reason).into()))
 }
 
-fn retry_later<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
+fn retry_later_error<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
     Err(NotApplied::NotNow(kind.with_text(reason).into()))
 }
 
@@ -480,11 +480,12 @@ fn find_member(current: &Membership, id: u64) -> Result<(MemberId, &Member), Not
 }
 
 fn address_of(member: &Member) -> String {
-    convert::member_address(&member.context).unwrap_or_default()
+    type_conversions::member_address(&member.context).unwrap_or_default()
 }
 
 fn node_at(current: &Membership, address: &str) -> Option<NodeId> {
-    let has_address = |context| convert::member_address(context).as_deref() == Some(address);
+    let has_address =
+        |context| type_conversions::member_address(context).as_deref() == Some(address);
     let (member, _) = current
         .members()
         .find(|(_, context)| has_address(context))?;
@@ -507,7 +508,7 @@ fn check_address_unused(
 mod tests {
     use raft_core::{Incarnation, MembershipParts};
 
-    use super::NewRole::{Learner, Standby, Voter};
+    use super::NewMemberRole::{Learner, Standby, Voter};
     use super::*;
 
     const NODE_3_ADDRESS: &str = "127.0.0.1:7103";
@@ -708,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn reachable_member_is_not_replaced() {
+    fn adding_a_node_does_not_replace_a_reachable_member() {
         let current = membership(MemberRole::Voter, 0);
         let is_reachable = |node: NodeId| node.0 == 3;
         let rejected = plan_add(&current, id(3, 9), "h:1", Voter, is_reachable);

@@ -47,7 +47,7 @@ pub struct ClientTraffic {
 
 /// Metrics of the requests of one kind.
 #[derive(Debug)]
-pub struct KindMetrics {
+pub struct RequestKindMetrics {
     pub kind: RequestKind,
     /// The value of the label `kind`.
     pub name: &'static str,
@@ -68,7 +68,7 @@ pub struct TrafficMetrics {
     pub sent_bytes: u64,
     /// Unix time of the last complete backup that a client fetched; 0 for none.
     pub last_backup_seconds: u64,
-    pub requests: Vec<KindMetrics>,
+    pub requests: Vec<RequestKindMetrics>,
 }
 
 impl ClientTraffic {
@@ -156,7 +156,7 @@ impl ClientTraffic {
         let load = |number: &AtomicU64| number.load(Ordering::Relaxed);
         let metrics = |kind| {
             let (name, requests) = self.counters_of(kind);
-            KindMetrics {
+            RequestKindMetrics {
                 kind,
                 name,
                 ok: load(&requests.ok),
@@ -200,7 +200,7 @@ mod tests {
 
     /// The client retries after `NotNow`, so the request does not count as rejected.
     #[test]
-    fn retryable_error_counts_as_unavailable() {
+    fn retryable_error_is_counted_in_the_unavailable_metric() {
         let traffic = ClientTraffic::default();
         let received_at = Instant::now();
         let response = PreparedResponse::Response(Response {

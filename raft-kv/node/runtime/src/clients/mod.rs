@@ -14,10 +14,10 @@ pub(crate) mod backup;
 mod connection;
 pub(crate) mod forwarding;
 pub(crate) mod in_process;
-pub(crate) mod loop_requests;
 mod member_announcements;
 pub(crate) mod membership_change;
 pub(crate) mod metrics;
+pub(crate) mod node_loop_requests;
 pub(crate) mod quota;
 pub(crate) mod responder;
 pub(crate) mod response;
@@ -50,9 +50,9 @@ use crate::service::{
 use crate::threads::disk_use::DiskUse;
 use admission::ObservedState;
 use backup::Backups;
-use loop_requests::{LoopRequest, RequestQueue};
 use member_announcements::Announcements;
 use metrics::ClientTraffic;
+use node_loop_requests::{LoopRequest, RequestQueue};
 use quota::NodeQuota;
 use response::response_header;
 
@@ -181,7 +181,7 @@ impl<S: Service> Clients<S> {
     /// wait for the next tick.
     async fn wake_node_loop(&self, inbox: &RequestQueue<S>) {
         loop {
-            self.scheduler.woken().await;
+            self.scheduler.wait_for_wakeup().await;
             // An empty request starts a round.
             if inbox.send(LoopRequest::Wake).await.is_err() {
                 return;

@@ -70,7 +70,7 @@ impl NodeQuota {
 
     /// Takes the slot for a socket, if one is left. The listener counts only the sockets that it
     /// accepts, so forwarding could otherwise use up the file descriptors that the log needs.
-    pub(super) fn try_take_socket(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_take_socket_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.sockets.clone().try_acquire_owned().ok()
     }
 
@@ -183,7 +183,7 @@ impl ConnectionQuota {
 
     /// Takes the memory for responses that are forwarded from another member. Returns `None` if the
     /// user has reached its limit.
-    pub(super) fn try_take_forwarded(&self, bytes: usize) -> Option<budget::Permit> {
+    pub(super) fn try_take_forwarding_memory(&self, bytes: usize) -> Option<budget::Permit> {
         self.replies.try_take(bytes)
     }
 

@@ -33,12 +33,12 @@ pub enum HeldResources {
 }
 
 /// A callback that receives the size of each stream message that is no longer in flight.
-pub type OnSent = Arc<dyn Fn(u64) + Send + Sync>;
+pub type OnSentCallback = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// A guard for a stream message that is not sent yet. Dropping it reports the message as sent.
 pub struct InFlight {
     pub bytes: u64,
-    pub on_sent: OnSent,
+    pub on_sent: OnSentCallback,
 }
 
 impl InFlight {

@@ -15,8 +15,8 @@ use tracing::debug;
 
 use super::connection::{Connection, ConnectionEnd, IncomingRequest, RequestSource};
 use super::forwarding::{self, ForwardingOutcome};
-use super::loop_requests::RequestQueue;
 use super::metrics::ClientTraffic;
+use super::node_loop_requests::RequestQueue;
 use super::quota::SOCKET_REQUESTS_MAX;
 use super::responder::{HeldResources, OutgoingResponse};
 use super::{Clients, admission};
@@ -39,7 +39,7 @@ pub(crate) async fn serve<S: Service>(
     mut link: Link,
     inbox: RequestQueue<S>,
 ) {
-    let Some(_slot) = clients.quota.try_take_socket() else {
+    let Some(_slot) = clients.quota.try_take_socket_slot() else {
         return link.sender.close();
     };
 
@@ -93,7 +93,7 @@ struct FrameSource<'a> {
 }
 
 impl<P: Protocol> RequestSource<P> for FrameSource<'_> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
+    async fn next_requests(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
         let frames = self.link.receiver.recv_many().await.ok()?;
         if let Some(frame) = frames
             .iter()

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Handle, RETRY_DELAY};
 use crate::any_service::AnyRules;
-use crate::clients::loop_requests::{LoopRequest, WriteWaiter};
+use crate::clients::node_loop_requests::{LoopRequest, WriteWaiter};
 use crate::clients::response::not_applied_error;
 use crate::config::COMMAND_BYTES_MAX;
 use crate::node_control::NodeError;
@@ -38,7 +38,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
         let node = &self.control.node;
         let Some(_in_flight) = node.lifecycle.begin_command() else {
-            return Err(self.control.reject_command().await);
+            return Err(self.control.stopping_error().await);
         };
 
         // Check the size before sending, for a definite rejection. The leader checks it too, but
@@ -65,7 +65,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         };
         match output {
             Ok(output) => Ok(output),
-            Err(error) => Err(self.control.fail_command(error).await),
+            Err(error) => Err(self.control.with_exit_reason(error).await),
         }
     }
 
@@ -81,7 +81,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         };
         match timeout_at(deadline, upgraded).await {
             Ok(true) => return Ok(()),
-            Ok(false) => return Err(self.control.reject_command().await),
+            Ok(false) => return Err(self.control.stopping_error().await),
             Err(_) => {}
         }
 

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::any_service::AnyService;
 use crate::clients::in_process::LocalClients;
-use crate::clients::loop_requests::{LoopRequest, ReadWaiter, RequestQueue};
+use crate::clients::node_loop_requests::{LoopRequest, ReadWaiter, RequestQueue};
 use crate::config::NodeConfig;
 use crate::launch::{Application, RunningNode, StartError, launch};
 use crate::lifecycle::Lifecycle;
@@ -37,7 +37,7 @@ use crate::service::{BackendOf, ProtocolOf, Service};
 pub use change_stream::Changes;
 
 /// The timeout of each read with which [`Handle::ready`] probes the cluster.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READINESS_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -150,7 +150,7 @@ impl<S: Service> Handle<S> {
     /// # Errors
     /// Returns the exit reason if the node stops first.
     pub async fn ready(&self) -> Result<(), Exit> {
-        let node = self.timeout(READY_TIMEOUT);
+        let node = self.timeout(READINESS_PROBE_TIMEOUT);
         loop {
             match node.read(|_| ()).await {
                 Ok(()) if self.control.node.lifecycle.is_stopping() => {

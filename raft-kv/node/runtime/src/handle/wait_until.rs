@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 /// The rate limit on repeated checks, for all waiters of a node together. Each waiter may make four
 /// more checks as its deadline approaches.
-const CHECKS_PER_MS: u64 = 10;
+const CONDITION_CHECKS_PER_MS_MAX: u64 = 10;
 
 /// Repeats `check` after changes of `applied`, until it returns true. The caller ends the wait at
 /// `deadline`.
@@ -31,7 +31,8 @@ where
     let time_limit = time_left();
 
     while !check(freshness).await? {
-        let pause = Duration::from_millis(applied.receiver_count() as u64 / CHECKS_PER_MS);
+        let pause =
+            Duration::from_millis(applied.receiver_count() as u64 / CONDITION_CHECKS_PER_MS_MAX);
         if !pause.is_zero() {
             // Shorten the pause near the deadline, or a condition that was met long before would be
             // missed.

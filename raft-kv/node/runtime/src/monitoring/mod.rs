@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use crate::RequestKind;
-pub use crate::clients::metrics::{ClientTraffic, KindMetrics, TrafficMetrics};
+pub use crate::clients::metrics::{ClientTraffic, RequestKindMetrics, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
 pub use raft_node_budget::BudgetMetrics;
@@ -211,21 +211,21 @@ impl Liveness {
     }
 
     /// Records that the loop has completed a round.
-    pub fn record_round(&self, at: Instant) {
+    pub fn record_loop_round(&self, at: Instant) {
         let since = at.saturating_duration_since(self.started);
         let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         self.last_round_ms.store(since_ms, Ordering::Relaxed);
     }
 
     /// Returns the time since the node loop's last round.
-    pub fn since_last_round(&self) -> Duration {
+    pub fn time_since_last_round(&self) -> Duration {
         let last_round = Duration::from_millis(self.last_round_ms.load(Ordering::Relaxed));
         self.started.elapsed().saturating_sub(last_round)
     }
 
     /// Whether the node loop has completed a round recently. If not, only a restart helps.
     pub fn is_live(&self) -> bool {
-        self.since_last_round() < LIVENESS_TIMEOUT
+        self.time_since_last_round() < LIVENESS_TIMEOUT
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
         let liveness = Liveness::new();
         advance(Duration::from_secs(9)).await;
         assert!(liveness.is_live());
-        liveness.record_round(Instant::now());
+        liveness.record_loop_round(Instant::now());
         advance(Duration::from_secs(9)).await;
         assert!(liveness.is_live());
         advance(Duration::from_secs(1)).await;

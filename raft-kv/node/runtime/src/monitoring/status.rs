@@ -6,7 +6,7 @@ use raft_core::{NodeId, PeerStatus, RoleName, Status, Term};
 use raft_log::Counters;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
 use raft_node_replica::ticks::ticks_to_millis;
-use raft_node_replica::{Backend, Divergence, Replica, convert, standbys};
+use raft_node_replica::{Backend, Divergence, Replica, standbys, type_conversions};
 
 /// A node's view of its cluster: the leader, the term, the members and the version. See
 /// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
@@ -21,7 +21,7 @@ pub struct ClusterView {
     pub is_leader: bool,
     /// The newest term that this node knows.
     pub term: Term,
-    /// On the leader: the [creation time](raft_node_machine::creation_time) of the cluster.
+    /// On the leader: the [creation time](raft_node_machine::cluster_creation_time) of the cluster.
     pub(crate) created_at: u64,
     /// The addresses of the members, from the last committed membership.
     pub members: BTreeMap<NodeId, String>,
@@ -136,7 +136,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
             let mut member_status = MemberStatus::default();
             member_status.id = member.node.0;
             member_status.incarnation = member.incarnation.0;
-            member_status.address = convert::member_address(context).unwrap_or_default();
+            member_status.address = type_conversions::member_address(context).unwrap_or_default();
             member_status.voter = status.membership.is_voter(member);
             let in_membership = status.membership.member(member.node);
             member_status.promotable = in_membership.is_some_and(|member| member.promote);

@@ -8,7 +8,7 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{Action, CommittedMembers, Exit, Notice, PeerMessage};
 
 use super::{ActionOf, NodeComponents, NodeLoop, log_messages};
-use crate::clients::loop_requests::ReadWaiter;
+use crate::clients::node_loop_requests::ReadWaiter;
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
@@ -63,18 +63,19 @@ impl<S: Service> NodeLoop<S> {
         if let Err(error) = peers.set_nodes(nodes) {
             tracing::error!(%error, "cannot connect to peers");
         }
-        replica.set_address_overrides(peers.moved_nodes().clone());
+        replica.set_address_overrides(peers.address_overrides().clone());
     }
 
     fn on_members_committed(&mut self, mut members: CommittedMembers) {
         let NodeComponents { replica, peers, .. } = &self.node;
-        self.scrub_schedule.expect_members_file(replica.ticks());
+        self.scrub_schedule
+            .on_members_file_write_started(replica.ticks());
         peers
             .address_book
-            .on_committed(&members.addresses, &replica.member_addresses());
+            .on_membership_committed(&members.addresses, &replica.member_addresses());
 
         for (node, address) in &mut members.addresses {
-            if let Some(moved) = peers.moved_nodes().get(node) {
+            if let Some(moved) = peers.address_overrides().get(node) {
                 address.clone_from(moved);
             }
         }
@@ -140,6 +141,6 @@ impl<S: Service> NodeLoop<S> {
 
         let now = self.node.replica.ticks();
         self.problems
-            .record_contradiction(*member, description, now);
+            .record_data_contradiction(*member, description, now);
     }
 }

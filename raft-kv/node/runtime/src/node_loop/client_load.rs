@@ -8,7 +8,7 @@ use raft_node_protocol::Activity;
 use raft_node_replica::ticks::ticks_to_duration;
 
 use crate::RequestKind;
-use crate::clients::metrics::{KindMetrics, TrafficMetrics};
+use crate::clients::metrics::{RequestKindMetrics, TrafficMetrics};
 use crate::monitoring::Histogram;
 
 /// Time between two samples, in ticks: one second.
@@ -16,7 +16,7 @@ const SAMPLE_INTERVAL_TICKS: u64 = 100;
 /// The number of samples in the sliding window, which therefore spans five seconds.
 const SAMPLES_MAX: usize = 5;
 /// The minimum number of log syncs from which the average sync time is computed.
-const SYNCS_MIN: u32 = 5;
+const SYNCS_FOR_MEAN_TIME_MIN: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct ClientLoad {
@@ -58,8 +58,8 @@ impl ClientLoad {
 
         let last = Sample {
             at_tick: now,
-            reads: decided_requests(reads),
-            writes: decided_requests(writes),
+            reads: completed_request_count(reads),
+            writes: completed_request_count(writes),
             write_times: writes.latencies.clone(),
             syncs: log.sync_times.iter().sum(),
             sync_time: log.sync_time,
@@ -92,7 +92,7 @@ impl ClientLoad {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
         let syncs = u32::try_from(last.syncs - first.syncs).ok()?;
-        (syncs >= SYNCS_MIN).then(|| (last.sync_time - first.sync_time) / syncs)
+        (syncs >= SYNCS_FOR_MEAN_TIME_MIN).then(|| (last.sync_time - first.sync_time) / syncs)
     }
 
     /// Returns the request rates and the write latency as of the last sample.
@@ -103,7 +103,7 @@ impl ClientLoad {
 
 /// Counts the requests with a final outcome: success or rejection. Requests that a follower
 /// redirects to the leader do not count.
-fn decided_requests(requests: &KindMetrics) -> u64 {
+fn completed_request_count(requests: &RequestKindMetrics) -> u64 {
     requests.ok + requests.rejected
 }
 

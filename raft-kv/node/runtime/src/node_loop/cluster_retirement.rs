@@ -4,7 +4,7 @@ use raft_core::NodeId;
 use raft_node_replica::{Exit, Fatal};
 
 use super::NodeLoop;
-use crate::cluster_retirement::{RetirementNotice, is_retirement};
+use crate::cluster_retirement::{RetirementNotice, is_retirement_refusal};
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
@@ -27,7 +27,7 @@ impl<S: Service> NodeLoop<S> {
             return Ok(());
         }
 
-        let mut successors = self.node.peers.refusing_peers(is_retirement);
+        let mut successors = self.node.peers.refusing_peers(is_retirement_refusal);
         successors.try_for_each(|node| self.retire_if_trusted(node))
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use raft_core::{Event, Raft};
 use raft_node_protocol::{CorruptFile, FileKind, Problem, ProblemKind, ScrubReport, counted};
 use raft_node_replica::{
-    Backend, Corruption, DiskEvent, Notice, RepairAction, WorkerResult, convert,
+    Backend, Corruption, DiskEvent, Notice, RepairAction, WorkerResult, type_conversions,
 };
 use tracing::{info, warn};
 
@@ -17,9 +17,9 @@ use super::{NodeComponents, NodeLoop};
 use crate::service::Service;
 
 /// Limit on the corrupt files that the status names.
-const STATUS_FILES_MAX: usize = 3;
+const CORRUPT_FILES_IN_STATUS_MAX: usize = 3;
 /// Limit on the corrupt files that a scrub report names.
-const SCRUB_REPORT_FILES_MAX: usize = 100;
+const CORRUPT_FILES_IN_REPORT_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct CorruptFiles {
@@ -46,7 +46,7 @@ struct UnrepairedFile {
 }
 
 impl CorruptFiles {
-    pub(super) fn after_start(corruptions: Vec<Corruption>) -> Self {
+    pub(super) fn found_at_startup(corruptions: Vec<Corruption>) -> Self {
         let mut files = Self::default();
         for corruption in corruptions {
             files.add(corruption);
@@ -134,10 +134,13 @@ impl CorruptFiles {
             ))
         };
 
-        let omitted = self.unrepaired.len().saturating_sub(STATUS_FILES_MAX);
+        let omitted = self
+            .unrepaired
+            .len()
+            .saturating_sub(CORRUPT_FILES_IN_STATUS_MAX);
         let more = (omitted > 0)
             .then(|| Problem::other(format!("also corrupt: {}", counted(omitted, "more file"))));
-        let shown = self.unrepaired.values().take(STATUS_FILES_MAX);
+        let shown = self.unrepaired.values().take(CORRUPT_FILES_IN_STATUS_MAX);
         shown.map(to_problem).chain(more)
     }
 
@@ -162,7 +165,7 @@ impl CorruptFiles {
         report.corrupt_count = self.scrub_findings.len() as u64;
         report.repaired_count = repaired.len() as u64;
         report.corrupt_files = all
-            .take(SCRUB_REPORT_FILES_MAX)
+            .take(CORRUPT_FILES_IN_REPORT_MAX)
             .map(|&file| file.clone())
             .collect();
         report
@@ -204,7 +207,8 @@ impl<S: Service> NodeLoop<S> {
                 finished: Ok(finished),
                 ..
             }) => {
-                let taken = RepairAction::ReplaceSnapshot(convert::snapshot_file(finished.id()));
+                let taken =
+                    RepairAction::ReplaceSnapshot(type_conversions::snapshot_file(finished.id()));
                 self.corrupt_files
                     .remove_repaired(|file| file.corruption.repair == Some(taken));
             }
@@ -218,7 +222,7 @@ impl<S: Service> NodeLoop<S> {
 
     fn add_log_corruption(&mut self, corruption: Corruption) {
         // Skip a file that is already repaired, which a slow scrub may still report.
-        if !is_replaced(&self.node, &corruption) {
+        if !is_corrupt_file_replaced(&self.node, &corruption) {
             self.corrupt_files.add(corruption);
         }
     }
@@ -236,7 +240,7 @@ impl<S: Service> NodeLoop<S> {
             if file.is_set_aside {
                 has_all_entries
             } else {
-                is_replaced(&self.node, &file.corruption)
+                is_corrupt_file_replaced(&self.node, &file.corruption)
             }
         });
     }
@@ -244,14 +248,20 @@ impl<S: Service> NodeLoop<S> {
 
 /// Whether a corrupt file is no longer in use. Always false for the superblock and the file
 /// `members`, whose replacements have the same names.
-fn is_replaced<S: Service>(components: &NodeComponents<S>, corruption: &Corruption) -> bool {
+fn is_corrupt_file_replaced<S: Service>(
+    components: &NodeComponents<S>,
+    corruption: &Corruption,
+) -> bool {
     match corruption.kind {
         FileKind::Segment => {
             let in_use = components.log_reader.segment_files();
             !in_use.iter().any(|path| path.ends_with(&corruption.name))
         }
         FileKind::Snapshot => {
-            let in_use = components.log_reader.snapshot().map(convert::snapshot_file);
+            let in_use = components
+                .log_reader
+                .snapshot()
+                .map(type_conversions::snapshot_file);
             in_use.map(RepairAction::ReplaceSnapshot) != corruption.repair
         }
         FileKind::Superblock | FileKind::Members => false,

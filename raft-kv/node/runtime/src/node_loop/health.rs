@@ -12,12 +12,12 @@ use crate::monitoring::SeenLeader;
 const RECENT_LEADERS_MAX: usize = 4;
 /// Commit indexes that arrive within this many ticks share one entry of
 /// [`HealthTracker::unapplied`].
-const SAMPLE_TICKS: u64 = 10;
+const APPLY_LAG_SAMPLE_TICKS: u64 = 10;
 /// Limit on the entries of [`HealthTracker::unapplied`]. The newest entry then covers all later
 /// indexes.
-const SAMPLES_MAX: usize = 32;
+const APPLY_LAG_SAMPLES_MAX: usize = 32;
 /// A node counts as making progress for this long after it has applied an entry.
-const PROGRESS_PAUSE_MAX: Duration = Duration::from_secs(1);
+const APPLY_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The history of recent leaders, and the apply lag. Times are in ticks since the loop's start.
 #[derive(Debug, Default)]
@@ -99,11 +99,11 @@ impl HealthTracker {
         }
 
         self.unapplied.retain(|(_, index)| *index > applied);
-        let is_full = self.unapplied.len() >= SAMPLES_MAX;
+        let is_full = self.unapplied.len() >= APPLY_LAG_SAMPLES_MAX;
         match self.unapplied.back_mut() {
             // Merge the commit index into the last sample, so that a busy node needs little memory.
             // Merging can only overestimate the lag.
-            Some((since, index)) if is_full || now - *since < SAMPLE_TICKS => {
+            Some((since, index)) if is_full || now - *since < APPLY_LAG_SAMPLE_TICKS => {
                 *index = self.committed;
             }
             Some((_, index)) if *index == self.committed => {}
@@ -124,7 +124,7 @@ impl HealthTracker {
     }
 
     /// How long the node has known the same leader, or has known none.
-    pub(super) fn same_leader_for(&self, now: u64) -> Duration {
+    pub(super) fn time_since_leader_change(&self, now: u64) -> Duration {
         ticks_to_duration(now.saturating_sub(self.leader_since))
     }
 
@@ -138,8 +138,8 @@ impl HealthTracker {
 
     /// Whether the node has recently applied an entry, which tells an overloaded node from a stuck
     /// one.
-    pub(super) fn makes_progress(&self, now: u64) -> bool {
-        ticks_to_duration(now.saturating_sub(self.applied_at)) <= PROGRESS_PAUSE_MAX
+    pub(super) fn has_applied_recently(&self, now: u64) -> bool {
+        ticks_to_duration(now.saturating_sub(self.applied_at)) <= APPLY_STALL_THRESHOLD
     }
 }
 
@@ -155,9 +155,9 @@ mod tests {
         for now in 0..1_000 {
             health.record_round(LEADER, Index(now + 30), Index(now), now);
             let lag = health.apply_lag(now);
-            assert!(lag <= ticks_to_duration(30 + SAMPLE_TICKS));
+            assert!(lag <= ticks_to_duration(30 + APPLY_LAG_SAMPLE_TICKS));
         }
-        assert!(health.unapplied.len() <= SAMPLES_MAX);
+        assert!(health.unapplied.len() <= APPLY_LAG_SAMPLES_MAX);
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
             health.record_round(LEADER, Index(now), Index(now / 2), now);
         }
         assert!(health.apply_lag(1_000) >= ticks_to_duration(500));
-        assert!(health.makes_progress(1_000));
+        assert!(health.has_applied_recently(1_000));
     }
 
     #[test]
@@ -177,8 +177,8 @@ mod tests {
             health.record_round(LEADER, Index(now + 1), Index(1), now);
         }
         assert_eq!(health.apply_lag(1_000), ticks_to_duration(999));
-        assert!(!health.makes_progress(1_000));
-        assert!(health.unapplied.len() <= SAMPLES_MAX);
+        assert!(!health.has_applied_recently(1_000));
+        assert!(health.unapplied.len() <= APPLY_LAG_SAMPLES_MAX);
         health.record_round(LEADER, Index(1_000), Index(1_000), 1_001);
         assert_eq!(health.apply_lag(1_001), Duration::ZERO);
     }

@@ -15,11 +15,11 @@ use crate::service::Service;
 
 /// An unverified process is reported after this number of election timeouts, and forgotten when it
 /// has been silent for twice as long.
-const UNVERIFIED_ELECTION_TIMEOUTS: u64 = 2;
+const UNVERIFIED_WARN_AFTER_TIMEOUTS: u64 = 2;
 
 /// How long after its start a node's readiness may wait for voters to connect: 35 seconds, because
 /// Kubernetes caches a name for 30.
-const READINESS_WAIT_TICKS: u64 = 3_500;
+const VOTER_CONNECT_WAIT_TICKS_MAX: u64 = 3_500;
 
 /// The verification state of the peers that have connected to this node.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl<S: Service> NodeLoop<S> {
     pub(super) fn poll_inbound_peers(&mut self) {
         let replica = &self.node.replica;
         let now = replica.ticks();
-        let timeout = UNVERIFIED_ELECTION_TIMEOUTS * u64::from(replica.election_timeout_ticks());
+        let timeout = UNVERIFIED_WARN_AFTER_TIMEOUTS * u64::from(replica.election_timeout_ticks());
 
         let unverified = &mut self.inbound_peers.unverified;
         unverified.retain(|node, process| {
@@ -95,12 +95,12 @@ impl<S: Service> NodeLoop<S> {
                 && let Some(expected) = self.node.peers.address(node)
             {
                 process.is_reported = true;
-                let problem = describe_unverified(node, &process.address, expected);
+                let problem = describe_unverified_process(node, &process.address, expected);
                 warn!("{}", self.node.advisor.advise(problem));
             }
         }
 
-        if now >= READINESS_WAIT_TICKS
+        if now >= VOTER_CONNECT_WAIT_TICKS_MAX
             || (replica.has_caught_up() && self.voter_yet_to_connect().is_none())
         {
             self.inbound_peers.has_finished_readiness_wait = true;
@@ -115,7 +115,11 @@ impl<S: Service> NodeLoop<S> {
             .filter(|(_, process)| process.is_reported)
             .filter_map(|(&node, process)| {
                 let expected = self.node.peers.address(node)?;
-                Some(describe_unverified(node, &process.address, expected))
+                Some(describe_unverified_process(
+                    node,
+                    &process.address,
+                    expected,
+                ))
             })
     }
 
@@ -136,7 +140,7 @@ impl<S: Service> NodeLoop<S> {
 }
 
 /// Describes a process at `address` that claims to be `node`, which this node dials at `expected`.
-fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
+fn describe_unverified_process(node: NodeId, address: &str, expected: &str) -> Problem {
     let description = format!(
         "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"
     );

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raft_node_replica::{Backend, DiskEvent, PeerEvent};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::clients::loop_requests::{LoopRequest, RequestQueue};
+use crate::clients::node_loop_requests::{LoopRequest, RequestQueue};
 use crate::cluster_retirement::RetirementNotice;
 use crate::lifecycle::StopStep;
 use crate::monitoring::{MonitorRequest, SendMonitorRequest};

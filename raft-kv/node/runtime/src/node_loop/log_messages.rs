@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 use super::problems::describe_slow_member;
 
 /// Limit on the size of [`RejectedVotes`], because non-members can send `RequestVote` too.
-const VOTE_REJECTIONS_MAX: usize = 256;
+const LOGGED_VOTE_REJECTIONS_MAX: usize = 256;
 
 /// The vote rejections that were logged since this node last learned of a leader.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl RejectedVotes {
             }) => self.0.clear(),
             Notice::Core(Event::VoteRejected { candidate, reason }) => {
                 let node = candidate.node;
-                if self.0.len() < VOTE_REJECTIONS_MAX && self.0.insert((node, *reason)) {
+                if self.0.len() < LOGGED_VOTE_REJECTIONS_MAX && self.0.insert((node, *reason)) {
                     info!("rejected the vote request of node {node}: {reason}");
                 }
             }

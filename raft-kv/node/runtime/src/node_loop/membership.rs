@@ -9,8 +9,8 @@ use raft_node_replica::unstarted_members::unstarted_addresses;
 use tokio::sync::oneshot;
 
 use super::NodeLoop;
-use crate::clients::loop_requests::ChangeOutcome;
 use crate::clients::membership_change::MemberCommand;
+use crate::clients::node_loop_requests::ChangeOutcome;
 use crate::peers::ContactedNode;
 use crate::service::Service;
 
@@ -87,13 +87,14 @@ impl<S: Service> NodeLoop<S> {
 
     /// On the leader: binds each unstarted member to the incarnation of the node that now responds
     /// at its address.
-    pub(super) fn bind_started_nodes(&mut self) {
+    pub(super) fn bind_unstarted_members(&mut self) {
         let mut problem = None;
-        for started in self.started_nodes() {
+        for started in self.newly_started_nodes() {
             let replica = &mut self.node.replica;
             replica.record_peer_release(started.member, started.boot, started.release);
             // Report only a rejection. All other errors are transient, and the next tick retries.
-            if let Err(NotApplied::Rejected(reason)) = replica.bind_member(started.member) {
+            if let Err(NotApplied::Rejected(reason)) = replica.bind_unstarted_member(started.member)
+            {
                 problem = Some(reason);
             }
         }
@@ -103,7 +104,7 @@ impl<S: Service> NodeLoop<S> {
 
     /// Returns the nodes that respond at the addresses of unstarted members, if this node leads.
     /// The handshake has checked their ids, and that they belong to no other cluster.
-    fn started_nodes(&mut self) -> Vec<ContactedNode> {
+    fn newly_started_nodes(&mut self) -> Vec<ContactedNode> {
         // Only the leader looks for unstarted members. A follower's log may be stale, and a member
         // that it lists as unstarted may already lead.
         let unstarted = match self.node.replica.raft() {
@@ -113,7 +114,7 @@ impl<S: Service> NodeLoop<S> {
 
         // Only log an error here: it needs invalid settings, which the start has ruled out.
         let peers = &mut self.node.peers;
-        if let Err(error) = peers.set_unstarted(unstarted.keys().copied().collect()) {
+        if let Err(error) = peers.set_unstarted_members(unstarted.keys().copied().collect()) {
             tracing::error!(%error, "cannot connect to peers");
         }
 

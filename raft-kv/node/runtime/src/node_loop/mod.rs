@@ -10,6 +10,7 @@
 mod actions;
 mod client_load;
 mod cluster_retirement;
+pub(crate) mod cluster_view_publisher;
 mod corruption;
 mod disk_watchdog;
 mod health;
@@ -25,7 +26,6 @@ mod status_report;
 mod task_failures;
 #[cfg(test)]
 mod tests;
-pub(crate) mod view_publisher;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -44,7 +44,7 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep_until};
 
-use crate::clients::loop_requests::{ChangeOutcome, LoopRequest, ReadWaiter, WriteWaiter};
+use crate::clients::node_loop_requests::{ChangeOutcome, LoopRequest, ReadWaiter, WriteWaiter};
 use crate::clients::response::response_header;
 use crate::clients::{Clients, ConnectionCloser};
 use crate::cluster_retirement::RetirementNotifiers;
@@ -58,6 +58,7 @@ use crate::threads::DiskThreads;
 use crate::threads::cpu_wait::CpuMonitor;
 use crate::threads::marker_file::MarkerFile;
 use client_load::ClientLoad;
+use cluster_view_publisher::ViewPublisher;
 use corruption::CorruptFiles;
 use disk_watchdog::DiskWatchdog;
 use health::HealthTracker;
@@ -69,12 +70,11 @@ use problems::Problems;
 use scrub_schedule::ScrubSchedule;
 use shutdown::LOG_CLOSE_TIMEOUT;
 use task_failures::TaskFailures;
-use view_publisher::ViewPublisher;
 
 /// Limit on the local events, and on the peer events, that one round of the loop processes.
-const ROUND_EVENTS_MAX: usize = 1024;
+const EVENTS_PER_ROUND_MAX: usize = 1024;
 /// A round of the loop takes no further batch once it has this many client requests.
-const ROUND_REQUESTS_MAX: usize = 4096;
+const REQUESTS_PER_ROUND_MAX: usize = 4096;
 /// The time budget for client requests in one round, so that clients cannot starve other events.
 const CLIENT_TIME_PER_ROUND: Duration = Duration::from_millis(5);
 
@@ -161,7 +161,7 @@ impl<S: Service> NodeLoop<S> {
         Self {
             problems: Problems::new(components.advisor),
             scrub_schedule: ScrubSchedule::new(scrub_interval),
-            corrupt_files: CorruptFiles::after_start(std::mem::take(
+            corrupt_files: CorruptFiles::found_at_startup(std::mem::take(
                 &mut components.corruption_at_start,
             )),
             node: components,
@@ -241,8 +241,8 @@ impl<S: Service> NodeLoop<S> {
             // Poll in this order, because acknowledgements and heartbeats must not wait behind
             // client requests.
             biased;
-            _ = inbox.local.recv_many(local_events, ROUND_EVENTS_MAX) => {}
-            _ = inbox.peers.recv_many(peer_events, ROUND_EVENTS_MAX) => {}
+            _ = inbox.local.recv_many(local_events, EVENTS_PER_ROUND_MAX) => {}
+            _ = inbox.peers.recv_many(peer_events, EVENTS_PER_ROUND_MAX) => {}
             Some(first) = inbox.requests.recv(), if takes_requests => *first_request = Some(first),
             // No event has arrived: continue the work that the last round left unfinished.
             () = yield_now(), if is_busy => {}
@@ -250,12 +250,12 @@ impl<S: Service> NodeLoop<S> {
         }
 
         // Add all queued events to this round, so that they share one disk write.
-        while local_events.len() < ROUND_EVENTS_MAX
+        while local_events.len() < EVENTS_PER_ROUND_MAX
             && let Ok(event) = inbox.local.try_recv()
         {
             local_events.push(event);
         }
-        while peer_events.len() < ROUND_EVENTS_MAX
+        while peer_events.len() < EVENTS_PER_ROUND_MAX
             && let Ok(event) = inbox.peers.try_recv()
         {
             peer_events.push(event);
@@ -290,13 +290,13 @@ impl<S: Service> NodeLoop<S> {
         // Advance the clock last, so that a queued heartbeat counts before an election timeout
         // does.
         let now = self.started.elapsed();
-        self.node.liveness.record_round(self.started + now);
+        self.node.liveness.record_loop_round(self.started + now);
         let elapsed = self.node.replica.advance(now);
         if elapsed > 0 {
             self.check_for_successor()?;
             self.node
                 .retirement_notifiers
-                .skip_connected(&self.node.peers);
+                .skip_connected_members(&self.node.peers);
             self.on_tick(elapsed);
         }
         Ok(())
@@ -389,7 +389,7 @@ impl<S: Service> NodeLoop<S> {
             return Some(first);
         }
         let takes_more = round.accepts_requests
-            && count < ROUND_REQUESTS_MAX
+            && count < REQUESTS_PER_ROUND_MAX
             && Instant::now() < round.client_deadline;
         if !takes_more {
             return None;
@@ -457,7 +457,9 @@ impl<S: Service> NodeLoop<S> {
         self.report_defragmentation();
         let readability = self.node.replica.readability();
         let is_removed = readability == ReadAvailability::Removed;
-        self.node.removal_marker.set(is_removed, &self.node.files);
+        self.node
+            .removal_marker
+            .set_flag(is_removed, &self.node.files);
 
         let (service, mut context) = self.service_with_context();
         let outcome = service.poll(&mut context);

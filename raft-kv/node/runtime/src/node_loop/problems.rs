@@ -24,10 +24,10 @@ const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// A restarted node logs its survey of the other voters if it takes this long. A survey usually
 /// takes a few milliseconds.
-const SLOW_SURVEY_TICKS: u64 = 100;
+const VOTER_SURVEY_LOG_AFTER_TICKS: u64 = 100;
 
 /// How long the status shows a member's contradicting data after it was last observed.
-const CONTRADICTION_EXPIRY_TICKS: u64 = 1_000;
+const DATA_CONTRADICTION_TTL_TICKS: u64 = 1_000;
 
 /// The node's current problems, with the state that keeps each from being logged twice.
 #[derive(Debug, Default)]
@@ -146,7 +146,7 @@ impl Problems {
     }
 
     /// Records why clients cannot connect to this node, if they cannot.
-    pub(super) fn record_unusable(&mut self, reason: Option<Problem>) {
+    pub(super) fn record_unusable_for_clients(&mut self, reason: Option<Problem>) {
         match (
             std::mem::replace(&mut self.is_unusable, reason.is_some()),
             reason,
@@ -182,9 +182,9 @@ impl Problems {
     }
 
     /// Logs once which voters a restarted node waits for, if its survey is slow.
-    pub(super) fn record_survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
+    pub(super) fn record_voter_survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
         if let Some(wait) = wait
-            && now_ticks >= SLOW_SURVEY_TICKS
+            && now_ticks >= VOTER_SURVEY_LOG_AFTER_TICKS
             && !self.has_logged_survey
         {
             self.has_logged_survey = true;
@@ -193,7 +193,7 @@ impl Problems {
     }
 
     /// Records whether no member can reach this node, and logs the problem when it begins.
-    pub(super) fn record_unreachable(&mut self, reason: Option<Problem>) {
+    pub(super) fn record_unreachable_by_peers(&mut self, reason: Option<Problem>) {
         let before = std::mem::replace(&mut self.is_unreachable, reason.is_some());
         if let (false, Some(reason)) = (before, reason) {
             self.warn(reason);
@@ -201,7 +201,7 @@ impl Problems {
     }
 
     /// Records whether a majority of the voters has lost its data.
-    pub(super) fn record_quorum_wiped(&mut self, reason: Option<Problem>) {
+    pub(super) fn record_majority_data_loss(&mut self, reason: Option<Problem>) {
         let before = std::mem::replace(&mut self.is_quorum_wiped, reason.is_some());
         if let (false, Some(reason)) = (before, reason) {
             self.warn(reason);
@@ -293,7 +293,7 @@ impl Problems {
 
     /// Records that a member's data contradicts this node's. Repeated reports in quick succession
     /// are logged only once.
-    pub(super) fn record_contradiction(
+    pub(super) fn record_data_contradiction(
         &mut self,
         member: MemberId,
         description: String,
@@ -301,7 +301,7 @@ impl Problems {
     ) {
         // Remove expired entries, because a peer can reconnect with ever new incarnations.
         self.contradictions
-            .retain(|_, (_, seen)| now_ticks - *seen < CONTRADICTION_EXPIRY_TICKS);
+            .retain(|_, (_, seen)| now_ticks - *seen < DATA_CONTRADICTION_TTL_TICKS);
         if !self.contradictions.contains_key(&member) {
             warn!("{description}");
         }
@@ -309,10 +309,13 @@ impl Problems {
     }
 
     /// Describes the recent contradictions between members' data and this node's.
-    pub(super) fn recent_contradictions(&self, now_ticks: u64) -> impl Iterator<Item = &String> {
+    pub(super) fn recent_data_contradictions(
+        &self,
+        now_ticks: u64,
+    ) -> impl Iterator<Item = &String> {
         self.contradictions
             .values()
-            .filter(move |(_, seen)| now_ticks - seen < CONTRADICTION_EXPIRY_TICKS)
+            .filter(move |(_, seen)| now_ticks - seen < DATA_CONTRADICTION_TTL_TICKS)
             .map(|(description, _)| description)
     }
 

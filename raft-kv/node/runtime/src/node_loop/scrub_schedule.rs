@@ -27,7 +27,7 @@ const PAUSE_AFTER_CORRUPTION_TICKS: u64 = 30_000;
 const OPERATOR_SCRUB_PAUSE_TICKS: u64 = 100;
 /// How long the node may take to create the file `members`, before its absence counts as
 /// corruption.
-const MEMBERS_FILE_GRACE_TICKS: u64 = 500;
+const MEMBERS_FILE_WRITE_TICKS_MAX: u64 = 500;
 
 /// Decides when the next scrub starts. All times are in ticks since the node's start.
 #[derive(Debug)]
@@ -69,12 +69,12 @@ impl ScrubSchedule {
     }
 
     /// Records that the node has begun to write the file `members`.
-    pub(super) fn expect_members_file(&mut self, now: u64) {
+    pub(super) fn on_members_file_write_started(&mut self, now: u64) {
         self.members_file_expected_from
-            .get_or_insert(now + MEMBERS_FILE_GRACE_TICKS);
+            .get_or_insert(now + MEMBERS_FILE_WRITE_TICKS_MAX);
     }
 
-    fn is_operator_waiting(&self) -> bool {
+    fn is_operator_scrub_pending(&self) -> bool {
         self.operator_report
             .as_ref()
             .is_some_and(|report| !report.has_read_all)
@@ -93,7 +93,7 @@ impl ScrubSchedule {
             Some(ScrubTrigger::Operator) => return None,
             // An operator's scrub preempts a periodic one, which is slow and may already have
             // passed most files.
-            _ if self.is_operator_waiting() && has_paused(OPERATOR_SCRUB_PAUSE_TICKS) => {
+            _ if self.is_operator_scrub_pending() && has_paused(OPERATOR_SCRUB_PAUSE_TICKS) => {
                 ScrubTrigger::Operator
             }
             None if now >= self.next_periodic_at || is_disk_suspect => ScrubTrigger::Periodic,
@@ -189,7 +189,7 @@ impl<S: Service> NodeLoop<S> {
     /// Reports on the last scrub that an operator has requested. If `start` is true, first requests
     /// a new scrub, unless one is in progress.
     pub(super) fn scrub_for_operator(&mut self, start: bool) -> Option<ScrubReport> {
-        if start && !self.scrub_schedule.is_operator_waiting() {
+        if start && !self.scrub_schedule.is_operator_scrub_pending() {
             self.scrub_schedule.operator_report = Some(ScrubReport::default());
             self.corrupt_files.begin_scrub_report();
         }

@@ -4,23 +4,25 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Reply, days_until};
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
-use raft_node_replica::{Backend, Defragmentation, ReadRequest, SessionBackend, convert, standbys};
+use raft_node_replica::{
+    Backend, Defragmentation, ReadRequest, SessionBackend, standbys, type_conversions,
+};
 
 use super::NodeLoop;
 use super::problems::describe_slow_member;
 use super::task_failures::BackgroundTask;
-use crate::clients::loop_requests::{ReadWaiter, StatusRequest, WriteWaiter};
+use crate::clients::node_loop_requests::{ReadWaiter, StatusRequest, WriteWaiter};
 use crate::monitoring::status::{StatusInputs, status_of_node};
 use crate::monitoring::{LogTail, MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
-use crate::port::handshake::is_duplicate_process;
+use crate::port::handshake::is_duplicate_process_refusal;
 use crate::service::{ProtocolOf, Service, StatusViewer};
 
 /// A node warns that it is unreachable after this many election timeouts without a message,
 /// although it is connected to a member.
-const UNREACHABLE_ELECTION_TIMEOUTS: u64 = 3;
+const UNREACHABLE_AFTER_TIMEOUTS: u64 = 3;
 
 /// The number of newest entries whose terms `/status.json` shows.
-const RECENT_ENTRIES: u64 = 32;
+const RECENT_ENTRIES_IN_STATUS: u64 = 32;
 
 impl<S: Service> NodeLoop<S> {
     /// Runs the periodic monitoring and maintenance, after the clock has advanced by `elapsed`
@@ -51,11 +53,11 @@ impl<S: Service> NodeLoop<S> {
         self.problems
             .record_formation_wait(waits_for, obstacle, ticks);
         self.problems
-            .record_survey_wait(self.survey_wait_problem(), ticks);
+            .record_voter_survey_wait(self.voter_survey_wait_problem(), ticks);
         let unreachable = self.unreachable_problem();
-        self.problems.record_unreachable(unreachable);
+        self.problems.record_unreachable_by_peers(unreachable);
         self.problems
-            .record_quorum_wiped(self.quorum_wiped_problem());
+            .record_majority_data_loss(self.majority_data_loss_problem());
         let replica = &self.node.replica;
         self.problems
             .record_lost_entries(replica.raft(), replica.missing_repair_data(), ticks);
@@ -72,11 +74,11 @@ impl<S: Service> NodeLoop<S> {
         self.node.replica.set_cpu_wait(wait);
 
         self.poll_inbound_peers();
-        for node in self.node.peers.connected_without_cluster() {
+        for node in self.node.peers.new_peers_without_cluster() {
             let replica = &mut self.node.replica;
             replica.on_node_without_cluster(node.member, node.boot, node.release);
         }
-        self.bind_started_nodes();
+        self.bind_unstarted_members();
     }
 
     /// Formats a problem together with the application's hint on how to fix it.
@@ -122,9 +124,11 @@ impl<S: Service> NodeLoop<S> {
                 .record_sync_time(self.client_load.mean_sync_time());
 
             self.node.port.security.check_certificate();
-            let unusable = self.node.port.security.unusable_reason();
-            self.node.replica.set_unusable(unusable.is_some());
-            self.problems.record_unusable(unusable);
+            let unusable = self.node.port.security.client_access_problem();
+            self.node
+                .replica
+                .set_client_port_unusable(unusable.is_some());
+            self.problems.record_unusable_for_clients(unusable);
             self.problems
                 .record_tls_mismatch(self.node.peers.has_tls_mismatch());
         }
@@ -229,7 +233,7 @@ impl<S: Service> NodeLoop<S> {
         // Report the overridden addresses, because clients dial them. If this node runs on a copied
         // data directory, the membership has the addresses of the original cluster.
         for member in &mut node.members {
-            if let Some(address) = self.node.peers.moved_nodes().get(&NodeId(member.id)) {
+            if let Some(address) = self.node.peers.address_overrides().get(&NodeId(member.id)) {
                 member.address.clone_from(address);
             }
         }
@@ -266,10 +270,10 @@ impl<S: Service> NodeLoop<S> {
                 .cluster_wait_reason()
                 .map(|problem| self.format_with_advice(problem)),
             recent_leaders: self.health.recent_leaders(replica.ticks()),
-            same_leader_for: self.health.same_leader_for(replica.ticks()),
+            same_leader_for: self.health.time_since_leader_change(replica.ticks()),
             apply_lag: replica.has_caught_up().then_some(apply_lag),
             is_applying: replica.backend().status().is_applying
-                || self.health.makes_progress(replica.ticks()),
+                || self.health.has_applied_recently(replica.ticks()),
             is_apply_blocked: replica.backend().status().is_blocked,
             is_outvoted: replica
                 .divergence()
@@ -306,7 +310,7 @@ impl<S: Service> NodeLoop<S> {
             leader_changes: self.loop_metrics.leader_changes,
             proposals_failed: self.loop_metrics.proposals_failed,
             voter_replacements: self.loop_metrics.voter_replacements,
-            ready_standbys: replica.ready_standbys(),
+            ready_standbys: replica.ready_standby_count(),
             proposals_pending: status.as_ref().map_or(0, |status| status.open_proposals),
             log: self.node.log_reader.counters(),
             peers: peers.collect(),
@@ -316,12 +320,12 @@ impl<S: Service> NodeLoop<S> {
                 .flat_map(Raft::slow_members)
                 .collect(),
             cpu_wait_percent: self.node.cpu_monitor.cpu_wait().time_percent,
-            connections: self.node.port.connections.open_by_role(),
+            connections: self.node.port.connections.open_connections_by_role(),
             plaintext_connections: self.node.port.connections.plaintext(),
             certificate_expiry: self.node.port.security.certificate_expiry(),
             renewal_deadline: self.node.port.security.renewal_deadline(),
-            has_certificate_reload_failed: self.node.port.security.has_unused_certificates(),
-            is_unusable_for_clients: self.node.port.security.unusable_reason().is_some(),
+            has_certificate_reload_failed: self.node.port.security.has_certificate_reload_failed(),
+            is_unusable_for_clients: self.node.port.security.client_access_problem().is_some(),
             has_found_corruption: self.corrupt_files.found_count() > 0,
             repairs: self.corrupt_files.repairs(),
             corrupt_files: self.corrupt_files.unrepaired_count(),
@@ -331,7 +335,7 @@ impl<S: Service> NodeLoop<S> {
                 .divergence()
                 .map_or(0, |divergence| divergence.members.len().max(1)),
             compared_index: replica.last_compared_index().0,
-            is_state_comparable: replica.is_comparable(),
+            is_state_comparable: replica.is_state_comparable(),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             sessions: replica.backend().session_count(),
             traffic: self.node.clients.traffic.metrics(),
@@ -341,7 +345,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Returns a problem if so many voters have lost their data that no leader can ever be elected.
-    fn quorum_wiped_problem(&self) -> Option<Problem> {
+    fn majority_data_loss_problem(&self) -> Option<Problem> {
         let replica = &self.node.replica;
         let voters = replica.raft()?.membership().voters();
         let wiped = replica
@@ -397,16 +401,16 @@ impl<S: Service> NodeLoop<S> {
             )));
         }
         problems.extend(self.unverified_process_problems());
-        problems.extend(self.quorum_wiped_problem());
+        problems.extend(self.majority_data_loss_problem());
         problems.extend(self.replication_stall_problem());
-        problems.extend(self.survey_wait_problem());
+        problems.extend(self.voter_survey_wait_problem());
         problems.extend(
             self.bootstrap_obstacle()
                 .or_else(|| self.unreachable_problem()),
         );
         problems.extend(self.slow_member_problems());
 
-        let contradictions = self.problems.recent_contradictions(replica.ticks());
+        let contradictions = self.problems.recent_data_contradictions(replica.ticks());
         problems.extend(contradictions.map(Problem::other));
 
         for wiped in replica.wiped_members() {
@@ -439,7 +443,7 @@ impl<S: Service> NodeLoop<S> {
 
     /// Returns a problem that names the voters for whose survey responses this restarted node
     /// waits.
-    fn survey_wait_problem(&self) -> Option<Problem> {
+    fn voter_survey_wait_problem(&self) -> Option<Problem> {
         let awaited = self.node.replica.raft()?.awaited_voters();
         if awaited.is_empty() {
             return None;
@@ -482,7 +486,7 @@ impl<S: Service> NodeLoop<S> {
         let peer = self
             .node
             .peers
-            .refusing_peers(is_duplicate_process)
+            .refusing_peers(is_duplicate_process_refusal)
             .next()?;
         let me = self.node.replica.identity().member.node;
         Some(ProblemKind::DuplicateProcess.with_text(format!(
@@ -513,7 +517,7 @@ impl<S: Service> NodeLoop<S> {
     /// node may have been started at another address than the one in the membership.
     fn unreachable_problem(&self) -> Option<Problem> {
         let timeout =
-            UNREACHABLE_ELECTION_TIMEOUTS * u64::from(self.node.replica.election_timeout_ticks());
+            UNREACHABLE_AFTER_TIMEOUTS * u64::from(self.node.replica.election_timeout_ticks());
         if self.silent_ticks < timeout {
             return None;
         }
@@ -527,7 +531,7 @@ impl<S: Service> NodeLoop<S> {
             .membership()
             .members()
             .find(|(member, _)| *member == me)?;
-        let address = convert::member_address(context)?;
+        let address = type_conversions::member_address(context)?;
 
         Some(ProblemKind::UnreachableAtAddress { node: me.node.0 }.with_text(format!(
             "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if this node runs on a copy of a data directory, stop it"
@@ -540,7 +544,7 @@ fn recent_terms(raft: &Raft) -> Vec<(u64, u64)> {
     let last = raft.last().index.0;
     let mut recent: Vec<(u64, u64)> = Vec::new();
 
-    for index in last.saturating_sub(RECENT_ENTRIES - 1).max(1)..=last {
+    for index in last.saturating_sub(RECENT_ENTRIES_IN_STATUS - 1).max(1)..=last {
         // A compacted entry has no known term.
         let Some(Term(term)) = raft.term_at(Index(index)) else {
             continue;

@@ -70,14 +70,14 @@ pub(super) struct TaskFailures {
 impl TaskFailures {
     /// Records a task's failure, which expires unless it happens again.
     pub(super) fn add(&mut self, task: BackgroundTask, reason: String, now: u64) {
-        self.add_until(
+        self.add_with_expiry(
             task,
             reason,
             FailureExpiry::AtTick(now + FAILURE_EXPIRY_TICKS),
         );
     }
 
-    fn add_until(&mut self, task: BackgroundTask, reason: String, expiry: FailureExpiry) {
+    fn add_with_expiry(&mut self, task: BackgroundTask, reason: String, expiry: FailureExpiry) {
         *self.counts.entry(task).or_default() += 1;
         // Keep the first reason, because later ones are often only its consequences.
         self.active
@@ -103,7 +103,7 @@ impl TaskFailures {
                 Ok(_) => self.record_success(BackgroundTask::TakeSnapshot),
                 Err(error) => {
                     let reason = format!("cannot take a snapshot, so the log grows: {error}");
-                    self.add_until(
+                    self.add_with_expiry(
                         BackgroundTask::TakeSnapshot,
                         reason,
                         FailureExpiry::SnapshotAfter(last.index),
@@ -131,13 +131,15 @@ impl TaskFailures {
         match written {
             BlockWriteResult::Blocks(_) | BlockWriteResult::Complete { .. } => {}
             BlockWriteResult::Durable(..) => self.record_success(BackgroundTask::ReceiveSnapshot),
-            BlockWriteResult::Failed { reason, .. } => self.add_snapshot_not_stored(reason, last),
+            BlockWriteResult::Failed { reason, .. } => {
+                self.add_snapshot_store_failure(reason, last);
+            }
         }
     }
 
-    fn add_snapshot_not_stored(&mut self, reason: &str, last: Index) {
+    fn add_snapshot_store_failure(&mut self, reason: &str, last: Index) {
         let reason = format!("cannot store a snapshot, so this node stays behind: {reason}");
-        self.add_until(
+        self.add_with_expiry(
             BackgroundTask::ReceiveSnapshot,
             reason,
             FailureExpiry::Committed(last),
@@ -152,7 +154,7 @@ impl TaskFailures {
                 self.add(BackgroundTask::TransferSnapshot, reason, now);
             }
             Notice::SnapshotNotStored { last, reason } => {
-                self.add_snapshot_not_stored(reason, last.index);
+                self.add_snapshot_store_failure(reason, last.index);
             }
             Notice::StateSaved => self.record_success(BackgroundTask::SaveBackend),
             Notice::StateNotSaved { reason } => {

@@ -15,7 +15,7 @@ use raft_node_replica::{Freshness, NotApplied, ReadRequest};
 use super::*;
 use crate::any_service::AnyService;
 use crate::clients::admission::{Admission, Admitted};
-use crate::clients::loop_requests::{BackupState, ReadCallback};
+use crate::clients::node_loop_requests::{BackupState, ReadCallback};
 use crate::config::NodeConfig;
 use crate::launch::{RunningNode, launch};
 use crate::lifecycle::StopStep;
@@ -142,7 +142,7 @@ async fn yields_to_local_events(requests: impl IntoIterator<Item = Request>) -> 
 #[tokio::test]
 async fn loop_round_takes_a_limited_number_of_requests() {
     let no_op = |_| -> ReadCallback<AnyService> { Box::new(|_| {}) };
-    let many = read_batch((0..ROUND_REQUESTS_MAX).map(no_op).collect());
+    let many = read_batch((0..REQUESTS_PER_ROUND_MAX).map(no_op).collect());
     assert!(yields_to_local_events([many]).await);
 }
 

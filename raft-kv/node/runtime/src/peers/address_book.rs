@@ -72,7 +72,7 @@ impl AddressBook {
     }
 
     /// The entries of `cluster` that replace addresses of the `current` membership.
-    pub(crate) fn replacements(&self, current: &NodeAddresses) -> NodeAddresses {
+    pub(crate) fn address_overrides(&self, current: &NodeAddresses) -> NodeAddresses {
         let mut replacements = NodeAddresses::new();
         for (node, replaced) in &self.saved.borrow().replaced {
             if current.get(node) == Some(replaced)
@@ -87,8 +87,12 @@ impl AddressBook {
     /// Records the addresses that the membership has adopted, and ends their replacements.
     /// `committed` may be an old membership that the node replays, so it counts only where
     /// `current` agrees.
-    pub(crate) fn on_committed(&self, committed: &NodeAddresses, current: &NodeAddresses) {
-        self.update_saved(|saved| {
+    pub(crate) fn on_membership_committed(
+        &self,
+        committed: &NodeAddresses,
+        current: &NodeAddresses,
+    ) {
+        self.update_saved_addresses(|saved| {
             saved.replaced.retain(|node, replaced| {
                 current.get(node) == Some(replaced) || current.get(node) != committed.get(node)
             });
@@ -105,22 +109,27 @@ impl AddressBook {
     }
 
     /// Returns the IP address that a host name last resolved to, possibly before this start.
-    pub(super) fn resolved(&self, address: &str) -> Option<SocketAddr> {
+    pub(super) fn last_resolved_address(&self, address: &str) -> Option<SocketAddr> {
         self.saved.borrow().resolved.get(address).copied()
     }
 
     /// Records the IP addresses of the members' host names. `None` keeps a name's previous address.
-    pub(super) fn set_resolved<'a>(
+    pub(super) fn set_resolved_addresses<'a>(
         &self,
         names: impl Iterator<Item = (&'a str, Option<SocketAddr>)>,
     ) {
         let resolved = names
-            .filter_map(|(name, socket)| Some((name.to_owned(), socket.or(self.resolved(name))?)))
+            .filter_map(|(name, socket)| {
+                Some((
+                    name.to_owned(),
+                    socket.or(self.last_resolved_address(name))?,
+                ))
+            })
             .collect();
-        self.update_saved(|saved| saved.resolved = resolved);
+        self.update_saved_addresses(|saved| saved.resolved = resolved);
     }
 
-    fn update_saved(&self, change: impl FnOnce(&mut SavedAddresses)) {
+    fn update_saved_addresses(&self, change: impl FnOnce(&mut SavedAddresses)) {
         self.saved.send_if_modified(|saved| {
             let before = saved.clone();
             change(saved);
@@ -142,7 +151,7 @@ impl AddressBook {
             loop {
                 let saved = changes.borrow_and_update().clone();
                 if on_disk.as_ref() != Some(&saved) {
-                    match write_saved(saved.clone(), files.clone(), dir.clone()).await {
+                    match write_saved_addresses(saved.clone(), files.clone(), dir.clone()).await {
                         Ok(()) => on_disk = Some(saved),
                         Err(_) if has_warned => {}
                         Err(error) => {
@@ -162,14 +171,18 @@ impl AddressBook {
 }
 
 /// Reads the addresses that the previous start saved. An unreadable file counts as missing.
-pub(crate) fn read_saved(dir: &Path) -> Option<SavedAddresses> {
+pub(crate) fn read_saved_addresses(dir: &Path) -> Option<SavedAddresses> {
     SavedAddresses::read(dir).unwrap_or_else(|error| {
         warn!(%error, "cannot read {}; replacing it", SavedAddresses::path(dir).display());
         None
     })
 }
 
-async fn write_saved(saved: SavedAddresses, files: WatchedFiles, dir: PathBuf) -> io::Result<()> {
+async fn write_saved_addresses(
+    saved: SavedAddresses,
+    files: WatchedFiles,
+    dir: PathBuf,
+) -> io::Result<()> {
     spawn_blocking(move || saved.write(&files, &dir)).await?
 }
 
@@ -200,7 +213,7 @@ mod tests {
             for previous in [None, Some(start(listed, listed, None))] {
                 assert!(
                     start(listed, "c", previous)
-                        .replacements(&member_2_at("c"))
+                        .address_overrides(&member_2_at("c"))
                         .is_empty()
                 );
             }
@@ -210,11 +223,11 @@ mod tests {
     #[test]
     fn address_configured_between_two_member_updates_does_not_override_membership() {
         let book = start("a", "a", None);
-        book.on_committed(&member_2_at("b"), &member_2_at("b"));
-        book.on_committed(&member_2_at("c"), &member_2_at("c"));
+        book.on_membership_committed(&member_2_at("b"), &member_2_at("b"));
+        book.on_membership_committed(&member_2_at("c"), &member_2_at("c"));
         assert!(
             start("b", "c", Some(book))
-                .replacements(&member_2_at("c"))
+                .address_overrides(&member_2_at("c"))
                 .is_empty()
         );
     }
@@ -222,7 +235,7 @@ mod tests {
     #[test]
     fn cluster_setting_overrides_initial_address_without_saved_addresses() {
         assert_eq!(
-            start("b", "a", None).replacements(&member_2_at("a")),
+            start("b", "a", None).address_overrides(&member_2_at("a")),
             member_2_at("b")
         );
     }
@@ -231,23 +244,26 @@ mod tests {
     fn address_override_survives_restart_and_membership_replay() {
         let changed = start("a", "b", Some(start("b", "b", None)));
         let restarted = start("a", "b", Some(changed));
-        restarted.on_committed(&member_2_at("a"), &member_2_at("b"));
-        restarted.on_committed(&member_2_at("b"), &member_2_at("b"));
-        assert_eq!(restarted.replacements(&member_2_at("b")), member_2_at("a"));
+        restarted.on_membership_committed(&member_2_at("a"), &member_2_at("b"));
+        restarted.on_membership_committed(&member_2_at("b"), &member_2_at("b"));
+        assert_eq!(
+            restarted.address_overrides(&member_2_at("b")),
+            member_2_at("a")
+        );
     }
 
     #[test]
     fn committed_member_update_ends_address_override_permanently() {
         let book = start("b", "a", None);
-        assert!(book.replacements(&member_2_at("c")).is_empty());
+        assert!(book.address_overrides(&member_2_at("c")).is_empty());
 
-        book.on_committed(&member_2_at("a"), &member_2_at("c"));
-        assert_eq!(book.replacements(&member_2_at("a")), member_2_at("b"));
+        book.on_membership_committed(&member_2_at("a"), &member_2_at("c"));
+        assert_eq!(book.address_overrides(&member_2_at("a")), member_2_at("b"));
 
-        book.on_committed(&member_2_at("c"), &member_2_at("c"));
+        book.on_membership_committed(&member_2_at("c"), &member_2_at("c"));
         assert!(
             start("b", "a", Some(book))
-                .replacements(&member_2_at("a"))
+                .address_overrides(&member_2_at("a"))
                 .is_empty()
         );
     }

@@ -52,7 +52,7 @@ impl Routes {
     }
 
     /// The address that replaces the address of a member in all connections, if there is one.
-    pub(super) fn override_of(&self, node: NodeId) -> Option<&str> {
+    pub(super) fn dial_override_of(&self, node: NodeId) -> Option<&str> {
         self.overrides.get(&node.0).map(String::as_str)
     }
 
@@ -78,7 +78,7 @@ impl Routes {
             return Some(address);
         }
         match self.members().get(address)? {
-            Destination::Peer(node, _) => self.override_of(*node).map(str::to_owned),
+            Destination::Peer(node, _) => self.dial_override_of(*node).map(str::to_owned),
             Destination::ThisNode => None,
         }
     }

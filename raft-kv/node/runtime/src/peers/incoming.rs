@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Refusal};
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::{PeerEvent, PeerMessage, convert};
+use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::warn;
 
@@ -89,7 +89,7 @@ impl IncomingConnection<'_> {
     /// Delivers the messages of a verified process, and then the end of its connection.
     async fn deliver_messages(&mut self) -> Option<()> {
         let identity = self.link.hello.identity;
-        let from = convert::member_from_net(&identity);
+        let from = type_conversions::member_from_handshake(&identity);
         loop {
             let frames = match self.receive().await {
                 Ok(frames) => frames,
@@ -146,7 +146,7 @@ async fn reserve_capacity(capacity: &Arc<Semaphore>, bytes: usize) -> Option<Own
 
 /// The event for a new connection, with the address that the peer reports for itself.
 fn connected_event(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent {
-    let address = convert::node_info(hello).address;
+    let address = type_conversions::node_info(hello).address;
     let address = if remote == raft_net_tcp::Tunnel::NO_ADDRESS {
         check_address(&address, false).is_ok().then_some(address)
     } else {
@@ -154,7 +154,7 @@ fn connected_event(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent
     };
 
     PeerEvent::Connected {
-        from: convert::member_from_net(&hello.identity),
+        from: type_conversions::member_from_handshake(&hello.identity),
         address,
     }
 }
@@ -188,7 +188,7 @@ pub fn disconnected_event(
             | CloseReason::Io(ErrorKind::ConnectionReset)
     );
     has_process_ended.then(|| PeerEvent::Disconnected {
-        from: convert::member_from_net(identity),
+        from: type_conversions::member_from_handshake(identity),
     })
 }
 
@@ -200,7 +200,7 @@ pub fn decode_frame(
     identity: &raft_net_tcp::ProcessIdentity,
     frame: Frame,
 ) -> Result<PeerMessage, DecodeError> {
-    let from = convert::member_from_net(identity);
+    let from = type_conversions::member_from_handshake(identity);
     let message = PeerMessage::decode(frame.kind, frame.body)?;
 
     // Check the sender, or a node could vote in the name of another node. All other messages take

@@ -19,7 +19,7 @@ use raft_net_tcp::{
 use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
-use raft_node_replica::{PeerEvent, PeerMessage, convert};
+use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tracing::trace;
@@ -28,11 +28,11 @@ use self::address_book::AddressBook;
 use self::forwarding_routes::{Destination, Routes};
 use self::process_verification::NodeProcess;
 use crate::node_loop::inbox::QueuedPeerEvent;
-use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
+use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_non_member_refusal};
 
 /// How many failures of the bulk connection are tolerated before the status reports a problem. A
 /// few may remain from an outage that the main connection has just recovered from.
-const BULK_FAILURES_MAX: u64 = 3;
+const BULK_CONNECTION_FAILURES_MAX: u64 = 3;
 
 /// The settings, transport and handshake policy with which a node opens connections to other nodes.
 #[derive(Clone)]
@@ -75,10 +75,10 @@ impl ContactedNode {
     /// Reads a node's identity and release from its handshake.
     pub(crate) fn from_hello(hello: &raft_net_tcp::Hello) -> Self {
         Self {
-            member: convert::member_from_net(&hello.identity),
+            member: type_conversions::member_from_handshake(&hello.identity),
             boot: Boot(hello.identity.boot),
             process: NodeProcess::from_hello(hello),
-            release: convert::node_info(hello).release,
+            release: type_conversions::node_info(hello).release,
             has_cluster: hello.identity.has_cluster(),
         }
     }
@@ -102,7 +102,7 @@ pub(crate) struct Peers {
     /// The traffic totals of the connections that this node has closed.
     closed_traffic: BTreeMap<NodeId, SentTraffic>,
     /// The last connection to each peer that
-    /// [`connected_without_cluster`](Self::connected_without_cluster) has examined.
+    /// [`new_peers_without_cluster`](Self::new_peers_without_cluster) has examined.
     seen_connections: BTreeMap<NodeId, Arc<PeerInfo>>,
     /// The node loop's queue, to which connection failures are reported.
     events: mpsc::Sender<QueuedPeerEvent>,
@@ -160,7 +160,7 @@ impl Peers {
             .verified_peers()
             .retain(|node| nodes.contains_key(node));
         self.addresses = nodes.clone();
-        self.replaced_addresses = self.address_book.replacements(nodes);
+        self.replaced_addresses = self.address_book.address_overrides(nodes);
 
         for &node in nodes.keys().filter(|node| **node != self.me) {
             let address = self.address(node).expect("each node has an address");
@@ -186,7 +186,7 @@ impl Peers {
 
     /// Sets the members that are unstarted. Reconnects to each newly unstarted member, because the
     /// existing connection may lead to a removed node with the same id.
-    pub(crate) fn set_unstarted(
+    pub(crate) fn set_unstarted_members(
         &mut self,
         nodes: BTreeSet<NodeId>,
     ) -> Result<(), raft_net_tcp::NetworkConfigError> {
@@ -210,11 +210,11 @@ impl Peers {
             .replaced_addresses
             .get(&node)
             .or(self.addresses.get(&node))?;
-        Some(self.dialer.routes.override_of(node).unwrap_or(address))
+        Some(self.dialer.routes.dial_override_of(node).unwrap_or(address))
     }
 
     /// The addresses in the setting `cluster` that replace those in the membership.
-    pub(crate) fn moved_nodes(&self) -> &NodeAddresses {
+    pub(crate) fn address_overrides(&self) -> &NodeAddresses {
         &self.replaced_addresses
     }
 
@@ -237,7 +237,7 @@ impl Peers {
                     .map(|to| to.remote),
             ))
         });
-        self.address_book.set_resolved(names);
+        self.address_book.set_resolved_addresses(names);
     }
 
     /// Uses the saved IP address for a peer's host name, if the peer has connected and reports that
@@ -245,7 +245,7 @@ impl Peers {
     pub(crate) fn restore_resolved_name(&self, node: NodeId, reported_address: &str) {
         if let Some(peer) = self.peers.get(&node)
             && let Some(name) = self.address(node)
-            && let Some(resolved) = self.address_book.resolved(name)
+            && let Some(resolved) = self.address_book.last_resolved_address(name)
             && reported_address.parse() == Ok(resolved)
         {
             peer.seed_name_cache(resolved);
@@ -321,7 +321,7 @@ impl Peers {
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
     /// counts once, because the membership may replace the node later.
-    pub(crate) fn connected_without_cluster(&mut self) -> Vec<ContactedNode> {
+    pub(crate) fn new_peers_without_cluster(&mut self) -> Vec<ContactedNode> {
         let mut nodes = Vec::new();
         self.seen_connections
             .retain(|node, _| self.peers.contains_key(node));
@@ -428,7 +428,7 @@ impl Peers {
             .replaced_addresses
             .get(&node)
             .map_or(address, String::as_str);
-        let address = self.dialer.routes.override_of(node).unwrap_or(address);
+        let address = self.dialer.routes.dial_override_of(node).unwrap_or(address);
         let receiver = self.peers.get(&node)?.status();
         let status = receiver.borrow();
         let connected = status.connected.as_ref()?;
@@ -438,9 +438,7 @@ impl Peers {
     /// Whether a peer has refused this node's connection, because its cluster does not contain this
     /// node.
     pub(crate) fn is_refused_by_cluster(&self) -> bool {
-        self.refusing_peers(is_cluster_without_node)
-            .next()
-            .is_some()
+        self.refusing_peers(is_non_member_refusal).next().is_some()
     }
 
     /// Returns the peers that refused the last connection attempt for a reason that `is_reason`
@@ -600,7 +598,9 @@ fn connection_error(peer: &Peer) -> Option<Problem> {
     let (main, bulk) = (main.borrow(), bulk.borrow());
     let status = match main.connected {
         None => &main,
-        Some(_) if bulk.connected.is_none() && bulk.failures > BULK_FAILURES_MAX => &bulk,
+        Some(_) if bulk.connected.is_none() && bulk.failures > BULK_CONNECTION_FAILURES_MAX => {
+            &bulk
+        }
         Some(_) => return None,
     };
 
@@ -626,5 +626,7 @@ fn connected_identity(peer: &Peer) -> Option<MemberId> {
     let receiver = peer.status();
     let status = receiver.borrow();
     let connected = status.connected.as_ref()?;
-    Some(convert::member_from_net(&connected.hello.identity))
+    Some(type_conversions::member_from_handshake(
+        &connected.hello.identity,
+    ))
 }

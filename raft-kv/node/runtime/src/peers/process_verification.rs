@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use raft_core::{Boot, MemberId, NodeId};
 use raft_net_tcp::{Frame, Hello};
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::{PeerEvent, PeerMessage, convert};
+use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
 use tokio::sync::watch;
 
 use super::incoming::decode_frame;
@@ -37,9 +37,9 @@ impl NodeProcess {
     /// Identifies the process that sent a handshake.
     pub(crate) fn from_hello(hello: &Hello) -> Self {
         Self {
-            member: convert::member_from_net(&hello.identity),
+            member: type_conversions::member_from_handshake(&hello.identity),
             boot: Boot(hello.identity.boot),
-            id: convert::node_info(hello).process_id,
+            id: type_conversions::node_info(hello).process_id,
         }
     }
 }
@@ -123,17 +123,17 @@ impl UnverifiedConnection {
             self.buffered.push_back(message.clone());
         }
 
-        let from = convert::member_from_net(&self.hello.identity);
+        let from = type_conversions::member_from_handshake(&self.hello.identity);
         Ok(PeerEvent::Unverified { from, message })
     }
 
     /// The events to deliver once the process is verified.
     pub fn into_events(self) -> Vec<PeerEvent> {
-        let from = convert::member_from_net(&self.hello.identity);
+        let from = type_conversions::member_from_handshake(&self.hello.identity);
         let mut events = vec![PeerEvent::Verified {
             from,
             boot: Boot(self.hello.identity.boot),
-            release: convert::node_info(&self.hello).release,
+            release: type_conversions::node_info(&self.hello).release,
         }];
         for message in self.buffered {
             events.push(PeerEvent::Message { from, message });

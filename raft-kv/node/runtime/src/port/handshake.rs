@@ -13,7 +13,7 @@ use raft_node_protocol::forwarding::ForwardRequest;
 use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
-use raft_node_replica::convert;
+use raft_node_replica::type_conversions;
 use raft_node_replica::wire::{NodeInfo, encode_node_info};
 
 use crate::cluster_retirement;
@@ -45,12 +45,12 @@ const NOT_AT_MEMBER_ADDRESS: u16 = 7;
 pub const NOT_CAUGHT_UP_MESSAGE: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
 
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
-pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
+pub(crate) fn is_non_member_refusal(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == CLUSTER_WITHOUT_NODE)
 }
 
 /// Whether a refusal says that another process runs at the address of the refused node's member.
-pub(crate) fn is_duplicate_process(refusal: &Refusal) -> bool {
+pub(crate) fn is_duplicate_process_refusal(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == NOT_AT_MEMBER_ADDRESS)
 }
 
@@ -173,7 +173,7 @@ impl HandshakePolicy {
             }),
             ..Local::new(
                 wire::PROTOCOL_VERSIONS,
-                convert::identity_to_net(state.identity),
+                type_conversions::handshake_identity(state.identity),
             )
         }
     }
@@ -262,7 +262,7 @@ impl Policy for SharedHandshakePolicy {
         }
 
         let state = self.0.state();
-        let ours = convert::identity_to_net(state.identity);
+        let ours = type_conversions::handshake_identity(state.identity);
         // An unknown cluster id matches every other one.
         if !remote.identity.may_belong_to(ours.cluster) {
             return Err(Refusal::WrongCluster { ours: ours.cluster });
@@ -283,7 +283,7 @@ impl Policy for SharedHandshakePolicy {
             });
         }
 
-        let member = convert::member_from_net(&remote.identity);
+        let member = type_conversions::member_from_handshake(&remote.identity);
         // Accept every node of the same cluster, even if it is not a known member. This node may
         // lag behind, and not know the current leader yet (thesis §4.2.3).
         let same_cluster = ours.has_cluster() && ours.cluster == remote.identity.cluster;
@@ -335,7 +335,7 @@ impl Policy for SharedHandshakePolicy {
         }
 
         let node = remote.identity.node;
-        let address = convert::node_info(remote).address;
+        let address = type_conversions::node_info(remote).address;
         Err(Refusal::Application {
             code: NOT_AT_MEMBER_ADDRESS,
             message: format!(
@@ -388,7 +388,7 @@ mod tests {
         Hello {
             role,
             versions: wire::PROTOCOL_VERSIONS,
-            identity: convert::identity_to_net(peer),
+            identity: type_conversions::handshake_identity(peer),
             expected_node: None,
             frame_bytes_max: 1024,
             silence_timeout: Duration::from_secs(1),
@@ -441,7 +441,7 @@ mod tests {
             let refused = admits(&handshake, identity(ClusterId::UNKNOWN, 9, 1));
             // Only a cluster that exists makes the node give up its bootstrap.
             assert_eq!(
-                is_cluster_without_node(&refused.unwrap_err()),
+                is_non_member_refusal(&refused.unwrap_err()),
                 ours == OUR_CLUSTER
             );
         }

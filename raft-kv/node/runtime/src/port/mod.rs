@@ -149,7 +149,7 @@ async fn accept_connections<S: Service>(
                 tokio::spawn(async move {
                     tokio::select! {
                         () = served => {}
-                        () = close_when(outdated, sender) => {}
+                        () = close_when_outdated(outdated, sender) => {}
                     }
                     drop(count_guard);
                 });
@@ -164,7 +164,7 @@ async fn accept_connections<S: Service>(
                 tokio::spawn(async move {
                     tokio::select! {
                         () = serve_peer(link, policy.verified_peers(), peers, &received) => {}
-                        () = close_when(outdated, sender) => {}
+                        () = close_when_outdated(outdated, sender) => {}
                         // The node has stopped, but its process may keep running. Close the
                         // connection, so that even an idle peer notices.
                         () = node_loop_queue.closed() => {}
@@ -177,7 +177,7 @@ async fn accept_connections<S: Service>(
 }
 
 /// Closes a connection when `outdated` completes. The other side reconnects at once. Never returns.
-async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
+async fn close_when_outdated(outdated: impl Future<Output = ()>, sender: Sender) {
     outdated.await;
     sender.close();
     std::future::pending::<()>().await;
@@ -185,7 +185,7 @@ async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
 
 /// Limit on the number of nodes whose received bytes are counted. Former members may connect too,
 /// so the membership does not bound that number.
-const COUNTED_NODES_MAX: usize = 64;
+const PEER_BYTE_COUNTERS_MAX: usize = 64;
 
 /// Counts the open incoming connections, and the bytes received from each node.
 #[derive(Debug, Default)]
@@ -217,7 +217,7 @@ impl ConnectionCounters {
     }
 
     /// The number of open connections by role.
-    pub(crate) fn open_by_role(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn open_connections_by_role(&self) -> [(&'static str, u64); 3] {
         let count = |held: &Arc<()>| (Arc::strong_count(held) - 1) as u64;
         [
             ("client", count(&self.clients)),
@@ -229,12 +229,12 @@ impl ConnectionCounters {
     /// The counter for bytes received from a node.
     fn received_bytes_counter(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
-        if received.len() >= COUNTED_NODES_MAX {
+        if received.len() >= PEER_BYTE_COUNTERS_MAX {
             // Drop the counters of disconnected nodes, most of which are former members.
             received.retain(|_, counter| Arc::strong_count(counter) > 1);
         }
 
-        if received.len() < COUNTED_NODES_MAX {
+        if received.len() < PEER_BYTE_COUNTERS_MAX {
             received.entry(node).or_default().clone()
         } else {
             received.get(&node).cloned().unwrap_or_default()

@@ -87,7 +87,7 @@ impl NodeSecurity {
     ) -> Self {
         // Until the node has caught up, it uses the authentication state from its last stop.
         let auth_enabled_file = MarkerFile::open(&config.data_dir, AUTH_ENABLED_FILE);
-        let auth_enabled = watch::Sender::new(auth_enabled_file.is_set());
+        let auth_enabled = watch::Sender::new(auth_enabled_file.is_flag_set());
 
         Self {
             transport: Arc::new(OnlyTls::new(transport, auth_enabled.subscribe())),
@@ -159,7 +159,7 @@ impl NodeSecurity {
 
     /// Records whether authentication is enabled. Enabling it ends all connections without TLS.
     pub fn set_auth_enabled(&self, auth_enabled: bool, disk: &WatchedFiles) {
-        self.auth_enabled_file.set(auth_enabled, disk);
+        self.auth_enabled_file.set_flag(auth_enabled, disk);
 
         // Return early if nothing has changed, because the node loop calls this after each round.
         if auth_enabled == self.is_auth_enabled() {
@@ -295,7 +295,7 @@ impl NodeSecurity {
     ///
     /// If the clock is wrong, the node's own certificate seems invalid too. The node then rejects
     /// the certificates of clients.
-    pub fn unusable_reason(&self) -> Option<Problem> {
+    pub fn client_access_problem(&self) -> Option<Problem> {
         let (kind, reason) = match &self.certificates {
             Some(certificates) => (ProblemKind::Other, certificates.rejection_reason()?),
             None if self.is_auth_enabled() && !self.can_authenticate() => {
@@ -338,7 +338,7 @@ impl NodeSecurity {
     }
 
     /// Whether new certificate files exist that could not be loaded.
-    pub fn has_unused_certificates(&self) -> bool {
+    pub fn has_certificate_reload_failed(&self) -> bool {
         self.certificates
             .as_ref()
             .is_some_and(|certificates| certificates.reload_problem().is_some())
@@ -347,7 +347,7 @@ impl NodeSecurity {
     /// Returns the problems with TLS and certificates, for the status. `plaintext_connections` is
     /// the number of open connections without TLS.
     pub fn problems(&self, plaintext_connections: u64) -> impl Iterator<Item = Problem> {
-        let mut problems = Vec::from_iter(self.unusable_reason());
+        let mut problems = Vec::from_iter(self.client_access_problem());
         let is_usable = problems.is_empty();
         let Some(certificates) = &self.certificates else {
             return problems.into_iter();
@@ -366,7 +366,7 @@ impl NodeSecurity {
             problems.push(ProblemKind::TlsMigration.with_text(text));
         }
 
-        // If the certificate has already expired, `unusable_reason` reports that.
+        // If the certificate has already expired, `client_access_problem` reports that.
         if is_usable {
             problems.extend(certificates.expiry_warning());
         }
@@ -473,7 +473,7 @@ mod tests {
             let expiry = security.certificate_expiry();
             (
                 expiry,
-                security.unusable_reason(),
+                security.client_access_problem(),
                 security.problems(0).next(),
             )
         };

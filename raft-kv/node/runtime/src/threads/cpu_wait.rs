@@ -22,23 +22,23 @@ use raft_core::CpuWait;
 
 use crate::{platform, random_u64};
 
-const SLEEP_MICROS_MAX: u64 = 20_000;
+const PROBE_SLEEP_MICROS_MAX: u64 = 20_000;
 
 /// A wake-up that is later than this shows that the process was stopped. On healthy machines,
 /// timers are more exact.
 const LATE_WAKEUP_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// The length of one measurement period. The CPU wait is updated after each period, and covers at
-/// least the last [`WINDOW`].
-const PERIOD: Duration = Duration::from_millis(100);
-const WINDOW: Duration = Duration::from_secs(1);
+/// least the last [`AVERAGING_WINDOW`].
+const MEASUREMENT_PERIOD: Duration = Duration::from_millis(100);
+const AVERAGING_WINDOW: Duration = Duration::from_secs(1);
 
-/// The pause after a period in which the process was [idle](Period::is_idle).
-const IDLE_PAUSE: Duration = Duration::from_millis(1900);
+/// The pause after a period in which the process was [idle](MeasurementPeriod::is_idle).
+const MEASUREMENT_PAUSE_WHEN_IDLE: Duration = Duration::from_millis(1900);
 
 /// The cap on the fraction of time that counts as stopped. Above it, too few samples are left to
 /// tell whether one process runs more than another.
-const STOPPED_FRACTION_MAX: f64 = 0.9;
+const STOPPED_TIME_FRACTION_MAX: f64 = 0.9;
 
 /// The monitored nodes of this process. The measuring thread runs while there are any, and only
 /// that thread removes them.
@@ -104,7 +104,7 @@ impl CpuMonitor {
 
 /// The CPU times and the stopped time that were measured in one period.
 #[derive(Clone, Copy, Debug, Default)]
-struct Period {
+struct MeasurementPeriod {
     length: Duration,
     stopped: Duration,
     node_loop: ThreadTimes,
@@ -112,7 +112,7 @@ struct Period {
     process_cpu_time: Duration,
 }
 
-impl Period {
+impl MeasurementPeriod {
     /// Adds one sleep of the measuring thread, during which it waited `queued` for a CPU.
     fn add_sleep(&mut self, planned: Duration, took: Duration, queued: Duration) {
         self.length += took;
@@ -133,12 +133,12 @@ impl Period {
 }
 
 fn random_sleep_time(random: u64) -> Duration {
-    Duration::from_micros(random % SLEEP_MICROS_MAX)
+    Duration::from_micros(random % PROBE_SLEEP_MICROS_MAX)
 }
 
 /// Runs the measuring thread: measures period after period, until no node is left.
 fn run_measuring_thread() {
-    while let Some(loops) = loop_threads() {
+    while let Some(loops) = node_loop_thread_ids() {
         // Nodes that share a runtime mostly share threads too, so each thread's times are read only
         // once.
         let before: Vec<_> = loops.iter().map(|&id| (id, ThreadTimes::of(id))).collect();
@@ -152,14 +152,14 @@ fn run_measuring_thread() {
         }
 
         if period.is_idle(loops.values().map(|times| times.run_queue_time).sum()) {
-            thread::sleep(IDLE_PAUSE);
+            thread::sleep(MEASUREMENT_PAUSE_WHEN_IDLE);
         }
     }
 }
 
 /// Removes the stopped nodes, and returns the thread ids of the remaining node loops. Returns
 /// `None` if no node is left.
-fn loop_threads() -> Option<BTreeSet<i32>> {
+fn node_loop_thread_ids() -> Option<BTreeSet<i32>> {
     let mut nodes = lock_measured_nodes();
     nodes.retain_mut(|node| {
         let Some(shared) = node.shared.upgrade() else {
@@ -176,14 +176,19 @@ fn loop_threads() -> Option<BTreeSet<i32>> {
 impl MeasuredNode {
     /// Adds a period to the node's window, and publishes its CPU wait. `loops` has the times of the
     /// node loops' threads in that period.
-    fn add_period(&mut self, period: Period, loops: &BTreeMap<i32, ThreadTimes>, cores: u32) {
+    fn add_period(
+        &mut self,
+        period: MeasurementPeriod,
+        loops: &BTreeMap<i32, ThreadTimes>,
+        cores: u32,
+    ) {
         let Some(shared) = self.shared.upgrade() else {
             return;
         };
 
         // Use zero times for a node that has started in this period, and so was not measured yet.
         let node_loop = loops.get(&self.loop_thread).copied().unwrap_or_default();
-        self.window.add(Period {
+        self.window.add(MeasurementPeriod {
             node_loop,
             ..period
         });
@@ -197,14 +202,14 @@ impl MeasuredNode {
 }
 
 /// Measures the stopped time and the CPU time of the whole process for one period.
-fn measure_period() -> Period {
+fn measure_period() -> MeasurementPeriod {
     let own_thread = platform::thread_id();
     let process_before = platform::process_time();
 
-    let mut period = Period::default();
+    let mut period = MeasurementPeriod::default();
     let mut own_before = ThreadTimes::of(own_thread);
     let mut began = Instant::now();
-    while period.length < PERIOD {
+    while period.length < MEASUREMENT_PERIOD {
         let planned = random_sleep_time(random_u64());
         thread::sleep(planned.saturating_sub(began.elapsed()));
 
@@ -222,26 +227,26 @@ fn measure_period() -> Period {
 
 /// The sliding window of the most recent measurement periods.
 #[derive(Debug, Default)]
-struct SlidingWindow(VecDeque<Period>);
+struct SlidingWindow(VecDeque<MeasurementPeriod>);
 
 impl SlidingWindow {
-    fn add(&mut self, period: Period) {
+    fn add(&mut self, period: MeasurementPeriod) {
         self.0.push_back(period);
 
         // A long stop makes one long period. It stays until the newer ones fill the window, so that
         // the process does not look healthy between two such stops.
         while let Some(oldest) = self.0.front()
-            && self.sum(|period| period.length) >= WINDOW + oldest.length
+            && self.sum(|period| period.length) >= AVERAGING_WINDOW + oldest.length
         {
             self.0.pop_front();
         }
     }
 
-    fn sum(&self, time: impl Fn(&Period) -> Duration) -> Duration {
+    fn sum(&self, time: impl Fn(&MeasurementPeriod) -> Duration) -> Duration {
         self.0.iter().map(time).sum()
     }
 
-    fn fraction(&self, time: impl Fn(&Period) -> Duration) -> f64 {
+    fn fraction(&self, time: impl Fn(&MeasurementPeriod) -> Duration) -> f64 {
         let length = self.sum(|period| period.length);
         self.sum(time).div_duration_f64(length)
     }
@@ -250,7 +255,7 @@ impl SlidingWindow {
     fn cpu_wait(&self, cores: u32) -> CpuWait {
         let stopped = self
             .fraction(|period| period.stopped)
-            .min(STOPPED_FRACTION_MAX);
+            .min(STOPPED_TIME_FRACTION_MAX);
         let ran = self.fraction(|period| period.node_loop.cpu_time);
 
         // Waiting for cores that this process's own threads were using does not count as
@@ -313,8 +318,8 @@ mod tests {
         let mut results = Vec::new();
         let mut now = 0;
         while now < 60_000_000 {
-            let mut period = Period::default();
-            while period.length < PERIOD {
+            let mut period = MeasurementPeriod::default();
+            while period.length < MEASUREMENT_PERIOD {
                 let planned = random_sleep_time(rng.u64(..));
                 let mut wakes_at = now + planned.as_micros() as u64 + rng.u64(50..300);
                 if wakes_at % cycle_micros >= runs_micros {
@@ -341,8 +346,8 @@ mod tests {
         cores: u32,
     ) -> CpuWait {
         let mut window = SlidingWindow::default();
-        window.add(Period {
-            length: WINDOW,
+        window.add(MeasurementPeriod {
+            length: AVERAGING_WINDOW,
             stopped: Duration::ZERO,
             node_loop: ThreadTimes {
                 cpu_time: Duration::from_millis(loop_ran),
@@ -380,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn process_pause_leaves_the_window_after_a_second() {
+    fn process_pause_stops_counting_as_cpu_wait_after_a_second() {
         let results = waits_with_process_stops(29_000_000, 30_000_000);
         let affected = results.iter().filter(|wait| wait.time_percent > 0).count();
         assert!((1..=11).contains(&affected), "{affected} periods");
@@ -390,11 +395,11 @@ mod tests {
     fn busy_starved_or_stopped_process_is_not_idle() {
         let ms = Duration::from_millis;
         let is_idle = |ran, queued, stopped| {
-            let period = Period {
-                length: PERIOD,
+            let period = MeasurementPeriod {
+                length: MEASUREMENT_PERIOD,
                 stopped: ms(stopped),
                 process_cpu_time: ms(ran),
-                ..Period::default()
+                ..MeasurementPeriod::default()
             };
             period.is_idle(ms(queued))
         };
@@ -408,13 +413,13 @@ mod tests {
     #[test]
     fn waiting_for_a_cpu_does_not_count_as_a_process_stop() {
         let ms = Duration::from_millis;
-        let mut period = Period::default();
+        let mut period = MeasurementPeriod::default();
         period.add_sleep(ms(10), ms(14), ms(4));
         assert_eq!(period.stopped, Duration::ZERO);
     }
 
     #[test]
-    fn busy_and_idle_nodes_on_an_overloaded_machine_are_equally_slow() {
+    fn busy_and_idle_nodes_on_an_overloaded_machine_report_equal_cpu_wait() {
         let leader = wait_with_run_queue(200, 800, 200, 1);
         let follower = wait_with_run_queue(20, 80, 20, 1);
         assert_eq!((leader.time_percent, leader.slowdown_percent), (80, 400));

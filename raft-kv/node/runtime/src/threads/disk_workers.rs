@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use raft_node_disk::{BackendFiles, NodeFiles, ThreadRole, WatchedFiles, Worker, log_result};
+use raft_node_disk::{BackendFiles, NodeFiles, ThreadRole, WatchedFiles, Worker, log_job_result};
 use raft_node_replica::{Backend, DiskEvent, Lane, WorkerJob};
 
-use super::on_demand::OnDemandThread;
+use super::on_demand_thread::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 use crate::platform;
 
@@ -102,7 +102,7 @@ fn run_job<T: Backend>(
     if let Some(result) = worker.run(job, &is_cancelled)
         && !is_cancelled()
     {
-        log_result(&result, started_at.elapsed());
+        log_job_result(&result, started_at.elapsed());
         // Sending fails only if the node has stopped.
         let _ = events.send(LocalEvent::Disk(DiskEvent::Worker(result)));
     }

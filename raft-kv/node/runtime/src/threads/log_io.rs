@@ -8,7 +8,7 @@ use raft_log::{Log, Reader, Space};
 use raft_node_disk::{DirectoryMonitor, WatchedFiles};
 use raft_node_replica::{Backend, DiskEvent};
 
-use super::on_demand::OnDemandThread;
+use super::on_demand_thread::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 
 /// Starts the thread that writes the log. It reports durable writes and failures through `events`.

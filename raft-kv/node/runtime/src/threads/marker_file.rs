@@ -11,14 +11,14 @@ use tokio::task::spawn_blocking;
 use tracing::error;
 
 /// The delay before a failed update of a marker file is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A persistent flag, stored as the existence of an empty file.
 #[derive(Debug)]
 pub(crate) struct MarkerFile {
     /// The file's path. Its lock is held while the file is created or removed.
     path: Mutex<PathBuf>,
-    is_set: AtomicBool,
+    is_flag_set: AtomicBool,
     /// When to retry a failed update. `None` if no retry is pending.
     retry_at: Mutex<Option<Instant>>,
 }
@@ -27,14 +27,14 @@ impl MarkerFile {
     pub(crate) fn open(data_dir: &Path, name: &str) -> Arc<Self> {
         let path = data_dir.join(name);
         Arc::new(Self {
-            is_set: AtomicBool::new(path.exists()),
+            is_flag_set: AtomicBool::new(path.exists()),
             path: Mutex::new(path),
             retry_at: Mutex::default(),
         })
     }
 
-    pub(crate) fn is_set(&self) -> bool {
-        self.is_set.load(Ordering::Relaxed)
+    pub(crate) fn is_flag_set(&self) -> bool {
+        self.is_flag_set.load(Ordering::Relaxed)
     }
 
     fn retry_at(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -44,13 +44,13 @@ impl MarkerFile {
     /// Creates or removes the file, if the flag has changed or a retry is due. Call this method
     /// after each round of the node loop. The I/O runs on another thread, because the disk may
     /// hang.
-    pub(crate) fn set(self: &Arc<Self>, is_set: bool, disk: &WatchedFiles) {
-        let has_changed = is_set != self.is_set();
+    pub(crate) fn set_flag(self: &Arc<Self>, is_set: bool, disk: &WatchedFiles) {
+        let has_changed = is_set != self.is_flag_set();
         let retry = self.retry_at().take_if(|at| *at <= Instant::now());
         if !has_changed && retry.is_none() {
             return;
         }
-        self.is_set.store(is_set, Ordering::Relaxed);
+        self.is_flag_set.store(is_set, Ordering::Relaxed);
 
         let marker = self.clone();
         let disk = disk.clone();
@@ -58,13 +58,13 @@ impl MarkerFile {
             let path = marker.path.lock().unwrap_or_else(PoisonError::into_inner);
             // Several updates may be queued. Each reads the flag again, so the last one writes the
             // newest value.
-            if let Err(error) = write_marker(&disk, &path, marker.is_set()) {
+            if let Err(error) = write_marker(&disk, &path, marker.is_flag_set()) {
                 let message = format!("cannot create or remove {}", path.display());
                 if has_changed {
                     error!(%error, "{message}; trying again each second");
                 }
                 disk.report_failure(format!("{message}: {error}"));
-                *marker.retry_at() = Some(Instant::now() + RETRY_AFTER);
+                *marker.retry_at() = Some(Instant::now() + WRITE_RETRY_DELAY);
             }
         });
     }
@@ -82,7 +82,7 @@ mod tests {
                 Instant::now() < deadline,
                 "timed out waiting for the condition"
             );
-            marker.set(true, disk);
+            marker.set_flag(true, disk);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

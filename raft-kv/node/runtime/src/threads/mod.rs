@@ -8,10 +8,10 @@ pub(crate) mod cached_value;
 pub(crate) mod cpu_wait;
 pub(crate) mod disk_use;
 pub(crate) mod disk_workers;
-pub(crate) mod handshakes;
+pub(crate) mod handshake_thread;
 pub(crate) mod log_io;
 pub(crate) mod marker_file;
-mod on_demand;
+mod on_demand_thread;
 pub(crate) mod scrub;
 pub(crate) mod tokio_runtime;
 
@@ -29,7 +29,7 @@ use raft_node_replica::{Backend, DiskEvent, panic_message};
 
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 use disk_workers::DiskWorkers;
-use on_demand::OnDemandThread;
+use on_demand_thread::OnDemandThread;
 use scrub::{MissingFileChecker, ScrubJob};
 
 /// The threads that read and write the data directory. Each ends when its field is dropped.
@@ -63,7 +63,7 @@ impl<T: BackendFiles> DiskThreads<T> {
             workers: DiskWorkers::new(&node, path, events),
             writer: log_io::spawn_writer(log, dir.clone(), events.clone())?,
             log_fetcher: log_io::reader_thread(node.reader.clone(), dir.clone(), events.clone()),
-            scrubber: scrub::scrub_thread(node.clone(), path.to_owned(), events.clone()),
+            scrubber: scrub::new_scrub_thread(node.clone(), path.to_owned(), events.clone()),
             missing_file_checker: MissingFileChecker::new(node, dir, events.clone()),
         })
     }

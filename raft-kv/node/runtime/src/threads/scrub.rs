@@ -13,7 +13,7 @@ use raft_node_disk::{
 };
 use raft_node_replica::{Backend, DiskEvent};
 
-use super::on_demand::OnDemandThread;
+use super::on_demand_thread::OnDemandThread;
 use super::spawn_thread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue, ScrubEvent};
 
@@ -87,7 +87,7 @@ fn finding_to_event<T: Backend>(finding: ScrubFinding) -> LocalEvent<T> {
 }
 
 /// Creates the on-demand thread that scrubs all files.
-pub(crate) fn scrub_thread<T: BackendFiles>(
+pub(crate) fn new_scrub_thread<T: BackendFiles>(
     node: NodeFiles<T>,
     dir: PathBuf,
     events: LocalQueue<T::Backend>,

@@ -19,10 +19,10 @@ use super::grammar::Table;
 use crate::command::{
     BoundStatement, Command, CommandOutput, Operation, Rejection, StatementResult, Value,
 };
-use crate::content_scan::quote_identifier;
+use crate::divergence_scan::quote_identifier;
 use crate::tokenizer::first_keyword;
 use crate::writer::{VALUE_BYTES_MAX, bind_and_query};
-use crate::{Constraint, failure, math_functions};
+use crate::{Constraint, error_classification, math_functions};
 
 const REWRITES: [(&str, &str); 8] = [
     ("/*now*/", "given_time('now')"),
@@ -61,7 +61,7 @@ impl PlainSqlite {
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
         connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100)?;
         connection.execute_batch("PRAGMA foreign_keys = ON; CREATE TABLE raft_sqlite_zero (x)")?;
-        math_functions::install_exact(&connection)?;
+        math_functions::install_exact_functions(&connection)?;
 
         Ok(Self {
             inputs: CommandInputs::install(&connection)?,
@@ -262,7 +262,8 @@ impl From<rusqlite::Error> for Rejection {
         if error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) {
             return Self::Sql(error.to_string());
         }
-        failure::as_rejection(&error).unwrap_or_else(|| Self::NotAllowed(error.to_string()))
+        error_classification::as_rejection(&error)
+            .unwrap_or_else(|| Self::NotAllowed(error.to_string()))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use raft_node::StateKind;
 use raft_node::database::{Database, Record};
-use raft_node_database::offline;
+use raft_node_database::offline_backup;
 use raft_node_machine::SessionTable;
 use tempfile::{TempDir, tempdir};
 
@@ -87,7 +87,7 @@ impl Replica {
     /// Starts another replica from an image of this one.
     pub(super) fn send_image(&mut self) -> Result<Self> {
         let mut bytes = Vec::new();
-        let packed = offline::pack(self.engine.image()?, Default::default())?;
+        let packed = offline_backup::pack(self.engine.image()?, Default::default())?;
         packed.state.write_to(&mut bytes)?;
 
         let mut state = bytes.as_slice();
@@ -98,7 +98,7 @@ impl Replica {
             &mut state,
         )?;
         let copy = tempdir()?;
-        offline::unpack(&mut state, copy.path())?;
+        offline_backup::unpack(&mut state, copy.path())?;
         Self::open(copy)
     }
 

@@ -5,13 +5,13 @@ use std::path::{self, Path, PathBuf};
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 
 use crate::command::strip_error_message;
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::reader::Reader;
 use crate::temp_files::TempDirRegistration;
 use crate::wal::{DatabaseFiles, MAIN_FILE};
 use crate::wal_consistency::{self, MarkerFile};
 use crate::writer::Writer;
-use crate::{Extensions, content_scan, large_stack, schema};
+use crate::{Extensions, divergence_scan, large_stack, schema};
 
 #[cfg(test)]
 mod tests;
@@ -63,7 +63,7 @@ impl Database for Engine {
 
     fn apply(&mut self, mut batch: Batch<'_>) -> Result<(), Failure> {
         self.files.check_writable()?;
-        self.temp_files.make_current();
+        self.temp_files.make_sqlite_temp_dir();
         large_stack::run(|| {
             while !batch.is_complete() {
                 self.writer
@@ -75,7 +75,7 @@ impl Database for Engine {
     }
 
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
-        Ok(schema::load_records(&self.writer.connection)?)
+        Ok(schema::load_metadata_records(&self.writer.connection)?)
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
@@ -88,7 +88,7 @@ impl Database for Engine {
 
     fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
         let scan =
-            large_stack::run(|| content_scan::begin_scan(&self.main_file, &self.extensions))?;
+            large_stack::run(|| divergence_scan::begin_scan(&self.main_file, &self.extensions))?;
         let scan_guard = self.files.register_scan();
         Ok(Scan::new(move |out| {
             let _scan_guard = scan_guard;

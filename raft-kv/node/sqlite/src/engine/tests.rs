@@ -316,7 +316,7 @@ fn scan_ignores_later_writes_and_detects_corruption() {
 }
 
 #[test]
-fn checkpoints_are_postponed_while_an_image_exists() {
+fn wal_checkpoints_are_postponed_while_a_snapshot_image_exists() {
     let (dir, mut engine) = new_engine();
     let read = |name| fs::read(dir.path().join(name)).unwrap();
     let grow = "INSERT INTO t VALUES (zeroblob(6000000))";

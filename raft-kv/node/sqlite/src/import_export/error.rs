@@ -6,7 +6,7 @@ use std::{fmt, io};
 use raft_node::RestoreError;
 use raft_node::database::Fault;
 
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 
 /// Why a restore or an export has failed. The source is unchanged.
 #[derive(thiserror::Error)]
@@ -89,19 +89,19 @@ impl fmt::Debug for FileError {
 }
 
 /// Converts an error to a [`FileError`] that names the affected path.
-pub(super) trait AtPath<T> {
-    fn at_path(self, path: &Path) -> Result<T, FileError>;
+pub(super) trait WithErrorPath<T> {
+    fn with_error_path(self, path: &Path) -> Result<T, FileError>;
 }
 
-impl<T> AtPath<T> for io::Result<T> {
-    fn at_path(self, path: &Path) -> Result<T, FileError> {
+impl<T> WithErrorPath<T> for io::Result<T> {
+    fn with_error_path(self, path: &Path) -> Result<T, FileError> {
         let path = path.to_owned();
         self.map_err(|source| FileError::Io { path, source })
     }
 }
 
-impl<T> AtPath<T> for Result<T, Failure> {
-    fn at_path(self, path: &Path) -> Result<T, FileError> {
+impl<T> WithErrorPath<T> for Result<T, Failure> {
+    fn with_error_path(self, path: &Path) -> Result<T, FileError> {
         self.map_err(|failure| {
             let path = path.to_owned();
             let reason = failure.to_string();
@@ -114,8 +114,8 @@ impl<T> AtPath<T> for Result<T, Failure> {
     }
 }
 
-impl<T> AtPath<T> for rusqlite::Result<T> {
-    fn at_path(self, path: &Path) -> Result<T, FileError> {
-        self.map_err(Failure::from).at_path(path)
+impl<T> WithErrorPath<T> for rusqlite::Result<T> {
+    fn with_error_path(self, path: &Path) -> Result<T, FileError> {
+        self.map_err(Failure::from).with_error_path(path)
     }
 }

@@ -5,7 +5,7 @@ use std::path::{self, Path, PathBuf};
 
 use raft_log::{Files, OsFiles};
 
-use super::error::{AtPath, FileError};
+use super::error::{FileError, WithErrorPath};
 use super::scratch_dir::ScratchDir;
 use super::source_files::{DATABASE_FILE_SUFFIXES, with_suffix};
 
@@ -18,7 +18,7 @@ pub(super) struct ExportTarget {
 
 impl ExportTarget {
     pub(super) fn create(path: &Path) -> Result<Self, FileError> {
-        let path = path::absolute(path).at_path(path)?;
+        let path = path::absolute(path).with_error_path(path)?;
         check_path_unused(&path)?;
 
         let dir = with_suffix(&path, ".unfinished-export");
@@ -30,16 +30,16 @@ impl ExportTarget {
     /// Syncs a file of the scratch directory, and renames it to the target. Returns its size.
     pub(super) fn finish(&self, finished_file: &Path) -> Result<u64, FileError> {
         let path = &self.path;
-        let file = OsFiles.open(finished_file).at_path(path)?;
-        file.sync_all().at_path(path)?;
-        let bytes = file.metadata().at_path(path)?.len();
+        let file = OsFiles.open(finished_file).with_error_path(path)?;
+        file.sync_all().with_error_path(path)?;
+        let bytes = file.metadata().with_error_path(path)?.len();
 
         // Check again that the target does not exist, because another process may have created it
         // meanwhile.
         check_path_unused(path)?;
-        fs::rename(finished_file, path).at_path(path)?;
+        fs::rename(finished_file, path).with_error_path(path)?;
         let dir = path.parent().expect("a file is in a directory");
-        OsFiles.sync_dir(dir).at_path(dir)?;
+        OsFiles.sync_dir(dir).with_error_path(dir)?;
         Ok(bytes)
     }
 }

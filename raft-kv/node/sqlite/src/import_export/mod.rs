@@ -7,9 +7,9 @@
 
 mod error;
 mod export_target;
-mod function_calls;
 mod row_checks;
 mod schema_check;
+mod schema_function_calls;
 mod scratch_dir;
 mod source_files;
 mod working_copy;
@@ -26,7 +26,7 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use crate::wal::MAIN_FILE;
 use crate::{Error, Extensions, Sqlite, large_stack};
-use error::AtPath;
+use error::WithErrorPath;
 pub use error::{FileError, RejectedObject};
 use export_target::ExportTarget;
 use scratch_dir::ScratchDir;
@@ -115,8 +115,8 @@ impl Source {
         let copy = large_stack::run(|| WorkingCopy::from_source(self, &scratch))?;
         let last = copy.last_applied.unwrap_or(LogId::ZERO);
         let compact = large_stack::run(|| copy.into_initial_state())?;
-        let file = File::open(&compact).at_path(&compact)?;
-        let bytes = file.metadata().at_path(&compact)?.len();
+        let file = File::open(&compact).with_error_path(&compact)?;
+        let bytes = file.metadata().with_error_path(&compact)?.len();
 
         // Remove the scratch directory, because the import needs an empty data directory. The open
         // file stays readable.
@@ -155,7 +155,7 @@ pub(crate) async fn export_cluster(
     run_blocking(move || {
         let source = Source::new(&backup).extensions(extensions);
         let copy = WorkingCopy::from_source(&source, &target.scratch)?;
-        fs::remove_file(&backup).at_path(&backup)?;
+        fs::remove_file(&backup).with_error_path(&backup)?;
         finish_export(copy, &target)
     })
     .await

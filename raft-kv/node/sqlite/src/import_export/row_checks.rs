@@ -5,8 +5,8 @@ use rusqlite::{Connection, OptionalExtension, Result};
 
 use super::RejectedObject;
 use super::working_copy::{Origin, query_strings};
-use crate::content_scan::quote_identifier;
-use crate::failure::as_rejection;
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::as_rejection;
 use crate::sql_guard::SEQUENCE_TABLE;
 use crate::writer::VALUE_BYTES_MAX;
 

@@ -10,10 +10,10 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use super::working_copy::{Origin, query_strings};
-use super::{RejectedObject, function_calls};
+use super::{RejectedObject, schema_function_calls};
 use crate::command::{Command, Operation, Rejection};
-use crate::content_scan::quote_identifier;
-use crate::failure::{Failure, as_rejection};
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::{Failure, as_rejection};
 use crate::tokenizer::without_comments;
 use crate::writer::Writer;
 use crate::{Error, Extensions, Statement, schema};
@@ -27,7 +27,7 @@ const SELECT_SCHEMA_OBJECTS: &str = "
     ORDER BY type = 'trigger', type != 'table', shadow, rowid";
 
 /// Generates a `SELECT` for each column default of a table.
-const SELECT_DEFAULT_QUERIES: &str =
+const SELECT_COLUMN_DEFAULT_QUERIES: &str =
     "SELECT 'SELECT ' || dflt_value FROM pragma_table_info(?) WHERE dflt_value IS NOT NULL";
 
 /// A row of `sqlite_schema`.
@@ -114,10 +114,13 @@ impl<'a> SchemaChecker<'a> {
 
         match object.kind.as_str() {
             "table" => {
-                let defaults = query_strings(self.source, SELECT_DEFAULT_QUERIES, [&object.name])?;
-                self.check_uses(object, defaults)
+                let defaults =
+                    query_strings(self.source, SELECT_COLUMN_DEFAULT_QUERIES, [&object.name])?;
+                self.check_by_trial_statements(object, defaults)
             }
-            "trigger" => self.check_uses(object, self.statements_that_fire(object)),
+            "trigger" => {
+                self.check_by_trial_statements(object, self.statements_firing_trigger(object))
+            }
             "view" => Ok(self.check_view(&object.name)),
             _ => Ok(None),
         }
@@ -147,12 +150,17 @@ impl<'a> SchemaChecker<'a> {
 
     /// Checks an object by running `uses`, which are statements that use it but change nothing, and
     /// by trying its function calls.
-    fn check_uses(
+    fn check_by_trial_statements(
         &mut self,
         object: &SchemaObject,
         uses: Vec<String>,
     ) -> Result<Option<Rejection>, Failure> {
-        for sql in [uses, function_calls::calls_as_queries(&object.sql)].concat() {
+        for sql in [
+            uses,
+            schema_function_calls::function_calls_as_selects(&object.sql),
+        ]
+        .concat()
+        {
             // Ignore other errors, because they occur in plain SQLite too.
             if let Some(rejection) = self.run_sql(&sql)?
                 && (matches!(rejection, Rejection::NotAllowed(_)) || lacks_extension(&rejection))
@@ -169,7 +177,7 @@ impl<'a> SchemaChecker<'a> {
         Ok(None)
     }
 
-    fn statements_that_fire(&self, trigger: &SchemaObject) -> Vec<String> {
+    fn statements_firing_trigger(&self, trigger: &SchemaObject) -> Vec<String> {
         // List the columns of the trigger's table or view. A broken view yields none.
         let select = "SELECT name FROM pragma_table_info(?)";
         let columns = query_strings(self.source, select, [&trigger.table]).unwrap_or_default();

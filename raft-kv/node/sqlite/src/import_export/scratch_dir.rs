@@ -8,7 +8,7 @@ use std::path::{self, Path, PathBuf};
 
 use raft_log::{Files, OsFiles};
 
-use super::error::{AtPath, FileError};
+use super::error::{FileError, WithErrorPath};
 
 type Lock = <OsFiles as Files>::Lock;
 
@@ -26,14 +26,14 @@ impl ScratchDir {
             return Ok(());
         }
         let _lock = lock(dir)?;
-        fs::remove_dir_all(dir).at_path(dir)
+        fs::remove_dir_all(dir).with_error_path(dir)
     }
 
     pub(super) fn create(dir: &Path) -> Result<Self, FileError> {
         // Make the path absolute, because SQLite would take a relative path that starts with
         // `file:` for a URI.
-        let dir = path::absolute(dir).at_path(dir)?;
-        fs::create_dir(&dir).at_path(&dir)?;
+        let dir = path::absolute(dir).with_error_path(dir)?;
+        fs::create_dir(&dir).with_error_path(&dir)?;
         Ok(Self {
             lock: Some(lock(&dir)?),
             created_parent: None,
@@ -45,7 +45,7 @@ impl ScratchDir {
     /// and is removed with the scratch directory.
     pub(super) fn create_in(parent: &Path, name: &str) -> Result<Self, FileError> {
         let is_new = !parent.exists();
-        OsFiles.create_dir(parent).at_path(parent)?;
+        OsFiles.create_dir(parent).with_error_path(parent)?;
 
         let mut scratch = Self::create(&parent.join(name))?;
         if is_new {
@@ -65,7 +65,7 @@ impl ScratchDir {
     /// Creates an empty file that only its owner can read. SQLite would let all users read it.
     pub(super) fn create_file(&self, name: &str) -> Result<(PathBuf, File), FileError> {
         let path = self.join(name);
-        let file = OsFiles.create(&path).at_path(&path)?;
+        let file = OsFiles.create(&path).with_error_path(&path)?;
         Ok((path, file))
     }
 }
@@ -85,6 +85,6 @@ impl Drop for ScratchDir {
 }
 
 fn lock(dir: &Path) -> Result<Lock, FileError> {
-    let lock = OsFiles.lock(dir).at_path(dir)?;
+    let lock = OsFiles.lock(dir).with_error_path(dir)?;
     lock.ok_or_else(|| FileError::InUse(dir.to_owned()))
 }

@@ -10,7 +10,7 @@ use raft_log::{Files, OsFiles};
 use raft_node::RestoreError;
 use raft_node::database::{DATABASE_DIR, unpack};
 
-use super::error::{AtPath, FileError};
+use super::error::{FileError, WithErrorPath};
 use super::scratch_dir::ScratchDir;
 use crate::wal::MAIN_FILE;
 use crate::wal_consistency::MARKER_SUFFIX;
@@ -22,7 +22,7 @@ const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// The size and modification time of a file, which show whether it has changed.
 #[derive(PartialEq)]
-struct FileVersion {
+struct FileFingerprint {
     suffix: &'static str,
     bytes: u64,
     modified: SystemTime,
@@ -41,9 +41,9 @@ pub(super) fn find_main_file(source: &Path) -> Result<Option<PathBuf>, FileError
     };
 
     // Resolve symbolic links, because the journal is beside the link's target.
-    let file = file.canonicalize().at_path(&file)?;
+    let file = file.canonicalize().with_error_path(&file)?;
     check_node_stopped(&file)?;
-    if has_magic(&file).at_path(&file)? {
+    if has_sqlite_header(&file).with_error_path(&file)? {
         Ok(Some(file))
     } else if source.is_dir() {
         let reason = "it does not start like an SQLite file".into();
@@ -71,16 +71,16 @@ pub(super) fn copy_source(source: &Path, scratch: &ScratchDir) -> Result<PathBuf
 }
 
 fn copy_files(main: &Path, scratch: &ScratchDir) -> Result<(), FileError> {
-    let before = file_versions(main)?;
-    for FileVersion { suffix, .. } in &before {
+    let before = file_fingerprints(main)?;
+    for FileFingerprint { suffix, .. } in &before {
         let from = with_suffix(main, suffix);
-        let mut original = File::open(&from).at_path(&from)?;
+        let mut original = File::open(&from).with_error_path(&from)?;
         let (to, mut copy) = scratch.create_file(&format!("{MAIN_FILE}{suffix}"))?;
-        io::copy(&mut original, &mut copy).at_path(&to)?;
+        io::copy(&mut original, &mut copy).with_error_path(&to)?;
     }
 
     // Fail if the source has changed meanwhile, because the copy may mix different transactions.
-    if file_versions(main)? != before {
+    if file_fingerprints(main)? != before {
         return Err(FileError::InUse(main.to_owned()));
     }
     Ok(())
@@ -91,14 +91,17 @@ fn copy_files(main: &Path, scratch: &ScratchDir) -> Result<(), FileError> {
 fn check_node_stopped(main: &Path) -> Result<(), FileError> {
     if main.ends_with(Path::new(DATABASE_DIR).join(MAIN_FILE))
         && let Some(data_dir) = main.ancestors().nth(2)
-        && OsFiles.lock_read(data_dir).at_path(data_dir)?.is_none()
+        && OsFiles
+            .lock_read(data_dir)
+            .with_error_path(data_dir)?
+            .is_none()
     {
         return Err(FileError::InUse(data_dir.to_owned()));
     }
     Ok(())
 }
 
-fn has_magic(file: &Path) -> io::Result<bool> {
+fn has_sqlite_header(file: &Path) -> io::Result<bool> {
     let mut start = Vec::new();
     let mut file = File::open(file)?.take(MAGIC.len() as u64);
     file.read_to_end(&mut start)?;
@@ -106,18 +109,18 @@ fn has_magic(file: &Path) -> io::Result<bool> {
 }
 
 /// Returns the size and modification time of each existing file of the database.
-fn file_versions(main: &Path) -> Result<Vec<FileVersion>, FileError> {
+fn file_fingerprints(main: &Path) -> Result<Vec<FileFingerprint>, FileError> {
     let mut versions = Vec::new();
     for suffix in DATABASE_FILE_SUFFIXES {
         let file = with_suffix(main, suffix);
         let metadata = match file.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            metadata => metadata.at_path(&file)?,
+            metadata => metadata.with_error_path(&file)?,
         };
-        versions.push(FileVersion {
+        versions.push(FileFingerprint {
             suffix,
             bytes: metadata.len(),
-            modified: metadata.modified().at_path(&file)?,
+            modified: metadata.modified().with_error_path(&file)?,
         });
     }
     Ok(versions)

@@ -8,13 +8,13 @@ use raft_node::database::last_applied;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Params};
 
-use super::error::{AtPath, FileError, RejectedObject};
+use super::error::{FileError, RejectedObject, WithErrorPath};
 use super::scratch_dir::ScratchDir;
 use super::{Source, row_checks, schema_check, source_files};
 use crate::command::Value;
-use crate::content_scan::quote_identifier;
+use crate::divergence_scan::quote_identifier;
+use crate::error_classification::as_rejection;
 use crate::extensions::PanicTracker;
-use crate::failure::as_rejection;
 use crate::temp_files::TempDirRegistration;
 use crate::wal::PAGE_BYTES;
 use crate::{Extensions, integrity, schema, wal_consistency};
@@ -58,22 +58,22 @@ impl<'a> WorkingCopy<'a> {
     ) -> Result<Self, FileError> {
         let path = &source.path;
         let file = source_files::copy_source(path, scratch)?;
-        wal_consistency::verify_files_match(&file).at_path(path)?;
+        wal_consistency::verify_files_match(&file).with_error_path(path)?;
         let temp_files = TempDirRegistration::register(scratch.path());
-        let (connection, panics) = open(&file, &source.extensions).at_path(path)?;
+        let (connection, panics) = open(&file, &source.extensions).with_error_path(path)?;
 
         // Ignore errors of these reads, because a plain SQLite file has none of our internal
         // tables.
-        let records = schema::load_records(&connection).unwrap_or_default();
-        let last_applied = last_applied(records).at_path(path)?;
+        let records = schema::load_metadata_records(&connection).unwrap_or_default();
+        let last_applied = last_applied(records).with_error_path(path)?;
         let origin = if schema::applied_migrations(&connection).is_ok() {
             Origin::Cluster
         } else {
             Origin::PlainSqlite
         };
 
-        drop_internal_tables(&connection).at_path(path)?;
-        drop_statistics(&connection).at_path(path)?;
+        drop_internal_tables(&connection).with_error_path(path)?;
+        drop_statistics(&connection).with_error_path(path)?;
         Ok(Self {
             source,
             scratch,
@@ -95,33 +95,37 @@ impl<'a> WorkingCopy<'a> {
         } = self.source;
         let connection = &self.connection;
 
-        use_single_quotes(connection).at_path(path)?;
+        rewrite_double_quoted_strings(connection).with_error_path(path)?;
         let (empty_file, _) = self.scratch.create_file("trial.sqlite")?;
         let schema_rejections =
             schema_check::find_rejected_objects(connection, self.origin, &empty_file, extensions);
-        self.reject_if_any(schema_rejections.at_path(path)?)?;
+        self.fail_on_rejected_objects(schema_rejections.with_error_path(path)?)?;
 
-        schema::create_internal_tables(connection).at_path(path)?;
-        schema::add_extensions(connection, &extensions.names()).at_path(path)?;
-        record_applied_migrations(connection, migrations).at_path(path)?;
+        schema::create_internal_tables(connection).with_error_path(path)?;
+        schema::add_extensions(connection, &extensions.names()).with_error_path(path)?;
+        record_applied_migrations(connection, migrations).with_error_path(path)?;
 
         // Check the row sizes first, because the integrity check holds each row in memory.
-        self.reject_if_any(row_checks::find_oversized_rows(connection).at_path(path)?)?;
+        self.fail_on_rejected_objects(
+            row_checks::find_oversized_rows(connection).with_error_path(path)?,
+        )?;
         for table in self.check_integrity()? {
             self.reindex(table)?;
         }
-        self.reject_if_any(row_checks::find_invalid_keys(connection, self.origin).at_path(path)?)?;
+        self.fail_on_rejected_objects(
+            row_checks::find_invalid_keys(connection, self.origin).with_error_path(path)?,
+        )?;
         self.compact()
     }
 
     /// Verifies and compacts the copy, and returns an ordinary SQLite file for an export.
     pub(super) fn into_ordinary_file(self) -> Result<PathBuf, FileError> {
         self.check_integrity()?;
-        merge_fts5_indexes(&self.connection).at_path(&self.source.path)?;
+        merge_fts5_indexes(&self.connection).with_error_path(&self.source.path)?;
         self.compact()
     }
 
-    fn reject_if_any(&self, objects: Vec<RejectedObject>) -> Result<(), FileError> {
+    fn fail_on_rejected_objects(&self, objects: Vec<RejectedObject>) -> Result<(), FileError> {
         if objects.is_empty() {
             return Ok(());
         }
@@ -132,7 +136,10 @@ impl<'a> WorkingCopy<'a> {
     /// Returns the tables that disagree with their indexes in a way that SQL can cause.
     fn check_integrity(&self) -> Result<Vec<String>, FileError> {
         let checked = integrity::check_database(&self.connection);
-        self.panics.check().and(checked).at_path(&self.source.path)
+        self.panics
+            .check()
+            .and(checked)
+            .with_error_path(&self.source.path)
     }
 
     /// Rebuilds the indexes of a table that disagree with its rows. A disk or a changed function
@@ -143,12 +150,12 @@ impl<'a> WorkingCopy<'a> {
             .execute_batch(&format!("REINDEX main.{}", quote_identifier(&table)))
         {
             Err(error) if as_rejection(&error).is_some() => {
-                self.reject_if_any(vec![RejectedObject {
+                self.fail_on_rejected_objects(vec![RejectedObject {
                     name: table,
                     why: format!("an index disagrees with the rows, and REINDEX fails: {error}"),
                 }])
             }
-            rebuilt => rebuilt.at_path(&self.source.path),
+            rebuilt => rebuilt.with_error_path(&self.source.path),
         }
     }
 
@@ -158,7 +165,9 @@ impl<'a> WorkingCopy<'a> {
         let path = &self.source.path;
         let (compact, _) = self.scratch.create_file("compact.sqlite")?;
         let layout = format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = NONE");
-        self.connection.execute_batch(&layout).at_path(path)?;
+        self.connection
+            .execute_batch(&layout)
+            .with_error_path(path)?;
 
         // Pass the path as raw bytes, because it need not be valid UTF-8.
         let name = Value::Text(compact.as_os_str().as_encoded_bytes().to_vec().into());
@@ -167,8 +176,8 @@ impl<'a> WorkingCopy<'a> {
                 "VACUUM INTO ?",
                 [crate::rusqlite_compat::to_parameter(name.as_sql())],
             )
-            .at_path(path)?;
-        self.panics.check().at_path(path)?;
+            .with_error_path(path)?;
+        self.panics.check().with_error_path(path)?;
         Ok(compact)
     }
 }
@@ -217,7 +226,7 @@ fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
 /// Rewrites the schema's double-quoted strings, which a node would take for identifiers. SQLite
 /// corrects them in the whole schema when any column is renamed. With a writable schema, it skips
 /// views and triggers that have errors.
-fn use_single_quotes(connection: &Connection) -> rusqlite::Result<()> {
+fn rewrite_double_quoted_strings(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch("CREATE TABLE raft_sqlite_quotes (a); PRAGMA writable_schema = ON")?;
     match connection.execute_batch("ALTER TABLE raft_sqlite_quotes RENAME a TO b") {
         // Ignore an error that a schema object causes. The schema check reports that object later.

@@ -7,7 +7,7 @@ use bytes::Buf;
 use raft_log::FileHandle;
 use raft_node::database::Fault;
 
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::wal::{FRAME_BYTES, WAL_HEADER_BYTES};
 
 /// The offsets of the checksum in the WAL's header and in a frame's header.
@@ -48,7 +48,11 @@ pub(super) fn verify_checksums(wal: &File, frames: Range<u64>) -> Result<(), Fai
 }
 
 /// Whether one of these frames contains `bytes`. Searches from the last frame backwards.
-pub(super) fn any_contains(wal: &File, frames: Range<u64>, bytes: &[u8]) -> Result<bool, Failure> {
+pub(super) fn any_frame_contains(
+    wal: &File,
+    frames: Range<u64>,
+    bytes: &[u8],
+) -> Result<bool, Failure> {
     let mut frame = [0; FRAME_BYTES as usize];
     for number in frames.rev() {
         read_exact_at(wal, frame_offset(number), &mut frame)?;

@@ -36,12 +36,12 @@ use raft_log::FileHandle;
 use raft_node::database::{Fault, Image};
 use rusqlite::{Connection, OptionalExtension};
 
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::wal::MAIN_FILE;
 pub(crate) use startup_check::verify_files_match;
 
 pub(crate) const MARKER_SUFFIX: &str = "-checkpoint";
-const MARKER_BYTES: usize = 29;
+const CHECKPOINT_MARKER_BYTES: usize = 29;
 
 /// Identifies a transaction of one database. It is all zeros before the first transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl TransactionStamp {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::decode_fields(without_checksum(bytes)?)
+        Self::decode_fields(verify_and_strip_checksum(bytes)?)
     }
 
     fn encode_fields(self) -> Vec<u8> {
@@ -114,7 +114,8 @@ impl CheckpointMarker {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (state, target) = without_checksum(bytes.get(..MARKER_BYTES)?)?.split_first()?;
+        let (state, target) =
+            verify_and_strip_checksum(bytes.get(..CHECKPOINT_MARKER_BYTES)?)?.split_first()?;
         Some(Self {
             target: TransactionStamp::decode_fields(target)?,
             is_complete: *state == 1,
@@ -158,9 +159,9 @@ impl MarkerFile {
             .truncate(false)
             .open(&path)?;
 
-        if file.metadata()?.len() < MARKER_BYTES as u64 {
+        if file.metadata()?.len() < CHECKPOINT_MARKER_BYTES as u64 {
             // Allocate the marker now, so that recording a checkpoint needs no further disk space.
-            file.write_all_at(&[0; MARKER_BYTES], 0)?;
+            file.write_all_at(&[0; CHECKPOINT_MARKER_BYTES], 0)?;
         } else {
             // Sync the existing marker, because the next stamps rely on it, and the previous
             // process may have ended before syncing it.
@@ -222,7 +223,7 @@ impl MarkerFile {
 
     pub(crate) fn add_to_image(&self, image: Image) -> Image {
         let name = format!("{MAIN_FILE}{MARKER_SUFFIX}");
-        image.with_file(&name, self.file.clone(), MARKER_BYTES as u64)
+        image.with_file(&name, self.file.clone(), CHECKPOINT_MARKER_BYTES as u64)
     }
 
     /// Removes the marker file. Call it when the database is closed with an empty WAL.
@@ -236,7 +237,7 @@ fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-fn without_checksum(bytes: &[u8]) -> Option<&[u8]> {
+fn verify_and_strip_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (bytes, checksum) = bytes.split_last_chunk()?;
     (crc32c::crc32c(bytes) == u32::from_le_bytes(*checksum)).then_some(bytes)
 }

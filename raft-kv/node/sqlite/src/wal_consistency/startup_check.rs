@@ -10,7 +10,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::{CheckpointMarker, MARKER_SUFFIX, TransactionStamp, frames, with_suffix};
-use crate::failure::{Failure, as_rejection};
+use crate::error_classification::{Failure, as_rejection};
 use crate::wal::committed_frames;
 
 /// Fails with [`Fault::Corrupt`] unless the files show the state after some transaction, which may
@@ -22,12 +22,12 @@ pub(crate) fn verify_files_match(main_file: &Path) -> Result<TransactionStamp, F
         return Ok(TransactionStamp::default());
     }
 
-    let marker_bytes = unless_missing(fs::read(with_suffix(main_file, MARKER_SUFFIX)))?;
+    let marker_bytes = none_if_not_found(fs::read(with_suffix(main_file, MARKER_SUFFIX)))?;
     let marker = marker_bytes.as_deref().and_then(CheckpointMarker::decode);
     let main_only = open_with_uri_parameter(main_file, "immutable=1")?;
     // Read the stamp of the main file without the WAL. Tolerate an unreadable file, which a partial
     // checkpoint can leave.
-    let main_stamp = unless_unreadable(TransactionStamp::read(&main_only))?.unwrap_or_default();
+    let main_stamp = none_if_unreadable(TransactionStamp::read(&main_only))?.unwrap_or_default();
     let wal_stamp = stamp_of_wal(main_file, main_stamp)?;
 
     match marker {
@@ -122,7 +122,8 @@ fn stamp_of_wal(
     }
 
     let main_with_wal = open_with_uri_parameter(main_file, "mode=ro")?;
-    let last_stamp = unless_unreadable(TransactionStamp::read(&main_with_wal))?.unwrap_or_default();
+    let last_stamp =
+        none_if_unreadable(TransactionStamp::read(&main_with_wal))?.unwrap_or_default();
     if last_stamp != main_stamp {
         return Ok(Some(last_stamp));
     }
@@ -134,7 +135,7 @@ fn stamp_of_wal(
     // WAL contains the stamp.
     match committed_frames(&main_with_wal)? {
         0 => Ok(None),
-        total if frames::any_contains(&File::open(wal)?, 0..total, &last_stamp.encode())? => {
+        total if frames::any_frame_contains(&File::open(wal)?, 0..total, &last_stamp.encode())? => {
             Ok(Some(last_stamp))
         }
         _ => Err(mismatch_failure(
@@ -146,7 +147,7 @@ fn stamp_of_wal(
 /// Whether a database passes SQLite's `quick_check`. This may read all of its pages.
 fn passes_quick_check(connection: &Connection) -> Result<bool, Failure> {
     let verdict = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
-    Ok(unless_unreadable(verdict)?.is_some_and(|verdict| verdict == "ok"))
+    Ok(none_if_unreadable(verdict)?.is_some_and(|verdict| verdict == "ok"))
 }
 
 /// Opens a database read-only, with one of SQLite's URI parameters. `immutable=1` ignores the WAL.
@@ -166,7 +167,7 @@ fn open_with_uri_parameter(main_file: &Path, parameter: &str) -> rusqlite::Resul
 
 /// Converts an error that the content of the files has caused to `None`, and passes on other
 /// errors.
-fn unless_unreadable<T>(result: rusqlite::Result<T>) -> Result<Option<T>, Failure> {
+fn none_if_unreadable<T>(result: rusqlite::Result<T>) -> Result<Option<T>, Failure> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if as_rejection(&error).is_some() => Ok(None),
@@ -178,10 +179,10 @@ fn unless_unreadable<T>(result: rusqlite::Result<T>) -> Result<Option<T>, Failur
 }
 
 fn file_length(file: &Path) -> io::Result<Option<u64>> {
-    unless_missing(fs::metadata(file).map(|metadata| metadata.len()))
+    none_if_not_found(fs::metadata(file).map(|metadata| metadata.len()))
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

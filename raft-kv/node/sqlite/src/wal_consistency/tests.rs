@@ -152,7 +152,10 @@ fn transaction_stamp_and_checkpoint_marker_match_golden_bytes() {
     assert_eq!(target.encode(), stamp);
     assert_eq!(marker.encode(), golden);
     assert_eq!(CheckpointMarker::decode(golden), Some(marker));
-    assert_eq!(CheckpointMarker::decode(&[0; MARKER_BYTES]), None);
+    assert_eq!(
+        CheckpointMarker::decode(&[0; CHECKPOINT_MARKER_BYTES]),
+        None
+    );
 }
 
 #[test]

@@ -7,20 +7,20 @@ use raft_node::database::Fault;
 use rusqlite::ErrorCode;
 use rusqlite::limits::Limit;
 
-use super::step_weight::{self, FREE_VALUE_BYTES};
+use super::step_weight::{self, UNWEIGHTED_VALUE_BYTES_MAX};
 use super::{CommandProgress, VALUE_BYTES_MAX, Writer};
 use crate::command::{Command, CommandOutput, Rejection, Value};
-use crate::failure::{ExecutionError, Failure, truncate_message};
+use crate::error_classification::{ExecutionError, Failure, truncate_message};
 use crate::sql_guard::STEPS_PER_PROGRESS_REPORT;
 use crate::{integrity, schema, wal};
 
 /// The lowest value size limit while FTS5 is in use. It exceeds any FTS5 page, because before
 /// SQLite 3.55, FTS5 stores NULL for a page beyond the limit.
-const FTS5_VALUE_BYTES_MIN: i32 = 128 << 10;
+const FTS5_VALUE_LIMIT_BYTES_MIN: i32 = 128 << 10;
 
 /// The settings for one attempt to run a command.
 #[derive(Clone, Copy)]
-pub(crate) struct Attempt {
+pub(crate) struct AttemptSettings {
     /// The size limit for a value or row in a recursive statement.
     value_bytes_max: i32,
     /// Whether the schema is reloaded before the attempt, so that SQLite has cached nothing about
@@ -37,12 +37,12 @@ pub(crate) struct Attempt {
 /// rollback.
 pub(crate) struct SucceededCommand {
     command: Command,
-    attempt: Attempt,
+    attempt: AttemptSettings,
 }
 
-impl Attempt {
+impl AttemptSettings {
     pub(super) const FIRST: Self = Self {
-        value_bytes_max: FREE_VALUE_BYTES,
+        value_bytes_max: UNWEIGHTED_VALUE_BYTES_MAX,
         has_fresh_schema: false,
         follows_disk_full: false,
         follows_integrity_check: false,
@@ -55,7 +55,7 @@ impl Writer {
         command: Command,
         succeeded: &mut Vec<SucceededCommand>,
     ) -> Result<CommandOutput, Failure> {
-        let mut attempt = Attempt::FIRST;
+        let mut attempt = AttemptSettings::FIRST;
         loop {
             let output = self.try_command(&command, &mut attempt, succeeded)?;
 
@@ -79,17 +79,18 @@ impl Writer {
     fn try_command(
         &mut self,
         command: &Command,
-        attempt: &mut Attempt,
+        attempt: &mut AttemptSettings,
         succeeded: &[SucceededCommand],
     ) -> Result<Option<CommandOutput>, Failure> {
         if attempt.follows_disk_full {
-            self.quota.enforce_exactly_for(&self.connection, command)?;
+            self.quota
+                .set_exact_for_command(&self.connection, command)?;
         } else {
-            self.quota.enforce_for(&self.connection, command)?;
+            self.quota.set_for_command(&self.connection, command)?;
         }
 
         let mut progress = CommandProgress::new(command.steps_max.into());
-        self.set_attempt(*attempt)?;
+        self.apply_attempt_settings(*attempt)?;
         let failure = match (
             self.run_command(command, &mut progress),
             self.next_attempt.take(),
@@ -130,7 +131,7 @@ impl Writer {
         Ok(Some(Err(rejection)))
     }
 
-    fn set_attempt(&mut self, attempt: Attempt) -> Result<(), Failure> {
+    fn apply_attempt_settings(&mut self, attempt: AttemptSettings) -> Result<(), Failure> {
         self.attempt = attempt;
         self.next_attempt.set(None);
         if attempt.has_fresh_schema {
@@ -167,7 +168,7 @@ impl Writer {
         let mut progress = CommandProgress::new(steps + u64::from(STEPS_PER_PROGRESS_REPORT));
         let replayed = self
             .replay_transaction(succeeded)
-            .and_then(|()| self.set_attempt(attempt));
+            .and_then(|()| self.apply_attempt_settings(attempt));
         let repeated = replayed.map(|()| self.run_command(command, &mut progress));
 
         self.roll_back()?;
@@ -190,7 +191,7 @@ impl Writer {
         self.has_replayed_commands = !succeeded.is_empty();
 
         for SucceededCommand { command, attempt } in succeeded {
-            self.set_attempt(*attempt)?;
+            self.apply_attempt_settings(*attempt)?;
             match self.run_command(command, &mut CommandProgress::new(command.steps_max.into())) {
                 Ok(_) => {}
                 Err(ExecutionError::Failed(failure)) => return Err(failure),
@@ -216,7 +217,7 @@ impl Writer {
             return Ok(());
         }
 
-        self.next_attempt.set(Some(Attempt {
+        self.next_attempt.set(Some(AttemptSettings {
             has_fresh_schema: true,
             ..self.attempt
         }));
@@ -227,14 +228,14 @@ impl Writer {
     ///
     /// A recursion can let a value grow with each step, and SQLite does not report that work. But
     /// it can limit the size of values. So each attempt allows larger values, and fewer steps.
-    pub(super) fn run_weighted<T>(
+    pub(super) fn run_with_step_weight<T>(
         &self,
         sql: &str,
         params: &[Value],
         steps_left: &mut u64,
         run: impl FnOnce() -> rusqlite::Result<T>,
     ) -> Result<rusqlite::Result<T>, ExecutionError> {
-        let weight = step_weight::weight_of_params(sql, params);
+        let weight = step_weight::step_weight_for_params(sql, params);
         if !self.guard.shape().is_recursive {
             return Ok(self.guard.run_guarded_weighted(weight, steps_left, run)?);
         }
@@ -246,7 +247,7 @@ impl Writer {
             .with_authorizer(|authorizer| authorizer.has_used_fts5);
         let mut value_bytes = self.attempt.value_bytes_max;
         if has_used_fts5 || self.guard.shape().writes_virtual_table {
-            value_bytes = value_bytes.max(FTS5_VALUE_BYTES_MIN);
+            value_bytes = value_bytes.max(FTS5_VALUE_LIMIT_BYTES_MIN);
         }
 
         // Raising the size limit for FTS5 costs no steps, unless the statement could fill the disk
@@ -256,7 +257,7 @@ impl Writer {
         } else {
             self.attempt.value_bytes_max
         };
-        let weight = weight.max(step_weight::weight_of_size(
+        let weight = weight.max(step_weight::step_weight_for_value_size(
             charged_bytes.cast_unsigned().into(),
         ));
 
@@ -269,7 +270,7 @@ impl Writer {
             && error.sqlite_error_code() == Some(ErrorCode::TooBig)
             && value_bytes < VALUE_BYTES_MAX
         {
-            self.next_attempt.set(Some(Attempt {
+            self.next_attempt.set(Some(AttemptSettings {
                 value_bytes_max: 4 * value_bytes,
                 ..self.attempt
             }));

@@ -13,8 +13,8 @@ use crate::tokenizer::{first_keyword, tokens};
 
 /// The size up to which a value costs no extra steps. It exceeds the size of SQLite's lookaside
 /// buffers, in which SQLite does not check lengths.
-pub(super) const FREE_VALUE_BYTES: i32 = 2 << 10;
-const BYTES_PER_WEIGHT: u64 = 512;
+pub(super) const UNWEIGHTED_VALUE_BYTES_MAX: i32 = 2 << 10;
+const VALUE_BYTES_PER_STEP_WEIGHT: u64 = 512;
 
 /// The table-valued JSON functions. Each parses its argument once for all rows that it returns.
 const JSON_TABLE_FUNCTIONS: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
@@ -26,27 +26,28 @@ const QUERY_KEYWORDS: [&str; 2] = ["SELECT", "WITH"];
 const KEYWORDS_BEFORE_ONE_TIME_SUBQUERY: [&str; 4] = ["IN", "FROM", "AS", "MATERIALIZED"];
 
 /// The step weight for a statement that handles values of this size.
-pub(super) fn weight_of_size(bytes: u64) -> u64 {
-    if bytes <= u64::from(FREE_VALUE_BYTES.cast_unsigned()) {
+pub(super) fn step_weight_for_value_size(bytes: u64) -> u64 {
+    if bytes <= u64::from(UNWEIGHTED_VALUE_BYTES_MAX.cast_unsigned()) {
         return 1;
     }
-    bytes / BYTES_PER_WEIGHT
+    bytes / VALUE_BYTES_PER_STEP_WEIGHT
 }
 
 /// The step weight for the longest parameter that the statement may use for each row that it reads.
-pub(super) fn weight_of_params(sql: &str, params: &[Value]) -> u64 {
-    let weight = |value: &Value| weight_of_size(encoded_bytes_max(value.as_sql()) as u64);
+pub(super) fn step_weight_for_params(sql: &str, params: &[Value]) -> u64 {
+    let weight =
+        |value: &Value| step_weight_for_value_size(encoded_bytes_max(value.as_sql()) as u64);
     if params.iter().all(|value| weight(value) == 1) {
         return 1;
     }
 
     let tokens: Vec<&str> = tokens(sql).collect();
     let is_insert = matches!(first_keyword(sql).as_str(), "INSERT" | "REPLACE");
-    let search_start = first_search_token(&tokens);
+    let search_start = first_per_row_token_index(&tokens);
 
     let mut highest_weight = params
         .iter()
-        .map(weight_of_numeric_prefix)
+        .map(step_weight_for_numeric_prefix)
         .max()
         .unwrap_or(1);
     for (position, index) in placeholders(&tokens) {
@@ -62,12 +63,12 @@ pub(super) fn weight_of_params(sql: &str, params: &[Value]) -> u64 {
 
 /// The step weight for the numeric prefix of a text. SQLite may convert the prefix to a number for
 /// each row, and the quota does not bound that work.
-fn weight_of_numeric_prefix(value: &Value) -> u64 {
+fn step_weight_for_numeric_prefix(value: &Value) -> u64 {
     let ValueRef::Text(text) = value.as_sql() else {
         return 1;
     };
     let is_numeric = |byte: &&u8| b"0123456789+-.eE \t\n\x0b\x0c\r".contains(byte);
-    weight_of_size(text.iter().take_while(is_numeric).count() as u64)
+    step_weight_for_value_size(text.iter().take_while(is_numeric).count() as u64)
 }
 
 /// Whether the text has a `UNION` without `ALL`, which keeps all its rows in a temporary file.
@@ -77,7 +78,7 @@ pub(super) fn has_distinct_union(sql: &str) -> bool {
 }
 
 /// The position of the first token that SQLite may evaluate for rows that it only reads.
-fn first_search_token(tokens: &[&str]) -> usize {
+fn first_per_row_token_index(tokens: &[&str]) -> usize {
     let mut previous = "";
     for (position, token) in tokens.iter().enumerate() {
         if is_one_of(token, &["SELECT", "WHERE"]) {
@@ -180,7 +181,10 @@ mod tests {
     /// log.
     #[test]
     fn step_weights_match_golden_values() {
-        assert_eq!([2048, 2049, 1 << 20].map(weight_of_size), [1, 4, 2048]);
+        assert_eq!(
+            [2048, 2049, 1 << 20].map(step_weight_for_value_size),
+            [1, 4, 2048]
+        );
 
         let params = [Value::from(ValueRef::Blob(&[0; 10 << 10]))];
         for (sql, weight) in [
@@ -213,7 +217,7 @@ mod tests {
             ("INSERT INTO t SELECT 1 FROM u JOIN json_each(?)", 20),
             ("INSERT INTO t SELECT 1 FROM u, json_each(?)", 20),
         ] {
-            assert_eq!(weight_of_params(sql, &params), weight, "{sql}");
+            assert_eq!(step_weight_for_params(sql, &params), weight, "{sql}");
         }
     }
 }

@@ -42,7 +42,7 @@ async fn export_of_one_surviving_node_restores_a_new_cluster() {
 }
 
 #[tokio::test]
-async fn data_directory_and_main_file_are_sources_only_after_the_node_stops() {
+async fn files_of_a_node_are_usable_for_export_or_restore_only_after_it_stops() {
     let (mut old, db) = start_single_node("CREATE TABLE t AS SELECT 1 AS x").await;
     let dir = old.config(1).data_dir.clone();
     let database = dir.join("database");

@@ -68,7 +68,7 @@ fn client_config(options: &EtcdOptions) -> Result<ClientConfig, BoxError> {
     };
     let verifier = EtcdCertVerifier {
         trusted,
-        algorithms: p521::extend_algorithms(provider.signature_verification_algorithms),
+        algorithms: p521::with_p521_algorithms(provider.signature_verification_algorithms),
     };
 
     let config = ClientConfig::builder_with_provider(provider.clone())

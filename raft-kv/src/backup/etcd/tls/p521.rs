@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{Error, SignatureAlgorithm, SignatureScheme};
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
 /// Returns the signature verification algorithms of ring, extended by those for P-521.
-pub(super) fn extend_algorithms(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
+pub(super) fn with_p521_algorithms(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     // rustls needs lists that are never freed, so they are made only once.
     static ALGORITHMS: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
     *ALGORITHMS.get_or_init(|| {

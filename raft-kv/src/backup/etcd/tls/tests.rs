@@ -106,7 +106,7 @@ fn directly_trusted_certificate_is_rejected_outside_its_validity_period() {
     let server_certificate = read_pem_certificates(&fixture_path("test-p521.pem")).unwrap();
     let verifier = EtcdCertVerifier {
         trusted: Some(server_certificate.clone()),
-        algorithms: p521::extend_algorithms(crypto_provider().signature_verification_algorithms),
+        algorithms: p521::with_p521_algorithms(crypto_provider().signature_verification_algorithms),
     };
     let name = "localhost".try_into().unwrap();
 

@@ -24,14 +24,14 @@ pub(crate) enum LogOwner {
 }
 
 /// The maximum number of bytes to show of a command that only another application can decode.
-const EXCERPT_BYTES: usize = 32;
+const PAYLOAD_EXCERPT_BYTES: usize = 32;
 
 pub(crate) fn entry_line(record: &OwnedRecord, owner: LogOwner) -> OutputLine {
     let mut line = OutputLine::new("entry");
     line.add("index", record.index);
     line.add("term", record.term);
     match owner {
-        LogOwner::Unknown => add_excerpt(&mut line, &record.payload),
+        LogOwner::Unknown => add_payload_excerpt(&mut line, &record.payload),
         _ => add_payload(&mut line, record, owner),
     }
     line
@@ -96,11 +96,11 @@ fn add_members(line: &mut OutputLine, membership: &Membership) {
 
 /// Adds to `line` the size and the first bytes of a payload that only another application can
 /// decode.
-fn add_excerpt(line: &mut OutputLine, payload: &[u8]) {
+fn add_payload_excerpt(line: &mut OutputLine, payload: &[u8]) {
     line.add("bytes", payload.len());
-    let shown = payload.iter().take(EXCERPT_BYTES);
+    let shown = payload.iter().take(PAYLOAD_EXCERPT_BYTES);
     let mut hex: String = shown.map(|byte| format!("{byte:02x}")).collect();
-    if payload.len() > EXCERPT_BYTES {
+    if payload.len() > PAYLOAD_EXCERPT_BYTES {
         hex.push('…');
     }
     line.add("hex", hex);
@@ -110,7 +110,7 @@ fn add_custom_command(line: &mut OutputLine, command: &Command<OpaqueCommand>) {
     line.add("operation", command.name());
     if let Some(custom) = &command.operation {
         line.add("version", custom.version);
-        add_excerpt(line, &custom.command);
+        add_payload_excerpt(line, &custom.command);
     }
 
     line.add("session", command.session);

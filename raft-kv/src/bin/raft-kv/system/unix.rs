@@ -17,7 +17,7 @@ pub(crate) fn with_large_stack<T>(run: fn() -> T) -> T {
 }
 
 /// Tunes this process for a node: disables transparent huge pages, and raises the open file limit.
-pub(crate) fn prepare_for_node() {
+pub(crate) fn tune_process_for_node() {
     // With huge pages, the store needs more memory and is not faster. If an old kernel rejects the
     // call, that only costs memory.
     #[cfg(target_os = "linux")]
@@ -41,7 +41,7 @@ fn raise_open_files_limit() {
 }
 
 /// Options that create a file which only its owner can read.
-pub(crate) fn private_file() -> OpenOptions {
+pub(crate) fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);
     options
@@ -54,7 +54,7 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handler() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -62,7 +62,7 @@ impl StopSignals {
     }
 
     /// Waits for a signal. Returns its name and its number.
-    pub(crate) async fn next(&mut self) -> (&'static str, i32) {
+    pub(crate) async fn wait_for_signal(&mut self) -> (&'static str, i32) {
         tokio::select! {
             _ = self.terminate.recv() => ("SIGTERM", 15),
             _ = self.interrupt.recv() => ("SIGINT", 2),
@@ -74,11 +74,11 @@ impl StopSignals {
 pub(crate) struct ReloadSignal(Signal);
 
 impl ReloadSignal {
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handler() -> io::Result<Self> {
         signal(SignalKind::hangup()).map(Self)
     }
 
-    pub(crate) async fn next(&mut self) {
+    pub(crate) async fn wait_for_signal(&mut self) {
         self.0.recv().await;
     }
 }

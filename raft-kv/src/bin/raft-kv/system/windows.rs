@@ -17,7 +17,7 @@ pub(crate) fn with_large_stack<T: Send + 'static>(run: fn() -> T) -> T {
 }
 
 /// Does nothing, because Windows has no low limit on open files.
-pub(crate) fn prepare_for_node() {}
+pub(crate) fn tune_process_for_node() {}
 
 /// Returns the default options, because a new file inherits the permissions of its directory.
 pub(crate) fn private_file() -> OpenOptions {

@@ -47,7 +47,7 @@ impl<'de> Decoder<'de> {
     }
 
     #[inline]
-    fn record_names(&mut self, names: Names) {
+    fn record_field_or_variant_names(&mut self, names: Names) {
         if let Some(all) = &mut self.names {
             all.insert(names);
         }
@@ -111,9 +111,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.reader.consume(MAP_START) || self.reader.consume_unordered_map() {
+        if self.reader.consume(MAP_START) || self.reader.consume_unordered_map_start() {
             self.read_container(&[], |entries| visitor.visit_map(entries))
-        } else if self.reader.consume(LIST_START) || self.reader.consume_set() {
+        } else if self.reader.consume(LIST_START) || self.reader.consume_set_start() {
             self.read_container(&[], |elements| visitor.visit_seq(elements))
         } else if self.reader.consume(SOME_TAG) {
             self.read_nested(|decoder| visitor.visit_some(decoder))
@@ -131,7 +131,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     where
         V: Visitor<'de>,
     {
-        self.record_names(fields);
+        self.record_field_or_variant_names(fields);
         if !self.reader.consume(MAP_START) {
             return Err(unexpected_token(self.reader.token()?, &visitor));
         }
@@ -154,7 +154,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     where
         V: Visitor<'de>,
     {
-        self.record_names(variants);
+        self.record_field_or_variant_names(variants);
         if self.reader.consume(MAP_START) {
             return self.read_container(variants, |entry| visitor.visit_enum(entry));
         }
@@ -187,7 +187,7 @@ struct ContainerAccess<'a, 'de> {
 }
 
 impl<'de> ContainerAccess<'_, 'de> {
-    fn read_next<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+    fn read_next_element<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
         if self.decoder.reader.starts_with(marker::BREAK) {
             return Ok(None);
         }
@@ -201,7 +201,7 @@ impl<'de> de::SeqAccess<'de> for ContainerAccess<'_, 'de> {
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
         let position = self.position;
         self.position += 1;
-        self.read_next(seed)
+        self.read_next_element(seed)
             .map_err(|error| error.at_path_segment(position))
     }
 }
@@ -215,7 +215,7 @@ impl<'de> MapAccess<'de> for ContainerAccess<'_, 'de> {
             Some(name) => seed
                 .deserialize(BorrowedStrDeserializer::new(name))
                 .map(Some),
-            None => self.read_next(seed),
+            None => self.read_next_element(seed),
         }
     }
 
@@ -242,7 +242,7 @@ impl<'de> de::VariantAccess<'de> for ContainerAccess<'_, 'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<()> {
-        Err(Error::would_be_lost().at_path_segment(self.key.path_segment()))
+        Err(Error::data_would_be_lost().at_path_segment(self.key.path_segment()))
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<T::Value> {

@@ -11,7 +11,7 @@ use super::{
     Error, LIST_START, MAP_START, RemainingDepth, SET_TAG, SKIPPED_FIELD_MARKER, SOME_TAG,
     UNORDERED_MAP_TAG, ValueKind,
 };
-use crate::hash::is_unordered;
+use crate::hash::is_unordered_collection;
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
@@ -41,7 +41,7 @@ impl Encoder {
     }
 
     /// Writes [`SKIPPED_FIELD_MARKER`] for the fields that `skip_serializing_if` leaves out.
-    pub(super) fn marking_skipped(mut self) -> Self {
+    pub(super) fn with_skipped_field_markers(mut self) -> Self {
         self.marks_skipped_fields = true;
         self
     }
@@ -117,7 +117,7 @@ impl Write for Encoder {
 
 /// Whether `T` is a set or a heap of the standard library, which forgets the order of insertion.
 /// serde does not expose that. The compiler reduces this function to a constant.
-fn is_set<T>() -> bool {
+fn is_std_set_type<T>() -> bool {
     let name = type_name::<T>();
     name.starts_with("&std::collections::hash::set::")
         || name.starts_with("&alloc::collections::btree::set::")
@@ -125,13 +125,13 @@ fn is_set<T>() -> bool {
 }
 
 /// Whether the map type `T` forgets the order in which its keys were inserted.
-fn is_unordered_map<T>() -> bool {
+fn is_unordered_map_type<T>() -> bool {
     let name = type_name::<T>();
     // Test for the standard maps first, because the compiler evaluates those checks at compile
     // time.
     name.starts_with("&alloc::collections::btree::map::")
         || name.starts_with("&std::collections::hash::map::")
-        || is_unordered::<T>()
+        || is_unordered_collection::<T>()
 }
 
 /// Defines the serializer methods for the scalar types that CBOR supports directly.
@@ -218,7 +218,7 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
-        if is_set::<I>() {
+        if is_std_set_type::<I>() {
             self.out.extend_from_slice(&SET_TAG);
         }
 
@@ -249,7 +249,7 @@ impl ser::Serializer for &mut Encoder {
         self,
         entries: I,
     ) -> Result {
-        if self.tags_unordered_maps && is_unordered_map::<I>() {
+        if self.tags_unordered_maps && is_unordered_map_type::<I>() {
             self.out.extend_from_slice(&UNORDERED_MAP_TAG);
         }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use cbor4ii::core::error::{DecodeError, EncodeError};
 
 /// The most bytes of a path or a reason in a message. Both may quote data.
-const SHOWN_BYTES_MAX: usize = 300;
+const ERROR_TEXT_BYTES_MAX: usize = 300;
 
 /// An encoding or decoding error. It is boxed, because every step of an encoding returns a result.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Error {
         Self::new("its bytes are malformed")
     }
 
-    pub(super) fn would_be_lost() -> Self {
+    pub(super) fn data_would_be_lost() -> Self {
         Self::new("this program does not keep this field, so its value would be lost")
     }
 
@@ -53,20 +53,20 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<&str> = self.0.path.iter().rev().map(String::as_str).collect();
         if !steps.is_empty() {
-            write!(f, "at `{}`: ", shorten(&steps.join(".")))?;
+            write!(f, "at `{}`: ", elide_middle(&steps.join(".")))?;
         }
-        f.write_str(&shorten(&self.0.reason))
+        f.write_str(&elide_middle(&self.0.reason))
     }
 }
 
 /// Leaves out the middle of a long text.
-fn shorten(text: &str) -> String {
-    if text.len() <= SHOWN_BYTES_MAX {
+fn elide_middle(text: &str) -> String {
+    if text.len() <= ERROR_TEXT_BYTES_MAX {
         return text.to_owned();
     }
 
-    let (start, _) = text.split_at(text.floor_char_boundary(SHOWN_BYTES_MAX / 2));
-    let (_, end) = text.split_at(text.ceil_char_boundary(text.len() - SHOWN_BYTES_MAX / 2));
+    let (start, _) = text.split_at(text.floor_char_boundary(ERROR_TEXT_BYTES_MAX / 2));
+    let (_, end) = text.split_at(text.ceil_char_boundary(text.len() - ERROR_TEXT_BYTES_MAX / 2));
     format!("{start}…{end}")
 }
 

@@ -8,7 +8,7 @@
 //! `wire_format.rs` specifies the bytes. `docs/decisions.md` says why the mapping from serde to
 //! CBOR is our own.
 
-mod compare;
+mod data_loss_check;
 mod decoder;
 mod encoder;
 mod error;
@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::StateError;
-use compare::EncodingComparer;
+use data_loss_check::EncodingComparer;
 use decoder::Decoder;
 use encoder::Encoder;
 use error::Error;
@@ -135,7 +135,7 @@ pub(super) fn encode<V: Serialize>(kind: ValueKind, value: &V) -> Result<Vec<u8>
 pub(super) fn skipped_field_bytes(state: &impl Serialize) -> usize {
     let encoder = || Encoder::new(INITIAL_BUFFER_BYTES, ValueKind::State);
     let size = |encoder: Encoder| encoder.encode(state).map_or(0, |bytes| bytes.len());
-    size(encoder().marking_skipped()).abs_diff(size(encoder()))
+    size(encoder().with_skipped_field_markers()).abs_diff(size(encoder()))
 }
 
 /// Decodes a value, and fails if that would lose or change any stored data.
@@ -152,7 +152,7 @@ where
     V: Serialize + DeserializeOwned,
 {
     let value: V = Decoder::new(stored, kind.depth_max()).decode()?;
-    let Some(read) = encode_if_different(&value, stored, kind)? else {
+    let Some(read) = encoding_if_not_expected(&value, stored, kind)? else {
         return Ok(value);
     };
     if EncodingComparer::strict(kind)
@@ -166,14 +166,14 @@ where
     // takes a second pass.
     let names = Decoder::new(stored, kind.depth_max()).collect_names::<V>()?;
     let read = Encoder::new(stored.len(), kind)
-        .marking_skipped()
+        .with_skipped_field_markers()
         .encode(&value)?;
     EncodingComparer::allowing_type_edits(kind, names).compare(stored, &read)?;
     Ok(value)
 }
 
 /// Encodes a value. Returns `None` if the encoding equals `expected`.
-fn encode_if_different(
+fn encoding_if_not_expected(
     value: &impl Serialize,
     expected: &[u8],
     kind: ValueKind,
@@ -203,7 +203,7 @@ where
 {
     let compare = || {
         let value: V = Decoder::new(written, kind.depth_max()).decode()?;
-        let Some(read) = encode_if_different(&value, written, kind)? else {
+        let Some(read) = encoding_if_not_expected(&value, written, kind)? else {
             return Ok(());
         };
 

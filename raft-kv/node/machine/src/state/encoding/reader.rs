@@ -50,8 +50,8 @@ impl<'a> Reader<'a> {
             (major::NEGATIVE, _) | (_, BIG_NEGATIVE_TAG) => Token::Negative(i128::decode(self)?),
             (_, marker::F32) => Token::Float(f32::decode(self)?.into()),
             (_, marker::F64) => Token::Float(f64::decode(self)?),
-            _ if self.consume_set() => Token::Set,
-            _ if self.consume_unordered_map() => Token::UnorderedMap,
+            _ if self.consume_set_start() => Token::Set,
+            _ if self.consume_unordered_map_start() => Token::UnorderedMap,
             _ => {
                 self.advance(1);
                 Token::from_byte(first)?
@@ -86,7 +86,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the start of a set, if that is next.
     #[inline]
-    pub(super) fn consume_set(&mut self) -> bool {
+    pub(super) fn consume_set_start(&mut self) -> bool {
         let Some([LIST_START, rest @ ..]) = self.0.strip_prefix(&SET_TAG) else {
             return false;
         };
@@ -96,7 +96,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the start of a map with the tag [`UNORDERED_MAP_TAG`], if that is next.
     #[inline]
-    pub(super) fn consume_unordered_map(&mut self) -> bool {
+    pub(super) fn consume_unordered_map_start(&mut self) -> bool {
         let Some([MAP_START, rest @ ..]) = self.0.strip_prefix(&UNORDERED_MAP_TAG) else {
             return false;
         };
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the bytes of each value up to the end of a list or a map.
-    pub(super) fn values(mut self) -> Result<Vec<&'a [u8]>, Error> {
+    pub(super) fn container_elements(mut self) -> Result<Vec<&'a [u8]>, Error> {
         let mut values = Vec::new();
         while !self.consume(marker::BREAK) {
             let start = self;

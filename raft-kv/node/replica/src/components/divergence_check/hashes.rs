@@ -11,14 +11,14 @@ use crate::{Applied, Backend};
 /// The distances, in log entries, at which running sums of output hashes are kept. With several
 /// distances, two members share a sum even if one is far ahead, and share one for each entry if
 /// they are close.
-const SUM_INTERVALS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
+const OUTPUT_SUM_INDEX_INTERVALS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
 /// The number of sums that are kept for each index interval.
 const SUMS_PER_INTERVAL_MAX: usize = 32;
 /// The maximum number of sums kept for snapshots that have begun, but are not recorded in the log.
 const PENDING_SNAPSHOT_SUMS_MAX: usize = 4;
 
 /// The interval at which a state hash is kept if it needs no scan, in entries.
-const STATE_HASH_INTERVAL: u64 = 256;
+const STATE_HASH_INTERVAL_ENTRIES: u64 = 256;
 const PERIODIC_STATE_HASHES_MAX: usize = 16;
 const REQUESTED_STATE_HASHES_MAX: usize = 4;
 
@@ -49,7 +49,7 @@ struct HashRun {
     base: Index,
     last: Index,
     sum: HashSum,
-    sums: [RecentHashes; SUM_INTERVALS.len()],
+    sums: [RecentHashes; OUTPUT_SUM_INDEX_INTERVALS.len()],
     /// The index and the output sum of the snapshot that the log has recorded.
     recorded_snapshot_sum: Option<(u64, u64)>,
     /// The output sums of later snapshots, which have begun but may not be recorded yet.
@@ -63,7 +63,7 @@ struct HashRun {
 
 impl LocalHashes {
     /// Forgets all hashes, and begins to hash a new series of entries (a *run*) after index `base`.
-    pub(crate) fn begin_run(&mut self, base: Index) {
+    pub(crate) fn begin_hash_run(&mut self, base: Index) {
         self.run = HashRun {
             number: self.run.number + 1,
             base,
@@ -81,15 +81,17 @@ impl LocalHashes {
     ) {
         let at = entry.id.index;
         match (applied, &entry.payload) {
-            (Applied::Output { hash, .. }, _) => self.add_output(at, *hash),
+            (Applied::Output { hash, .. }, _) => self.add_output_hash(at, *hash),
             // Restart the sum of output hashes: the other members have added an output that this
             // node does not know.
-            (Applied::NoOutput, Payload::Command(_)) => self.begin_run(at),
-            (Applied::NoOutput, Payload::Noop | Payload::Membership(_)) => self.add_output(at, 0),
+            (Applied::NoOutput, Payload::Command(_)) => self.begin_hash_run(at),
+            (Applied::NoOutput, Payload::Noop | Payload::Membership(_)) => {
+                self.add_output_hash(at, 0);
+            }
         }
 
         let is_requested = is_hash_request(entry);
-        if is_requested || at.0.is_multiple_of(STATE_HASH_INTERVAL) {
+        if is_requested || at.0.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
             match backend.state_hash() {
                 None => {}
                 Some(hash) if is_requested => self.add_requested_state_hash(at, hash),
@@ -98,7 +100,7 @@ impl LocalHashes {
         }
     }
 
-    pub(super) fn add_output(&mut self, at: Index, hash: u64) {
+    pub(super) fn add_output_hash(&mut self, at: Index, hash: u64) {
         let run = &mut self.run;
         assert_eq!(at, run.last.next(), "a run has no gap");
         run.last = at;
@@ -109,7 +111,7 @@ impl LocalHashes {
                 .finish(),
         );
 
-        for (step, sums) in SUM_INTERVALS.iter().zip(&mut run.sums) {
+        for (step, sums) in OUTPUT_SUM_INDEX_INTERVALS.iter().zip(&mut run.sums) {
             if !at.0.is_multiple_of(*step) {
                 break;
             }
@@ -199,7 +201,7 @@ impl LocalHashes {
 
     /// Keeps the output sum for a snapshot of the current state, because a replay may begin there.
     /// `recorded` is the last index of the newest snapshot that the log has recorded.
-    pub(crate) fn begin_snapshot(&mut self, recorded: Index) {
+    pub(crate) fn keep_sum_for_snapshot(&mut self, recorded: Index) {
         let run = &mut self.run;
         while let Some(sum) = run
             .pending_snapshot_sums
@@ -233,7 +235,7 @@ impl LocalHashes {
     /// The kept sums of output hashes, as `(index, sum)` by ascending index.
     pub(super) fn output_sums(&self) -> Vec<(u64, u64)> {
         let mut outputs: Vec<(u64, u64)> =
-            Vec::with_capacity(SUM_INTERVALS.len() * SUMS_PER_INTERVAL_MAX);
+            Vec::with_capacity(OUTPUT_SUM_INDEX_INTERVALS.len() * SUMS_PER_INTERVAL_MAX);
         for &(index, sum) in self.run.sums.iter().flat_map(|sums| sums.iter().rev()) {
             if outputs.last().is_none_or(|&(oldest, _)| index < oldest) {
                 outputs.push((index, sum));
@@ -287,9 +289,9 @@ mod tests {
     fn sum_of_output_hashes_is_stable_across_releases() {
         let mut hashes = LocalHashes::default();
 
-        hashes.add_output(Index(1), 0);
-        hashes.add_output(Index(2), hash_chunks(["short"]));
-        hashes.add_output(Index(3), hash_chunks(["long"; 5000]));
+        hashes.add_output_hash(Index(1), 0);
+        hashes.add_output_hash(Index(2), hash_chunks(["short"]));
+        hashes.add_output_hash(Index(3), hash_chunks(["long"; 5000]));
 
         assert_eq!(hashes.run.sum.value(), 3_383_587_345_025_728_880);
     }

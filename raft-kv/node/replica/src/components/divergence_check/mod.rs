@@ -135,7 +135,7 @@ impl DivergenceCheck {
                 .min(ticks_in(REPORT_INTERVAL_MAX));
 
         self.update_members(local);
-        self.update_verdict(local);
+        self.update_outvoted_members(local);
         self.send_reports(backend, local, out);
 
         if backend.state_hash().is_none() && self.is_scan_due(local) && self.needs_scan(local) {
@@ -180,7 +180,7 @@ impl DivergenceCheck {
         {
             recorded.outvoted_node = reported.outvoted_node;
         }
-        self.update_verdict(local);
+        self.update_outvoted_members(local);
     }
 
     fn update_members(&mut self, local: &LocalNode) {
@@ -217,10 +217,10 @@ impl DivergenceCheck {
     }
 
     /// Decides which members are outvoted, and updates the divergence that this node reports.
-    fn update_verdict(&mut self, local: &mut LocalNode) {
+    fn update_outvoted_members(&mut self, local: &mut LocalNode) {
         let mut is_outvoted = false;
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
-            if self.has_majority_against(member, difference, local) {
+            if self.is_peer_outvoted(member, difference, local) {
                 difference.outvoted_node = Some(member.node.0);
             } else if difference.outvoted_node == Some(member.node.0)
                 && !self.may_agree_with_majority(local)
@@ -260,7 +260,7 @@ impl DivergenceCheck {
 
     /// Whether a majority of the voters independently agrees with this node, and not with
     /// `against`.
-    fn has_majority_against(
+    fn is_peer_outvoted(
         &self,
         against: MemberId,
         difference: Difference,
@@ -277,7 +277,7 @@ impl DivergenceCheck {
             agreeing.push(local.me().node);
         }
         for (member, peer) in &self.peers {
-            if peer.comparison.is_witness_against(difference)
+            if peer.comparison.agrees_at_divergence(difference)
                 && !against.may_have_inherited_difference(peer.comparison.copied_at)
             {
                 agreeing.push(member.node);

@@ -12,7 +12,7 @@ pub(super) struct PeerComparison {
     /// The XOR of both members' [`HashReport::run_id`], which changes when either resets its
     /// hashes. The next three fields are then reset too.
     run_ids_xor: u64,
-    output_offset: Option<SumOffset>,
+    output_offset: Option<OutputSumOffset>,
     /// The highest index at which the two members' states were compared.
     pub(super) states_compared_at: u64,
     /// The highest index at which the two members' states were equal.
@@ -27,7 +27,7 @@ pub(super) struct PeerComparison {
 
 /// The offset between two members' sums of output hashes.
 #[derive(Clone, Copy, Debug)]
-struct SumOffset {
+struct OutputSumOffset {
     /// The index after which the outputs have been compared, up to `index`.
     since: u64,
     index: u64,
@@ -61,7 +61,7 @@ impl PeerComparison {
 
         if self
             .difference
-            .is_some_and(|difference| self.is_resolved(difference))
+            .is_some_and(|difference| self.is_difference_resolved(difference))
         {
             self.difference = None;
         }
@@ -77,7 +77,7 @@ impl PeerComparison {
                 _ => {}
             }
             let since = self.output_offset.map_or(index, |known| known.since);
-            self.output_offset = Some(SumOffset {
+            self.output_offset = Some(OutputSumOffset {
                 since,
                 index,
                 value,
@@ -134,7 +134,7 @@ impl PeerComparison {
     /// Whether a divergence is over: the states have been equal since it was last seen. If command
     /// outputs differed, one of the two members must also have restarted or replaced its state,
     /// because the cause remains until then.
-    fn is_resolved(&self, difference: Difference) -> bool {
+    fn is_difference_resolved(&self, difference: Difference) -> bool {
         self.states_equal_at >= difference.last_seen
             && difference.output_runs_xor != Some(self.run_ids_xor)
     }
@@ -146,7 +146,7 @@ impl PeerComparison {
     }
 
     /// Whether this peer agrees with this node at the index where a third member differs.
-    pub(super) fn is_witness_against(&self, third: Difference) -> bool {
+    pub(super) fn agrees_at_divergence(&self, third: Difference) -> bool {
         let has_compared = match (third.output_runs_xor, self.output_offset) {
             (Some(_), Some(outputs)) => {
                 outputs.since < third.first_seen && outputs.index >= third.first_seen

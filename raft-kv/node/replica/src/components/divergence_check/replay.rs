@@ -21,7 +21,7 @@ use crate::wire::RecordedOutputHashes;
 use crate::{Notice, RecoveredDisk, WorkerJob};
 
 /// The shortest interval between two writes of the output sums to disk.
-const RECORD_INTERVAL: Duration = Duration::from_millis(500);
+const OUTPUT_RECORD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Records output sums on disk, and compares the log replay after a restart with them.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct ReplayCheck {
     expected_sums: VecDeque<(u64, u64)>,
     /// The term of the last recorded entry.
     last_term: u64,
-    last_equal: Option<MatchPoint>,
+    last_equal: Option<LastMatchingEntry>,
     divergence: Option<Divergence>,
     /// The highest index whose output sum this process has recorded.
     recorded_index: Index,
@@ -58,7 +58,7 @@ enum BuildChange {
 /// An entry up to which the replayed outputs matched the recorded ones. The two sums began at
 /// different entries, so equal outputs keep the offset between them constant.
 #[derive(Clone, Copy, Debug)]
-struct MatchPoint {
+struct LastMatchingEntry {
     run: u64,
     index: u64,
     offset: u64,
@@ -98,7 +98,7 @@ impl ReplayCheck {
     }
 
     /// Whether the replay must continue before the node may connect to its peers.
-    pub(crate) fn delays_start(&self) -> bool {
+    pub(crate) fn must_replay_before_connecting(&self) -> bool {
         self.build_change == BuildChange::NewBuild && !self.expected_sums.is_empty()
     }
 
@@ -109,7 +109,7 @@ impl ReplayCheck {
     /// Compares the replayed outputs with those from before the restart, if a sum of output hashes
     /// was recorded for the last applied entry.
     #[inline]
-    pub(crate) fn compare(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn compare_replayed_outputs(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         // Drop the remaining sums once a later term is applied. Their entries were lost, as can
         // happen to the last write of a sole voter.
         if local.applied_term.0 > self.last_term {
@@ -124,13 +124,13 @@ impl ReplayCheck {
             // Compare only a sum for exactly this entry. A snapshot may have skipped the entries of
             // earlier sums.
             if index == applied {
-                self.compare_sum(sum, local, out);
+                self.compare_output_sum(sum, local, out);
             }
         }
     }
 
-    fn compare_sum(&mut self, recorded: u64, local: &LocalNode, out: &mut impl Outbox) {
-        let now = MatchPoint {
+    fn compare_output_sum(&mut self, recorded: u64, local: &LocalNode, out: &mut impl Outbox) {
+        let now = LastMatchingEntry {
             run: local.hashes.run_number(),
             index: local.applied.0,
             offset: recorded.wrapping_sub(local.hashes.output_sum()),
@@ -167,7 +167,7 @@ impl ReplayCheck {
     }
 
     pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        self.compare(local, out);
+        self.compare_replayed_outputs(local, out);
         if local.now_ticks >= self.record_at_ticks {
             self.record_outputs(local, out);
         }
@@ -186,7 +186,7 @@ impl ReplayCheck {
         }
 
         self.recorded_index = local.applied;
-        self.record_at_ticks = local.now_ticks + ticks_in(RECORD_INTERVAL);
+        self.record_at_ticks = local.now_ticks + ticks_in(OUTPUT_RECORD_INTERVAL);
         out.start_job(WorkerJob::RecordOutputHashes(Box::new(
             RecordedOutputHashes {
                 cluster: local.identity.cluster.0,

@@ -31,7 +31,7 @@ impl CheckedCluster {
         for (local, output) in self.cluster.nodes.iter_mut().zip(outputs) {
             for _ in 0..count {
                 local.applied = local.applied.next();
-                local.hashes.add_output(local.applied, output);
+                local.hashes.add_output_hash(local.applied, output);
             }
         }
     }
@@ -55,7 +55,7 @@ impl CheckedCluster {
         let copied_at = local.hashes.copied_at;
         local.hashes = LocalHashes::default();
         local.hashes.copied_at = copied_at;
-        local.hashes.begin_run(local.applied);
+        local.hashes.begin_hash_run(local.applied);
         self.checks[at] = DivergenceCheck::default();
         self.exchange_reports();
     }
@@ -65,7 +65,7 @@ impl CheckedCluster {
     fn copy_state(&mut self, at: usize) {
         let local = &mut self.cluster.nodes[at];
         local.hashes.copied_at = local.applied;
-        local.hashes.begin_run(local.applied);
+        local.hashes.begin_hash_run(local.applied);
         self.exchange_reports();
     }
 
@@ -185,7 +185,7 @@ fn without_an_agreeing_majority_no_member_is_outvoted() {
 }
 
 #[test]
-fn copied_state_and_its_source_do_not_outvote_a_third_member() {
+fn member_and_its_database_copy_count_as_one_vote_on_divergence() {
     let mut members = CheckedCluster::new();
     members.scan([7, 7, 7]);
     members.copy_state(2);

@@ -87,29 +87,31 @@ type RepairTransferResult = Result<(), SnapshotReceiveError>;
 /// Receives snapshots from other members, one at a time.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotReceiver {
-    receiving: Option<IncomingTransfer>,
+    incoming_snapshot: Option<IncomingTransfer>,
     /// The number of transfers since the start, which is also the id of the newest transfer.
     transfer_count: u64,
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn receiving(&self) -> Option<&IncomingSnapshot> {
-        self.receiving.as_ref().map(|receiving| &receiving.snapshot)
+    pub(crate) fn incoming_snapshot(&self) -> Option<&IncomingSnapshot> {
+        self.incoming_snapshot
+            .as_ref()
+            .map(|receiving| &receiving.snapshot)
     }
 
     /// Whether `transfer` is the id of the transfer in progress.
     pub(crate) fn is_current_transfer(&self, transfer: u64) -> bool {
-        self.receiving()
+        self.incoming_snapshot()
             .is_some_and(|snapshot| snapshot.transfer_id == transfer)
     }
 
-    pub(crate) fn download(&mut self) -> Option<&mut Download> {
-        self.receiving
+    pub(crate) fn current_download(&mut self) -> Option<&mut Download> {
+        self.incoming_snapshot
             .as_mut()
             .map(|receiving| &mut receiving.download)
     }
 
-    pub(crate) fn on_announced(
+    pub(crate) fn on_snapshot_announced(
         &mut self,
         from: AnnouncingLeader,
         file: SnapshotFile,
@@ -121,7 +123,7 @@ impl SnapshotReceiver {
         let Some(commit) = local.raft().map(Raft::commit) else {
             return;
         };
-        let earlier = self.receiving.as_ref();
+        let earlier = self.incoming_snapshot.as_ref();
         let is_deposed =
             from.term < local.term() || earlier.is_some_and(|earlier| from.term < earlier.term);
         if is_deposed {
@@ -169,7 +171,7 @@ impl SnapshotReceiver {
         out: &mut impl Outbox,
     ) -> &mut IncomingTransfer {
         if self
-            .receiving()
+            .incoming_snapshot()
             .is_some_and(|snapshot| snapshot.file != file)
         {
             self.abort_transfer(out);
@@ -179,7 +181,7 @@ impl SnapshotReceiver {
             applied: local.applied,
             advanced_at_ticks: local.now_ticks,
         };
-        let receiving = self.receiving.get_or_insert_with(|| {
+        let receiving = self.incoming_snapshot.get_or_insert_with(|| {
             self.transfer_count += 1;
             let blocks = snapshot_blocks(file);
             IncomingTransfer {
@@ -215,7 +217,7 @@ impl SnapshotReceiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> Option<RepairTransferResult> {
-        let receiving = self.receiving.as_mut()?;
+        let receiving = self.incoming_snapshot.as_mut()?;
         let commit = local.core().commit();
         let is_replaying = receiving.replay.is_advancing(commit, local);
 
@@ -242,7 +244,7 @@ impl SnapshotReceiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> Option<RepairTransferResult> {
-        let receiving = self.receiving.as_mut().expect(TRANSFER_IN_PROGRESS);
+        let receiving = self.incoming_snapshot.as_mut().expect(TRANSFER_IN_PROGRESS);
         // The file size comes from a peer. An impossible size has no blocks, so nothing would ever
         // arrive.
         if receiving.download.is_complete() {
@@ -271,14 +273,14 @@ impl SnapshotReceiver {
     }
 
     /// Handles the result of a write job of the [current](Self::is_current_transfer) transfer.
-    pub(crate) fn on_written(
+    pub(crate) fn on_blocks_written(
         &mut self,
         written: BlockWriteResult,
         snapshots: &mut Snapshots,
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> Option<RepairTransferResult> {
-        let receiving = self.receiving.as_mut().expect(TRANSFER_IN_PROGRESS);
+        let receiving = self.incoming_snapshot.as_mut().expect(TRANSFER_IN_PROGRESS);
         receiving.active_at_ticks = local.now_ticks;
 
         match (receiving.stage, written) {
@@ -311,25 +313,28 @@ impl SnapshotReceiver {
     }
 
     /// Whether the file is complete, and the node applies its own log before it goes on.
-    pub(crate) fn waits_for_replay(&self) -> bool {
-        let receiving = self.receiving.as_ref();
+    pub(crate) fn waits_for_log_replay(&self) -> bool {
+        let receiving = self.incoming_snapshot.as_ref();
         receiving.is_some_and(|receiving| receiving.stage == TransferStage::ReplayingLog)
     }
 
-    pub(crate) fn skip_replay(&mut self) {
-        self.receiving.as_mut().expect(TRANSFER_IN_PROGRESS).stage = TransferStage::FetchingState;
+    pub(crate) fn stop_waiting_for_replay(&mut self) {
+        self.incoming_snapshot
+            .as_mut()
+            .expect(TRANSFER_IN_PROGRESS)
+            .stage = TransferStage::FetchingState;
     }
 
     /// Whether the transfer waits for the backend to fetch the snapshot's state.
-    pub(crate) fn waits_for_state(&self) -> bool {
-        let receiving = self.receiving.as_ref();
+    pub(crate) fn waits_for_backend_state(&self) -> bool {
+        let receiving = self.incoming_snapshot.as_ref();
         receiving.is_some_and(|receiving| receiving.stage == TransferStage::FetchingState)
     }
 
     /// Whether `state` shows that the backend has made progress since its last report.
-    pub(crate) fn is_backend_progress(&self, state: &SnapshotStateStatus) -> bool {
+    pub(crate) fn has_backend_progressed(&self, state: &SnapshotStateStatus) -> bool {
         let before = self
-            .receiving
+            .incoming_snapshot
             .as_ref()
             .expect(TRANSFER_IN_PROGRESS)
             .backend_steps;
@@ -343,8 +348,8 @@ impl SnapshotReceiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> Option<RepairTransferResult> {
-        let is_progress = self.is_backend_progress(&state);
-        let receiving = self.receiving.as_mut().expect(TRANSFER_IN_PROGRESS);
+        let is_progress = self.has_backend_progressed(&state);
+        let receiving = self.incoming_snapshot.as_mut().expect(TRANSFER_IN_PROGRESS);
         assert_eq!(receiving.stage, TransferStage::FetchingState);
         if is_progress {
             receiving.active_at_ticks = local.now_ticks;
@@ -370,7 +375,11 @@ impl SnapshotReceiver {
         result: Result<(), SnapshotReceiveError>,
         out: &mut impl Outbox,
     ) -> Option<RepairTransferResult> {
-        let snapshot = self.receiving.take().expect(TRANSFER_IN_PROGRESS).snapshot;
+        let snapshot = self
+            .incoming_snapshot
+            .take()
+            .expect(TRANSFER_IN_PROGRESS)
+            .snapshot;
         if result.is_err() {
             out.start_job(WorkerJob::DiscardPartialSnapshot);
         }
@@ -388,12 +397,12 @@ impl SnapshotReceiver {
 
     /// Whether a snapshot is being fetched that no leader has announced.
     pub(crate) fn is_receiving_for_repair(&self) -> bool {
-        self.receiving()
+        self.incoming_snapshot()
             .is_some_and(|snapshot| snapshot.leader.is_none())
     }
 
     pub(crate) fn abort_transfer(&mut self, out: &mut impl Outbox) {
-        if self.receiving.take().is_some() {
+        if self.incoming_snapshot.take().is_some() {
             out.start_job(WorkerJob::DiscardPartialSnapshot);
         }
     }
@@ -428,7 +437,7 @@ mod tests {
             term: Term(term),
         };
         let mut out = Actions::new();
-        receiver.on_announced(
+        receiver.on_snapshot_announced(
             leader,
             snapshot_file(index),
             Vec::new(),
@@ -440,7 +449,7 @@ mod tests {
     }
 
     fn set_stage(receiver: &mut SnapshotReceiver, stage: TransferStage) {
-        receiver.receiving.as_mut().unwrap().stage = stage;
+        receiver.incoming_snapshot.as_mut().unwrap().stage = stage;
     }
 
     fn disk_full_result() -> BlockWriteResult {
@@ -478,7 +487,7 @@ mod tests {
         local.now_ticks += 2 * local.timeouts_to_ticks(PEER_SILENCE_TIMEOUTS);
         announced.poll(&local, &mut out);
         repairing.poll(&local, &mut out);
-        assert!(announced.receiving().is_none());
+        assert!(announced.incoming_snapshot().is_none());
         assert!(repairing.is_receiving_for_repair());
     }
 
@@ -496,7 +505,7 @@ mod tests {
             receiver.receive_for_repair(file, &[member(1)], &local, &mut out);
 
             assert!(matches!(receiver.poll(&local, &mut out), Some(Err(_))));
-            assert!(receiver.receiving().is_none());
+            assert!(receiver.incoming_snapshot().is_none());
         }
     }
 
@@ -509,7 +518,7 @@ mod tests {
         set_stage(&mut receiver, TransferStage::FetchingState);
 
         receiver.on_backend_state(SnapshotStateStatus::Fetching(3), &local, &mut out);
-        assert!(out.is_empty() && receiver.waits_for_state());
+        assert!(out.is_empty() && receiver.waits_for_backend_state());
 
         receiver.on_backend_state(SnapshotStateStatus::Present, &local, &mut out);
         assert_eq!(take_action_summaries(&mut out), ["Finish"]);
@@ -526,7 +535,7 @@ mod tests {
         set_stage(&mut receiver, TransferStage::WritingBlocks(1));
         assert!(
             receiver
-                .on_written(disk_full_result(), &mut snapshots, &local, &mut out)
+                .on_blocks_written(disk_full_result(), &mut snapshots, &local, &mut out)
                 .is_none()
         );
         let report = SnapshotMessage::Progress {
@@ -540,7 +549,8 @@ mod tests {
 
         receiver.receive_for_repair(snapshot_file(9), &[member(1)], &local, &mut out);
         set_stage(&mut receiver, TransferStage::WritingBlocks(1));
-        let ended = receiver.on_written(disk_full_result(), &mut snapshots, &local, &mut out);
+        let ended =
+            receiver.on_blocks_written(disk_full_result(), &mut snapshots, &local, &mut out);
         assert_eq!(ended.unwrap().unwrap_err().reason, "no space");
         assert_eq!(take_action_summaries(&mut out), ["Discard"]);
     }

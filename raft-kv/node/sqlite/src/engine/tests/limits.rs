@@ -152,7 +152,7 @@ fn quota_rejects_the_same_row_on_all_nodes_and_allows_deletion() {
 }
 
 #[test]
-fn the_quota_ends_a_statement_that_would_fill_the_disk() {
+fn quota_aborts_a_statement_before_it_fills_the_disk() {
     let (dir, mut engine) = new_engine();
     execute(
         &mut engine,
@@ -240,7 +240,7 @@ fn inconsistent_index_does_not_hide_corruption_of_another_index() {
 /// With SQLite 3.55, a lower size limit shows as a higher step cost. Older versions would lose
 /// pages of the index.
 #[test]
-fn value_size_limit_of_a_recursion_allows_whole_fts5_pages() {
+fn value_size_limit_of_recursive_statements_does_not_drop_fts5_pages() {
     let (_dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE VIRTUAL TABLE f USING fts5(x)");
     execute(

@@ -8,7 +8,7 @@ use raft_node::{NodeConfig, StartError};
 
 use super::*;
 use crate::command::encode;
-use crate::{Error, Sqlite, release_compat};
+use crate::{Error, Sqlite, member_compatibility};
 
 const OLD_SQLITE_VERSION: &str = "3.1.0";
 const MIGRATIONS: [&str; 2] = ["CREATE TABLE a (x)", "CREATE TABLE b (x)"];
@@ -24,8 +24,8 @@ async fn start_with_old_sqlite(
         engine.writer.sqlite_version = OLD_SQLITE_VERSION;
         Ok(engine)
     };
-    let release = release_compat::node_release(OLD_SQLITE_VERSION, &Extensions::new());
-    let validate = release_compat::command_validator(OLD_SQLITE_VERSION, &Extensions::new());
+    let release = member_compatibility::node_release(OLD_SQLITE_VERSION, &Extensions::new());
+    let validate = member_compatibility::command_validator(OLD_SQLITE_VERSION, &Extensions::new());
     let node = DatabaseHandle::start_as(release, validate, config, open).await?;
     node.ready().await?;
     Ok(node)
@@ -61,7 +61,7 @@ async fn new_migration_fails_while_sqlite_versions_differ() {
 }
 
 #[tokio::test]
-async fn member_with_another_sqlite_version_fetches_a_missed_migration_as_an_image() {
+async fn member_with_another_sqlite_version_gets_a_missed_migration_by_snapshot() {
     static OPENED: AtomicUsize = AtomicUsize::new(0);
     let mut cluster = Cluster::new(3).without_snapshots();
     let db = cluster.start_all(Sqlite::start).await.unwrap().remove(0);

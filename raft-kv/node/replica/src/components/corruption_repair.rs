@@ -14,7 +14,7 @@ use super::{LocalNode, Outbox};
 use crate::{Action, Corruption, Exit, RepairAction, WorkerJob};
 
 /// The delay before the node retries a request for a new log segment, in election timeouts.
-const RETIRE_RETRY_TIMEOUTS: u64 = 5;
+const SEGMENT_RETIRE_RETRY_TIMEOUTS: u64 = 5;
 
 /// The state of the repairs of corrupt files on a running node.
 #[derive(Debug, Default)]
@@ -98,7 +98,7 @@ impl CorruptionRepair {
         // segments.
         if self.retire_retry_at_ticks.is_none() {
             self.retire_retry_at_ticks =
-                Some(local.now_ticks + local.timeouts_to_ticks(RETIRE_RETRY_TIMEOUTS));
+                Some(local.now_ticks + local.timeouts_to_ticks(SEGMENT_RETIRE_RETRY_TIMEOUTS));
             out.push(Action::RetireSegments);
         }
     }
@@ -204,7 +204,7 @@ mod tests {
         repair.tick(&local, &mut out);
         assert!(out.is_empty());
 
-        local.now_ticks += local.timeouts_to_ticks(RETIRE_RETRY_TIMEOUTS);
+        local.now_ticks += local.timeouts_to_ticks(SEGMENT_RETIRE_RETRY_TIMEOUTS);
         repair.retry_segment_retirement(&local, &mut out);
         repair.tick(&local, &mut out);
         assert_eq!(

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use raft_kv_api::Kv;
 use raft_kv_store::Store;
-use raft_kv_store::command_work::user_of_long_command;
-use raft_node_runtime::{WorkPermit, WriteWaiter};
+use raft_kv_store::command_cost::user_of_long_command;
+use raft_node_runtime::{WriteCostPermit, WriteWaiter};
 
 use crate::fair_queue::FairQueue;
 
 /// The limit on the total cost of the long writes in flight, in keys read or written. Further
 /// writes wait. Applying this many keys takes about 10 ms.
-const WORK_IN_PROGRESS_MAX: usize = 10_000;
+const IN_FLIGHT_WRITE_COST_MAX: usize = 10_000;
 
 type Write = raft_node_runtime::Write<Kv>;
 
@@ -36,7 +36,7 @@ impl LongWrites {
             self.queue.push(&Bytes::copy_from_slice(user), write);
         }
 
-        while self.can_admit_next()
+        while self.can_propose_next_write()
             && let Some((user, (command, waiter))) = self.queue.pop()
         {
             // Drop the write if its client has disconnected. That is safe, because it was not
@@ -47,16 +47,16 @@ impl LongWrites {
 
             // Estimate the work only now, because the state may have changed while the write
             // waited.
-            let work = store.work_of_command(&command);
-            self.queue.add_work(&user, work as u64);
-            let permit = WorkPermit::new(self.work_in_progress.clone(), work);
+            let work = store.cost_of_command(&command);
+            self.queue.charge_user(&user, work as u64);
+            let permit = WriteCostPermit::new(self.work_in_progress.clone(), work);
             batch.push((command, WriteWaiter::WithPermit(Box::new(waiter), permit)));
         }
     }
 
     /// Whether a write is queued, and the budget allows proposing it.
-    pub(crate) fn can_admit_next(&mut self) -> bool {
-        self.work_in_progress.load(Ordering::Relaxed) < WORK_IN_PROGRESS_MAX
+    pub(crate) fn can_propose_next_write(&mut self) -> bool {
+        self.work_in_progress.load(Ordering::Relaxed) < IN_FLIGHT_WRITE_COST_MAX
             && self.queue.peek().is_some()
     }
 
@@ -108,7 +108,7 @@ mod tests {
         drop(client);
         let mut writes = LongWrites::default();
         writes.schedule_batch(&mut batch, &Store::new(Settings::default()));
-        assert!(batch.is_empty() && !writes.can_admit_next());
+        assert!(batch.is_empty() && !writes.can_propose_next_write());
     }
 
     #[test]
@@ -148,9 +148,9 @@ mod tests {
 
             let mut more = vec![write("eve", long.clone()), write("web", long)];
             writes.schedule_batch(&mut more, &store);
-            assert!(more.is_empty() && !writes.can_admit_next());
+            assert!(more.is_empty() && !writes.can_propose_next_write());
             batch.truncate(200);
-            assert!(writes.can_admit_next());
+            assert!(writes.can_propose_next_write());
             writes.schedule_batch(&mut more, &store);
             assert_eq!(user_of_long_command(&more[0].0), Some(&b"web"[..]));
             assert_eq!(writes.drain().len(), 102 - first - more.len());

@@ -16,7 +16,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A bounded queue of output lines, which a background thread writes to a file.
 pub(crate) struct LineQueue {
-    state: Mutex<QueueState>,
+    lock_state: Mutex<QueueState>,
     /// Signals that lines were queued or written.
     changed: Condvar,
 }
@@ -32,7 +32,7 @@ struct QueueState {
 impl LineQueue {
     pub(crate) const fn new() -> Self {
         Self {
-            state: Mutex::new(QueueState {
+            lock_state: Mutex::new(QueueState {
                 lines: Vec::new(),
                 is_writing: false,
                 dropped_lines: 0,
@@ -41,13 +41,15 @@ impl LineQueue {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, QueueState> {
+        self.lock_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues lines that must not be dropped, even if they exceed the capacity.
     pub(crate) fn push_unbounded(&self, lines: &[u8]) {
-        self.state().lines.extend_from_slice(lines);
+        self.lock_state().lines.extend_from_slice(lines);
         self.changed.notify_all();
     }
 
@@ -57,9 +59,9 @@ impl LineQueue {
             |state: &mut QueueState| state.is_writing || !state.lines.is_empty();
         // Ignore a poisoned lock: after a panic in another thread, the process exits without
         // waiting.
-        let _ = self
-            .changed
-            .wait_timeout_while(self.state(), FLUSH_TIMEOUT, has_unwritten_lines);
+        let _ =
+            self.changed
+                .wait_timeout_while(self.lock_state(), FLUSH_TIMEOUT, has_unwritten_lines);
     }
 
     /// Passes all lines to `write`, together with the number of lines that were dropped after them.
@@ -69,7 +71,7 @@ impl LineQueue {
             let has_no_lines = |state: &mut QueueState| state.lines.is_empty();
             let mut state = self
                 .changed
-                .wait_while(self.state(), has_no_lines)
+                .wait_while(self.lock_state(), has_no_lines)
                 .unwrap_or_else(PoisonError::into_inner);
 
             let lines = mem::take(&mut state.lines);
@@ -80,7 +82,7 @@ impl LineQueue {
 
             write(&lines, dropped);
 
-            self.state().is_writing = false;
+            self.lock_state().is_writing = false;
             self.changed.notify_all();
         }
     }
@@ -89,7 +91,7 @@ impl LineQueue {
 /// The writer for log lines. Each call of [`Write::write`] has whole lines.
 impl Write for &LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         // Drop the line if the queue is full, because the node must not wait for a slow reader.
         if state.lines.len() + line.len() <= QUEUE_BYTES_MAX {
             state.lines.extend_from_slice(line);

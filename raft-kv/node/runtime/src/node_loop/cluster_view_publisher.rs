@@ -1,7 +1,7 @@
 //! Publishes the cluster view and the applied index from the node loop to the node's handles.
 
 use raft_core::{Index, RoleName};
-use raft_node_machine::creation_time;
+use raft_node_machine::cluster_creation_time;
 use raft_node_replica::{Backend, Replica};
 use tokio::sync::watch;
 
@@ -42,7 +42,7 @@ impl ViewPublisher {
             view.version = version;
             view.divergence = replica.divergence().cloned();
             if is_leader && let Some(members) = replica.initial_membership() {
-                view.created_at = creation_time::of_cluster(members);
+                view.created_at = cluster_creation_time::cluster_created_micros(members);
             }
             true
         });

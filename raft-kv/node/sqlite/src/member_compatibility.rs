@@ -67,7 +67,7 @@ pub(crate) fn check_same_sqlite_version(
     number: u32,
     members: &BTreeMap<NodeId, String>,
 ) -> Result<(), Error> {
-    let members = members_that_differ(members, SQLITE_LABEL, rusqlite::version());
+    let members = members_with_other_label_value(members, SQLITE_LABEL, rusqlite::version());
     if members.is_empty() {
         return Ok(());
     }
@@ -79,7 +79,7 @@ pub(crate) fn members_with_other_extensions(
     extensions: &Extensions,
     members: &BTreeMap<NodeId, String>,
 ) -> BTreeMap<NodeId, String> {
-    members_that_differ(
+    members_with_other_label_value(
         members,
         EXTENSIONS_LABEL,
         &extensions_fingerprint(extensions),
@@ -94,7 +94,7 @@ pub(crate) fn describe_releases(members: &BTreeMap<NodeId, String>) -> String {
         .join(", ")
 }
 
-fn members_that_differ(
+fn members_with_other_label_value(
     members: &BTreeMap<NodeId, String>,
     label: &str,
     own_value: &str,

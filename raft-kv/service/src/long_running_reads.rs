@@ -40,7 +40,7 @@ impl LongReads {
     }
 
     /// Queues a read that is ready to be served from the current state.
-    pub(super) fn enqueue(&self, read: PendingRead<KvRules>) {
+    pub(super) fn enqueue_read(&self, read: PendingRead<KvRules>) {
         let queue = &mut *self.lock_queue();
         let user = read.caller.user.clone();
         queue.reads.push(&user, (queue.copies_taken, read));
@@ -117,7 +117,10 @@ impl LongReadThread {
             let started_at = now;
             now = self.scheduler.now();
             let work_micros = u64::try_from((now - started_at).as_micros()).unwrap_or(u64::MAX);
-            self.reads.lock_queue().reads.add_work(&user, work_micros);
+            self.reads
+                .lock_queue()
+                .reads
+                .charge_user(&user, work_micros);
         }
     }
 
@@ -172,14 +175,14 @@ mod tests {
             store.execute(Index(number), &Operation::Put(put, vec![]));
         }
         let all = StoreRead::Query(Query::new(KeyRange::Prefix("k".into())));
-        assert!(all.is_long(&store, || true));
+        assert!(all.is_long_running(&store, || true));
 
         // One connection for both users shows the order of the responses.
         let mut client = TestConnection::new();
         let reads = LongReads::default();
         let scheduler = Scheduler::default();
         for (number, user) in (0..).zip(["eve"; 20].into_iter().chain(["web"])) {
-            reads.enqueue(PendingRead {
+            reads.enqueue_read(PendingRead {
                 request: all.clone(),
                 caller: Caller {
                     user: user.into(),
@@ -190,7 +193,7 @@ mod tests {
         }
         while client.responses.len() < 3 {
             reads.start_thread_if_idle(&store, &Archive::default(), leader_view(), &scheduler);
-            scheduler.woken().await;
+            scheduler.wait_for_wakeup().await;
         }
 
         for number in [0, 20, 1] {
@@ -204,7 +207,7 @@ mod tests {
     async fn long_read_is_rejected_if_its_token_is_revoked_in_the_store_copy() {
         let mut client = TestConnection::new();
         let reads = LongReads::default();
-        reads.enqueue(PendingRead {
+        reads.enqueue_read(PendingRead {
             request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
             caller: Caller {
                 user: "web".into(),
@@ -233,7 +236,7 @@ mod tests {
         for number in 1..=10 {
             let put = Put::new(format!("k{number}"), "");
             store.execute(Index(number), &Operation::Put(put, vec![]));
-            reads.enqueue(PendingRead {
+            reads.enqueue_read(PendingRead {
                 request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
                 caller: Caller::default(),
                 responder: client.responder(number),
@@ -245,7 +248,7 @@ mod tests {
             let sent = loop {
                 tokio::select! {
                     sent = client.responses.recv() => break sent.unwrap(),
-                    () = scheduler.woken() => {
+                    () = scheduler.wait_for_wakeup() => {
                         reads.start_thread_if_idle(&store, &Archive::default(), view, &scheduler);
                     }
                 }
@@ -261,7 +264,7 @@ mod tests {
             assert_eq!(response.header.revision, found.count + 1);
         }
 
-        reads.enqueue(PendingRead {
+        reads.enqueue_read(PendingRead {
             request: StoreRead::Access,
             caller: Caller::default(),
             responder: client.responder(11),

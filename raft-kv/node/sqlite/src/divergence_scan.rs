@@ -17,7 +17,7 @@ use raft_node::database::{Fault, Scan};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use crate::failure::Failure;
+use crate::error_classification::Failure;
 use crate::reader::open_read_only;
 use crate::{Extensions, integrity, large_stack, schema};
 

@@ -1,7 +1,7 @@
 //! Finds the calls of replaced functions in a schema. Those functions reject their arguments only
 //! when they run, so an import has to try each call.
 
-use crate::deterministic_functions::is_replaced;
+use crate::deterministic_functions::is_replaced_builtin;
 use crate::tokenizer::tokens;
 
 /// The tokens after which a name with parentheses is a table or a module, and not a function call.
@@ -17,7 +17,7 @@ const TOKENS_BEFORE_TABLE_NAME: [&str; 7] = [
 
 /// Returns a `SELECT` for each call of a replaced function in the SQL of a table or trigger. All
 /// arguments except string literals become `NULL`.
-pub(super) fn calls_as_queries(sql: &str) -> Vec<String> {
+pub(super) fn function_calls_as_selects(sql: &str) -> Vec<String> {
     let sql = sql.to_ascii_lowercase();
     let tokens = Vec::from_iter(tokens(&sql));
     let mut queries = Vec::new();
@@ -25,7 +25,7 @@ pub(super) fn calls_as_queries(sql: &str) -> Vec<String> {
     let mut rest = tokens.as_slice();
     while let [before, after @ ..] = rest {
         if let [name, "(", inside @ ..] = after
-            && is_replaced(name)
+            && is_replaced_builtin(name)
             && !TOKENS_BEFORE_TABLE_NAME.contains(before)
         {
             queries.push(format!(

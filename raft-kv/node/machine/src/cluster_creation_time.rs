@@ -3,7 +3,7 @@
 //! The revisions of a restored store and the fencing tokens of leaders count from this time. A
 //! backup does not know what has happened after it, such as an earlier restore. But the time rises
 //! faster than revisions and terms, so it is above all their numbers. It stays below 2⁵³, so a
-//! double holds it exactly. Revisions use a coarser unit: see [`to_revision`].
+//! double holds it exactly. Revisions use a coarser unit: see [`time_to_revision`].
 //!
 //! The data directories are created at different times, but all nodes must use the same time. So
 //! each directory's incarnation contains its creation time, and all members know the incarnations
@@ -14,11 +14,11 @@ use std::time::SystemTime;
 use raft_core::{Incarnation, Membership};
 
 /// The number of random low bits in an incarnation. The other bits are the time in milliseconds.
-const RANDOM_BITS: u32 = 21;
+const INCARNATION_RANDOM_BITS: u32 = 21;
 /// The start of 2025, in milliseconds since 1970. A clock before that was never set.
-const EPOCH_MILLIS: u64 = 1_735_689_600_000;
+const START_OF_2025_UNIX_MS: u64 = 1_735_689_600_000;
 /// The lowest incarnation that contains a creation time. Lower ones are entirely random.
-const TIMED_INCARNATION_MIN: u64 = EPOCH_MILLIS << RANDOM_BITS;
+const TIMESTAMPED_INCARNATION_MIN: u64 = START_OF_2025_UNIX_MS << INCARNATION_RANDOM_BITS;
 
 /// The first revision with 15 digits. Some etcd clients round such revisions, because Lua prints
 /// only 14 digits.
@@ -35,30 +35,30 @@ pub fn incarnation_at(time: SystemTime, random: u64) -> Incarnation {
     let time = time
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    match u64::try_from(time.as_millis() << RANDOM_BITS) {
-        Ok(upper) if upper >= TIMED_INCARNATION_MIN => {
-            Incarnation(upper + random % (1 << RANDOM_BITS))
+    match u64::try_from(time.as_millis() << INCARNATION_RANDOM_BITS) {
+        Ok(upper) if upper >= TIMESTAMPED_INCARNATION_MIN => {
+            Incarnation(upper + random % (1 << INCARNATION_RANDOM_BITS))
         }
-        _ => Incarnation((random % TIMED_INCARNATION_MIN).max(1)),
+        _ => Incarnation((random % TIMESTAMPED_INCARNATION_MIN).max(1)),
     }
 }
 
 /// The creation time of a data directory, in microseconds since 1970. 0 if its clock was not set.
 #[must_use]
-pub fn of_directory(incarnation: Incarnation) -> u64 {
-    if incarnation.0 < TIMED_INCARNATION_MIN {
+pub fn directory_created_micros(incarnation: Incarnation) -> u64 {
+    if incarnation.0 < TIMESTAMPED_INCARNATION_MIN {
         return 0;
     }
-    (incarnation.0 >> RANDOM_BITS) * 1000
+    (incarnation.0 >> INCARNATION_RANDOM_BITS) * 1000
 }
 
 /// The creation time of a cluster: the median of its initial members' times, so that a minority of
 /// wrong clocks does no harm.
 #[must_use]
-pub fn of_cluster(initial_membership: &Membership) -> u64 {
+pub fn cluster_created_micros(initial_membership: &Membership) -> u64 {
     let members = initial_membership.members();
     let mut times: Vec<_> = members
-        .map(|(id, _)| of_directory(id.incarnation))
+        .map(|(id, _)| directory_created_micros(id.incarnation))
         .collect();
     times.sort_unstable();
     times.swap_remove(times.len() / 2)
@@ -69,11 +69,11 @@ pub fn of_cluster(initial_membership: &Membership) -> u64 {
 /// The revision counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since
 /// 1970, and revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.
 #[must_use]
-pub fn to_revision(time: u64, revision: u64) -> u64 {
+pub fn time_to_revision(time: u64, revision: u64) -> u64 {
     if revision >= SHORT_REVISIONS_END {
         return time;
     }
-    time.saturating_sub(EPOCH_MILLIS * 1000) / MICROS_PER_REVISION
+    time.saturating_sub(START_OF_2025_UNIX_MS * 1000) / MICROS_PER_REVISION
 }
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ mod tests {
             };
             (member, Bytes::new())
         });
-        of_cluster(&Membership::of_voters(voters).unwrap())
+        cluster_created_micros(&Membership::of_voters(voters).unwrap())
     }
 
     #[test]
@@ -109,9 +109,12 @@ mod tests {
     #[test]
     fn restored_revision_has_at_most_14_digits_unless_the_backup_had_more() {
         let start_of_2056 = created_at(&[2_713_910_400]);
-        assert_eq!(to_revision(start_of_2056, 7), 97_822_080_000_000);
-        assert_eq!(to_revision(start_of_2056, 10_u64.pow(14)), start_of_2056);
-        assert_eq!(to_revision(0, 7), 0);
+        assert_eq!(time_to_revision(start_of_2056, 7), 97_822_080_000_000);
+        assert_eq!(
+            time_to_revision(start_of_2056, 10_u64.pow(14)),
+            start_of_2056
+        );
+        assert_eq!(time_to_revision(0, 7), 0);
     }
 
     #[test]

@@ -107,19 +107,19 @@ pub enum WriteWaiter<P: Protocol> {
     /// completed, so that it sees that command's effect.
     Rejected(Box<(Responder<P>, RequestError<P::Error>)>),
     /// A write that fair queueing has admitted. It holds its permit until it completes.
-    WithPermit(Box<WriteWaiter<P>>, WorkPermit),
+    WithPermit(Box<WriteWaiter<P>>, WriteCostPermit),
     /// A caller within this process, which uses no client connection.
     Internal(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
 }
 
 /// A guard that adds the cost of a write to the total cost in progress, until the write completes.
 #[derive(Debug)]
-pub struct WorkPermit {
+pub struct WriteCostPermit {
     in_progress: Arc<AtomicUsize>,
     work: usize,
 }
 
-impl WorkPermit {
+impl WriteCostPermit {
     /// Creates a permit that adds the cost `work` to the counter `in_progress` until it is dropped.
     pub fn new(in_progress: Arc<AtomicUsize>, work: usize) -> Self {
         in_progress.fetch_add(work, Ordering::Relaxed);
@@ -127,7 +127,7 @@ impl WorkPermit {
     }
 }
 
-impl Drop for WorkPermit {
+impl Drop for WriteCostPermit {
     fn drop(&mut self) {
         self.in_progress.fetch_sub(self.work, Ordering::Relaxed);
     }

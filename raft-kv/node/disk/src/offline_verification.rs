@@ -11,7 +11,7 @@ use raft_node_protocol::FileKind;
 pub use raft_node_replica::Corruption;
 
 use crate::scrub::{log_corruption, verify_members_file};
-use crate::{DirectoryError, members_file, restored_state, safe_metadata};
+use crate::{DirectoryError, members_file, metadata_after_repair, restored_state};
 
 /// Facts from an intact log that are needed to verify the other files.
 #[derive(Debug)]
@@ -134,7 +134,7 @@ fn is_lossless_repair(salvage: Result<Salvage, OpenError>) -> bool {
     let metadata = salvage
         .ok()
         .filter(|salvage| !salvage.has_lost_last_write)
-        .and_then(|salvage| safe_metadata(&salvage).ok().flatten());
+        .and_then(|salvage| metadata_after_repair(&salvage).ok().flatten());
     metadata.is_some_and(|metadata| metadata.hard_state.claim.is_none())
 }
 

@@ -8,8 +8,8 @@ use std::fmt;
 use bytes::Bytes;
 use raft_kv_client::api::{Delete, KeyRange, PARTS_MAX, Put, STEPS_MAX, Step};
 
-use super::differences::Difference;
-use super::undo_capacity::history_bytes;
+use super::history_capacity::history_bytes;
+use super::key_comparison::Difference;
 use crate::failure::Failure;
 use crate::spool::{Spool, SpoolReader};
 
@@ -37,7 +37,7 @@ pub(super) struct PlanCounts {
 }
 
 impl PlanCounts {
-    pub(super) fn written(&self) -> u64 {
+    pub(super) fn keys_to_write(&self) -> u64 {
         self.created + self.changed + self.deleted
     }
 }
@@ -62,7 +62,7 @@ impl fmt::Display for PlanCounts {
 
 /// Whether a plan skips a key, because writing it could recreate or release a lock. An existing key
 /// that was only attached to a lease later is no lock, unless it was recreated.
-pub(super) fn is_skipped(difference: &Difference) -> bool {
+pub(super) fn is_skipped_as_possible_lock(difference: &Difference) -> bool {
     difference.new_has_lease || (difference.old_has_lease && !difference.has_same_create_revision)
 }
 
@@ -95,12 +95,12 @@ impl WritePlan {
     /// Adds the write that gives a key its new state, or skips the key. Returns the number of keys
     /// with the same action so far.
     pub(super) fn add(&mut self, difference: &Difference) -> Result<u64, Failure> {
-        if !is_skipped(difference) {
-            self.push(difference)?;
+        if !is_skipped_as_possible_lock(difference) {
+            self.push_write(difference)?;
         }
 
         let count = match (&difference.old, &difference.new) {
-            _ if is_skipped(difference) => &mut self.counts.skipped,
+            _ if is_skipped_as_possible_lock(difference) => &mut self.counts.skipped,
             (None, _) => &mut self.counts.created,
             (_, None) => &mut self.counts.deleted,
             _ => &mut self.counts.changed,
@@ -109,7 +109,7 @@ impl WritePlan {
         Ok(*count)
     }
 
-    fn push(&mut self, difference: &Difference) -> Result<(), Failure> {
+    fn push_write(&mut self, difference: &Difference) -> Result<(), Failure> {
         let key = difference.key.clone();
         self.counts.losing_lease += u64::from(difference.old_has_lease);
         for value in difference.old.iter().chain(&difference.new) {
@@ -155,7 +155,7 @@ pub(super) struct TransactionReader {
 
 impl TransactionReader {
     /// The steps of the next transaction, or None at the end.
-    pub(super) fn read(&mut self) -> Result<Option<Vec<Step>>, Failure> {
+    pub(super) fn next_transaction(&mut self) -> Result<Option<Vec<Step>>, Failure> {
         let Some(first) = self.first.take() else {
             return Ok(None);
         };
@@ -195,7 +195,7 @@ mod tests {
 
         let announced = plan.counts().transactions;
         let mut transactions = plan.into_transactions().unwrap();
-        let all = std::iter::from_fn(|| transactions.read().unwrap());
+        let all = std::iter::from_fn(|| transactions.next_transaction().unwrap());
         let lengths: Vec<usize> = all.map(|steps| steps.len()).collect();
         assert_eq!(lengths.len() as u64, announced);
         lengths

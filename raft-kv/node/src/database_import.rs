@@ -4,8 +4,10 @@ use std::path::Path;
 
 use raft_core::{ClusterId, Index, LogId, NodeId};
 use raft_log::OsFiles;
-use raft_node_database::{Image, offline};
-use raft_node_disk::{INDEX_JUMP, generate_incarnation, is_new, log_options, restored_state};
+use raft_node_database::{Image, offline_backup};
+use raft_node_disk::{
+    RESTORE_INDEX_JUMP_MIN, generate_incarnation, is_new, log_options, restored_state,
+};
 use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState, summary_of};
 use raft_node_machine::wire::{RestoredStateHead, SnapshotFile};
 use raft_node_replica::bootstrap::NodeAddresses;
@@ -49,10 +51,11 @@ impl<'a> Import<'a> {
     /// The image cannot be read, or the directory cannot be written.
     pub fn finish(self, image: Image) -> Result<Summary, RestoreError> {
         let dir = &self.config.data_dir;
-        let packed = offline::pack(image, Index(INDEX_JUMP)).map_err(|source| {
-            let dir = dir.clone();
-            DirectoryError::RestoredState { dir, source }
-        })?;
+        let packed =
+            offline_backup::pack(image, Index(RESTORE_INDEX_JUMP_MIN)).map_err(|source| {
+                let dir = dir.clone();
+                DirectoryError::RestoredState { dir, source }
+            })?;
 
         let source = SnapshotFile {
             last: LogId::ZERO,
@@ -71,7 +74,7 @@ impl<'a> Import<'a> {
             kind: StateKind::Database,
         };
         let log = log_options(self.config.segment_bytes);
-        let start = (&head, INDEX_JUMP);
+        let start = (&head, RESTORE_INDEX_JUMP_MIN);
         restored_state::create(&OsFiles, dir, &identity, log, start, packed.state, None)?;
 
         Ok(summary_of(head.source_cluster, source, packed.hash))
@@ -92,7 +95,7 @@ pub fn unpack(backup: &Path, dir: &Path) -> Result<(), BackupError> {
     }
 
     let reader = state.reader();
-    let unpacked = reader.and_then(|mut state| offline::unpack(&mut state, dir));
+    let unpacked = reader.and_then(|mut state| offline_backup::unpack(&mut state, dir));
     unpacked.map_err(|error| BackupError::Io {
         file,
         what: format!("cannot unpack it to {}: {error}", dir.display()),

@@ -51,7 +51,9 @@ impl EncodingComparer {
         match (stored.token()?, read.token()?) {
             (_, Token::Skipped) => Ok(()),
             (Token::Some, Token::Some) => self.compare(stored.0, read.0),
-            (Token::List, Token::List) => self.compare_lists(&stored.values()?, &read.values()?),
+            (Token::List, Token::List) => {
+                self.compare_lists(&stored.container_elements()?, &read.container_elements()?)
+            }
             // Reject reading a state's unordered set or map as an ordered one: each node writes its
             // own snapshot, so the order may differ. A command has the same order on all nodes.
             (Token::Set, Token::List) | (Token::UnorderedMap, Token::Map)
@@ -64,11 +66,13 @@ impl EncodingComparer {
                 ))
             }
             (Token::Set, Token::Set | Token::List) => {
-                self.compare_sets(&stored.values()?, &read.values()?)
+                self.compare_sets(&stored.container_elements()?, &read.container_elements()?)
             }
-            (Token::Map | Token::UnorderedMap, Token::Map | Token::UnorderedMap) => {
-                self.compare_maps(stored.values()?.as_chunks().0, read.values()?.as_chunks().0)
-            }
+            (Token::Map | Token::UnorderedMap, Token::Map | Token::UnorderedMap) => self
+                .compare_maps(
+                    stored.container_elements()?.as_chunks().0,
+                    read.container_elements()?.as_chunks().0,
+                ),
             (Token::Float(old), Token::Float(new)) if old.is_nan() && new.is_nan() => Ok(()),
             (Token::Text(old), Token::Text(new)) if self.may_be_alias(old, new) => Ok(()),
             (old, new) if old == new => Ok(()),
@@ -133,7 +137,7 @@ impl EncodingComparer {
         }
 
         let added: Vec<MapEntry<'_>> = added.into_iter().map(Into::into).collect();
-        if missing.iter().all(|[key, _]| is_text(key)) {
+        if missing.iter().all(|[key, _]| is_cbor_string(key)) {
             return self.check_renamed_fields(&missing, added);
         }
 
@@ -158,7 +162,9 @@ impl EncodingComparer {
                 Some(position) => _ = added.remove(position),
                 None if self.names.is_some() && value == [marker::NULL] => {}
                 None => {
-                    return Err(Error::would_be_lost().at_path_segment(Reader(name).path_segment()));
+                    return Err(
+                        Error::data_would_be_lost().at_path_segment(Reader(name).path_segment())
+                    );
                 }
             }
         }
@@ -203,6 +209,6 @@ fn sorted_tokens<'a>(values: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, Error> {
     Ok(tokens)
 }
 
-fn is_text(value: &[u8]) -> bool {
+fn is_cbor_string(value: &[u8]) -> bool {
     matches!(Reader(value).token(), Ok(Token::Text(_)))
 }

@@ -11,8 +11,8 @@ use raft_log::{
     Files, OwnedRecord, RecordId, SnapshotId, SnapshotReadError, SnapshotReader, Snapshots,
 };
 use raft_node_machine::wire::SnapshotFile;
-use raft_node_replica::convert::snapshot_id;
 use raft_node_replica::fetch::pack_blocks;
+use raft_node_replica::type_conversions::snapshot_id;
 use raft_node_replica::wire::{
     self, EntryRun, FetchRequest, INVENTORY_ITEMS_MAX, Inventory, ListedSnapshot,
 };
@@ -57,13 +57,13 @@ impl<F: Files> ObjectReader<F> {
 
     /// Keeps a snapshot open for other members. If it cannot be opened, this node has no copy to
     /// serve.
-    pub(crate) fn hold(&mut self, file: SnapshotFile) {
+    pub(crate) fn hold_snapshot(&mut self, file: SnapshotFile) {
         if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
             self.held_snapshots.insert(file, reader);
         }
     }
 
-    pub(crate) fn release(&mut self, file: SnapshotFile) {
+    pub(crate) fn release_snapshot(&mut self, file: SnapshotFile) {
         self.held_snapshots.remove(&file);
     }
 
@@ -90,7 +90,7 @@ impl<F: Files> ObjectReader<F> {
                 }
                 let inventory = self
                     .salvage_scan(log_end)
-                    .map(inventory)
+                    .map(inventory_of_readable_data)
                     .unwrap_or_default();
                 pack_blocks(request, |_, out| {
                     out.extend(wire::encode_inventory(&inventory));
@@ -227,7 +227,7 @@ impl<F: Files> ObjectReader<F> {
     }
 }
 
-fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
+fn inventory_of_readable_data<F: Files>(remains: &Remains<F>) -> Inventory {
     // List the newest runs of entries first, so that the size limit cuts off only the oldest.
     let runs = remains
         .runs()

@@ -33,7 +33,7 @@ impl<T> Drop for Revocable<T> {
     }
 }
 
-trait AnySlot: Send + Sync {
+trait RevocableSlot: Send + Sync {
     fn revoke(&self);
 }
 
@@ -45,7 +45,7 @@ impl<T> Slot<T> {
     }
 }
 
-impl<T: Send + Sync> AnySlot for Slot<T> {
+impl<T: Send + Sync> RevocableSlot for Slot<T> {
     fn revoke(&self) {
         self.clear();
     }
@@ -53,7 +53,7 @@ impl<T: Send + Sync> AnySlot for Slot<T> {
 
 /// Creates `Revocable` handles, and revokes all of them when it is dropped.
 #[derive(Default)]
-pub(crate) struct Revoker(Vec<Arc<dyn AnySlot>>);
+pub(crate) struct Revoker(Vec<Arc<dyn RevocableSlot>>);
 
 impl Revoker {
     pub(crate) fn make_revocable<T: Send + Sync + 'static>(&mut self, value: T) -> Revocable<T> {

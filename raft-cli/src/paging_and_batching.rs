@@ -19,7 +19,7 @@ impl RangePages {
     }
 
     /// Reads the next page of keys. Returns `None` after the last page.
-    pub(crate) async fn next(&mut self) -> Result<Option<Listed>, Failure> {
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Listed>, Failure> {
         let Some(range) = self.unread_range.take() else {
             return Ok(None);
         };

@@ -206,7 +206,7 @@ impl RecoveryLosses {
     }
 
     /// Decrements the number of lost keys whose names are unknown.
-    pub(crate) fn decrement_unnamed(&mut self) {
+    pub(crate) fn decrement_unnamed_key_count(&mut self) {
         self.unnamed_count = self.unnamed_count.map(|count| count.saturating_sub(1));
     }
 
@@ -218,20 +218,20 @@ impl RecoveryLosses {
 
         let metadata = Metadata::from_array([revision, revision, 1, 0], 0);
         store.insert_salvaged(Item::new(&key, &[], &[], metadata));
-        self.decrement_unnamed();
+        self.decrement_unnamed_key_count();
         self.doubtful_keys.insert(key.clone());
         self.named.insert(key, revision);
     }
 
     /// The mod revisions of the lost keys whose names are known.
     #[must_use]
-    pub fn named_revisions(&self) -> BTreeSet<Revision> {
+    pub fn revisions_of_named_lost_keys(&self) -> BTreeSet<Revision> {
         self.named.values().copied().collect()
     }
 
     /// Restores a named lost key from `item`, if its key and revision match. The item must come
     /// from the same cluster. Call this before replaying any command.
-    pub fn restore_if_named(&mut self, store: &mut Store, item: Item) {
+    pub fn restore_named_lost_key(&mut self, store: &mut Store, item: Item) {
         if self.named.get(item.key()) == Some(&item.id().revision) {
             self.named.remove(item.key());
             self.doubtful_keys.remove(item.key());
@@ -239,22 +239,22 @@ impl RecoveryLosses {
         }
     }
 
-    /// Like [`restore_if_named`](Self::restore_if_named), but also restores an unnamed key. The
+    /// Like [`restore_named_lost_key`](Self::restore_named_lost_key), but also restores an unnamed key. The
     /// item must have been current when the snapshot was taken.
     pub fn restore_current_item(&mut self, store: &mut Store, item: Item) {
         if store.keys.item(item.key()).is_some() {
-            return self.restore_if_named(store, item);
+            return self.restore_named_lost_key(store, item);
         }
 
         store.revision = store.revision.max(item.id().revision);
         self.insert_recovered(store, item);
-        self.decrement_unnamed();
+        self.decrement_unnamed_key_count();
     }
 
     /// Whether a key's version and create revision are certainly correct, because the key was never
     /// lost.
     #[must_use]
-    pub fn is_key_exact(&self, key: &[u8]) -> bool {
+    pub fn is_key_metadata_reliable(&self, key: &[u8]) -> bool {
         !self.doubtful_keys.contains(key)
     }
 
@@ -269,7 +269,7 @@ impl RecoveryLosses {
     pub fn lost_keys_max(&self, store: &Store) -> Option<u64> {
         let named = self
             .placeholders(store)
-            .chain(self.still_maybe_ended(store));
+            .chain(self.keys_maybe_deleted_with_lease(store));
         Some(self.unnamed_count? + named.count() as u64)
     }
 
@@ -283,7 +283,10 @@ impl RecoveryLosses {
     }
 
     /// The lost keys that the end of a lease may have deleted, and that no command has put again.
-    fn still_maybe_ended<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = &'a Bytes> {
+    fn keys_maybe_deleted_with_lease<'a>(
+        &'a self,
+        store: &'a Store,
+    ) -> impl Iterator<Item = &'a Bytes> {
         self.maybe_ended
             .iter()
             .filter(|key| !self.is_existence_known(store, key))
@@ -317,7 +320,7 @@ impl RecoveryLosses {
         };
         let user = wire::split_command(command).map_or(&[][..], |(sender, _)| sender.user);
         let writes = command::writes(&operation, store);
-        let can_bind = |write| self.can_bind_to_lease(store, write, !user.is_empty());
+        let can_bind = |write| self.can_replay_lease_binding(store, write, !user.is_empty());
         if !self.is_unaffected_by_losses(store, &operation, user) || !writes.keys().all(can_bind) {
             return false;
         }
@@ -408,12 +411,14 @@ impl RecoveryLosses {
     fn is_unaffected_by_losses(&self, store: &Store, operation: &Operation, user: &[u8]) -> bool {
         let can_decide = |conditions: &[Condition]| self.can_evaluate_conditions(store, conditions);
         match operation {
-            Operation::Put(put, conditions) => can_decide(conditions) && self.can_put(store, put),
+            Operation::Put(put, conditions) => {
+                can_decide(conditions) && self.can_replay_put(store, put)
+            }
             Operation::Delete(delete, conditions) => {
-                can_decide(conditions) && self.can_delete(store, delete)
+                can_decide(conditions) && self.can_replay_delete(store, delete)
             }
             Operation::Transaction(transaction) => {
-                transaction.is_read_only() || self.can_run_transaction(store, transaction)
+                transaction.is_read_only() || self.can_replay_transaction(store, transaction)
             }
             // The user needs the permission to delete each key of the lease, including the lost
             // keys.
@@ -423,7 +428,7 @@ impl RecoveryLosses {
                 self.has_all_keys_of_lease(store, revoke.lease)
             }
             Operation::Revoke(_) | Operation::Expire(_) => {
-                self.can_end_leases(store, &leases_ended_by(store, operation))
+                self.can_replay_lease_ends(store, &leases_ended_by(store, operation))
             }
             Operation::Grant(_)
             | Operation::Compact(_)
@@ -447,7 +452,7 @@ impl RecoveryLosses {
     }
 
     /// Whether the store has all keys of a range, with their true values and metadata.
-    fn can_read(&self, store: &Store, keys: &KeyRange) -> bool {
+    fn can_replay_read(&self, store: &Store, keys: &KeyRange) -> bool {
         let next = self.doubtful_keys.range::<Bytes, _>(keys.start()..).next();
         !self.may_contain_lost_key(store, keys) && next.is_none_or(|key| !keys.contains(key))
     }
@@ -460,20 +465,25 @@ impl RecoveryLosses {
             // A condition on the last change cannot be replayed, because the history may lack the
             // changes of lost keys.
             Field::LastChange(_) => false,
-            _ => self.can_read(store, &condition.keys),
+            _ => self.can_replay_read(store, &condition.keys),
         })
     }
 
-    fn can_put(&self, store: &Store, put: &Put) -> bool {
+    fn can_replay_put(&self, store: &Store, put: &Put) -> bool {
         // A previous value counts as a read, because the size of the cached replies decides which
         // sessions end.
         let reads = put.keep_value || put.keep_lease || put.want_previous;
-        !reads || self.can_read(store, &KeyRange::Key(put.key.clone()))
+        !reads || self.can_replay_read(store, &KeyRange::Key(put.key.clone()))
     }
 
     /// Whether binding a key to a lease has a certain outcome. The keys of a lease decide whether
     /// it is full, and which users may adopt it if it has no owner.
-    fn can_bind_to_lease(&self, store: &Store, write: &KeyWrite<'_>, has_user: bool) -> bool {
+    fn can_replay_lease_binding(
+        &self,
+        store: &Store,
+        write: &KeyWrite<'_>,
+        has_user: bool,
+    ) -> bool {
         let Some(lease) = store.leases.get(write.lease).filter(|_| !write.keeps_lease) else {
             return true;
         };
@@ -484,11 +494,11 @@ impl RecoveryLosses {
         !(may_be_full || needs_permissions) || self.has_all_keys_of_lease(store, write.lease)
     }
 
-    fn can_delete(&self, store: &Store, delete: &Delete) -> bool {
+    fn can_replay_delete(&self, store: &Store, delete: &Delete) -> bool {
         // Returning previous values needs all of them: their size decides whether the reply is too
         // large, or ends a session.
         if delete.want_previous {
-            return self.can_read(store, &delete.keys);
+            return self.can_replay_read(store, &delete.keys);
         }
 
         // A deletion creates a revision only if it finds a key, and is rejected if it finds too
@@ -501,21 +511,21 @@ impl RecoveryLosses {
 
     /// Whether both branches of a transaction can be replayed. Reads count too, because they decide
     /// whether the reply is too large.
-    fn can_run_transaction(&self, store: &Store, transaction: &Transaction) -> bool {
+    fn can_replay_transaction(&self, store: &Store, transaction: &Transaction) -> bool {
         let mut steps = transaction.then.iter().chain(&transaction.otherwise);
 
         self.can_evaluate_conditions(store, &transaction.conditions)
             && steps.all(|step| match step {
-                Step::Put(put) => self.can_put(store, put),
-                Step::Delete(delete) => self.can_delete(store, delete),
-                Step::Get(query) => self.can_read(store, &query.keys),
-                Step::Transaction(nested) => self.can_run_transaction(store, nested),
+                Step::Put(put) => self.can_replay_put(store, put),
+                Step::Delete(delete) => self.can_replay_delete(store, delete),
+                Step::Get(query) => self.can_replay_read(store, &query.keys),
+                Step::Transaction(nested) => self.can_replay_transaction(store, nested),
             })
     }
 
     /// Whether ending these leases can be replayed: one of them certainly has a key, or none has
     /// lost any. Only then is it known whether the command creates a revision.
-    fn can_end_leases(&self, store: &Store, leases: &[LeaseId]) -> bool {
+    fn can_replay_lease_ends(&self, store: &Store, leases: &[LeaseId]) -> bool {
         let has_key = |&lease: &LeaseId| {
             store.lease_key_count(lease) > 0
                 || self.lost_keys_of_lease(lease) > self.changed_lost_keys_max
@@ -538,7 +548,7 @@ impl RecoveryLosses {
     /// lost keys. If anything was corrupt, the history is discarded too.
     #[must_use]
     pub fn finish(self, store: &mut Store) -> LostKeys {
-        let maybe_ended = self.still_maybe_ended(store).cloned().collect();
+        let maybe_ended = self.keys_maybe_deleted_with_lease(store).cloned().collect();
         let unreadable = store
             .items()
             .filter(|item| item.read_value().is_err())

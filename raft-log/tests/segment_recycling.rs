@@ -240,7 +240,7 @@ fn spare_files_are_removed_to_fit_a_large_batch() {
 /// A reader can finish reading a segment that is compacted meanwhile. Its file is removed instead
 /// of recycled.
 #[test]
-fn a_file_that_is_read_is_not_recycled() {
+fn segment_file_in_use_by_a_reader_is_not_recycled() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     rotate(&mut log, 4);

@@ -17,7 +17,6 @@ use crate::error::{
     ROLE_NAME_EMPTY, ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, TIMED_OUT, UNEXPECTED_REPLY,
     USER_EXISTS, USER_NAME_EMPTY, USER_NOT_FOUND,
 };
-use crate::kv_writes::to_key_range;
 use crate::maintenance::wait_for_status;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
@@ -26,9 +25,10 @@ use crate::proto::etcdserverpb::{
     AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     EmptyRequest, HeaderResponse, NameRequest, Permission, ResponseHeader, RoleRequest,
 };
+use crate::put_delete_compact::to_key_range;
 use crate::{Call, password};
 
-type ChangeResult = Result<HeaderResponse, Status>;
+type AccessChangeResult = Result<HeaderResponse, Status>;
 
 /// Reads the access document, which lists all users and roles.
 async fn read_access(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
@@ -70,7 +70,7 @@ async fn read_access_if_admin_or_owner(
 async fn change_access(
     call: &Call,
     edit: impl Fn(&mut Access) -> Result<(), Status>,
-) -> ChangeResult {
+) -> AccessChangeResult {
     // Only admins may read the document. Check that first, so that other users cannot delay admins
     // by queueing for the lock.
     call.client.access().await?;
@@ -115,7 +115,7 @@ async fn change_access(
 }
 
 /// Serves `AuthEnable`: enables authentication.
-pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
+pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> AccessChangeResult {
     let (header, access) = read_access(&call).await?;
     if access.auth_enabled {
         return Ok(HeaderResponse { header });
@@ -144,7 +144,7 @@ pub(crate) async fn enable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
 }
 
 /// Serves `AuthDisable`: disables authentication.
-pub(crate) async fn disable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
+pub(crate) async fn disable_auth(call: Call, _: EmptyRequest) -> AccessChangeResult {
     let (header, access) = read_access(&call).await?;
     // Succeed at once if authentication is disabled. Scripts send this even to clusters without
     // TLS.
@@ -159,7 +159,7 @@ pub(crate) async fn disable_auth(call: Call, _: EmptyRequest) -> ChangeResult {
     .await
 }
 
-pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> ChangeResult {
+pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> AccessChangeResult {
     let name = request.name;
     if name.is_empty() {
         return Err(USER_NAME_EMPTY);
@@ -213,7 +213,10 @@ pub(crate) async fn list_users(
     Ok(AuthUserListResponse { header, users })
 }
 
-pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -> ChangeResult {
+pub(crate) async fn delete_user(
+    call: Call,
+    NameRequest { name }: NameRequest,
+) -> AccessChangeResult {
     change_access(&call, |access| {
         if name == ADMIN || name == ROOT && access.auth_enabled {
             return Err(INVALID_AUTH_MANAGEMENT);
@@ -229,11 +232,11 @@ pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
 pub(crate) async fn change_password(
     call: Call,
     request: AuthUserChangePasswordRequest,
-) -> ChangeResult {
+) -> AccessChangeResult {
     let AuthUserChangePasswordRequest { name, password, .. } = request;
     check_not_admin(&name)?;
 
-    let unchanged_hash = password::verify(&call, name.clone(), password.clone())
+    let unchanged_hash = password::verify_password(&call, name.clone(), password.clone())
         .await?
         .map(|token| token.hash());
     let token = password::new_token(&call, &name, password).await?;
@@ -256,7 +259,10 @@ pub(crate) async fn change_password(
     .await
 }
 
-pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> ChangeResult {
+pub(crate) async fn grant_role(
+    call: Call,
+    request: AuthUserGrantRoleRequest,
+) -> AccessChangeResult {
     change_access(&call, |access| {
         // Granting `root` to `admin` changes nothing, because `admin` has those permissions anyway.
         if request.user == ADMIN && request.role == ROOT {
@@ -274,7 +280,10 @@ pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) ->
     .await
 }
 
-pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) -> ChangeResult {
+pub(crate) async fn revoke_role(
+    call: Call,
+    request: AuthUserRevokeRoleRequest,
+) -> AccessChangeResult {
     change_access(&call, |access| {
         if access.auth_enabled && request.name == ROOT && request.role == ROOT {
             return Err(INVALID_AUTH_MANAGEMENT);
@@ -290,7 +299,7 @@ pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) 
     .await
 }
 
-pub(crate) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> ChangeResult {
+pub(crate) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> AccessChangeResult {
     if name.is_empty() {
         return Err(ROLE_NAME_EMPTY);
     }
@@ -336,7 +345,7 @@ pub(crate) async fn list_roles(
     Ok(AuthRoleListResponse { header, roles })
 }
 
-pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> ChangeResult {
+pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> AccessChangeResult {
     change_access(&call, |access| {
         if access.auth_enabled && request.role == ROOT {
             return Err(INVALID_AUTH_MANAGEMENT);
@@ -354,7 +363,7 @@ pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> ChangeResul
 pub(crate) async fn grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
-) -> ChangeResult {
+) -> AccessChangeResult {
     let permission = request.perm.ok_or(PERMISSION_NOT_GIVEN)?;
     Type::try_from(permission.perm_type).map_err(Status::invalid_argument)?;
     let KeyGrant { permissions, keys } =
@@ -379,7 +388,7 @@ pub(crate) async fn grant_permission(
 pub(crate) async fn revoke_permission(
     call: Call,
     request: AuthRoleRevokePermissionRequest,
-) -> ChangeResult {
+) -> AccessChangeResult {
     let keys = granted_keys(request.key, request.range_end).ok_or(PERMISSION_NOT_GRANTED)?;
     change_access(&call, |access| {
         let grants = &mut find_role_mut(access, &request.role)?.grants;

@@ -8,10 +8,10 @@ use tokio::time::timeout_at;
 use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
 use crate::request_body::RequestReader;
 use crate::streaming_calls::serve_stream;
-use crate::unary_calls::{serve_once, serve_read, serve_unary};
+use crate::unary_calls::{serve_retryable_read, serve_unary, serve_without_retry};
 use crate::{
-    Call, NO_LEADER_TIMEOUT, ResponseFuture, authentication, kv_writes, lease, locks_and_elections,
-    maintenance, members, range, transaction, users, watch,
+    Call, NO_LEADER_TIMEOUT, ResponseFuture, authentication, lease, locks_and_elections,
+    maintenance, members, put_delete_compact, range, transaction, users_and_roles, watch,
 };
 
 /// Whether a call of `method` may stay open for days. Such calls use the memory budget of streams,
@@ -40,7 +40,7 @@ pub(crate) fn retry_elsewhere_error(method: &str, reason: Status) -> Status {
 /// Calls the handler of a gRPC method, if this node can serve it.
 pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     // Send clients of a removed node to other nodes. In etcd, a removed member exits.
-    if call.readability() == ReadAvailability::Removed {
+    if call.read_availability() == ReadAvailability::Removed {
         return Box::pin(ready(Err(retry_elsewhere_error(method, REMOVED))));
     }
     if !call.requires_leader || *call.front_end.knows_leader.borrow() {
@@ -66,81 +66,89 @@ fn dispatch_service(call: Call, method: &str, requests: RequestReader) -> Respon
         ("etcdserverpb.Cluster", name) => dispatch_cluster(call, name, requests),
         ("etcdserverpb.Maintenance", name) => dispatch_maintenance(call, name, requests),
         ("etcdserverpb.Auth", name) => dispatch_auth(call, name, requests),
-        ("grpc.health.v1.Health", "Check") => serve_read(call, requests, maintenance::health_check),
+        ("grpc.health.v1.Health", "Check") => {
+            serve_retryable_read(call, requests, maintenance::health_check)
+        }
         _ => dispatch_lock_or_election(call, method, requests),
     }
 }
 
 fn dispatch_kv(call: Call, name: &str, mut requests: RequestReader) -> ResponseFuture {
     match name {
-        "Range" => serve_read(call, requests, range::range),
-        "RangeStream" => serve_read(call, requests, range::range_stream),
-        "Put" => serve_once(call, requests, kv_writes::put),
-        "DeleteRange" => serve_once(call, requests, kv_writes::delete_range),
+        "Range" => serve_retryable_read(call, requests, range::range),
+        "RangeStream" => serve_retryable_read(call, requests, range::range_stream),
+        "Put" => serve_without_retry(call, requests, put_delete_compact::put),
+        "DeleteRange" => serve_without_retry(call, requests, put_delete_compact::delete_range),
         "Txn" => {
             requests.validate_encoded = transaction::check_operation_count;
             serve_unary(transaction::is_read_only, call, requests, transaction::txn)
         }
-        "Compact" => serve_once(call, requests, kv_writes::compact),
+        "Compact" => serve_without_retry(call, requests, put_delete_compact::compact),
         _ => reject_unsupported(requests),
     }
 }
 
 fn dispatch_lease(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "LeaseGrant" => serve_once(call, requests, lease::grant),
-        "LeaseRevoke" => serve_once(call, requests, lease::revoke),
+        "LeaseGrant" => serve_without_retry(call, requests, lease::grant),
+        "LeaseRevoke" => serve_without_retry(call, requests, lease::revoke),
         "LeaseKeepAlive" => serve_stream(call, requests, lease::keep_alive),
-        "LeaseTimeToLive" => serve_read(call, requests, lease::time_to_live),
-        "LeaseLeases" => serve_read(call, requests, lease::list_leases),
+        "LeaseTimeToLive" => serve_retryable_read(call, requests, lease::time_to_live),
+        "LeaseLeases" => serve_retryable_read(call, requests, lease::list_leases),
         _ => reject_unsupported(requests),
     }
 }
 
 fn dispatch_cluster(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "MemberList" => serve_read(call, requests, members::list_members),
-        "MemberAdd" => serve_once(call, requests, members::add_member),
-        "MemberRemove" => serve_once(call, requests, members::remove_member),
-        "MemberUpdate" => serve_once(call, requests, members::update_member),
-        "MemberPromote" => serve_once(call, requests, members::promote_member),
+        "MemberList" => serve_retryable_read(call, requests, members::list_members),
+        "MemberAdd" => serve_without_retry(call, requests, members::add_member),
+        "MemberRemove" => serve_without_retry(call, requests, members::remove_member),
+        "MemberUpdate" => serve_without_retry(call, requests, members::update_member),
+        "MemberPromote" => serve_without_retry(call, requests, members::promote_member),
         _ => reject_unsupported(requests),
     }
 }
 
 fn dispatch_maintenance(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "Status" => serve_read(call, requests, maintenance::status),
-        "Hash" => serve_once(call, requests, maintenance::hash),
-        "HashKV" => serve_once(call, requests, maintenance::hash_keys),
-        "Alarm" => serve_once(call, requests, maintenance::alarm),
-        "Snapshot" => serve_once(call, requests, maintenance::snapshot),
-        "MoveLeader" => serve_once(call, requests, maintenance::move_leader),
-        "Defragment" => serve_once(call, requests, maintenance::defragment),
-        "Downgrade" => serve_once(call, requests, maintenance::downgrade),
+        "Status" => serve_retryable_read(call, requests, maintenance::status),
+        "Hash" => serve_without_retry(call, requests, maintenance::hash),
+        "HashKV" => serve_without_retry(call, requests, maintenance::hash_keys),
+        "Alarm" => serve_without_retry(call, requests, maintenance::alarm),
+        "Snapshot" => serve_without_retry(call, requests, maintenance::snapshot),
+        "MoveLeader" => serve_without_retry(call, requests, maintenance::move_leader),
+        "Defragment" => serve_without_retry(call, requests, maintenance::defragment),
+        "Downgrade" => serve_without_retry(call, requests, maintenance::downgrade),
         _ => reject_unsupported(requests),
     }
 }
 
 fn dispatch_auth(call: Call, name: &str, requests: RequestReader) -> ResponseFuture {
     match name {
-        "Authenticate" => serve_once(call, requests, authentication::authenticate),
-        "AuthStatus" => serve_once(call, requests, authentication::auth_status),
-        "AuthEnable" => serve_once(call, requests, users::enable_auth),
-        "AuthDisable" => serve_once(call, requests, users::disable_auth),
-        "UserAdd" => serve_once(call, requests, users::add_user),
-        "UserGet" => serve_read(call, requests, users::get_user),
-        "UserList" => serve_read(call, requests, users::list_users),
-        "UserDelete" => serve_once(call, requests, users::delete_user),
-        "UserChangePassword" => serve_once(call, requests, users::change_password),
-        "UserGrantRole" => serve_once(call, requests, users::grant_role),
-        "UserRevokeRole" => serve_once(call, requests, users::revoke_role),
-        "RoleAdd" => serve_once(call, requests, users::add_role),
-        "RoleGet" => serve_read(call, requests, users::get_role),
-        "RoleList" => serve_read(call, requests, users::list_roles),
-        "RoleDelete" => serve_once(call, requests, users::delete_role),
-        "RoleGrantPermission" => serve_once(call, requests, users::grant_permission),
-        "RoleRevokePermission" => serve_once(call, requests, users::revoke_permission),
+        "Authenticate" => serve_without_retry(call, requests, authentication::authenticate),
+        "AuthStatus" => serve_without_retry(call, requests, authentication::auth_status),
+        "AuthEnable" => serve_without_retry(call, requests, users_and_roles::enable_auth),
+        "AuthDisable" => serve_without_retry(call, requests, users_and_roles::disable_auth),
+        "UserAdd" => serve_without_retry(call, requests, users_and_roles::add_user),
+        "UserGet" => serve_retryable_read(call, requests, users_and_roles::get_user),
+        "UserList" => serve_retryable_read(call, requests, users_and_roles::list_users),
+        "UserDelete" => serve_without_retry(call, requests, users_and_roles::delete_user),
+        "UserChangePassword" => {
+            serve_without_retry(call, requests, users_and_roles::change_password)
+        }
+        "UserGrantRole" => serve_without_retry(call, requests, users_and_roles::grant_role),
+        "UserRevokeRole" => serve_without_retry(call, requests, users_and_roles::revoke_role),
+        "RoleAdd" => serve_without_retry(call, requests, users_and_roles::add_role),
+        "RoleGet" => serve_retryable_read(call, requests, users_and_roles::get_role),
+        "RoleList" => serve_retryable_read(call, requests, users_and_roles::list_roles),
+        "RoleDelete" => serve_without_retry(call, requests, users_and_roles::delete_role),
+        "RoleGrantPermission" => {
+            serve_without_retry(call, requests, users_and_roles::grant_permission)
+        }
+        "RoleRevokePermission" => {
+            serve_without_retry(call, requests, users_and_roles::revoke_permission)
+        }
         _ => reject_unsupported(requests),
     }
 }
@@ -149,18 +157,20 @@ fn dispatch_auth(call: Call, name: &str, requests: RequestReader) -> ResponseFut
 /// have the code `Unknown`.
 fn dispatch_lock_or_election(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     let response = match method {
-        "v3lockpb.Lock/Lock" => serve_once(call, requests, locks_and_elections::lock),
-        "v3lockpb.Lock/Unlock" => serve_once(call, requests, locks_and_elections::unlock),
+        "v3lockpb.Lock/Lock" => serve_without_retry(call, requests, locks_and_elections::lock),
+        "v3lockpb.Lock/Unlock" => serve_without_retry(call, requests, locks_and_elections::unlock),
         "v3electionpb.Election/Campaign" => {
-            serve_once(call, requests, locks_and_elections::campaign)
+            serve_without_retry(call, requests, locks_and_elections::campaign)
         }
         "v3electionpb.Election/Proclaim" => {
-            serve_once(call, requests, locks_and_elections::proclaim)
+            serve_without_retry(call, requests, locks_and_elections::proclaim)
         }
         "v3electionpb.Election/Leader" => {
-            serve_read(call, requests, locks_and_elections::current_leader)
+            serve_retryable_read(call, requests, locks_and_elections::current_leader)
         }
-        "v3electionpb.Election/Resign" => serve_once(call, requests, locks_and_elections::resign),
+        "v3electionpb.Election/Resign" => {
+            serve_without_retry(call, requests, locks_and_elections::resign)
+        }
         "v3electionpb.Election/Observe" => {
             serve_stream(call, requests, locks_and_elections::observe)
         }

@@ -24,21 +24,21 @@ pub(crate) fn history_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 }
 
 /// How many bytes the history can take before a member may discard the current revision.
-pub(crate) struct UndoCapacity {
+pub(crate) struct HistoryCapacity {
     pub(crate) bytes: u64,
     /// The size of all data. None if it is hidden from this user.
     state_bytes: Option<u64>,
 }
 
-impl UndoCapacity {
-    pub(crate) async fn read(context: &mut Context) -> Result<UndoCapacity, Failure> {
+impl HistoryCapacity {
+    pub(crate) async fn read(context: &mut Context) -> Result<HistoryCapacity, Failure> {
         context.restart_deadline();
         let overview = wait_for_leader(context).await?;
 
         let members = overview.members.iter();
         let stores = members.filter_map(|member| member.status.as_ref().ok()?.store);
         let state_bytes = overview.leader().map(|leader| leader.state_bytes);
-        Ok(UndoCapacity {
+        Ok(HistoryCapacity {
             bytes: stores.map(|store| store.undo_bytes_max).min().unwrap_or(0),
             state_bytes: state_bytes.filter(|bytes| *bytes > 0),
         })
@@ -53,7 +53,7 @@ impl UndoCapacity {
     }
 
     /// Returns whether a change of `bytes` fits into the history. Otherwise prints a warning.
-    pub(crate) fn fits_or_warn(&self, bytes: u64) -> bool {
+    pub(crate) fn change_fits_or_warn(&self, bytes: u64) -> bool {
         if bytes > self.bytes {
             print_note(
                 "this change may be too large for the history (--history-max); then only an export or a backup can undo it",
@@ -65,13 +65,13 @@ impl UndoCapacity {
     /// Returns whether a change is known to fit into the history, and otherwise prints a warning.
     /// `measure` may have to read gigabytes, only for a warning. So it gets one time limit for all
     /// its requests together.
-    pub(crate) async fn measure_or_warn(
+    pub(crate) async fn measure_change_or_warn(
         &self,
         time_limit: Duration,
         measure: impl Future<Output = Result<u64, Failure>>,
     ) -> bool {
         let reason = match timeout(time_limit, measure).await {
-            Ok(Ok(bytes)) => return self.fits_or_warn(bytes),
+            Ok(Ok(bytes)) => return self.change_fits_or_warn(bytes),
             // Only warn if measuring fails: a missing read permission or a corrupt value must not
             // prevent the change.
             Ok(Err(failure)) => failure.message,
@@ -79,7 +79,7 @@ impl UndoCapacity {
         };
 
         print_note(format_args!("cannot measure this change: {reason}"));
-        self.fits_or_warn(u64::MAX)
+        self.change_fits_or_warn(u64::MAX)
     }
 }
 
@@ -107,16 +107,20 @@ mod tests {
 
     #[tokio::test]
     async fn change_counts_as_not_undoable_if_measuring_it_times_out() {
-        let capacity = UndoCapacity {
+        let capacity = HistoryCapacity {
             bytes: 10,
             state_bytes: None,
         };
 
         assert!(
             capacity
-                .measure_or_warn(Duration::ZERO, ready(Ok(10)))
+                .measure_change_or_warn(Duration::ZERO, ready(Ok(10)))
                 .await
         );
-        assert!(!capacity.measure_or_warn(Duration::ZERO, pending()).await);
+        assert!(
+            !capacity
+                .measure_change_or_warn(Duration::ZERO, pending())
+                .await
+        );
     }
 }

@@ -11,15 +11,15 @@ use raft_kv_client::Client;
 use raft_kv_client::api::{KeyRange, KeyValue, Put, Revision};
 use serde_json::{Value, json};
 
-use crate::batching::RangePages;
 use crate::failure::Failure;
 use crate::output::{Output, add_json_field, bytes_json};
+use crate::paging_and_batching::RangePages;
 use crate::spool::SpoolReader;
 use crate::value_diff::{TextChange, excerpt_at_first_difference};
 
 /// One side of a comparison: a stream of key-values in key order, from the cluster or from a file.
 pub(super) enum KeyStream {
-    Stored(StoredKeys),
+    Stored(ClusterKeyReader),
     /// The records of a file or directory, sorted by key and without duplicates.
     Spooled(SpoolReader<Put>),
 }
@@ -27,16 +27,16 @@ pub(super) enum KeyStream {
 impl KeyStream {
     /// Streams `keys` from the cluster as they were at `revision`. `client` needs a time limit for
     /// each request.
-    pub(super) fn at(client: &Client, keys: &KeyRange, revision: Revision) -> KeyStream {
-        KeyStream::Stored(StoredKeys {
+    pub(super) fn at_revision(client: &Client, keys: &KeyRange, revision: Revision) -> KeyStream {
+        KeyStream::Stored(ClusterKeyReader {
             received: VecDeque::new(),
             pages: RangePages::new(client.range(keys.clone()).at(revision)),
         })
     }
 
-    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+    async fn next_key_value(&mut self) -> Result<Option<KeyValue>, Failure> {
         match self {
-            KeyStream::Stored(keys) => keys.next().await,
+            KeyStream::Stored(keys) => keys.next_key_value().await,
             KeyStream::Spooled(keys) => Ok(keys.read()?.map(|put| KeyValue {
                 key: put.key,
                 value: put.value,
@@ -50,15 +50,15 @@ impl KeyStream {
 }
 
 /// Reads keys from the cluster, all at the same revision.
-pub(super) struct StoredKeys {
+pub(super) struct ClusterKeyReader {
     received: VecDeque<KeyValue>,
     pages: RangePages,
 }
 
-impl StoredKeys {
-    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+impl ClusterKeyReader {
+    async fn next_key_value(&mut self) -> Result<Option<KeyValue>, Failure> {
         if self.received.is_empty()
-            && let Some(page) = self.pages.next().await?
+            && let Some(page) = self.pages.next_page().await?
         {
             self.received = page.kvs.into();
         }
@@ -68,7 +68,7 @@ impl StoredKeys {
 }
 
 /// Merges two sorted streams of key-values, and yields the keys that differ.
-pub(super) struct Comparison {
+pub(super) struct KeyStreamComparison {
     old: KeyStream,
     new: KeyStream,
     /// The key of each stream that has been read, but not compared yet.
@@ -76,9 +76,9 @@ pub(super) struct Comparison {
     next_new: Option<KeyValue>,
 }
 
-impl Comparison {
-    pub(super) fn new(old: KeyStream, new: KeyStream) -> Comparison {
-        Comparison {
+impl KeyStreamComparison {
+    pub(super) fn new(old: KeyStream, new: KeyStream) -> KeyStreamComparison {
+        KeyStreamComparison {
             old,
             new,
             next_old: None,
@@ -87,13 +87,13 @@ impl Comparison {
     }
 
     /// The next key that differs in its existence, its value or its lease.
-    pub(super) async fn next(&mut self) -> Result<Option<Difference>, Failure> {
+    pub(super) async fn next_difference(&mut self) -> Result<Option<Difference>, Failure> {
         loop {
             if self.next_old.is_none() {
-                self.next_old = self.old.next().await?;
+                self.next_old = self.old.next_key_value().await?;
             }
             if self.next_new.is_none() {
-                self.next_new = self.new.next().await?;
+                self.next_new = self.new.next_key_value().await?;
             }
 
             let (order, key) = match (&self.next_old, &self.next_new) {
@@ -150,7 +150,7 @@ pub(super) enum ValueFormat {
 
 impl Difference {
     /// Names the action that turns the old state into the new one: create, delete or change.
-    pub(super) fn action(&self) -> &'static str {
+    pub(super) fn action_name(&self) -> &'static str {
         match (&self.old, &self.new) {
             (None, _) => "create",
             (_, None) => "delete",

@@ -10,10 +10,12 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::hash::hash_chunks;
 use raft_node_protocol::release::{FormatVersions, TOOLKIT_VERSION_MAX};
 
-use crate::backup_format::{CHUNK_BYTES, extract_files, read_form_and_list, write_backup_state};
+use crate::backup_format::{
+    CHUNK_BYTES, extract_files, read_tag_and_file_list, write_backup_state,
+};
 use crate::manifest::hash;
 use crate::records::NodeMetadata;
-use crate::revocable::Revoker;
+use crate::revocable_handle::Revoker;
 use crate::{Fault, Image};
 
 /// A database image, encoded as the initial state of a cluster.
@@ -63,7 +65,7 @@ pub fn pack(image: Image, at: Index) -> io::Result<PackedImage> {
 /// # Errors
 /// The state is not a database image, or the files cannot be written.
 pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
-    extract_files(read_form_and_list(state)?, state, &OsFiles, dir)
+    extract_files(read_tag_and_file_list(state)?, state, &OsFiles, dir)
 }
 
 /// Returns the last entry that a database has applied, according to its metadata

@@ -16,7 +16,7 @@ use crate::helpers::{CounterNode, node_by_id, start_counter_cluster, with_timeou
 use job_queue::{Command, Queue, now_ms};
 
 #[tokio::test]
-async fn no_command_of_a_leader_is_applied_after_one_of_its_successor() {
+async fn old_leader_commands_are_never_applied_after_new_leader_commands() {
     let (cluster, nodes) = start_counter_cluster(3).await;
     let id = cluster.leader().await.unwrap();
     let leadership = with_timeout(node_by_id(&nodes, id).leadership())

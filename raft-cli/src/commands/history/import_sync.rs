@@ -9,19 +9,21 @@ use raft_kv_api::bytes_text;
 use raft_kv_client::api::{KeyRange, Revision, Step};
 use raft_kv_command_line::quoting::quote;
 
-use super::differences::{Comparison, KeyStream, ValueFormat};
 use super::guarded_writer::GuardedWriter;
+use super::history_capacity::{HistoryCapacity, revert_command};
+use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
+use super::planned_transactions::{
+    PlanCounts, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, WritePlan,
+};
 use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
-use super::sorted_input::SortedInput;
-use super::undo_capacity::{UndoCapacity, revert_command};
-use super::write_plan::{PlanCounts, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, WritePlan};
+use super::sorted_file_keys::SortedInput;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::{check_prefix_ends_with_separator, prefix_option};
-use crate::batching::nest_in_transactions;
 use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, print_note};
+use crate::paging_and_batching::nest_in_transactions;
 
 const NO_RENAMING_HINT: &str =
     "--prefix selects among the keys of a file, and does not rename them";
@@ -47,7 +49,7 @@ pub(crate) async fn sync(context: &mut Context, request: SyncRequest<'_>) -> Out
 
 async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRange) -> Outcome {
     // Read the input before the cluster's newest revision, which a slow pipe would leave outdated.
-    let target = read_target(context, request, &keys)?;
+    let target = read_desired_state(context, request, &keys)?;
 
     let client = context.client_without_deadline();
     let preview_revision = newest_revision(&client, &keys).await?;
@@ -59,13 +61,16 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
         .await
         .map_err(nothing_changed_failure)?;
 
-    let comparison = Comparison::new(KeyStream::at(&client, &keys, preview_revision), target);
+    let comparison = KeyStreamComparison::new(
+        KeyStream::at_revision(&client, &keys, preview_revision),
+        target,
+    );
     // Treat a closed pipe as an error, because a CI pipeline would take success for "no drift".
-    let plan = preview(context, request, comparison)
+    let plan = preview_sync(context, request, comparison)
         .await
         .map_err(|failure| failure.broken_pipe_as_error("nothing was changed"))?;
     let counts = plan.counts();
-    check_atomic(counts)?;
+    check_fits_one_transaction(counts)?;
 
     let mut summary = ChangeSummary {
         action: "sync",
@@ -74,12 +79,12 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
         is_dry_run: request.is_dry_run,
         is_undoable: true,
     };
-    if counts.written() == 0 {
+    if counts.keys_to_write() == 0 {
         return summary.print(&mut context.output, "nothing to change", None);
     }
 
-    let capacity = UndoCapacity::read(context).await?;
-    summary.is_undoable = capacity.fits_or_warn(counts.history_bytes);
+    let capacity = HistoryCapacity::read(context).await?;
+    summary.is_undoable = capacity.change_fits_or_warn(counts.history_bytes);
     if request.is_dry_run {
         return report_drift(context, request, &summary);
     }
@@ -90,11 +95,11 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
 
     write_plan_atomically(context, &mut writer, plan).await?;
     let undo = revert_command(context, &keys, preview_revision);
-    summary.print_written(&mut context.output, writer.revision(), &undo)
+    summary.print_written(&mut context.output, writer.last_write_revision(), &undo)
 }
 
 /// Reads the input. Fails if a sync with it would delete keys by mistake.
-fn read_target(
+fn read_desired_state(
     context: &Context,
     request: &SyncRequest<'_>,
     keys: &KeyRange,
@@ -142,10 +147,10 @@ fn read_target(
 }
 
 /// Prints what would change, and returns it as a plan.
-async fn preview(
+async fn preview_sync(
     context: &mut Context,
     request: &SyncRequest<'_>,
-    mut comparison: Comparison,
+    mut comparison: KeyStreamComparison,
 ) -> Result<WritePlan, Failure> {
     // Print diffs even without a terminal, because people read the logs of a CI pipeline.
     let values = if request.hides_values {
@@ -154,7 +159,7 @@ async fn preview(
         ValueFormat::Reviewable
     };
     let mut preview = Preview::new(&mut context.output, request.is_dry_run, values);
-    while let Some(difference) = comparison.next().await? {
+    while let Some(difference) = comparison.next_difference().await? {
         // Fail if an input key exists with a lease. Skipping the key would report success without
         // writing its value.
         if difference.old_has_lease && difference.new.is_some() && !difference.new_has_lease {
@@ -175,7 +180,7 @@ async fn preview(
 }
 
 /// Fails if the changes do not fit into one revision.
-fn check_atomic(counts: PlanCounts) -> Outcome {
+fn check_fits_one_transaction(counts: PlanCounts) -> Outcome {
     if counts.transactions <= 1 {
         return Ok(());
     }
@@ -227,7 +232,10 @@ async fn write_plan_atomically(
     writer: &mut GuardedWriter,
     plan: WritePlan,
 ) -> Outcome {
-    let steps = plan.into_transactions()?.read()?.unwrap_or_default();
+    let steps = plan
+        .into_transactions()?
+        .next_transaction()?
+        .unwrap_or_default();
     let groups: Vec<Step> = nest_in_transactions(&steps).collect();
 
     let write = async { writer.write(&groups).await.map(drop) };

@@ -118,7 +118,7 @@ pub fn snapshot_file(id: SnapshotId) -> SnapshotFile {
 }
 
 /// The identity of this node, for the handshake of a connection.
-pub fn identity_to_net(identity: Identity) -> raft_net_tcp::ProcessIdentity {
+pub fn handshake_identity(identity: Identity) -> raft_net_tcp::ProcessIdentity {
     raft_net_tcp::ProcessIdentity {
         cluster: identity.cluster.0,
         node: identity.member.node.0,
@@ -128,7 +128,7 @@ pub fn identity_to_net(identity: Identity) -> raft_net_tcp::ProcessIdentity {
 }
 
 /// The member at the other end of a connection, from its handshake.
-pub fn member_from_net(identity: &raft_net_tcp::ProcessIdentity) -> MemberId {
+pub fn member_from_handshake(identity: &raft_net_tcp::ProcessIdentity) -> MemberId {
     MemberId {
         node: NodeId(identity.node),
         incarnation: Incarnation(identity.incarnation),
@@ -143,7 +143,7 @@ mod tests {
 
     /// F-O6: a no-op may be written to a full disk, also in a batch with commands.
     #[test]
-    fn a_noop_may_use_the_reserve_of_a_full_disk() {
+    fn noop_entry_may_use_the_reserved_disk_space() {
         let uses_reserve = |full, payloads: &[Payload]| {
             let entries = (1..).zip(payloads).map(|(index, payload)| Entry {
                 id: LogId::new(index, 1),

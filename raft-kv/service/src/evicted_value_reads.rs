@@ -12,7 +12,7 @@ use crate::fair_queue::FairQueue;
 
 /// The maximum number of threads that read values. A disk serves several reads at once in hardly
 /// more time than one.
-const THREADS_MAX: usize = 8;
+const VALUE_READER_THREADS_MAX: usize = 8;
 
 /// A read whose reply is complete except for its evicted values.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl EvictedReads {
 
     /// Queues a read, and starts another thread if the limit allows. Rejects the read as busy if
     /// there is no capacity for its reply.
-    pub(super) fn enqueue(&self, mut read: EvictedRead, scheduler: &Scheduler) {
+    pub(super) fn enqueue_read(&self, mut read: EvictedRead, scheduler: &Scheduler) {
         if !read.pending.responder.reserve(read.reply.content_bytes()) {
             let busy = Err(RequestError::Busy);
             return read.pending.responder.send(read.header, busy);
@@ -51,24 +51,24 @@ impl EvictedReads {
         let user = read.pending.caller.user.clone();
         let mut waiting = self.lock_queue();
         waiting.reads.push(&user, read);
-        if waiting.running_threads < THREADS_MAX {
+        if waiting.running_threads < VALUE_READER_THREADS_MAX {
             waiting.running_threads += 1;
             let reads = self.clone();
             scheduler.spawn(move || {
-                std::iter::from_fn(|| reads.pop_or_end_thread())
+                std::iter::from_fn(|| reads.pop_read_or_end_thread())
                     .for_each(EvictedRead::load_values_and_respond);
             });
         }
     }
 
     /// Removes the next read from the fair queue. After None, the calling thread must end.
-    fn pop_or_end_thread(&self) -> Option<EvictedRead> {
+    fn pop_read_or_end_thread(&self) -> Option<EvictedRead> {
         let mut waiting = self.lock_queue();
         let Some((user, read)) = waiting.reads.pop() else {
             waiting.running_threads -= 1;
             return None;
         };
-        waiting.reads.add_work(&user, read.evicted.len() as u64);
+        waiting.reads.charge_user(&user, read.evicted.len() as u64);
         Some(read)
     }
 }
@@ -89,7 +89,7 @@ impl EvictedRead {
                 None => RequestError::ReadFailed,
             };
             let kv = kvs.find(|kv| kv.key == item.key()).ok_or_else(failed)?;
-            kv.value = item.read_evicted().map_err(|_| failed())?;
+            kv.value = item.read_evicted_value().map_err(|_| failed())?;
             Ok(())
         });
 
@@ -107,7 +107,7 @@ mod tests {
     use raft_core::Index;
     use raft_kv_api::access::Caller;
     use raft_kv_api::{KeyRange, Kv, Operation, Put, Query};
-    use raft_kv_store::large_value::{ValueAddress, ValueFile, without_evicted};
+    use raft_kv_store::large_value::{ValueAddress, ValueFile, read_skipping_evicted};
     use raft_kv_store::{Settings, Store};
     use raft_node_runtime::testing::TestConnection;
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     fn read(user: &'static str, client: &TestConnection<Kv>, item: &Item) -> EvictedRead {
-        let (kv, evicted) = without_evicted(|fetch| item.to_key_value(fetch));
+        let (kv, evicted) = read_skipping_evicted(|fetch| item.to_key_value(fetch));
         EvictedRead {
             pending: PendingRead {
                 request: StoreRead::Query(Query::new(KeyRange::Key("k".into()))),
@@ -164,13 +164,13 @@ mod tests {
         let eve = TestConnection::new();
         let (slow, disk) = evicted_item();
         for _ in 0..100 {
-            reads.enqueue(read("eve", &eve, &slow), &scheduler);
+            reads.enqueue_read(read("eve", &eve, &slow), &scheduler);
         }
-        assert_eq!(reads.lock_queue().running_threads, THREADS_MAX);
+        assert_eq!(reads.lock_queue().running_threads, VALUE_READER_THREADS_MAX);
 
         let mut web = TestConnection::new();
         let (fast, _) = evicted_item();
-        reads.enqueue(read("web", &web, &fast), &scheduler);
+        reads.enqueue_read(read("web", &web, &fast), &scheduler);
         disk.send(()).unwrap();
 
         let sent = tokio::time::timeout(Duration::from_mins(1), web.responses.recv()).await;

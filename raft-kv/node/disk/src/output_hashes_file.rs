@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_record_replaces_a_longer_one() {
+    fn shorter_hash_record_overwrites_a_longer_record_in_the_file() {
         let dir = tempfile::tempdir().unwrap();
         for record in [outputs(&[(5, 6), (7, 8)]), outputs(&[(9, 0)])] {
             write(&OsFiles, dir.path(), &record).unwrap();
