@@ -82,9 +82,9 @@ fn openssl_accepts_every_certificate() {
     certificates.run_successfully(&["node", "*"]);
     certificates.run_successfully(&["client", "admin", "web"]);
     let verify = |options: &str, directory: &str| {
-        let certs_dir = format!("certs/{directory}");
+        let path = format!("certs/{directory}");
         certificates.openssl(&format!(
-            "verify -x509_strict {options} -CAfile {certs_dir}/ca.crt {certs_dir}/tls.crt"
+            "verify -x509_strict {options} -CAfile {path}/ca.crt {path}/tls.crt"
         ))
     };
     let mut subjects = BTreeSet::new();

@@ -147,8 +147,8 @@ async fn users_may_do_only_what_is_granted() {
     assert_eq!(found.kv.unwrap().value, "1");
     // A token that nobody has created, and a certificate that the document does not name.
     let other = Token::generate("worker").unwrap();
-    let unknown_user = client_with_token(endpoints, home.path(), &nodes.ca, &other);
-    assert!(is_token_rejected(&unknown_user).await);
+    let with_unknown_token = client_with_token(endpoints, home.path(), &nodes.ca, &other);
+    assert!(is_token_rejected(&with_unknown_token).await);
     let unknown_user = nodes.client(Some(nodes.ca.user("stranger")));
     let rejected = with_timeout(unknown_user.put("/web/a", "2"))
         .await
@@ -575,8 +575,8 @@ async fn an_unknown_user_gets_one_error_and_is_disconnected() {
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     change_access(&admin, |access| access.auth_enabled = true).await;
     let leader = with_timeout(admin.leader()).await.unwrap().address;
-    let unknown_user = nodes.ca.user("stranger");
-    let connect = |hello| RawConnection::connect(&leader, &unknown_user, hello);
+    let tls_dir = nodes.ca.user("stranger");
+    let connect = |hello| RawConnection::connect(&leader, &tls_dir, hello);
     let mut silent = connect(encode_hello("stranger", None)).await.unwrap();
     let mut eager = connect(encode_hello("stranger", None)).await.unwrap();
     for number in 1..=1000 {
@@ -593,8 +593,8 @@ async fn an_unknown_user_gets_one_error_and_is_disconnected() {
     assert_eq!(silent.next_response().await, None);
 
     // Without a certificate, there is no connection at all.
-    fs::remove_file(unknown_user.join("tls.crt")).unwrap();
-    fs::remove_file(unknown_user.join("tls.key")).unwrap();
+    fs::remove_file(tls_dir.join("tls.crt")).unwrap();
+    fs::remove_file(tls_dir.join("tls.key")).unwrap();
     let token = Token::generate("admin").unwrap();
     for (hello, reason) in [
         (

@@ -205,9 +205,9 @@ async fn a_corrupt_value_of_a_small_state_is_fetched_before_a_command_reads_it()
     nodes.start_all(roomy).await;
     let swapped = client.put(key(0), "new").if_value(value(0));
     swapped.await.unwrap();
-    let corrupt = client_of(&nodes.cluster[&1]);
+    let node_1_client = client_of(&nodes.cluster[&1]);
     wait_until(async || {
-        let found = corrupt.get(key(0)).stale().await;
+        let found = node_1_client.get(key(0)).stale().await;
         found.is_ok_and(|found| found.kv.unwrap().value == "new")
     })
     .await;

@@ -301,8 +301,8 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
         let last_checks = "[+]linearizable_read ok\n[+]forwarding ok\nok\n";
         assert!(ready.body.ends_with(last_checks), "{}", ready.body);
         let healthy = wait_until(address, "/health", |response| response.status == 200).await;
-        let output_text: Value = serde_json::from_str(&healthy.body).unwrap();
-        assert_eq!(output_text, json!({ "health": "true", "reason": "" }));
+        let health_json: Value = serde_json::from_str(&healthy.body).unwrap();
+        assert_eq!(health_json, json!({ "health": "true", "reason": "" }));
         wait_for_metrics(address, &["etcd_server_has_leader 1"]).await;
     }
     nodes.stop(2).await;

@@ -443,7 +443,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     );
 
     // A corrupt log. It was closed cleanly, so every byte of it must be there.
-    let mut corrupt = 0;
+    let mut corrupted_bytes = 0;
     let mut files = Vec::new();
     for file in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
         let mut bytes = fs::read(file.path()).unwrap();
@@ -455,12 +455,12 @@ fn an_unusable_data_directory_causes_exit_status_3() {
             .filter(|byte| **byte != 0)
             .for_each(|byte| {
                 *byte ^= 0x55;
-                corrupt += 1;
+                corrupted_bytes += 1;
             });
         fs::write(file.path(), &bytes).unwrap();
         files.push((file.path(), bytes));
     }
-    assert!(corrupt > 50);
+    assert!(corrupted_bytes > 50);
     assert_fails_with(&arguments, 3, &["corrupt"]);
     for (path, bytes) in files {
         assert!(fs::read(&path).unwrap() == bytes, "{path:?} was changed");

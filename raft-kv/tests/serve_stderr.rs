@@ -99,8 +99,8 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
     write(port);
     // Each of these connections causes a log line.
     for _ in 0..5000 {
-        let mut unknown_user = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        let _ = unknown_user.write_all(&[b'?'; 64]);
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let _ = stream.write_all(&[b'?'; 64]);
     }
     let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
     let drop_notice = lines

@@ -289,11 +289,11 @@ async fn clients_need_a_certificate() {
     let nodes = Nodes::start(|config| config).await;
     let known = nodes.client(Some(nodes.ca.user("web")));
     known.put("a", "1").await.unwrap();
-    let unknown_user = nodes.certificates("stranger");
-    std::fs::create_dir(&unknown_user).unwrap();
-    replace(&unknown_user.join("ca.crt"), &nodes.ca.pem());
+    let ca_only_dir = nodes.certificates("stranger");
+    std::fs::create_dir(&ca_only_dir).unwrap();
+    replace(&ca_only_dir.join("ca.crt"), &nodes.ca.pem());
     let client = nodes
-        .client(Some(unknown_user.clone()))
+        .client(Some(ca_only_dir.clone()))
         .timeout(SHORT_TIMEOUT);
     let error = client.get("a").await.unwrap_err().to_string();
     assert!(
@@ -309,7 +309,7 @@ async fn clients_need_a_certificate() {
             ProcessIdentity::default(),
         )
     };
-    let tls = Arc::new(Tls::for_client(&unknown_user).unwrap());
+    let tls = Arc::new(Tls::for_client(&ca_only_dir).unwrap());
     let dial = Dial::new(network_with_long_timeouts(), Role::Client, claims).transport(tls);
     let error = with_timeout(dial.connect(&nodes.cluster[&1]))
         .await

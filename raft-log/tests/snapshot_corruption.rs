@@ -91,12 +91,12 @@ impl TestSnapshot {
         match result {
             Ok(_) => Ok(read),
             Err(error) => {
-                let position = corruption_of(error, &self.file);
+                let corruption = corruption_of(error, &self.file);
                 assert!(
-                    read.len() as u64 <= position.0,
+                    read.len() as u64 <= corruption.0,
                     "handed out beyond the damage"
                 );
-                Err(position)
+                Err(corruption)
             }
         }
     }

@@ -28,13 +28,13 @@ pub(super) fn check_executable_exists(executable: &OsStr) -> Outcome {
         path.metadata()
             .is_ok_and(|metadata| system::is_executable(&metadata))
     };
-    let is_executable = |path: PathBuf| {
+    let is_runnable = |path: PathBuf| {
         is_executable(&path) || is_executable(&path.with_added_extension(EXE_EXTENSION))
     };
 
     let exists = match env::var_os("PATH") {
-        _ if path.components().count() > 1 => is_executable(path.to_owned()),
-        Some(folders) => env::split_paths(&folders).any(|folder| is_executable(folder.join(path))),
+        _ if path.components().count() > 1 => is_runnable(path.to_owned()),
+        Some(folders) => env::split_paths(&folders).any(|folder| is_runnable(folder.join(path))),
         // Without PATH, the system searches its own default folders.
         None => true,
     };

@@ -66,9 +66,9 @@ impl ReadQueue {
 
     /// Queues a connection. The returned receiver completes when the connection may read.
     fn request_read_permit(&self) -> oneshot::Receiver<()> {
-        let (read_permit, next) = oneshot::channel();
+        let (permit_sender, next) = oneshot::channel();
         // Sending fails only if the thread is shutting down.
-        let _ = self.0.send(read_permit);
+        let _ = self.0.send(permit_sender);
         next
     }
 }

@@ -242,7 +242,7 @@ impl RequestReader {
         }
     }
 
-    /// Reads and discards the rest of the body.
+    /// Reads and discards the rest of the body, for at most `DISCARD_BODY_TIMEOUT`.
     pub(crate) async fn discard_remaining(&mut self) {
         discard_body(&mut self.body).await;
     }

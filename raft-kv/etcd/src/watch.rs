@@ -133,9 +133,9 @@ async fn prepare_request(
             (Some(header), create)
         }
         Some(RequestUnion::CancelRequest(request)) => {
-            let header = read_from_first_endpoint(&call.client, Query::new(NO_KEYS), false).await;
+            let result = read_from_first_endpoint(&call.client, Query::new(NO_KEYS), false).await;
             (
-                header.ok().map(|(header, _)| header),
+                result.ok().map(|(header, _)| header),
                 WatchAction::Cancel(request.watch_id),
             )
         }

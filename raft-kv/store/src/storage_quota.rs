@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn only_users_who_can_write_reduce_the_share_of_another() {
         let grants = |text: &str| vec![KeyGrant::parse(text.as_bytes()).unwrap()];
-        for (user_bytes, of_role, count) in
+        for (of_user, of_role, count) in
             [("r:a", "r:b", 100), ("w:a", "r:b", 50), ("r:a", "w:b", 50)]
         {
             let app = User {
@@ -511,7 +511,7 @@ mod tests {
                 ..User::default()
             };
             let other = User {
-                grants: grants(user_bytes),
+                grants: grants(of_user),
                 roles: ["role".into()].into(),
                 ..User::default()
             };
@@ -531,7 +531,7 @@ mod tests {
             assert_eq!(
                 cluster.put_until_rejected("app", 0),
                 count,
-                "{user_bytes} and {of_role}"
+                "{of_user} and {of_role}"
             );
         }
     }

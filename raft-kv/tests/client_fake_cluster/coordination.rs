@@ -120,16 +120,16 @@ async fn a_transaction_over_its_limits_is_rejected_without_a_request() {
         for _ in 0..count {
             many = many.otherwise_put("a", "1");
         }
-        let output_text = many.await.unwrap_err().to_string();
+        let message = many.await.unwrap_err().to_string();
         let expected = format!("{count} steps in a branch; at most 128 are allowed");
-        assert_eq!(output_text, expected);
+        assert_eq!(message, expected);
     }
     let mut many = client.put("a", "1");
     for _ in 0..2000 {
         many = many.if_absent();
     }
-    let output_text = many.await.unwrap_err().to_string();
-    assert_eq!(output_text, "2000 conditions; at most 256 are allowed");
+    let message = many.await.unwrap_err().to_string();
+    assert_eq!(message, "2000 conditions; at most 256 are allowed");
     assert_eq!(cluster.connections(), 0);
 }
 

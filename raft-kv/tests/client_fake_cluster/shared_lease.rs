@@ -115,9 +115,9 @@ async fn a_release_does_not_delete_a_recreated_key() {
 #[tokio::test]
 async fn a_release_is_retried_after_an_outage() {
     let (cluster, client, lease) = start().await;
-    let mut with_short_timeout = options();
-    with_short_timeout.timeout = BRIEF_TIMEOUT;
-    let with_short_timeout = Client::connect(cluster.endpoints(), with_short_timeout).unwrap();
+    let mut brief_options = options();
+    brief_options.timeout = BRIEF_TIMEOUT;
+    let with_short_timeout = Client::connect(cluster.endpoints(), brief_options).unwrap();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let holder = with_short_timeout
         .until(deadline)

@@ -132,7 +132,7 @@ async fn users_may_do_only_what_is_granted() {
     let worker = curl.with_token(&ca, Some(token.secret()));
     let unknown_token = Token::generate("worker").unwrap();
     let made_up = unknown_token.secret();
-    let unknown_user = curl.with_token(&ca, Some(made_up));
+    let with_unknown_token = curl.with_token(&ca, Some(made_up));
     let web = curl.with_certificate(&nodes.ca.user("web"));
     let [unknown, removed] =
         ["unknown", "removed"].map(|name| curl.with_certificate(&nodes.ca.user(name)));
@@ -166,7 +166,7 @@ async fn users_may_do_only_what_is_granted() {
         assert_eq!(web.error_code("kv/range", &wrong), 3);
         for path in CALLS {
             assert_eq!(nobody.error_code(path, &wrong), 3, "{path}");
-            assert_eq!(unknown_user.error_code(path, &wrong), 16, "{path}");
+            assert_eq!(with_unknown_token.error_code(path, &wrong), 16, "{path}");
             assert_eq!(unknown.error_code(path, &wrong), 7, "{path}");
             assert_eq!(removed.error_code(path, &wrong), 7, "{path}");
         }

@@ -152,8 +152,8 @@ pub(crate) fn image(bytes: &[u8]) -> SimDisk {
                 seal(&mut content, b"RLOG-SUP");
             }
             let file = superblock.get_or_insert_with(|| vec![0; 2 * COPY_DISTANCE]);
-            let position = file.iter_mut().skip(copy * COPY_DISTANCE);
-            position.zip(content).for_each(|(to, from)| *to = from);
+            let target = file.iter_mut().skip(copy * COPY_DISTANCE);
+            target.zip(content).for_each(|(to, from)| *to = from);
         } else {
             content.resize(len.max(SEGMENT_BYTES), 0);
             segments.push((tag, content));
@@ -223,8 +223,8 @@ fn write_and_reopen(disk: &SimDisk, mut log: Log<SimDisk>, recovery: &Recovery) 
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-    if let Some(position) = bytes.get_mut(at..at + value.len()) {
-        position.copy_from_slice(value);
+    if let Some(target) = bytes.get_mut(at..at + value.len()) {
+        target.copy_from_slice(value);
     }
 }
 

@@ -150,7 +150,7 @@ fn block_seeds() -> Vec<Vec<u8>> {
 
 /// The input is the number of a file to corrupt as well, and the payload of the checkpoint.
 fn replace_checkpoint(input: &[u8]) -> Option<()> {
-    let (corrupt, payload) = split_number(input)?;
+    let (file_number, payload) = split_number(input)?;
     let payload = session_hash::repair_hash(payload).unwrap_or_else(|| payload.to_vec());
     let (file, reader) = checkpoint();
     let content = snapshot_file(LogId::new(reader.id().index, reader.id().term), &payload)?;
@@ -161,7 +161,7 @@ fn replace_checkpoint(input: &[u8]) -> Option<()> {
     files_with(".seg")
         .iter()
         .for_each(|segment| disk.lose(segment));
-    if let Some(file) = disk.files().get(corrupt) {
+    if let Some(file) = disk.files().get(file_number) {
         disk.rot(file, |bytes| {
             bytes
                 .iter_mut()
@@ -191,7 +191,7 @@ fn checkpoint_seeds() -> Vec<Vec<u8>> {
     // In the whole payload, most changes would hit the parity.
     let (content, _) = split_once(&payload, &SNAPSHOT_TRAILER_MAGIC).unwrap();
 
-    let seeds = |corrupt| [numbered(corrupt, &payload), numbered(corrupt, content)];
+    let seeds = |number| [numbered(number, &payload), numbered(number, content)];
     (0..=ORIGINAL.files().len()).flat_map(seeds).collect()
 }
 

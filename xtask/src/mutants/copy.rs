@@ -150,10 +150,10 @@ fn editable_text<'a>(
 
 /// Adds [`BINARY_SUFFIX`] to the name of the binary in a manifest.
 fn with_suffix(manifest: &str) -> Result<String> {
-    let (before, binary) = manifest
+    let (before, from_name) = manifest
         .split_once("[[bin]]\nname = \"")
         .context("a manifest has no [[bin]] that begins with its name")?;
-    let (name, after) = binary.split_once('"').context("a name has no end")?;
+    let (name, after) = from_name.split_once('"').context("a name has no end")?;
     Ok(format!(
         "{before}[[bin]]\nname = \"{name}{BINARY_SUFFIX}\"{after}"
     ))

@@ -19,7 +19,9 @@
 //!   size.
 //! - `raft-core/src/replication/follower.rs::on_append_entries` calls `reject_commands_if_full`.
 //!   That handler and `raft-core/src/replication/follower.rs::on_heartbeat` report the full disk to
-//!   the leader.
+//!   the leader, which stores it with `Progress::record_disk_full`.
+//! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
+//!   `raft-core/src/election/transfer.rs::preferred_leaders` avoid full voters.
 //! - `raft-core/src/election/transitions.rs::enter_term` calls `DiskFull::forget_rejected_append`.
 //! - `raft-core/src/replication/flush.rs::flush_writes` lets a job use the reserve, and
 //!   `raft-core/src/snapshot/compaction.rs::compact_log` no longer keeps entries for a peer that

@@ -12,7 +12,8 @@
 //! # Where it enters the protocol
 //!
 //! - `raft-core/src/step.rs::on_tick` calls `remember_disk_stall`.
-//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports `own_stalls` to the leader, and
+//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports `own_stalls` to the leader,
+//!   `raft-core/src/step.rs::on_response` stores them, and
 //!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
 //! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
 //! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets

@@ -22,7 +22,8 @@
 //! - `raft-core/src/election/voter.rs::may_vote` allows votes during a claim, even if the log has
 //!   lost all memberships.
 //! - `raft-core/src/membership/removed_members.rs::may_campaign` and
-//!   `raft-core/src/election/timeout.rs::next_election_at` start no election during a claim.
+//!   `raft-core/src/election/timeout.rs::next_election_at` start no election during a claim, and
+//!   `raft-core/src/election/transfer.rs::on_timeout_now` ignores a leadership transfer.
 //! - `raft-core/src/replication/follower.rs::on_append_entries` and
 //!   `raft-core/src/step.rs::reject_former_leader` tell the leader of the claim when they report a
 //!   conflict.

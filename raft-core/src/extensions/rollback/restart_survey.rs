@@ -27,6 +27,9 @@
 //! - `raft-core/src/election/voter.rs::check_up_to_date` calls `Survey::allows_vote_for`, and
 //!   `raft-core/src/election/voter.rs::check_vote` calls `Survey::may_have_voted_in`. Both can
 //!   reject a vote.
+//! - `raft-core/src/election/candidate.rs::count_votes` and
+//!   `raft-core/src/election/transfer.rs::on_timeout_now` apply the first check to this node's own
+//!   log, so the survey can also keep the node from campaigning.
 //! - `raft-core/src/step.rs::accept_leader` follows no leader while
 //!   `Survey::is_awaiting_responses`.
 

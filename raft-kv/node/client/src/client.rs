@@ -297,7 +297,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             Ok(user) if options.by_common_name => encode_common_name_hello(user),
             Ok(user) => encode_hello(user, options.token.as_ref()),
         };
-        // With a token, allow only TLS connections, because anyone could read it in plaintext.
+        // With a token, allow only TLS connections. A node's transport may connect without TLS,
+        // and then anyone could read the token.
         let transport: Arc<dyn Transport> = match options.token {
             Some(_) => Arc::new(OnlyTls::new(transport, tokio::sync::watch::channel(true).1)),
             None => transport,

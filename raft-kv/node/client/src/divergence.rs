@@ -133,8 +133,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
-        // Use only part of the remaining time, so that a slow member leaves time to compare the
-        // others.
+        // Use half of the remaining time, but at least `RESPONSE_TIMEOUT`, so that a slow member
+        // leaves time to compare the others.
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout = RESPONSE_TIMEOUT.max(remaining / 2);
         self.until(deadline.min(Instant::now() + timeout))

@@ -386,8 +386,8 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// Whether the election is delayed by a restarted node that waits for responses from the other
-    /// voters (its survey), and will time out because another node is running.
+    /// Whether a restarted node delays the election with its survey: it waits for responses from
+    /// the other voters. The survey will time out, because another node is running.
     fn is_election_delayed_by_restart(&self) -> bool {
         let mut problems = self.statuses().flat_map(|status| &status.problems);
         self.statuses().count() > 1

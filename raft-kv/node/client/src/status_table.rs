@@ -48,7 +48,7 @@ pub fn member_row<'a, E: AppError>(
 ) -> MemberRow<'a> {
     let status = member.status.as_ref().ok();
     let seen = member.membership_entry.as_ref();
-    let number = |from_status: fn(&NodeStatus) -> u64| status.map(from_status);
+    let number = |field: fn(&NodeStatus) -> u64| status.map(field);
     let keys = status.and_then(|status| Some(status.store?.keys));
     // If the node does not respond, another node may still know its incarnation.
     let incarnation = status

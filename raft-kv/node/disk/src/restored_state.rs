@@ -171,7 +171,7 @@ fn read<D: BackendFiles<F>, F: Files>(
         .load(from, state)
         .map_err(|error| match error {
             LoadError::Io(error) => error,
-            backend_reader => io::Error::other(backend_reader),
+            other => io::Error::other(other),
         })?;
 
     // Try to read one more byte, to check that the backend has consumed the whole file.

@@ -88,8 +88,8 @@ impl<F: Files> Directories<F> {
             failed.push((path.clone(), RecoverError::UnknownCluster(path)));
         }
         if used.is_empty() {
-            let initial_membership = failed.into_iter().next();
-            return Err(initial_membership.map_or(RecoverError::NoDirectory, |(_, error)| error));
+            let first_failure = failed.into_iter().next();
+            return Err(first_failure.map_or(RecoverError::NoDirectory, |(_, error)| error));
         }
 
         let mut unused_paths: Vec<Unused> = failed
@@ -264,7 +264,7 @@ impl<F: Files> Directory<F> {
             path: dir.to_path_buf(),
             member,
             readable_log,
-            corrected_log: corrected.map(|readable_log| (readable_log, flipped)),
+            corrected_log: corrected.map(|corrected_log| (corrected_log, flipped)),
             snapshots,
             log_summary,
             memberships,

@@ -216,13 +216,13 @@ impl Inventories {
         let committed = snapshots.fold(own.commit, LogId::max);
         let spans = self.live_entry_spans(committed);
 
-        let on_trunk = self.first_reachable_route(span_ends_on_main_branch(&spans), own);
+        let on_trunk = self.first_reachable_route(span_ends_on_trunk(&spans), own);
         let reached = on_trunk.as_ref().map_or(own.last(), RepairRoute::last);
         let Some(claim) = own.claim.filter(|claim| *claim > reached) else {
             return on_trunk;
         };
 
-        // Try the other branches to reach the former end of the log (the claim). The main branch
+        // Try the other branches to reach the former end of the log (the claim). The trunk
         // may end with lost entries that were never committed, and if all nodes waited for those,
         // none could be elected.
         let ends = spans
@@ -332,7 +332,7 @@ impl Inventories {
 /// The last entry that each span has on the *trunk*, the branch with the highest entry, in
 /// descending order. Where a gap hides an entry's predecessor, the highest entry that fits is
 /// assumed.
-fn span_ends_on_main_branch(spans: &[EntrySpan]) -> impl Iterator<Item = LogId> {
+fn span_ends_on_trunk(spans: &[EntrySpan]) -> impl Iterator<Item = LogId> {
     let mut reached = None;
     spans.iter().filter_map(move |span| {
         let end = span.last_up_to(reached.unwrap_or(span.last))?;

@@ -280,19 +280,19 @@ impl Cluster {
         let Directory {
             log, backend_files, ..
         } = directory;
-        let backend_files = &backend_files.data;
+        let data_files = &backend_files.data;
         let snapshots = log.snapshots();
         let image = state.store_image();
         let taken = take_snapshot(
             &snapshots,
-            backend_files,
+            data_files,
             &head,
             image,
             GarbagePolicy::RemoveSome,
             &|| false,
         );
         log.commit(Batch::new().snapshot(&taken.unwrap())).unwrap();
-        backend_files.remove_retired(last.index);
+        data_files.remove_retired(last.index);
 
         let compacted = last.index.0.saturating_sub(tail);
         if compacted >= log.first_index() {

@@ -312,11 +312,11 @@ fn verify_node_files(
     let mut item_ids = None;
     let read_head = |_| {
         let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
-        let (read_head, encoded_ids) = read_head_and_ids(&mut snapshot)?;
+        let (head, encoded_ids) = read_head_and_ids(&mut snapshot)?;
         // The versions come first, because everything else of a newer release might look corrupt.
-        check_versions(identity.kind, read_head.snapshot.last.index, &mut snapshot)?;
+        check_versions(identity.kind, head.snapshot.last.index, &mut snapshot)?;
         item_ids = encoded_ids.map(ItemIds::decode).transpose()?;
-        Ok(read_head)
+        Ok(head)
     };
     let disk = raft_node_disk::recover_raft_state(recovery, &verified.reader, read_head).map_err(
         |error| {

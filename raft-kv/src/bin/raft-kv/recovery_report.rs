@@ -294,13 +294,8 @@ pub(crate) fn to_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         .map(|bit| json!({ "file": bit.file.display().to_string(), "offset": bit.offset }));
 
     let lost = &recovered.lost;
-    let escaped_keys = |escaped_keys: &[Bytes]| {
-        Vec::from_iter(
-            escaped_keys
-                .iter()
-                .map(|key| key.escape_ascii().to_string()),
-        )
-    };
+    let escaped_keys =
+        |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| key.escape_ascii().to_string()));
     let (corrupt, absent) = corrupt_and_absent_voters(recovered);
     json!({
         "file": flags.out.display().to_string(),

@@ -97,8 +97,8 @@ impl<T: Keyed + Clone> CowMap<T> {
     /// not exist. `make_item` must return an item with the same key.
     pub(super) fn replace(&mut self, key: &[u8], make_item: impl FnOnce(&T) -> T) -> Option<T> {
         let item = self.root.get_mut(key)?;
-        let make_item = make_item(item);
-        Some(std::mem::replace(item, make_item))
+        let new_item = make_item(item);
+        Some(std::mem::replace(item, new_item))
     }
 
     /// Inserts an item. Its key must not exist yet.

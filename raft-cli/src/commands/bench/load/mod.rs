@@ -332,16 +332,16 @@ impl Load {
         let mut counts = RequestCounts::default();
         while let Some(client) = self.clients.join_next().await {
             match client {
-                Ok(client_share) => counts.merge(client_share),
+                Ok(client_counts) => counts.merge(client_counts),
                 Err(error) => counts.add_violation(format!("a client stopped: {error}")),
             }
         }
 
         let mut latencies = latency_histogram();
-        for client_share in &self.state.latencies {
-            let client_share = client_share.lock().unwrap_or_else(PoisonError::into_inner);
+        for histogram in &self.state.latencies {
+            let histogram = histogram.lock().unwrap_or_else(PoisonError::into_inner);
             latencies
-                .add(&*client_share)
+                .add(&*histogram)
                 .expect("all bounds are the same");
         }
 

@@ -69,17 +69,16 @@ async fn tls_handshake_requires_a_trusted_certificate_with_matching_name_and_key
     };
 
     for version in [&TLS12, &TLS13] {
-        for server_certificate in [&p521, p256.path()] {
-            let try_handshake = async |host, options| {
-                handshake(load(server_certificate), version, host, &options).await
-            };
+        for pem_file in [&p521, p256.path()] {
+            let try_handshake =
+                async |host, options| handshake(load(pem_file), version, host, &options).await;
             assert_eq!(
-                try_handshake("localhost", options_trusting(server_certificate)).await,
+                try_handshake("localhost", options_trusting(pem_file)).await,
                 Ok(())
             );
             assert_eq!(try_handshake("other", trusts_anyone.clone()).await, Ok(()));
 
-            let misnamed = try_handshake("other", options_trusting(server_certificate))
+            let misnamed = try_handshake("other", options_trusting(pem_file))
                 .await
                 .unwrap_err();
             assert!(misnamed.contains("not valid for name"), "{misnamed}");
