@@ -96,11 +96,6 @@ impl<O: Send + 'static> AnyMachine<O> {
         (&*self.machine as &dyn Any).downcast_ref()
     }
 
-    /// Like [`downcast_ref`](Self::downcast_ref), but returns a mutable reference.
-    pub fn downcast_mut<M: StateMachine>(&mut self) -> Option<&mut M> {
-        (&mut *self.machine as &mut dyn Any).downcast_mut()
-    }
-
     /// The [`StateMachine::validate`] function of the concrete type.
     pub fn validator(&self) -> CommandValidator {
         self.validator.clone()

@@ -189,16 +189,6 @@ impl Inventories {
         }
     }
 
-    /// Whether `node` has a different snapshot file with the same last entry as `file`. That
-    /// happens if nodes have different settings. A download would accept the first blocks of the
-    /// different file, and no later blocks would fit them.
-    pub fn has_other_snapshot_file(&self, node: NodeId, file: SnapshotFile) -> bool {
-        let mut snapshots = self.snapshots.iter();
-        snapshots.any(|(other, nodes)| {
-            other.last == file.last && *other != file && nodes.contains(&node)
-        })
-    }
-
     /// Excludes a snapshot from all routes, because a part of it is corrupt on all nodes.
     pub fn exclude_snapshot(&mut self, file: SnapshotFile) {
         self.excluded_snapshots.insert(file);

@@ -143,18 +143,15 @@ fn route_uses_a_snapshot_only_if_entries_before_it_are_missing() {
 }
 
 #[test]
-fn different_snapshot_files_for_the_same_entry_are_never_mixed() {
+fn snapshot_files_for_the_same_entry_are_tried_one_after_the_other() {
     let [first, second] = [1, 2].map(|checksum| Inventory {
         runs: Vec::new(),
         snapshots: vec![snapshot(3, 2, checksum)],
     });
     let mut all = merged_inventories(&[&first, &second, &Inventory::default()]);
-    for sources in [[false, true, true], [true, false, true]] {
+    for checksum in [2, 1] {
         let file = all.best_route(&LocalLog::EMPTY).unwrap().snapshot.unwrap();
-        assert_eq!(
-            [1, 2, 3].map(|node| !all.has_other_snapshot_file(NodeId(node), file)),
-            sources
-        );
+        assert_eq!(file.checksum, checksum);
         all.exclude_snapshot(file);
     }
     assert_eq!(all.best_route(&LocalLog::EMPTY), None);
