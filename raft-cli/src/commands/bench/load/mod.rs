@@ -340,9 +340,7 @@ impl Load {
         let mut latencies = latency_histogram();
         for histogram in &self.state.latencies {
             let histogram = histogram.lock().unwrap_or_else(PoisonError::into_inner);
-            latencies
-                .add(&*histogram)
-                .expect("all bounds are the same");
+            latencies.add(&*histogram).expect("all bounds are the same");
         }
 
         LoadResults {
