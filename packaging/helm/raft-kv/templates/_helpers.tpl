@@ -84,8 +84,13 @@ release keeps its domain, because the membership on its volumes contains it.
 {{ regexReplaceAll "[0-9]+=" (include "raft-kv.voters" .) "" }}
 {{- end }}
 
+{{/* A string or an integer as text. Helm would print a large number from a file as 1e+06. */}}
+{{- define "raft-kv.text" -}}
+{{ if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
+{{- end }}
+
 {{- define "raft-kv.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raft-kv.text" }}
 {{- end }}
 
 {{- define "raft-kv.tlsSecretName" -}}

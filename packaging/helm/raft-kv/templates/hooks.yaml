@@ -36,7 +36,7 @@ metadata:
   annotations:
     {{- if and $hooksBootstrap (or .Release.IsInstall (eq $state "unformed")) }}
     helm.sh/hook: post-install,post-upgrade,pre-rollback
-    {{- else if and $current (or (ne $voters $current) (has $state (list "" "pod-down"))) }}
+    {{- else if and $current (or (ne $voters $current) (and .Values.requireHealthy (has $state (list "" "pod-down")))) }}
     helm.sh/hook: pre-upgrade,pre-rollback
     {{- else }}
     helm.sh/hook: pre-rollback

@@ -1,7 +1,8 @@
 {{- $name := include "raft-kv.fullname" . -}}
 {{- $exists := or (include "raft-kv.currentVoters" .) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- $exists = or $exists (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-bootstrap" $name)) }}
 {{- if and .Release.IsUpgrade (include "raft-kv.seesCluster" .) (not $exists) (not .Values.bootstrap) }}
-  {{- fail (printf "this release has no cluster named %s, and an upgrade cannot rename one; undo the change of nameOverride or fullnameOverride, or set bootstrap=true to add a new, empty cluster" $name) }}
+  {{- fail (printf "this release has no cluster named %s, and an upgrade cannot rename one; undo the change of nameOverride or fullnameOverride (only if the release has no cluster yet, set bootstrap=true instead)" $name) }}
 {{- end -}}
 # These settings are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1

@@ -74,7 +74,7 @@ spec:
             - --readmit-after={{ . }}
             {{- end }}
             {{- range .Values.extraArgs }}
-            - {{ quote . }}
+            - {{ include "raft-kv.text" . | quote }}
             {{- end }}
           # The port opens when the state is loaded. A restart would only begin again, so wait an hour.
           startupProbe:
