@@ -9,7 +9,7 @@
 //! - [`open`] opens a directory, repairs it if it is corrupt, and loads its state.
 //! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
 //! - [`NodeFiles`] scrubs the files of a running node.
-//! - [`verify`] finds the corrupt files of a stopped node.
+//! - [`offline_verification`] finds the corrupt files of a stopped node.
 //! - [`restore_data_dir`] creates a directory from a backup.
 //! - [`BackendFiles`] loads and saves the state of a backend.
 
