@@ -198,7 +198,7 @@ fn main() -> Result<()> {
     );
     println!("{}.\n", raft_rs_node::CONFIGURATION);
     println!(
-        "{} rounds of {} ms of processor time, in turns; seconds are processor time; each log keeps the last {KEPT_ENTRIES} entries or more.\n",
+        "{} rounds of {} ms of CPU time, in turns; seconds are CPU time; each log keeps the last {KEPT_ENTRIES} entries or more.\n",
         arguments.rounds, arguments.millis
     );
     measure_proposals(&arguments)?;

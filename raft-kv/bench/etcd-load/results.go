@@ -123,7 +123,7 @@ func processorTime(pid int) time.Duration {
 
 	var used unix.Timespec
 	if err := unix.ClockGettime(clock, &used); err != nil {
-		log.Fatalf("cannot read the processor time of process %d: %v", pid, err)
+		log.Fatalf("cannot read the CPU time of process %d: %v", pid, err)
 	}
 	return time.Duration(used.Nano())
 }

@@ -63,7 +63,7 @@ pub(super) fn costs(table: &Table) -> Option<Chart> {
             "p99 of the latency, ms".into(),
         ],
         rows,
-        note: "etcd's Go client drives both sides. The processor time is that of all nodes together.",
+        note: "etcd's Go client drives both sides. The CPU time is that of all nodes together.",
     })
 }
 

@@ -119,7 +119,7 @@ pub(super) fn raft_cli(run: &Run, cluster: &Cluster<'_>, op: Op, clients: u32) -
     let mut sample = parse(&standard_output(&command, process.finish(EXIT_TIMEOUT)?)?)?;
 
     let cores = busy_cores(&readings, Duration::from_secs_f64(seconds))
-        .context("the machine is too busy to measure the processor time")?;
+        .context("the machine is too busy to measure the CPU time")?;
     sample.insert(0, (SERVER_CPU_TIME, cores * 1e6 / rate(&sample)?));
     Ok(sample)
 }

@@ -43,7 +43,7 @@ pub(crate) async fn measure(run: &Run, table: &mut Table) -> Result<()> {
     take_turns(run, table, Load::title).await?;
 
     write_chart(run, "compared-with-etcd.svg", charts::rates(table))?;
-    write_chart(run, "processor-and-latency.svg", charts::costs(table))
+    write_chart(run, "cpu-and-latency.svg", charts::costs(table))
 }
 
 /// Measures three loads on new clusters for each round trip, and draws their chart.

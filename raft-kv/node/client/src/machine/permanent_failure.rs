@@ -110,7 +110,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// is permanent. A request for one endpoint is exempt, and ends with the state of that
     /// endpoint.
     pub(super) fn fail_pending_if_permanent(&mut self, now: Time, state: &EndpointState<P::Error>) {
-        // Start the timer for a replaced cluster only if no node of the own cluster is connected.
+        // The cluster may have been replaced only if none of its nodes is connected.
         if *state == EndpointState::OtherCluster && !self.endpoints.is_any_connected() {
             self.only_other_clusters_since.get_or_insert(now);
         }

@@ -44,7 +44,7 @@ pub(super) fn choose_victims<'a>(
         let usage = by_owner
             .get_mut(owner)
             .and_then(Vec::pop)
-            .expect("the owner with the most has a session");
+            .expect("the owner with the highest usage has a session");
         owners.push((amount - usage.amount, owner));
         total -= usage.amount;
         chosen.push(usage.session);

@@ -289,8 +289,7 @@ async fn change_members<S: Service>(
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT;
     loop {
         let (reply, changed) = oneshot::channel();
-        // Send the command anew for each attempt, so that it is planned on the then current
-        // membership.
+        // Send the command again for each attempt, so that it is planned on the latest membership.
         let change = change.clone();
         match call_node_loop(
             inbox,
