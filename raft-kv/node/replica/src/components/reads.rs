@@ -18,6 +18,11 @@ use crate::{Action, NotApplied};
 /// A follower read needs up to three round trips, and an interval is longer than a round trip.
 const FOLLOWER_LAG_HEARTBEATS: u64 = 3;
 
+/// How long a read waits for the index that it needs: two election timeouts.
+fn read_wait_ticks(local: &LocalNode) -> u32 {
+    local.election_timeout_ticks().saturating_mul(2)
+}
+
 /// A client's request to read from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRequest<R> {
@@ -162,7 +167,7 @@ impl<R> PendingReads<R> {
                 let reason = NotApplied::Busy;
                 out.push(Action::ReadFailed { waiter, reason });
             } else {
-                self.queue_until_applied(local.config.read_wait_ticks, request);
+                self.queue_until_applied(read_wait_ticks(local), request);
             }
         }
     }
@@ -355,7 +360,7 @@ mod tests {
 
         local.applied = Index(5);
         reads.on_applied(&local, &mut out);
-        reads.tick(local.config.read_wait_ticks - 1, &mut out);
+        reads.tick(read_wait_ticks(&local) - 1, &mut out);
         assert_eq!(take_action_summaries(&mut out), ["3 ready"]);
 
         reads.tick(1, &mut out);

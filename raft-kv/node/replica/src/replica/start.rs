@@ -42,8 +42,6 @@ pub struct ReplicaConfig {
     /// disk stalled. A follower with a database accepts no entries while four times as much is not
     /// applied.
     pub backlog_bytes_max: usize,
-    /// How long a read waits for the index that it needs, in ticks.
-    pub read_wait_ticks: u32,
     /// How long a voter has to be silent before a standby replaces it, in ticks. Less than six
     /// election timeouts count as six.
     pub replace_after_ticks: u64,
@@ -63,11 +61,9 @@ pub struct ReplicaConfig {
 }
 
 impl ReplicaConfig {
-    /// The defaults: 65,536 writes and as many reads, 16 MiB that wait for the disk, and reads that
-    /// wait for two election timeouts.
+    /// The defaults: 65,536 writes and as many reads, and 16 MiB that wait for the disk.
     #[must_use]
     pub const fn new(mut core: Config) -> Self {
-        let read_wait_ticks = core.election_timeout_ticks.saturating_mul(2);
         let heartbeat_ticks = core.heartbeat_ticks;
         // Tell the core that the state is in memory for every backend: a node always starts from
         // its last snapshot, and applies the log from there.
@@ -78,7 +74,6 @@ impl ReplicaConfig {
             writes_max: 1 << 16,
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
-            read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
             readmit_after_ticks: None,
             divergence_check_ticks: None,
