@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::{Outcome, needs};
 
 /// The headings of [`Outcome::row`].
-pub(crate) const HEADINGS: &str = "part          result          elapsed  processor";
+pub(crate) const HEADINGS: &str = "part          result          elapsed   CPU time";
 
 impl Outcome {
     /// The line of this outcome in the summary table.

@@ -49,10 +49,16 @@ fn test_fails(copy: &Path, test: &str, active: &str) -> Result<bool> {
         .output()
         .context("cannot run cargo")?;
 
+    let printed = String::from_utf8_lossy(&output.stdout);
     ensure!(
-        String::from_utf8_lossy(&output.stdout).contains("test result: "),
+        printed.contains("test result: "),
         "`cargo test {test}` has no result: {}",
         String::from_utf8_lossy(&output.stderr).trim_end()
+    );
+    ensure!(
+        !printed.contains("running 0 tests"),
+        "`cargo test {test}` selects no test; if it was renamed, correct its name in {}",
+        list::FOLDER
     );
     Ok(!output.status.success())
 }

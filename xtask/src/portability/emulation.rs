@@ -30,7 +30,7 @@ const SLOW: [&str; 16] = [
     "salvage::",
     "slow_",
     "tables::",
-    "the_peak_does_not_grow",
+    "peak_memory_does_not_grow",
 ];
 
 /// Tests that need other programs, or the permission to mount.
