@@ -8,7 +8,7 @@ use raft_kv_api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, Watch
 const STEP_MS: u64 = 500;
 
 impl Script {
-    fn announce_addresses(
+    pub(super) fn announce_addresses(
         &mut self,
         connection: ConnectionId,
         cluster: [u8; 16],
@@ -248,6 +248,24 @@ fn an_idle_client_connects_rarely() {
     nodes.advance(&mut script, 3_600_000);
     let rounds = nodes.connect_attempts / 3;
     assert!((360..=740).contains(&rounds), "{rounds} rounds in an hour");
+}
+
+/// Members treat the client of a removed node like this.
+#[test]
+fn an_idle_client_backs_off_if_each_connection_is_closed_at_once() {
+    let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
+    script.break_connection(a);
+
+    let mut connections = 0;
+    for _ in 0..600 {
+        script.advance(100);
+        if !script.connects.is_empty() {
+            let connection = script.accept_connection("a:1");
+            script.break_connection(connection);
+            connections += 1;
+        }
+    }
+    assert!((6..=16).contains(&connections), "{connections} in a minute");
 }
 
 #[test]

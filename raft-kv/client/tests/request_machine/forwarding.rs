@@ -90,52 +90,75 @@ fn node_of_release_0_1_0_is_not_asked_to_forward() {
     assert_eq!(script.forwards, []);
 }
 
-/// Lets the node at `address` report for 3 s that it knows no leader. Returns whether the client
-/// stays connected.
-fn stays_without_leader(address: &str) -> bool {
-    let mut script = Script::new(&[address]);
-    script.put(10_000);
-    let connection = script.accept_connection(address);
-
+#[test]
+fn client_reconnects_to_a_load_balancer_if_the_node_has_no_leader() {
     let mut member = MemberStatus::default();
     member.address = "a:1".to_owned();
     let mut status = NodeStatus::default();
     status.role = NodeRole::Follower;
     status.members = vec![member];
+    let leaderless = Ok(Reply::Status(Box::new(status)));
 
-    for _ in 0..30 {
-        script.advance(100);
-        if let Some((id, _)) =
-            script.take_request(connection, |request| matches!(request, Request::Status))
-        {
-            script.respond(connection, id, Ok(Reply::Status(Box::new(status.clone()))));
+    let disconnects = |address| disconnects_in_a_minute(Script::new(&[address]), &[1], &leaderless);
+    assert!(disconnects("balancer:1") >= 30);
+    assert_eq!(disconnects("a:1"), 0);
+}
+
+/// Lets nodes reject all status requests, as they do for a user with a common name until they have
+/// caught up. Returns the result of [`disconnects_in_a_minute`].
+fn disconnects_while_status_is_rejected(script: Script, nodes: &[u64]) -> usize {
+    let rejection = Err(RequestError::NotNow("not caught up".into()));
+    disconnects_in_a_minute(script, nodes, &rejection)
+}
+
+/// Returns how often the client disconnects while all its status requests get this response. Each
+/// connection leads to the next of `nodes`.
+fn disconnects_in_a_minute(
+    mut script: Script,
+    nodes: &[u64],
+    status: &Result<Reply, RequestError>,
+) -> usize {
+    script.put(120_000);
+    let mut nodes = nodes.iter().copied().cycle();
+    let mut header = Header::default();
+
+    for _ in 0..600 {
+        if let Some((_, address)) = script.connects.first().cloned() {
+            script.accept_connection(&address);
+            header.node = nodes.next().unwrap();
         }
+        for (connection, id, _) in std::mem::take(&mut script.sent) {
+            let body = status.clone();
+            let response = Response { header, body };
+            script
+                .machine
+                .on_response(script.now, connection, id, response);
+        }
+        script.collect_outputs();
+        script.advance(100);
     }
-    !script.disconnects.contains(&connection)
+    script.disconnects.len()
 }
 
-#[test]
-fn client_reconnects_to_a_load_balancer_if_the_node_has_no_leader() {
-    assert!(!stays_without_leader("balancer:1"));
-    assert!(stays_without_leader("a:1"));
-}
-
-/// A node that was cut off before its restart treats a user with a common name like this.
 #[test]
 fn client_reconnects_to_a_load_balancer_if_the_node_keeps_rejecting_status_requests() {
-    let mut script = Script::new(&["balancer:1"]);
-    script.put(10_000);
-    let connection = script.accept_connection("balancer:1");
+    let disconnects = disconnects_while_status_is_rejected(Script::new(&["balancer:1"]), &[1, 2]);
+    assert!(disconnects >= 30, "{disconnects}");
+}
 
-    for _ in 0..30 {
-        script.advance(100);
-        if let Some((id, _)) =
-            script.take_request(connection, |request| matches!(request, Request::Status))
-        {
-            script.respond(connection, id, Err(RequestError::NotNow("later".into())));
-        }
-    }
-    assert!(script.disconnects.contains(&connection));
+#[test]
+fn client_reconnects_rarely_if_it_always_reaches_the_same_cut_off_node() {
+    let disconnects = disconnects_while_status_is_rejected(Script::new(&["a:1"]), &[1]);
+    assert!((5..=10).contains(&disconnects), "{disconnects}");
+}
+
+#[test]
+fn client_stays_connected_to_a_known_member_that_rejects_status_requests() {
+    let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
+    script.announce_addresses(a, CLUSTER, 1, &["a:1".to_owned()]);
+    script.break_connection(a);
+
+    assert_eq!(disconnects_while_status_is_rejected(script, &[1]), 0);
 }
 
 #[test]

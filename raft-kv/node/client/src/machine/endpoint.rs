@@ -44,12 +44,16 @@ pub(super) struct Endpoint<E: AppError> {
     /// Whether the caller gave the address when it created the machine.
     is_configured: bool,
     /// Whether this is the address of a current member.
-    is_member: bool,
+    pub(super) is_member: bool,
     pub(super) link: LinkState,
     pub(super) route: Route,
     /// Since when the connected node has failed to show that it is in contact with the rest of the
     /// cluster. Only set for an address that is no member's, such as a load balancer's.
     pub(super) cut_off_since: Option<Time>,
+    /// The id of the node that was last found to be cut off at this address.
+    pub(super) cut_off_node: Option<u64>,
+    /// How many times in a row the client has disconnected because that node was cut off.
+    pub(super) cut_off_disconnects: u32,
     /// The protocol version of the endpoint's last connection.
     pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
@@ -95,6 +99,8 @@ impl<E: AppError> Endpoint<E> {
             link: LinkState::Down,
             route: Route::Unknown,
             cut_off_since: None,
+            cut_off_node: None,
+            cut_off_disconnects: 0,
             protocol: ProtocolVersion::NEWEST,
             state: EndpointState::NotAsked,
             probe_id: None,

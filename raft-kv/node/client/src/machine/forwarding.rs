@@ -18,6 +18,9 @@ use super::{ConnectionId, Extension, Machine, Output, Time};
 /// After this multiple of `Config::suspect_after`, a node without a leader is probably cut off.
 const CUT_OFF_TIMEOUT_FACTOR: u32 = 2;
 
+/// How many times the timeout for a node that is cut off can double.
+const CUT_OFF_DOUBLINGS_MAX: u32 = 3;
+
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports that a connection was opened through the node of an [`Output::Forward`], before it
     /// is [`connected`](Self::connected).
@@ -95,6 +98,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         &mut self,
         now: Time,
         index: EndpointIndex,
+        node: u64,
         members: &[MemberStatus],
     ) {
         let lacks_leader = self.leader.is_none();
@@ -105,21 +109,34 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        let is_member = members
-            .iter()
-            .any(|member| member.address == endpoint.address);
+        let is_member = endpoint.is_member
+            || members
+                .iter()
+                .any(|member| member.address == endpoint.address);
         // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
         let cannot_reach_leader = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
         let is_useful = endpoint.cluster_contact_at == now && !cannot_reach_leader;
         if !self.config.forwarding || is_member || is_useful {
             endpoint.cut_off_since = None;
+            endpoint.cut_off_disconnects = 0;
             return;
         }
+
+        // Without the members, the client cannot tell a load balancer from a node's own address,
+        // where reconnecting is useless. So it backs off while it keeps reaching the same node.
+        let may_be_own_address = members.is_empty() && endpoint.cut_off_node == Some(node);
+        if !may_be_own_address {
+            endpoint.cut_off_node = Some(node);
+            endpoint.cut_off_disconnects = 0;
+        }
+        let doublings = endpoint.cut_off_disconnects.min(CUT_OFF_DOUBLINGS_MAX);
+        let timeout = self.config.suspect_after * CUT_OFF_TIMEOUT_FACTOR * 2_u32.pow(doublings);
 
         let since = *endpoint.cut_off_since.get_or_insert(now);
         // Stay connected while requests are in flight, which would fail. Streams can simply resume.
         let has_requests = endpoint.in_flight > endpoint.stream_count;
-        if now >= since + self.config.suspect_after * CUT_OFF_TIMEOUT_FACTOR && !has_requests {
+        if now >= since + timeout && !has_requests {
+            endpoint.cut_off_disconnects += 1;
             let state = endpoint.state.clone();
             self.disconnect(now, index, connection, state);
         }

@@ -34,12 +34,17 @@ impl ReconnectSchedule {
             next_connect_at: None,
         }
     }
+
+    /// Resets the reconnect backoff, because a node has sent a message. An open connection is not
+    /// enough for that: the node may close each one at once.
+    pub(super) fn reset_backoff(&mut self) {
+        self.reconnect_backoff.reset();
+    }
 }
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Resets the reconnect backoff and schedules the next refresh, after a connection has opened.
+    /// Schedules the next refresh, after a connection has opened.
     pub(super) fn schedule_refresh(&mut self, now: Time) {
-        self.reconnect_schedule.reconnect_backoff.reset();
         self.reconnect_schedule.next_connect_at = Some(
             now + self
                 .reconnect_schedule

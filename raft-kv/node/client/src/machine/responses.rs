@@ -24,6 +24,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         request_id: u64,
         response: Response<P>,
     ) {
+        self.reconnect_schedule.reset_backoff();
         if request_id == UNSOLICITED_REQUEST_ID {
             return self.on_address_announcement(now, connection, &response);
         }
@@ -73,13 +74,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         match (attempt.purpose, response.body) {
             (AttemptPurpose::Probe, Ok(Reply::Status(status))) => {
                 self.on_status(now, attempt.endpoint, connection, &status);
-                self.disconnect_if_cut_off(now, attempt.endpoint, &status.members);
+                self.disconnect_if_cut_off(now, attempt.endpoint, header.node, &status.members);
             }
             // Treat `NotNow` as a sign of a node that is cut off: until it has caught up since its
             // start, it may be unable to authenticate the user.
             (AttemptPurpose::Probe, Err(error @ RequestError::NotNow(_))) => {
                 self.on_probe_error(attempt.endpoint, error);
-                self.disconnect_if_cut_off(now, attempt.endpoint, &[]);
+                self.disconnect_if_cut_off(now, attempt.endpoint, header.node, &[]);
             }
             (AttemptPurpose::Probe, Err(error)) => self.on_probe_error(attempt.endpoint, error),
             (
@@ -163,7 +164,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Submission::Status { .. }, Reply::Status(status)) => {
                 // The status also shows who leads.
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
-                self.disconnect_if_cut_off(now, attempt.endpoint, &status.members);
+                self.disconnect_if_cut_off(now, attempt.endpoint, header.node, &status.members);
                 self.complete(
                     key,
                     RequestOutcome::Replied {
