@@ -2,6 +2,7 @@
 //! the health checks and the metrics can show that they fail.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use raft_core::{Index, Raft};
 use raft_node_protocol::{Problem, ProblemKind};
@@ -12,6 +13,9 @@ use crate::monitoring::TaskMetrics;
 
 /// How long the status shows the failure of a task that may never run again.
 const FAILURE_EXPIRY_TICKS: u64 = 1_500;
+
+/// How many different reasons the status shows for one task.
+const REASONS_MAX: usize = 4;
 
 /// A kind of background task whose failures are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,8 +61,28 @@ enum FailureExpiry {
 
 #[derive(Debug)]
 struct TaskFailure {
-    reason: String,
+    /// The first reason, followed by the latest different ones. Any of them may be the cause: a
+    /// later error can be a mere consequence of the first, or a new fault such as a full disk.
+    reasons: Vec<String>,
     expiry: FailureExpiry,
+}
+
+impl TaskFailure {
+    fn add_reason(&mut self, reason: String) {
+        if self.reasons.contains(&reason) {
+            return;
+        }
+        if self.reasons.len() == REASONS_MAX {
+            self.reasons.remove(1);
+        }
+        self.reasons.push(reason);
+    }
+}
+
+impl fmt::Display for TaskFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reasons.join("; later: "))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -79,11 +103,13 @@ impl TaskFailures {
 
     fn add_with_expiry(&mut self, task: BackgroundTask, reason: String, expiry: FailureExpiry) {
         *self.counts.entry(task).or_default() += 1;
-        // Keep the first reason, because later ones are often only its consequences.
-        self.active
-            .entry(task)
-            .or_insert(TaskFailure { reason, expiry })
-            .expiry = expiry;
+
+        let failure = self.active.entry(task).or_insert(TaskFailure {
+            reasons: Vec::new(),
+            expiry,
+        });
+        failure.add_reason(reason);
+        failure.expiry = expiry;
     }
 
     fn record_success(&mut self, task: BackgroundTask) {
@@ -183,14 +209,13 @@ impl TaskFailures {
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.active.iter().map(|(task, failure)| match task {
             // Do not use `TaskFailed` here: a faulty follower must not make a node unhealthy.
-            BackgroundTask::TransferSnapshot => Problem::other(&failure.reason),
+            BackgroundTask::TransferSnapshot => Problem::other(failure.to_string()),
             // The state machine may be the cause, so do not blame the disk. A disk error has its
             // own hint.
             BackgroundTask::TakeSnapshot => ProblemKind::TaskFailed
-                .with_text(format!("a background task has failed: {}", failure.reason)),
+                .with_text(format!("a background task has failed: {failure}")),
             _ => ProblemKind::TaskFailed.with_text(format!(
-                "a background task has failed: {}; check the disk",
-                failure.reason
+                "a background task has failed: {failure}; check the disk"
             )),
         })
     }
@@ -237,6 +262,30 @@ mod tests {
         let mut metrics = failures.metrics(&CorruptFiles::default());
         let files = metrics.pop().unwrap();
         assert_eq!((files.is_failing, files.failures), (false, 2));
+    }
+
+    fn problems_after_failed_transfers(reasons: &[&str]) -> String {
+        let mut failures = TaskFailures::default();
+        for &reason in reasons {
+            failures.add(BackgroundTask::TransferSnapshot, reason.into(), 0);
+        }
+        status(&failures).problems_text()
+    }
+
+    #[test]
+    fn other_errors_of_a_transfer_do_not_hide_a_full_disk() {
+        assert_eq!(
+            problems_after_failed_transfers(&["silent", "disk is full", "silent", "reset"]),
+            "silent; later: disk is full; later: reset"
+        );
+    }
+
+    #[test]
+    fn task_with_many_reasons_shows_the_first_and_the_latest() {
+        assert_eq!(
+            problems_after_failed_transfers(&["a", "b", "c", "d", "e", "f"]),
+            "a; later: d; later: e; later: f"
+        );
     }
 
     #[test]
