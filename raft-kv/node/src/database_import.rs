@@ -8,7 +8,9 @@ use raft_node_database::{Image, offline_backup};
 use raft_node_disk::{
     RESTORE_INDEX_JUMP_MIN, generate_incarnation, is_new, log_options, restored_state,
 };
-use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState, summary_of};
+use raft_node_machine::backup_file::{
+    Backup, BackupContent, EncodedState, JumpTooFar, RESTORED_INDEX_AND_REVISION_END, summary_of,
+};
 use raft_node_machine::wire::{RestoredStateHead, SnapshotFile};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
@@ -44,21 +46,36 @@ impl<'a> Import<'a> {
     /// Creates the data directory. The first start of the node opens and scans the database in
     /// `image`, and ends its sessions. Nodes form a cluster only if their images are identical.
     ///
-    /// The returned summary has no cluster id and no log id. Its checksum is the low 32 bits of the
-    /// state hash.
+    /// `last_applied` is what [`last_applied`](crate::database::last_applied) returns for the
+    /// records of this database: `None` if no node has created it. The new log begins 2⁴⁰ indexes
+    /// later, so that [`Command::index`](crate::database::Command::index) keeps rising. As with a
+    /// backup, two clusters from the same files use the same indexes.
+    ///
+    /// The returned summary has no cluster id. Its checksum is the low 32 bits of the state hash.
     ///
     /// # Errors
-    /// The image cannot be read, or the directory cannot be written.
-    pub fn finish(self, image: Image) -> Result<Summary, RestoreError> {
+    /// The image cannot be read, the directory cannot be written, or `last_applied` leaves the new
+    /// cluster too few log indexes.
+    pub fn finish(
+        self,
+        image: Image,
+        last_applied: Option<LogId>,
+    ) -> Result<Summary, RestoreError> {
+        let last = last_applied.unwrap_or(LogId::ZERO);
+        let jump = RESTORE_INDEX_JUMP_MIN;
+        let start_index = last.index.0.saturating_add(jump);
+        if start_index >= RESTORED_INDEX_AND_REVISION_END {
+            return Err(JumpTooFar { jump }.into());
+        }
+
         let dir = &self.config.data_dir;
-        let packed =
-            offline_backup::pack(image, Index(RESTORE_INDEX_JUMP_MIN)).map_err(|source| {
-                let dir = dir.clone();
-                DirectoryError::RestoredState { dir, source }
-            })?;
+        let packed = offline_backup::pack(image, Index(start_index)).map_err(|source| {
+            let dir = dir.clone();
+            DirectoryError::RestoredState { dir, source }
+        })?;
 
         let source = SnapshotFile {
-            last: LogId::ZERO,
+            last,
             bytes: packed.bytes,
             checksum: packed.hash as u32,
         };
@@ -74,7 +91,7 @@ impl<'a> Import<'a> {
             kind: StateKind::Database,
         };
         let log = log_options(self.config.segment_bytes);
-        let start = (&head, RESTORE_INDEX_JUMP_MIN);
+        let start = (&head, start_index);
         restored_state::create(&OsFiles, dir, &identity, log, start, packed.state, None)?;
 
         Ok(summary_of(head.source_cluster, source, packed.hash))

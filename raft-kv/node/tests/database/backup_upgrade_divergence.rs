@@ -1,11 +1,10 @@
 //! Backups, upgrades and divergence checks of nodes with a database.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_node::database::{DatabaseHandle, Image, Import};
-use raft_node::{COMMAND_BYTES_MAX, Divergence, NodeError, StateKind};
+use raft_node::database::{Database, DatabaseHandle, Image, Import, last_applied};
+use raft_node::{COMMAND_BYTES_MAX, Divergence, LogId, NodeError, RestoreError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
@@ -45,19 +44,40 @@ async fn a_database_backup_is_restored_as_a_new_cluster() {
     assert_eq!(new.images_made(), 0);
 }
 
-#[tokio::test]
-async fn the_database_of_a_stopped_node_is_imported_as_a_new_cluster() {
-    let mut old = Cluster::new(1).started().await;
+/// Stops a cluster of one node, and starts a new cluster from its database.
+async fn import_as_new_cluster(mut old: Cluster) -> Cluster {
     old.stop_all().await;
-    let file = std::fs::File::open(old.database_file(0)).unwrap();
-    let bytes = file.metadata().unwrap().len();
-    let image = Image::new().with_file(example::FILE, Arc::new(file), bytes);
+    let mut database = example::open(&old.database_dir(0)).unwrap();
+    let last = last_applied(database.records().unwrap()).unwrap();
+    let image = database.image().unwrap();
 
     let mut new = Cluster::new(1);
     new.expected_count = old.expected_count;
-    Import::begin(new.config(0)).unwrap().finish(image).unwrap();
+    let import = Import::begin(new.config(0)).unwrap();
+    import.finish(image, last).unwrap();
+    new.started().await
+}
 
-    new.started().await.assert_counts().await;
+#[tokio::test]
+async fn each_import_keeps_the_data_and_skips_the_log_indexes_of_the_old_cluster() {
+    let mut cluster = Cluster::new(1).started().await;
+    for imports in 1..=2 {
+        cluster = import_as_new_cluster(cluster).await;
+
+        cluster.assert_counts().await;
+        let applied = cluster.status(0).await.applied;
+        assert!(applied > imports << 40, "{applied} after {imports} imports");
+    }
+}
+
+#[tokio::test]
+async fn import_is_rejected_if_it_leaves_too_few_log_indexes() {
+    let cluster = Cluster::new(1);
+    let import = Import::begin(cluster.config(0)).unwrap();
+
+    let result = import.finish(Image::new(), Some(LogId::new(u64::MAX, 1)));
+
+    assert!(matches!(result, Err(RestoreError::Jump(_))), "{result:?}");
 }
 
 #[tokio::test]

@@ -113,7 +113,7 @@ impl Source {
         let scratch = ScratchDir::create_in(&config.data_dir, IMPORT_DIR)?;
 
         let copy = large_stack::run(|| WorkingCopy::from_source(self, &scratch))?;
-        let last = copy.last_applied.unwrap_or(LogId::ZERO);
+        let last_applied = copy.last_applied;
         let compact = large_stack::run(|| copy.into_initial_state())?;
         let file = File::open(&compact).with_error_path(&compact)?;
         let bytes = file.metadata().with_error_path(&compact)?.len();
@@ -121,10 +121,8 @@ impl Source {
         // Remove the scratch directory, because the import needs an empty data directory. The open
         // file stays readable.
         drop(scratch);
-        let mut summary =
-            import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;
-        summary.last = last;
-        Ok(summary)
+        let image = Image::new().with_file(MAIN_FILE, Arc::new(file), bytes);
+        Ok(import.finish(image, last_applied)?)
     }
 
     /// Saves the database as a new SQLite file, like [`Sqlite::export`].
