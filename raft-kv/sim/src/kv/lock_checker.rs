@@ -11,7 +11,7 @@ use raft_kv_client::raw::lock_queue::{self as queue, Position};
 use raft_kv_client::raw::machine::{Read, RequestOutcome, Submission, WatchMessage};
 
 use super::Operation;
-use super::held_leases::{HoldPeriod, Validity};
+use super::held_leases::{HeldLease, HoldPeriod, Validity};
 use super::lock_requests::{LOCKS, SEMAPHORE};
 use super::lock_user::LockUser;
 use super::oracle::Oracle;
@@ -44,6 +44,8 @@ struct KeyLoss {
 /// All clients that held leases, their requests, and the clocks of the nodes.
 pub(super) struct LockChecker<'a> {
     pub(super) lockers: Vec<&'a LockUser>,
+    /// The leases of all these clients.
+    pub(super) leases: Vec<&'a HeldLease>,
     pub(super) operations: &'a [Operation],
     pub(super) clocks: &'a ClockHistory,
     /// Whether a new leader continues with the times of the leader before.
@@ -82,8 +84,9 @@ impl LockChecker<'_> {
             let ended = oracle.applied_time(command.index);
             // A lease that was revoked before does not expire.
             let there = oracle.state(command.index - 1);
-            let lives = self.lockers.iter().flat_map(|locker| locker.leases());
-            let all = lives
+            let all = self
+                .leases
+                .iter()
                 .filter(|held| leases.contains(&held.lease) && there.contains_lease(held.lease));
 
             for held in all {
@@ -205,35 +208,16 @@ impl LockChecker<'_> {
                     continue;
                 }
 
-                let (first, second) = if earlier.from <= belief.from {
-                    (earlier, belief)
-                } else {
-                    (belief, earlier)
-                };
-                let both = self.believes_it_holds(first, second.from);
-
                 // The holder has released the lock, or another client has deleted the key (the
                 // second exception above).
                 if is_deleted(lost.as_ref(), belief.from, oracle) {
-                    if both {
+                    if self.overlap(earlier, belief) {
                         marks.hit(Mark::FormerHolderUntold);
                     }
                     continue;
                 }
 
-                // A fast clock may end a lease while the event that grants the lock is on the way
-                // to the client (the first exception above).
-                let is_in_order = earlier.from <= belief.from;
-                if !is_in_order && self.lease_is(Validity::OutrunByNode, earlier, earlier.from) {
-                    continue;
-                }
-
-                check_invariant(is_in_order, TOKENS_INCREASE, || {
-                    format!("{earlier:?} comes after {belief:?}")
-                })?;
-                check_invariant(!both, ONE_HOLDER, || {
-                    format!("{belief:?} and {earlier:?} hold the lock at the same time")
-                })?;
+                self.check_handoff(earlier, belief)?;
             }
 
             if at > 0 && beliefs[at - 1].0.client != belief.client {
@@ -242,6 +226,32 @@ impl LockChecker<'_> {
         }
 
         Ok(())
+    }
+
+    /// Checks that two clients have held a lock one after the other. `earlier` has the lower token.
+    fn check_handoff(&self, earlier: &HoldPeriod, later: &HoldPeriod) -> Checked {
+        // A fast clock may end a lease while the event that grants the lock is on the way to the
+        // client. That is the first exception of `check_holders`.
+        let is_in_order = earlier.from <= later.from;
+        if !is_in_order && self.lease_is(Validity::OutrunByNode, earlier, earlier.from) {
+            return Ok(());
+        }
+
+        check_invariant(is_in_order, TOKENS_INCREASE, || {
+            format!("{earlier:?} comes after {later:?}")
+        })?;
+        check_invariant(!self.overlap(earlier, later), ONE_HOLDER, || {
+            format!("{later:?} and {earlier:?} hold the lock at the same time")
+        })
+    }
+
+    /// Returns whether one client acquired the lock while the other believed that it held it.
+    fn overlap(&self, one: &HoldPeriod, other: &HoldPeriod) -> bool {
+        if one.from <= other.from {
+            self.believes_it_holds(one, other.from)
+        } else {
+            self.believes_it_holds(other, one.from)
+        }
     }
 
     /// Counts the holders of a semaphore at the time when one of them acquires it.
@@ -334,8 +344,9 @@ impl LockChecker<'_> {
     }
 
     fn lease_is(&self, validity: Validity, belief: &HoldPeriod, at: Time) -> bool {
-        let mut leases = self.lockers.iter().flat_map(|locker| locker.leases());
-        leases.any(|held| held.lease == belief.lease && held.validity(at, self.clocks) == validity)
+        self.leases
+            .iter()
+            .any(|held| held.lease == belief.lease && held.validity(at, self.clocks) == validity)
     }
 }
 
@@ -492,4 +503,71 @@ fn fencing_token(ask: &Submission, lock: &Bytes) -> Option<Token> {
         } if queue::queue_range(lock).contains(key) => Some(*token),
         _ => None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::clock::Clock;
+
+    /// Clock rates, in thousandths.
+    const ACCURATE: u32 = 1000;
+    const TWICE_AS_FAST: u32 = 2000;
+
+    /// Returns the invariant that two holders violate. The first has a lease of one second, and
+    /// learns of its turn at `first_from_ms`. Its successor has a long lease, and acquires the lock
+    /// at 600 ms.
+    fn handoff_violation(node_clock_rate: u32, first_from_ms: u64) -> Option<&'static str> {
+        let mut clock = Clock::new(Duration::ZERO);
+        clock.set_rate(Time::ZERO, node_clock_rate);
+        let mut clocks = ClockHistory::new(1);
+        clocks.record_change(Time::ZERO, 0, clock);
+
+        let leases = [(1, 1), (2, 60)].map(|(id, seconds)| {
+            let ttl = Duration::from_secs(seconds);
+            HeldLease::new(id, ttl, ACCURATE, Time::ZERO, Time::ZERO)
+        });
+        let holder = |number: u64, from_ms| HoldPeriod {
+            client: number as usize,
+            lock: "lock".into(),
+            key: format!("lock/{number}").into(),
+            limit: 1,
+            token: number,
+            from: Time::from_millis(from_ms),
+            given_up_at: None,
+            lease: number,
+        };
+
+        let checker = LockChecker {
+            lockers: Vec::new(),
+            leases: leases.iter().collect(),
+            operations: &[],
+            clocks: &clocks,
+            leases_keep_remaining_ttl: false,
+        };
+        let result = checker.check_handoff(&holder(1, first_from_ms), &holder(2, 600));
+        result.err().map(|violation| violation.invariant)
+    }
+
+    #[test]
+    fn fast_node_clock_explains_two_holders_in_either_order() {
+        assert_eq!(handoff_violation(TWICE_AS_FAST, 100), None);
+        assert_eq!(handoff_violation(TWICE_AS_FAST, 700), None);
+    }
+
+    #[test]
+    fn two_holders_are_a_violation_if_the_clocks_are_accurate() {
+        assert_eq!(handoff_violation(ACCURATE, 100), Some(ONE_HOLDER));
+        assert_eq!(handoff_violation(ACCURATE, 700), Some(TOKENS_INCREASE));
+    }
+
+    #[test]
+    fn fast_node_clock_does_not_excuse_a_holder_after_its_own_deadline() {
+        assert_eq!(
+            handoff_violation(TWICE_AS_FAST, 1100),
+            Some(TOKENS_INCREASE)
+        );
+    }
 }

@@ -161,8 +161,10 @@ impl Kv {
             User::Lock(user) => Some(&**user),
             _ => None,
         };
+        let lockers: Vec<_> = self.clients.iter().filter_map(locker).collect();
         let lock_checker = LockChecker {
-            lockers: self.clients.iter().filter_map(locker).collect(),
+            leases: lockers.iter().flat_map(|locker| locker.leases()).collect(),
+            lockers,
             operations: &self.history,
             clocks: &self.clocks,
             leases_keep_remaining_ttl: self.settings.long_ttl_ms == TTL_MS_MIN,

@@ -634,3 +634,60 @@ fn starts_of_terms(disk: &RecoveredDisk) -> Vec<LogId> {
     log.dedup();
     log
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_log::SUPERBLOCK;
+    use raft_log::inspect::Inspection;
+
+    use super::*;
+    use crate::faults::Faults;
+    use crate::kv::Kv;
+    use crate::setup::{Coordination, Setup};
+
+    const HOST: usize = 2;
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// A cluster with a killed node, whose disk has garbage after the log and a torn superblock.
+    fn cluster_with_garbage_and_torn_superblock() -> World<Kv> {
+        let setup = Setup {
+            nodes: 3,
+            faults: Faults::NONE,
+            coordination: Coordination::NONE,
+            ..Setup::draw(11)
+        };
+        let mut world = World::new(setup.clone(), Kv::new(&setup), false);
+        world.wait_for_acknowledged(MINUTE, 10).unwrap();
+        world.stop_clients().unwrap();
+        world.kill_process(HOST, "killed");
+
+        let disk = &world.hosts[HOST].disk;
+        let inspection = Inspection::open_with(disk.fork(), dir()).unwrap();
+        let end = inspection.verify().unwrap().end;
+        disk.rot(&dir().join(format!("{:020}.seg", end.segment)), |segment| {
+            segment[end.offset as usize..].fill(0xab);
+        });
+        disk.rot(&dir().join(SUPERBLOCK), |copies| copies[20] ^= 1);
+        world
+    }
+
+    #[test]
+    fn node_repairs_injected_garbage_beside_a_torn_superblock() {
+        let mut world = cluster_with_garbage_and_torn_superblock();
+        world.hosts[HOST].has_garbage_after_log = true;
+
+        world.start(HOST).unwrap();
+
+        assert!(world.hosts[HOST].process.is_some());
+        world.wait_for_catch_up(MINUTE, &[0, 1, 2]).unwrap();
+    }
+
+    #[test]
+    fn corruption_that_no_fault_explains_is_a_violation() {
+        let mut world = cluster_with_garbage_and_torn_superblock();
+
+        let violation = world.start(HOST).unwrap_err();
+
+        assert_eq!(violation.invariant, "a node starts after a crash");
+    }
+}
