@@ -26,6 +26,9 @@ use crate::serve_clients::{connect, response, send};
 
 const MIB: usize = 1 << 20;
 
+/// How long a node serves the same metrics.
+const METRICS_CACHE_TTL: Duration = Duration::from_secs(1);
+
 type Outcome = Result<Reply, RequestError>;
 
 /// A connection with a session.
@@ -161,6 +164,13 @@ fn budget_metric(nodes: &Nodes, budget: &str, metric: &str) -> usize {
     let name = format!("raft_kv_budget_{metric}{{budget=\"{budget}\"}} ");
     let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
     value.expect(&name).parse().unwrap()
+}
+
+/// Returns how many MiB of a budget are in use. Waits until the cached metrics have expired, so
+/// that the figure is newer than everything that the caller has done.
+async fn current_usage_mib(nodes: &Nodes, budget: &str) -> usize {
+    tokio::time::sleep(METRICS_CACHE_TTL).await;
+    budget_metric(nodes, budget, "used_bytes") / MIB
 }
 
 #[track_caller]
@@ -360,7 +370,7 @@ async fn requests_beyond_the_memory_budget_do_not_delay_other_clients() {
     wait_until(async || budget_metric(&nodes, "requests", "shortages_total") > 0).await;
 
     bystander.assert_works(MIB).await;
-    let used_mib = budget_metric(&nodes, "requests", "used_bytes") / MIB;
+    let used_mib = current_usage_mib(&nodes, "requests").await;
     assert!((60..=65).contains(&used_mib), "{used_mib} MiB");
 
     for _ in 0..ENTRIES_AHEAD {
@@ -384,7 +394,7 @@ async fn a_client_that_never_reads_harms_only_itself() {
 
     bystander.assert_works(MIB).await;
     // The buffers of the sockets have taken some replies meanwhile.
-    let used_mib = budget_metric(&nodes, "replies", "used_bytes") / MIB;
+    let used_mib = current_usage_mib(&nodes, "replies").await;
     assert!((64..=129).contains(&used_mib), "{used_mib} MiB");
 
     // The node closes the stalled connection, and drops its replies.
