@@ -59,7 +59,7 @@ impl Cluster {
         let stops = id != NEVER_STOPPED && self.random.bool();
         let state = if stops { "stopped" } else { "running" };
         self.announce(&format!(
-            "damage the {} files of the {state} n{id}",
+            "corrupt the {} files of the {state} n{id}",
             kind.label
         ));
 

@@ -28,6 +28,7 @@ const WAL_BYTES_USUAL: u64 = 10 << 20;
 /// A repair may copy the whole store into one data file, which the keys that never change then keep
 /// in use: the store tolerates that much garbage. So the disk usage alternates between two levels,
 /// for many minutes each. Of the largest data file, only what exceeds this size is judged.
+/// `store/leaked_files.rs` finds a leaked file of any size.
 const DATA_FILE_BYTES_USUAL: u64 = 8 << 20;
 
 /// The resource usage of a node at one moment.

@@ -22,7 +22,7 @@ impl Run<'_> {
     pub(super) fn corrupt_leader(&mut self, id: u8) -> Result<()> {
         self.cluster.make_leader(id)?;
         self.cluster
-            .announce(&format!("damage the state of the leader n{id}"));
+            .announce(&format!("corrupt the state of the leader n{id}"));
         let repairs_before = self.repairs(id)?;
 
         self.corrupt_state(id)?;
@@ -35,7 +35,7 @@ impl Run<'_> {
         let ids = self.cluster.local.ids();
         let corrupted = self.cluster.random.choose_multiple(ids.clone(), 2);
         self.cluster.announce(&format!(
-            "kill all nodes, and damage the states of {corrupted:?}"
+            "kill all nodes, and corrupt the states of {corrupted:?}"
         ));
         for id in &ids {
             self.cluster.kill(*id)?;

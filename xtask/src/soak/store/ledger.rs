@@ -16,8 +16,9 @@ use crate::soak::lock;
 
 pub(super) const PREFIX: &str = "app/ledger/";
 pub(super) const HEADS: &str = "app/ledger/heads/";
+pub(super) const COLD: &str = "app/ledger/cold/";
 
-/// These slots are written once, at the start. They must survive everything.
+/// These slots are written at the start, and must survive all rounds.
 const COLD_SLOTS: u64 = 50;
 /// These slots are overwritten in turn.
 const HOT_SLOTS: u64 = 150;
@@ -105,9 +106,18 @@ impl Workload for Writer {
     }
 }
 
+/// Writes those cold slots of a writer again that were deleted.
+pub(super) fn recreate_cold_slots(store: &mut dyn Protocol, writer: &str) -> Result<()> {
+    for number in 1..=COLD_SLOTS {
+        let key = slot_key(writer, number);
+        store.put_if(Condition::Version(&key, 0), &[(&key, &value(&key, number))])?;
+    }
+    Ok(())
+}
+
 fn slot_key(writer: &str, number: u64) -> String {
     if number <= COLD_SLOTS {
-        format!("{PREFIX}cold/{writer}/{number}")
+        format!("{COLD}{writer}/{number}")
     } else {
         format!("{PREFIX}hot/{writer}/{}", number % HOT_SLOTS)
     }

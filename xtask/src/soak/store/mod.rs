@@ -8,6 +8,7 @@ mod compactor;
 mod etcd;
 #[cfg(test)]
 mod faulty_store;
+mod leaked_files;
 mod leases;
 mod ledger;
 mod locks;
@@ -127,6 +128,7 @@ fn run_rounds(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -
         }
 
         let growth_verdict = judge_growth(cluster, duration);
+        leaked_files::check(cluster, clients)?;
         replace_oldest_members(cluster, clients)?;
         Ok(growth_verdict)
     })?;

@@ -19,6 +19,9 @@ pub(super) const ETCD: &str = "etcd";
 pub(crate) const WITH_CERTIFICATES: [&str; 2] = [NATIVE, ETCD];
 const WITH_TOKENS: &str = "guest";
 
+/// The key that the user with a token writes.
+pub(super) const GUEST_KEY: &str = "app/guest";
+
 pub(crate) fn define(cluster: &Cluster) -> Result<()> {
     cluster.admin("role add app --allow rw:app/*")?;
     for user in [NATIVE, ETCD, WITH_TOKENS] {
@@ -42,7 +45,7 @@ pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
         .client(WITH_TOKENS)
         .with_tls(tls_dir.path().to_path_buf());
 
-    let allowed = [&token, "put", "app/guest", "here"];
+    let allowed = [&token, "put", GUEST_KEY, "here"];
     run_cli_json(&guest, &allowed)?;
     ensure_rejected(&guest, &[&token, "get", "secret"])?;
 
