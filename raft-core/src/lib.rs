@@ -108,8 +108,7 @@
 //!
 //! A release may add variants to [`Message`]. Prefix each envelope with its length, and drop any
 //! envelope that you cannot decode: the cluster works without the messages that the previous
-//! release lacks. Voters that run version 0.1 ignore the [survey](#rollbacks), so a restarted node
-//! waits for the survey timeout until they are upgraded.
+//! release lacks.
 //!
 //! A driver can also encode the types by hand, with [`Membership::to_parts`] and
 //! [`Membership::from_parts`].

@@ -133,7 +133,6 @@ struct Readme;
 /// [README.md]: crate
 /// [README.md#replicate-a-database]: crate
 /// [docs/addresses.md]: #other-documents
-/// [docs/compatibility.md#what-to-upgrade-first]: #other-documents
 /// [docs/databases.md#async-engines]: #other-documents
 /// [docs/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
 /// [docs/guarantees.md#durability-and-data-corruption]: #other-documents
@@ -157,7 +156,6 @@ struct Readme;
 /// Some links on this page refer to these files in the repository:
 ///
 /// - `docs/addresses.md`
-/// - `docs/compatibility.md`
 /// - `docs/databases.md`
 /// - `docs/guarantees.md`
 /// - `docs/operations/backups.md`
