@@ -11,7 +11,7 @@ struct Report {
 impl Report {
     /// The result of a part in the table.
     fn result(&self, part: &str) -> &str {
-        let (_, table) = self.printed.split_once("processor\n").expect(&self.printed);
+        let (_, table) = self.printed.split_once("CPU time\n").expect(&self.printed);
         let row = table.lines().find(|row| row.starts_with(part)).unwrap();
         row.split_whitespace().nth(1).unwrap()
     }
