@@ -20,7 +20,7 @@ pub(crate) fn with_large_stack<T: Send + 'static>(run: fn() -> T) -> T {
 pub(crate) fn tune_process_for_node() {}
 
 /// Returns the default options, because a new file inherits the permissions of its directory.
-pub(crate) fn private_file() -> OpenOptions {
+pub(crate) fn private_file_options() -> OpenOptions {
     OpenOptions::new()
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handler() -> io::Result<Self> {
         Ok(Self {
             ctrl_c: ctrl_c()?,
             ctrl_break: ctrl_break()?,
@@ -38,7 +38,7 @@ impl StopSignals {
     }
 
     /// Waits for Ctrl-C or Ctrl-Break. Returns its name, and the number of SIGINT for both.
-    pub(crate) async fn next(&mut self) -> (&'static str, i32) {
+    pub(crate) async fn wait_for_signal(&mut self) -> (&'static str, i32) {
         tokio::select! {
             _ = self.ctrl_c.recv() => ("Ctrl-C", 2),
             _ = self.ctrl_break.recv() => ("Ctrl-Break", 2),
@@ -50,11 +50,11 @@ impl StopSignals {
 pub(crate) struct ReloadSignal;
 
 impl ReloadSignal {
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handler() -> io::Result<Self> {
         Ok(Self)
     }
 
-    pub(crate) async fn next(&mut self) {
+    pub(crate) async fn wait_for_signal(&mut self) {
         future::pending::<()>().await;
     }
 }
