@@ -12,11 +12,12 @@ jobs:
   long:
     runs-on: ubuntu-latest
     timeout-minutes: 350
-    # Fuzzing takes two hours, so it has a job of its own.
+    # Fuzzing takes two hours, so it has a job of its own. The part `pods` needs cgroup v1, which
+    # the hosted runners do not have.
     strategy:
       fail-fast: false
       matrix:
-        parts: ["--skip fuzz", "--only fuzz"]
+        parts: ["--skip fuzz,pods", "--only fuzz"]
     # The counts are comparable only with the compiler that their file names.
     container:
       image: rust:1.95.0-bookworm
