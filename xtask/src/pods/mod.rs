@@ -15,11 +15,12 @@ use crate::long::baseline;
 use crate::package;
 
 /// The groups of scenarios in `scenarios.sh`. Each installs its own release.
-const SUITES: [&str; 6] = [
+const SUITES: [&str; 7] = [
     "lifecycle",
     "copy",
     "upgrade",
     "rendered",
+    "manifest",
     "repair",
     "names",
 ];
@@ -90,6 +91,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     command.env(
         "OLD_CHART",
         baseline::source().join("packaging/helm/raft-kv"),
+    );
+    command.env(
+        "OLD_MANIFEST",
+        baseline::source().join("docs/kubernetes.yml"),
     );
     command.env("PROGRAMS", std::path::absolute(binaries_folder)?);
     let status = command.status().context("cannot run bash")?;

@@ -3,7 +3,7 @@
 #
 #   KUBECONFIG=FILE IMAGE=NAME:TAG PROGRAMS=DIRECTORY scenarios.sh SUITE...
 #
-# Each function test_SUITE is a suite. `upgrade` and `names` need OLD_CHART and OLD_IMAGE, of the
+# Each function test_SUITE is a suite. Upgrades need OLD_CHART, OLD_MANIFEST and OLD_IMAGE, of the
 # previous release. Namespaces are copied only if kubernetes.sh has set VOLUMES.
 #
 # Each suite uses new namespaces, and deletes them at its end. One has the cluster, and another one a
@@ -398,6 +398,19 @@ upgrade_from_old_chart() {
   check_domain raft-kv.$SERVERS.svc
 }
 
+# Applies the manifest on standard input, with the image $1 and the resources of `values`.
+apply_manifest() {
+  sed -e "s|image: raft-kv:.*|image: $1|" \
+    -e '/requests:/,+2 { s/cpu: .*/cpu: 50m/; s/memory: .*/memory: 64Mi/; }' |
+    kubectl apply -f - > /dev/null
+}
+
+upgrade_from_old_manifest() {
+  sed '/RAFT_KV_JOIN:/s/false/true/' "$root/docs/kubernetes.yml" | apply_manifest "$IMAGE"
+  finish_rollout
+  check_domain raft-kv
+}
+
 migrate_addresses() {
   follow_guide "### Remove the namespace from member addresses" > /dev/null
   ! helm rollback raft-kv &> /dev/null || fail "a rollback restores the old addresses"
@@ -587,6 +600,16 @@ test_rendered() {
   render_and_apply --set bootstrap=true --no-hooks
   kubectl delete pod --selector app=raft-kv > /dev/null
   await has_voters 3
+}
+
+test_manifest() {
+  echo "── kubectl apply $OLD_IMAGE"
+  create_namespaces
+  apply_manifest "$OLD_IMAGE" < "$OLD_MANIFEST"
+  await has_voters 3
+  kubectl delete configmap raft-kv-bootstrap --ignore-not-found > /dev/null
+
+  under_writes upgrade_from_old_manifest
 }
 
 test_repair() {
