@@ -235,7 +235,8 @@ pub(crate) struct ServeFlags {
     /// cluster. Ignored once the node has data
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
-    /// Address at which the other members reach this node, if it differs from the listen address
+    /// Address at which the other members reach this node, if it differs from the listen address.
+    /// It must match this node's address in the membership
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_ADVERTISE")]
     pub(crate) advertise: Option<String>,
     /// Additional host names to accept for the JSON API, metrics and the web UI, such as the name
