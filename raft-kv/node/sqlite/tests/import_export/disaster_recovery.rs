@@ -66,6 +66,19 @@ async fn files_of_a_node_are_usable_for_export_or_restore_only_after_it_stops() 
 }
 
 #[tokio::test]
+async fn restore_from_the_files_of_a_node_continues_its_log_indexes() {
+    let (mut old, _db) = start_single_node(SCHEMA).await;
+    old.stop_all().await;
+    let source = Source::new(&old.config(1).data_dir);
+    let exported = source.export(old.path().join("out")).unwrap();
+
+    let new = Cluster::new(1);
+    let summary = source.restore(new.config(1)).unwrap();
+
+    assert_eq!(Some(summary.last), exported.last);
+}
+
+#[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn start_without_a_majority_replays_committed_writes_lost_in_a_power_cut() {
     let mut old = Cluster::new(2).without_snapshots();
