@@ -1,4 +1,4 @@
-//! The ways by which SQLite could reach its own clock or random numbers, and mathematics.
+//! The ways by which SQLite could reach its own clock, random numbers or caches, and mathematics.
 
 use super::*;
 
@@ -173,4 +173,21 @@ fn temporary_objects_and_pragmas_do_not_outlast_a_migration() {
         ),
     ];
     assert_equal_outcomes(&Extensions::new(), &script);
+}
+
+/// Malformed JSONB gives text that a JSON function accepts only while SQLite's JSON cache has it.
+/// If that cache outlived a statement, a node that has restarted would get another result.
+#[test]
+fn malformed_jsonb_gives_the_same_results_with_and_without_a_restart() {
+    let sql = "SELECT json_set(coalesce(?, json_set('{n: 0x1f}', '$.k', x'1722')), '$.k', 1)";
+    let edit = |json: Option<&str>| Command {
+        operation: Operation::Transaction(vec![Statement::new(sql, [json]).bind().unwrap()]),
+        ..command("")
+    };
+    let malformed = r#"{"n":31,"k":"""}"#;
+
+    let outputs =
+        apply_batched_and_with_restarts(&Extensions::new(), &[edit(None), edit(Some(malformed))]);
+
+    assert!(matches!(outputs[..], [Ok(_), Err(_)]), "{outputs:?}");
 }
