@@ -190,6 +190,16 @@ async fn index_made_inconsistent_by_sql_is_not_treated_as_disk_corruption() {
             None,
         ),
         (
+            "CREATE TABLE t (x); CREATE UNIQUE INDEX i ON t (jsonb(x));
+          INSERT INTO t VALUES (json_set('{}', '$.k', hex(zeroblob(60))))",
+            None,
+        ),
+        (
+            "CREATE TABLE t (x); CREATE INDEX i ON t (x ->> 'k');
+          INSERT INTO t VALUES (json_set('{n: 0x1f}', '$.k', x'1722'))",
+            Some("DELETE FROM t WHERE rowid = 1"),
+        ),
+        (
             "CREATE TABLE t (x); CREATE INDEX i ON t (x) WHERE json_array(x) != '[{}]';
           INSERT INTO t VALUES (json('{}'))",
             Some("DELETE FROM t WHERE rowid = 1"),
