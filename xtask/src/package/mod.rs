@@ -75,6 +75,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return test::rerun_with_own_mounts();
     }
 
+    // Report missing tools before the build, which takes minutes.
+    if arguments.test == Some(test::Extent::Full) {
+        test::ensure_tools_installed()?;
+    }
+
     // The modes of the files must not depend on the user.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let release = Release::prepare(arguments.programs.as_deref())?;

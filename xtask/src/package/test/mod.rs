@@ -69,6 +69,23 @@ pub(super) fn rerun_with_own_mounts() -> Result<()> {
     Err(anyhow!(unshare.env(OWN_MOUNTS_VARIABLE, "1").exec()).context("cannot run unshare"))
 }
 
+/// Fails if a program that the complete tests need is missing.
+pub(super) fn ensure_tools_installed() -> Result<()> {
+    let is_missing = |tool: &str| Command::new(tool).arg("--version").output().is_err();
+    let missing: Vec<&str> = TOOLS
+        .into_iter()
+        .filter(|(tool, _)| is_missing(tool))
+        .map(|(_, package)| package)
+        .collect();
+
+    ensure!(
+        missing.is_empty(),
+        "the complete tests need more tools; run `apt-get install {}`",
+        missing.join(" ")
+    );
+    Ok(())
+}
+
 /// Tests the packages.
 pub(super) fn run(
     release: &Release,
@@ -77,17 +94,6 @@ pub(super) fn run(
     image: Option<&Path>,
 ) -> Result<()> {
     let full = extent == Extent::Full;
-
-    if full {
-        let is_missing = |tool: &str| Command::new(tool).arg("--version").output().is_err();
-        let missing = TOOLS.into_iter().filter(|(tool, _)| is_missing(tool));
-        let missing: Vec<&str> = missing.map(|(_, package)| package).collect();
-        ensure!(
-            missing.is_empty(),
-            "run `apt-get install {}`",
-            missing.join(" ")
-        );
-    }
 
     step("the manual has no errors", || {
         manual::has_no_errors(release)
