@@ -81,8 +81,12 @@ impl<D: BackendFiles> NodeFiles<D> {
             return Err(DirectoryLost(dir.path.clone()));
         }
 
-        for corruption in self.deleted_segments().chain(self.deleted_snapshot()) {
-            report(ScrubFinding::Corruption(corruption));
+        let deleted: Vec<_> = self
+            .deleted_segments()
+            .chain(self.deleted_snapshot())
+            .collect();
+        if !deleted.is_empty() {
+            report(ScrubFinding::CorruptFiles(deleted));
         }
 
         // The file `members` is small enough to be read completely each time.

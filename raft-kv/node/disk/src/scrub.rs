@@ -21,10 +21,11 @@ pub struct ExpectedFiles<B: Backend> {
     pub has_members_file: bool,
 }
 
-/// A scrub's result for one file. The backend records corruption of its own files in its own lists
-/// instead.
+/// A result of a scrub. The backend records corruption of its own files in its own lists instead.
 pub enum ScrubFinding {
-    Corruption(Corruption),
+    /// The log's corrupt files are reported together. The repair of one can replace the others,
+    /// which would then be neither counted nor shown to the operator.
+    CorruptFiles(Vec<Corruption>),
     MembersFileIntact,
 }
 
@@ -59,10 +60,11 @@ impl<D: BackendFiles> NodeFiles<D> {
 
         // The log's files are the superblock, the segments and the snapshot.
         let log_files = 1 + self.reader.segment_files().len() + self.reader.snapshot().iter().len();
-        for corruption in scrub_log(&self.reader, &self.snapshots, |bytes| {
+        let corrupt_files = scrub_log(&self.reader, &self.snapshots, |bytes| {
             observer.add_bytes(bytes)
-        }) {
-            observer.on_finding(ScrubFinding::Corruption(corruption));
+        });
+        if !corrupt_files.is_empty() {
+            observer.on_finding(ScrubFinding::CorruptFiles(corrupt_files));
         }
         observer.add_files(log_files as u64);
 
@@ -141,7 +143,7 @@ pub(crate) fn verify_members_file<F: Files>(
 pub(crate) fn members_file_finding(checked: Result<(), Corruption>) -> ScrubFinding {
     match checked {
         Ok(()) => ScrubFinding::MembersFileIntact,
-        Err(corruption) => ScrubFinding::Corruption(corruption),
+        Err(corruption) => ScrubFinding::CorruptFiles(vec![corruption]),
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use raft_node_replica::{Backend, DiskEvent, PeerEvent};
+use raft_node_replica::{Backend, Corruption, DiskEvent, PeerEvent};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::clients::node_loop_requests::{LoopRequest, RequestQueue};
@@ -32,6 +32,8 @@ pub(crate) struct QueuedPeerEvent {
 )]
 pub(crate) enum LocalEvent<T: Backend> {
     Disk(DiskEvent<T>),
+    /// Corrupt files that a scrub thread has found together.
+    CorruptFiles(Vec<Corruption>),
     /// A monitoring request, usually from the HTTP server. It is not a [`LoopRequest`], because
     /// those wait while the disk lags, which is when monitoring matters most.
     Monitor(MonitorRequest),
@@ -40,7 +42,7 @@ pub(crate) enum LocalEvent<T: Backend> {
     Stop(StopStep),
 }
 
-/// An event from the scrub threads. They report corruption separately, as a [`DiskEvent`].
+/// An event from the scrub threads. They report corruption as [`LocalEvent::CorruptFiles`].
 pub(crate) enum ScrubEvent {
     /// The scrub with this sequence number has read this many files and bytes in total.
     Progress {

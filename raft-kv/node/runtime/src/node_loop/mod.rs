@@ -273,6 +273,11 @@ impl<S: Service> NodeLoop<S> {
         for event in std::mem::take(&mut self.round.local_events) {
             match event {
                 LocalEvent::Disk(event) => self.on_disk_event(event)?,
+                LocalEvent::CorruptFiles(files) => {
+                    for corruption in files {
+                        self.on_disk_event(DiskEvent::Corruption(corruption))?;
+                    }
+                }
                 LocalEvent::Monitor(request) => self.on_monitor_request(request),
                 LocalEvent::Scrub(event) => self.on_scrub_event(&event),
                 LocalEvent::Retirement(notice) => self.on_retirement_notice(&notice)?,

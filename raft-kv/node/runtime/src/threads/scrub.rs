@@ -82,7 +82,7 @@ impl<T: BackendFiles> MissingFileChecker<T> {
 fn finding_to_event<T: Backend>(finding: ScrubFinding) -> LocalEvent<T> {
     match finding {
         ScrubFinding::MembersFileIntact => LocalEvent::Scrub(ScrubEvent::MembersFileIntact),
-        ScrubFinding::Corruption(found) => LocalEvent::Disk(DiskEvent::Corruption(found)),
+        ScrubFinding::CorruptFiles(files) => LocalEvent::CorruptFiles(files),
     }
 }
 
