@@ -180,7 +180,9 @@ async fn a_running_node_repairs_and_counts_corruption_in_all_its_files() {
         assert_eq!(repair_count(&address, kind), count, "{kind:?}");
     }
 
-    // Further corruption is repaired without a delay.
+    // Further corruption is repaired without a delay. The replaced snapshot must be deleted first,
+    // or the test would corrupt that one.
+    wait_until(async || files(&dir, ".snap").len() == 1).await;
     flip_bit(&files(&dir, ".snap")[0], 100);
     assert_eq!(scrub_and_repair(&client, &address).await.repaired_count, 1);
 

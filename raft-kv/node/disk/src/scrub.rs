@@ -23,8 +23,8 @@ pub struct ExpectedFiles<B: Backend> {
 
 /// A result of a scrub. The backend records corruption of its own files in its own lists instead.
 pub enum ScrubFinding {
-    /// The log's corrupt files are reported together. The repair of one can replace the others,
-    /// which would then be neither counted nor shown to the operator.
+    /// One or more corrupt files. The log's files are reported together, because the repair of one
+    /// could otherwise replace the others before the node counts them.
     CorruptFiles(Vec<Corruption>),
     MembersFileIntact,
 }
@@ -163,5 +163,109 @@ fn scrub_snapshot<F: Files>(
         if read == 0 || !pace(read) {
             return Ok(());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
+
+    use std::fs;
+
+    use raft_core::Incarnation;
+    use raft_log::{Batch, Log, Options, Record};
+    use raft_node_machine::{Machine, State};
+    use raft_node_protocol::FileKind;
+    use raft_node_replica::MemoryBackend;
+
+    use super::*;
+    use crate::{DirectoryMonitor, MemoryFiles, WatchedFiles};
+
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct EmptyState;
+
+    impl State for EmptyState {
+        type Command = ();
+        type Output = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    /// The kinds of the corrupt files in each finding.
+    #[derive(Default)]
+    struct Findings(Vec<Vec<FileKind>>);
+
+    impl ScrubProgress for Findings {
+        fn add_bytes(&mut self, _: u64) -> bool {
+            true
+        }
+
+        fn add_files(&mut self, _: u64) {}
+    }
+
+    impl ScrubObserver for Findings {
+        fn on_finding(&mut self, finding: ScrubFinding) {
+            if let ScrubFinding::CorruptFiles(files) = finding {
+                self.0.push(files.iter().map(|file| file.kind).collect());
+            }
+        }
+    }
+
+    #[test]
+    fn corrupt_or_deleted_log_files_are_reported_in_one_finding() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        let files = WatchedFiles::default();
+        let mut options = Options::new("node 1");
+        options.segment_bytes = 64 << 10;
+        let (mut log, _) = Log::open_with(files.clone(), dir, options).unwrap();
+
+        let record = Record {
+            index: 1,
+            term: 1,
+            kind: 0,
+            payload: b"command",
+        };
+        log.commit(Batch::new().append(record)).unwrap();
+        let snapshot = log.snapshots().save(1, 1, b"", b"state").unwrap();
+        log.commit(Batch::new().snapshot(&snapshot)).unwrap();
+
+        let backend = MemoryBackend::<Machine<EmptyState>>::default();
+        let node = NodeFiles {
+            files: files.clone(),
+            reader: log.reader(),
+            snapshots: log.snapshots(),
+            backend_files: MemoryFiles::open(files, dir, Incarnation(1), &backend).unwrap(),
+        };
+        let expected = ExpectedFiles {
+            backend: (),
+            has_members_file: false,
+        };
+        let mut log_files = node.reader.segment_files();
+        log_files.extend(
+            fs::read_dir(dir)
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+                .filter(|path| path.extension() == Some("snap".as_ref())),
+        );
+        let one_finding = [[FileKind::Segment, FileKind::Snapshot]];
+
+        for path in &log_files {
+            let mut bytes = fs::read(path).unwrap();
+            bytes[20] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+        let mut findings = Findings::default();
+        node.scrub_all(dir, &expected, &mut findings);
+        assert_eq!(findings.0, one_finding);
+
+        for path in &log_files {
+            fs::remove_file(path).unwrap();
+        }
+        let monitor = DirectoryMonitor::new(dir.to_owned()).unwrap();
+        let mut findings = Findings::default();
+        node.check_files_exist(&monitor, &expected, |finding| findings.on_finding(finding))
+            .unwrap();
+        assert_eq!(findings.0, one_finding);
     }
 }
