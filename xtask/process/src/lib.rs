@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod hermetic;
+pub mod mimalloc;
 mod ports;
 #[cfg_attr(unix, path = "system/unix.rs")]
 #[cfg_attr(windows, path = "system/windows.rs")]

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
-use super::resource_growth::{RESOURCES, Resource, Sample};
+use super::resource_growth::{Resource, STORE_RESOURCES, Sample};
 
 const PLOT_WIDTH: f64 = 300.0;
 const PLOT_HEIGHT: f64 = 100.0;
@@ -35,7 +35,7 @@ pub(super) fn save(file: &Path, samples: &[Sample], caption: &str) -> Result<()>
 
 fn draw(samples: &[Sample], caption: &str) -> String {
     let mut panels = String::new();
-    for (number, resource) in RESOURCES.iter().enumerate() {
+    for (number, resource) in STORE_RESOURCES.iter().enumerate() {
         let x = 56 + number % 2 * 368;
         let y = 50 + number / 2 * 172;
         let panel = panel(samples, resource);

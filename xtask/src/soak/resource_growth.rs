@@ -2,7 +2,10 @@
 //!
 //! Caches fill during the first third of a run. The last third may then use only a little more than
 //! the second. Snapshots and repairs cause peaks, but a leak raises the floor between them. So the
-//! *level* of a third is its lower quartile, or for the heap its minimum.
+//! *level* of a third is its lower quartile, or for the application's heap its minimum.
+//!
+//! Memory is judged twice. The *heap* is what a node has allocated and not freed, so it shows a leak
+//! soonest. Resident memory also includes the free space that the allocator retains.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,8 +20,11 @@ use super::corruption::DATA_FILES;
 /// The minimum number of samples in a third of a run. With fewer, its level would be random.
 const SAMPLES_MIN: usize = 10;
 
-/// By how much the level of allocated memory may rise.
-const HEAP_TOLERANCE_KIB: f64 = 128.0;
+/// By how much the level of the application's heap may rise.
+const APP_HEAP_TOLERANCE_KIB: f64 = 128.0;
+
+/// By how much the level of the store's heap may rise. Its caches make it vary more.
+const STORE_HEAP_TOLERANCE_KIB: f64 = 1024.0;
 
 /// SQLite's write-ahead log fills again after each start, and would hide the growth of all other
 /// files. So only what exceeds its usual size counts.
@@ -59,33 +65,43 @@ pub(super) struct Resource {
     nodes: &'static [u8],
 }
 
-pub(super) const RESOURCES: [Resource; 4] = [
-    Resource {
-        name: "Memory in MiB",
-        amount: |usage| usage.memory_kib as f64 / 1024.0,
-        // This includes free memory that the allocator retains. `judge_heap` is stricter.
-        tolerance: |level| (level * 0.1).max(2.0),
-        nodes: &[NEVER_STOPPED],
-    },
-    Resource {
-        name: "Disk in MiB",
-        amount: |usage| usage.disk_bytes as f64 / 1024.0 / 1024.0,
-        tolerance: |level| level * 0.15,
-        nodes: &[NEVER_STOPPED, NEVER_REPLACED],
-    },
-    Resource {
-        name: "File descriptors",
-        amount: |usage| usage.descriptors as f64,
-        tolerance: |level| (level * 0.08).max(3.0),
-        nodes: &[NEVER_STOPPED],
-    },
-    Resource {
-        name: "Threads",
-        amount: |usage| usage.threads as f64,
-        tolerance: |_| 2.0,
-        nodes: &[NEVER_STOPPED],
-    },
-];
+const MEMORY: Resource = Resource {
+    name: "Memory in MiB",
+    amount: |usage| usage.memory_kib as f64 / 1024.0,
+    tolerance: |level| (level * 0.1).max(2.0),
+    nodes: &[NEVER_STOPPED],
+};
+
+/// mimalloc retains free space for each thread, which makes up half of the store's resident memory.
+/// That space changes in steps of several MiB while the heap stays the same.
+const STORE_MEMORY: Resource = Resource {
+    tolerance: |level| level * 0.2,
+    ..MEMORY
+};
+
+const DISK: Resource = Resource {
+    name: "Disk in MiB",
+    amount: |usage| usage.disk_bytes as f64 / 1024.0 / 1024.0,
+    tolerance: |level| level * 0.15,
+    nodes: &[NEVER_STOPPED, NEVER_REPLACED],
+};
+
+const DESCRIPTORS: Resource = Resource {
+    name: "File descriptors",
+    amount: |usage| usage.descriptors as f64,
+    tolerance: |level| (level * 0.08).max(3.0),
+    nodes: &[NEVER_STOPPED],
+};
+
+const THREADS: Resource = Resource {
+    name: "Threads",
+    amount: |usage| usage.threads as f64,
+    tolerance: |_| 2.0,
+    nodes: &[NEVER_STOPPED],
+};
+
+pub(super) const STORE_RESOURCES: [Resource; 4] = [STORE_MEMORY, DISK, DESCRIPTORS, THREADS];
+const APP_RESOURCES: [Resource; 4] = [MEMORY, DISK, DESCRIPTORS, THREADS];
 
 impl Usage {
     /// Measures a running node. Fails if its process has ended.
@@ -126,8 +142,27 @@ fn bytes_in(folder: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Prints the levels, and fails if one keeps rising.
-pub(super) fn judge(samples: &[Sample]) -> Result<()> {
+/// Prints the levels of the store, and fails if one keeps rising.
+pub(super) fn judge_store(samples: &[Sample], heap_bytes: &[u64]) -> Result<()> {
+    let verdict = judge_resources(samples, &STORE_RESOURCES);
+    let quartiles = levels(in_kib(heap_bytes), 25)?;
+    verdict.and(judge_heap(quartiles, |_| STORE_HEAP_TOLERANCE_KIB))
+}
+
+/// Prints the levels of the application, and fails if one keeps rising.
+pub(super) fn judge_app(samples: &[Sample], heap_bytes: &[u64]) -> Result<()> {
+    let verdict = judge_resources(samples, &APP_RESOURCES);
+
+    // The heap may stay 512 KiB above its floor for a whole round, which could raise a quartile.
+    let minima = levels(in_kib(heap_bytes), 0)?;
+    verdict.and(judge_heap(minima, |_| APP_HEAP_TOLERANCE_KIB))
+}
+
+fn in_kib(bytes: &[u64]) -> Vec<f64> {
+    bytes.iter().map(|bytes| *bytes as f64 / 1024.0).collect()
+}
+
+fn judge_resources(samples: &[Sample], resources: &[Resource]) -> Result<()> {
     let of_node = |node: u8| samples.iter().filter(move |sample| sample.node == node);
     let mut pids: Vec<u32> = of_node(NEVER_STOPPED).map(|sample| sample.pid).collect();
     pids.dedup();
@@ -138,7 +173,7 @@ pub(super) fn judge(samples: &[Sample]) -> Result<()> {
 
     println!("\nThe level in each third of the run:");
     let mut verdict = Ok(());
-    for resource in &RESOURCES {
+    for resource in resources {
         for node in resource.nodes {
             let name = format!("{} of n{node}", resource.name);
             let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage.judged()));
@@ -149,14 +184,9 @@ pub(super) fn judge(samples: &[Sample]) -> Result<()> {
     verdict
 }
 
-/// Like [`judge`], for the bytes that the application has allocated and not freed.
-pub(super) fn judge_heap(bytes: &[u64]) -> Result<()> {
+fn judge_heap(levels: [f64; 3], tolerance: fn(f64) -> f64) -> Result<()> {
     let name = format!("Heap in KiB of n{NEVER_STOPPED}");
-    let amounts = bytes.iter().map(|bytes| *bytes as f64 / 1024.0);
-
-    // The heap may stay 512 KiB above its floor for a whole round, which could raise a quartile.
-    let minima = levels(amounts.collect(), 0)?;
-    judge_levels(&name, minima, |_| HEAP_TOLERANCE_KIB)
+    judge_levels(&name, levels, tolerance)
 }
 
 fn judge_levels(name: &str, levels: [f64; 3], tolerance: fn(f64) -> f64) -> Result<()> {
@@ -193,8 +223,8 @@ fn levels(mut amounts: Vec<f64>, percentile: usize) -> Result<[f64; 3]> {
 mod tests {
     use super::*;
 
-    /// Judges an hour with caches that fill, and with peaks. `change` also gets the minute.
-    fn verdict(change: fn(&mut Sample, u64)) -> Result<()> {
+    /// An hour with caches that fill, and with peaks. `change` also gets the minute.
+    fn samples(change: fn(&mut Sample, u64)) -> Vec<Sample> {
         let mut samples = Vec::new();
         for minute in 0..60 {
             for node in [NEVER_STOPPED, NEVER_REPLACED] {
@@ -216,7 +246,17 @@ mod tests {
                 samples.push(sample);
             }
         }
-        judge(&samples)
+        samples
+    }
+
+    /// The heap in each minute of an hour.
+    fn heap(leaked_kib_per_minute: u64) -> Vec<u64> {
+        let bytes = |minute: u64| (9 << 20) + ((minute * leaked_kib_per_minute) << 10);
+        (0..60).map(bytes).collect()
+    }
+
+    fn verdict(change: fn(&mut Sample, u64)) -> Result<()> {
+        judge_app(&samples(change), &heap(0))
     }
 
     #[track_caller]
@@ -270,10 +310,25 @@ mod tests {
 
     #[test]
     fn a_small_leak_of_the_heap_is_found() {
-        let heap =
-            |leak: u64| -> Vec<u64> { (0..84).map(|event| (3 << 20) + event * leak).collect() };
-        assert!(judge_heap(&heap(0)).is_ok());
-        assert!(judge_heap(&heap(5 << 10)).is_err());
+        let samples = samples(|_, _| {});
+        let app_error = judge_app(&samples, &heap(7)).unwrap_err();
+        let store_error = judge_store(&samples, &heap(60)).unwrap_err();
+
+        assert!(app_error.to_string().contains("Heap"), "{app_error}");
+        assert!(store_error.to_string().contains("Heap"), "{store_error}");
+    }
+
+    /// With seed 24849462, the store's resident memory rose from 20.4 to 22.7 MiB.
+    #[test]
+    fn a_step_of_the_stores_resident_memory_is_accepted_but_fast_growth_is_not() {
+        let step = samples(|sample, minute| {
+            sample.usage.memory_kib = if minute < 40 { 20_900 } else { 23_200 };
+        });
+        judge_store(&step, &heap(0)).unwrap();
+
+        let growth = samples(|sample, minute| sample.usage.memory_kib = 20_900 + minute * 300);
+        let error = judge_store(&growth, &heap(0)).unwrap_err();
+        assert!(error.to_string().contains("Memory"), "{error}");
     }
 
     #[test]

@@ -135,8 +135,7 @@ impl Run<'_> {
             self.upgrade_through_all_releases()?;
             self.rounds(rounds)
         })?;
-        let growth_verdict =
-            resource_growth::judge(&samples).and(resource_growth::judge_heap(&self.heap_bytes));
+        let growth_verdict = resource_growth::judge_app(&samples, &self.heap_bytes);
 
         for id in self.cluster.local.ids() {
             self.check_node(id)?;

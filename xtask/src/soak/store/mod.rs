@@ -20,8 +20,9 @@ mod watches;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use xtask_process::mimalloc;
 
 use self::clients::Clients;
 use self::etcd::Etcd;
@@ -117,8 +118,9 @@ pub(super) fn run(
 /// failure cannot discard it.
 fn run_rounds(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> Result<()> {
     let growth_verdict = clients::run_beside(cluster, |cluster, clients| {
+        let mut heap_bytes = Vec::new();
         for replacement in REPLACEMENTS.into_iter().cycle() {
-            round(cluster, clients, replacement)?;
+            heap_bytes.extend(round(cluster, clients, replacement)?);
             if let Some(file) = chart {
                 chart::save(file, &cluster.monitor.samples(), &caption(&cluster.cases))?;
             }
@@ -127,7 +129,7 @@ fn run_rounds(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -
             }
         }
 
-        let growth_verdict = judge_growth(cluster, duration);
+        let growth_verdict = judge_growth(cluster, &heap_bytes, duration);
         leaked_files::check(cluster, clients)?;
         replace_oldest_members(cluster, clients)?;
         Ok(growth_verdict)
@@ -138,17 +140,18 @@ fn run_rounds(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -
     growth_verdict
 }
 
-fn judge_growth(cluster: &Cluster, duration: Duration) -> Result<()> {
+fn judge_growth(cluster: &Cluster, heap_bytes: &[u64], duration: Duration) -> Result<()> {
     if duration < FULL_RUN_MIN {
         let least = FULL_RUN_MIN.as_secs() / 60;
         println!("\nNo verdict on growth: that needs {least} minutes.\n");
         return Ok(());
     }
-    resource_growth::judge(&cluster.monitor.samples())
+    resource_growth::judge_store(&cluster.monitor.samples(), heap_bytes)
 }
 
 /// Causes each kind of event, in a random order. After each event, every client must make progress.
-fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> Result<()> {
+/// Returns the size of the heap after each event.
+fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> Result<Vec<u64>> {
     let mut events = vec![
         Event::KillOne,
         Event::KillOne,
@@ -164,12 +167,43 @@ fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> 
     events.extend(FILE_KINDS.map(Event::Corrupt));
     cluster.random.shuffle(&mut events);
 
+    let mut heap_bytes = Vec::new();
     for event in events {
         abort::check()?;
         cause_event(event, cluster, clients)?;
         clients.wait_for_progress()?;
+        heap_bytes.push(measure_heap(cluster)?);
     }
-    inspect(cluster, clients)
+
+    inspect(cluster, clients)?;
+    Ok(heap_bytes)
+}
+
+/// The bytes that the node that never stops has allocated and not freed.
+fn measure_heap(cluster: &mut Cluster) -> Result<u64> {
+    let node = cluster.local.node(NEVER_STOPPED)?;
+    ensure!(
+        node.reap()?.is_none(),
+        "n{NEVER_STOPPED} has ended by itself"
+    );
+
+    let pid = node.pid().expect("the node is running");
+    let bytes = mimalloc::allocated_bytes(pid).with_context(|| {
+        format!(
+            "cannot read the memory of n{NEVER_STOPPED}; if the permission is missing, run \
+             `sysctl kernel.yama.ptrace_scope=1`"
+        )
+    })?;
+    ensure!(
+        bytes > 0,
+        "found no heap in n{NEVER_STOPPED}; the soak test needs a 64-bit raft-kv with mimalloc 2"
+    );
+
+    cluster.announce(&format!(
+        "  n{NEVER_STOPPED} has a heap of {} KiB",
+        bytes >> 10
+    ));
+    Ok(bytes)
 }
 
 fn cause_event(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
