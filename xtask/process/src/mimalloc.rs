@@ -1,4 +1,4 @@
-//! Counts the bytes that a process has allocated with mimalloc 2 and not freed, on 64-bit Linux.
+//! Counts the blocks that a process has allocated with mimalloc 2 and not freed, on 64-bit Linux.
 //!
 //! Resident memory also includes the free space that the allocator retains, which can hide a leak
 //! or look like one. A release build of mimalloc keeps no statistics of its allocations. So this
@@ -27,22 +27,31 @@ const USED_BLOCKS: Range<usize> = 32..34;
 const BLOCK_BYTES: Range<usize> = 40..48;
 const PAGE_START: Range<usize> = 48..56;
 
-/// The size of the blocks that a process has in use, or 0 if it does not use mimalloc.
+/// A part of the heap whose blocks all have the same size.
+#[derive(Clone, Copy, Debug)]
+pub struct Page {
+    /// The size of each block.
+    pub block_bytes: u64,
+    /// How many blocks are allocated.
+    pub used_blocks: u64,
+}
+
+/// The pages of a process. There are none if it does not use mimalloc.
 ///
 /// The result is approximate: the process keeps running, and a block that another thread has freed
 /// counts until its own thread collects it.
 ///
 /// # Errors
 /// If there is no such process, or the caller has no permission to trace it.
-pub fn allocated_bytes(id: u32) -> io::Result<u64> {
+pub fn pages(id: u32) -> io::Result<Vec<Page>> {
     let mut memory = File::open(format!("/proc/{id}/mem"))?;
     let maps = fs::read_to_string(format!("/proc/{id}/maps"))?;
 
     // A read fails if the process has just unmapped that memory.
-    let sizes = possible_segments(&maps)
+    let segments = possible_segments(&maps)
         .into_iter()
-        .filter_map(|start| bytes_in_segment(&mut memory, start).ok());
-    Ok(sizes.sum())
+        .filter_map(|start| pages_in_segment(&mut memory, start).ok());
+    Ok(segments.flatten().collect())
 }
 
 /// The addresses at which a segment could start. They form a set, because Linux may list an address
@@ -68,12 +77,12 @@ fn writable_range(line: &str) -> Option<Range<u64>> {
     Some(address(start)?..address(end)?)
 }
 
-fn bytes_in_segment(memory: &mut File, segment_start: u64) -> io::Result<u64> {
+fn pages_in_segment(memory: &mut File, segment_start: u64) -> io::Result<Vec<Page>> {
     let mut headers = vec![0; SLICES_PER_SEGMENT * PAGE_HEADER_BYTES];
     memory.seek(SeekFrom::Start(segment_start + PAGE_HEADERS_OFFSET))?;
     memory.read_exact(&mut headers)?;
 
-    let mut bytes = 0;
+    let mut pages = Vec::new();
     // The first slice holds the headers, and no blocks.
     for (index, header) in (0..).zip(headers.chunks(PAGE_HEADER_BYTES)).skip(1) {
         // Only the header of a page's first slice points into its own slice. This also rejects
@@ -81,10 +90,13 @@ fn bytes_in_segment(memory: &mut File, segment_start: u64) -> io::Result<u64> {
         let slice_start = segment_start + index * SLICE_BYTES;
         let slice = slice_start..slice_start + SLICE_BYTES;
         if slice.contains(&field(header, PAGE_START)) {
-            bytes += field(header, USED_BLOCKS) * field(header, BLOCK_BYTES);
+            pages.push(Page {
+                block_bytes: field(header, BLOCK_BYTES),
+                used_blocks: field(header, USED_BLOCKS),
+            });
         }
     }
-    Ok(bytes)
+    Ok(pages)
 }
 
 /// Decodes a little-endian number.

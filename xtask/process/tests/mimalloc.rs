@@ -10,7 +10,7 @@
 use std::hint::black_box;
 use std::{process, thread};
 
-use xtask_process::mimalloc::allocated_bytes;
+use xtask_process::mimalloc::pages;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -50,5 +50,7 @@ fn check_count(block_bytes: usize) {
 }
 
 fn heap_bytes() -> usize {
-    allocated_bytes(process::id()).expect("a process may read its own memory") as usize
+    let pages = pages(process::id()).expect("a process may read its own memory");
+    let sizes = pages.iter().map(|page| page.used_blocks * page.block_bytes);
+    sizes.sum::<u64>() as usize
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Result, ensure};
+use xtask_process::mimalloc::Page;
 use xtask_process::usage;
 
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
@@ -25,6 +26,11 @@ const APP_HEAP_TOLERANCE_KIB: f64 = 128.0;
 
 /// By how much the level of the store's heap may rise. Its caches make it vary more.
 const STORE_HEAP_TOLERANCE_KIB: f64 = 1024.0;
+
+/// A block of the store's heap counts with at most this size. A reused buffer, such as the log's,
+/// doubles its capacity whenever a larger batch arrives, which can be late in a run. So a single
+/// growing block shows only in resident memory, while a growing number of blocks still counts.
+const BLOCK_BYTES_JUDGED_MAX: u64 = 256 << 10;
 
 /// SQLite's write-ahead log fills again after each start, and would hide the growth of all other
 /// files. So only what exceeds its usual size counts.
@@ -73,7 +79,7 @@ const MEMORY: Resource = Resource {
 };
 
 /// mimalloc retains free space for each thread, which makes up half of the store's resident memory.
-/// That space changes in steps of several MiB while the heap stays the same.
+/// That space can grow by 2 MiB within minutes, while the heap stays the same.
 const STORE_MEMORY: Resource = Resource {
     tolerance: |level| level * 0.2,
     ..MEMORY
@@ -121,6 +127,14 @@ impl Usage {
         self.disk_bytes = self.disk_bytes.saturating_sub(usual);
         self
     }
+}
+
+/// The part of the store's heap that must not grow.
+pub(super) fn judged_heap_bytes(pages: &[Page]) -> u64 {
+    pages
+        .iter()
+        .map(|page| page.used_blocks * page.block_bytes.min(BLOCK_BYTES_JUDGED_MAX))
+        .sum()
 }
 
 fn largest_data_file_bytes(data_dir: &Path) -> u64 {
@@ -316,6 +330,28 @@ mod tests {
 
         assert!(app_error.to_string().contains("Heap"), "{app_error}");
         assert!(store_error.to_string().contains("Heap"), "{store_error}");
+    }
+
+    /// With seed 24849462, the log's write buffer grew from 768 to 1536 KiB after 100 minutes.
+    #[test]
+    fn a_buffer_that_doubles_is_accepted_but_leaked_large_blocks_are_not() {
+        let verdict = |page: fn(u64) -> Page| {
+            let heap_bytes = (0..60).map(|minute| judged_heap_bytes(&[page(minute)]));
+            judge_store(&samples(|_, _| {}), &heap_bytes.collect::<Vec<_>>())
+        };
+
+        let doubled_buffer = verdict(|minute| Page {
+            block_bytes: (1536 << 10) << (minute / 40),
+            used_blocks: 1,
+        });
+        doubled_buffer.unwrap();
+
+        let leaked_blocks = verdict(|minute| Page {
+            block_bytes: 512 << 10,
+            used_blocks: minute / 4,
+        });
+        let error = leaked_blocks.unwrap_err();
+        assert!(error.to_string().contains("Heap"), "{error}");
     }
 
     /// With seed 24849462, the store's resident memory rose from 20.4 to 22.7 MiB.

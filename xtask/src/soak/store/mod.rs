@@ -179,7 +179,7 @@ fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> 
     Ok(heap_bytes)
 }
 
-/// The bytes that the node that never stops has allocated and not freed.
+/// Measures and prints the heap of the node that never stops.
 fn measure_heap(cluster: &mut Cluster) -> Result<u64> {
     let node = cluster.local.node(NEVER_STOPPED)?;
     ensure!(
@@ -188,17 +188,18 @@ fn measure_heap(cluster: &mut Cluster) -> Result<u64> {
     );
 
     let pid = node.pid().expect("the node is running");
-    let bytes = mimalloc::allocated_bytes(pid).with_context(|| {
+    let pages = mimalloc::pages(pid).with_context(|| {
         format!(
             "cannot read the memory of n{NEVER_STOPPED}; if the permission is missing, run \
              `sysctl kernel.yama.ptrace_scope=1`"
         )
     })?;
     ensure!(
-        bytes > 0,
+        !pages.is_empty(),
         "found no heap in n{NEVER_STOPPED}; the soak test needs a 64-bit raft-kv with mimalloc 2"
     );
 
+    let bytes = resource_growth::judged_heap_bytes(&pages);
     cluster.announce(&format!(
         "  n{NEVER_STOPPED} has a heap of {} KiB",
         bytes >> 10
