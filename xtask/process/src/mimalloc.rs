@@ -39,7 +39,7 @@ pub struct Page {
 /// The pages of a process. There are none if it does not use mimalloc.
 ///
 /// The result is approximate: the process keeps running, and a block that another thread has freed
-/// counts until its own thread collects it.
+/// counts until the thread that owns its page collects it.
 ///
 /// # Errors
 /// If there is no such process, or the caller has no permission to trace it.
@@ -59,7 +59,8 @@ pub fn pages(id: u32) -> io::Result<Vec<Page>> {
 fn possible_segments(maps: &str) -> BTreeSet<u64> {
     let mut starts = BTreeSet::new();
     for mapping in maps.lines().filter_map(writable_range) {
-        // Without overcommit, only the first slice of a segment is sure to be in the mapping.
+        // If Linux does not overcommit memory, mimalloc makes a segment writable only as it uses
+        // it. So only the first slice is sure to be in the mapping.
         let mut start = mapping.start.next_multiple_of(SEGMENT_BYTES);
         while start + SLICE_BYTES <= mapping.end {
             starts.insert(start);

@@ -4,8 +4,8 @@
 //! the second. Snapshots and repairs cause peaks, but a leak raises the floor between them. So the
 //! *level* of a third is its lower quartile, or for the application's heap its minimum.
 //!
-//! Memory is judged twice. The *heap* is what a node has allocated and not freed, so it shows a leak
-//! soonest. Resident memory also includes the free space that the allocator retains.
+//! Memory is judged twice. The *heap* is what a node has allocated and not freed, so it shows a
+//! leak soonest. Resident memory also includes the free space that the allocator retains.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const APP_HEAP_TOLERANCE_KIB: f64 = 128.0;
 const STORE_HEAP_TOLERANCE_KIB: f64 = 1024.0;
 
 /// A block of the store's heap counts with at most this size. A reused buffer, such as the log's,
-/// doubles its capacity whenever a larger batch arrives, which can be late in a run. So a single
+/// doubles its capacity when a batch does not fit, which can be late in a run. So a single
 /// growing block shows only in resident memory, while a growing number of blocks still counts.
 const BLOCK_BYTES_JUDGED_MAX: u64 = 256 << 10;
 
@@ -71,7 +71,7 @@ pub(super) struct Resource {
     nodes: &'static [u8],
 }
 
-const MEMORY: Resource = Resource {
+const APP_MEMORY: Resource = Resource {
     name: "Memory in MiB",
     amount: |usage| usage.memory_kib as f64 / 1024.0,
     tolerance: |level| (level * 0.1).max(2.0),
@@ -82,7 +82,7 @@ const MEMORY: Resource = Resource {
 /// That space can grow by 2 MiB within minutes, while the heap stays the same.
 const STORE_MEMORY: Resource = Resource {
     tolerance: |level| level * 0.2,
-    ..MEMORY
+    ..APP_MEMORY
 };
 
 const DISK: Resource = Resource {
@@ -107,7 +107,7 @@ const THREADS: Resource = Resource {
 };
 
 pub(super) const STORE_RESOURCES: [Resource; 4] = [STORE_MEMORY, DISK, DESCRIPTORS, THREADS];
-const APP_RESOURCES: [Resource; 4] = [MEMORY, DISK, DESCRIPTORS, THREADS];
+const APP_RESOURCES: [Resource; 4] = [APP_MEMORY, DISK, DESCRIPTORS, THREADS];
 
 impl Usage {
     /// Measures a running node. Fails if its process has ended.

@@ -179,14 +179,11 @@ fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> 
     Ok(heap_bytes)
 }
 
-/// Measures and prints the heap of the node that never stops.
+/// Measures and prints the heap of the node that never stops. Large blocks count only in part.
 fn measure_heap(cluster: &mut Cluster) -> Result<u64> {
-    let node = cluster.local.node(NEVER_STOPPED)?;
-    ensure!(
-        node.reap()?.is_none(),
-        "n{NEVER_STOPPED} has ended by itself"
-    );
+    cluster.local.ensure_no_unexpected_exit()?;
 
+    let node = cluster.local.node(NEVER_STOPPED)?;
     let pid = node.pid().expect("the node is running");
     let pages = mimalloc::pages(pid).with_context(|| {
         format!(
