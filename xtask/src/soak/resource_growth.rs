@@ -2,7 +2,7 @@
 //!
 //! Caches fill during the first third of a run. The last third may then use only a little more than
 //! the second. Snapshots and repairs cause peaks, but a leak raises the floor between them. So the
-//! *level* of a third is its lower quartile, or for the application's heap its minimum.
+//! *level* of a third is its lower quartile, or for the heap its minimum.
 //!
 //! Memory is judged twice. The *heap* is what a node has allocated and not freed, so it shows a
 //! leak soonest. Resident memory also includes the free space that the allocator retains.
@@ -159,21 +159,13 @@ fn bytes_in(folder: &Path) -> u64 {
 /// Prints the levels of the store, and fails if one keeps rising.
 pub(super) fn judge_store(samples: &[Sample], heap_bytes: &[u64]) -> Result<()> {
     let verdict = judge_resources(samples, &STORE_RESOURCES);
-    let quartiles = levels(in_kib(heap_bytes), 25)?;
-    verdict.and(judge_heap(quartiles, |_| STORE_HEAP_TOLERANCE_KIB))
+    verdict.and(judge_heap(heap_bytes, |_| STORE_HEAP_TOLERANCE_KIB))
 }
 
 /// Prints the levels of the application, and fails if one keeps rising.
 pub(super) fn judge_app(samples: &[Sample], heap_bytes: &[u64]) -> Result<()> {
     let verdict = judge_resources(samples, &APP_RESOURCES);
-
-    // The heap may stay 512 KiB above its floor for a whole round, which could raise a quartile.
-    let minima = levels(in_kib(heap_bytes), 0)?;
-    verdict.and(judge_heap(minima, |_| APP_HEAP_TOLERANCE_KIB))
-}
-
-fn in_kib(bytes: &[u64]) -> Vec<f64> {
-    bytes.iter().map(|bytes| *bytes as f64 / 1024.0).collect()
+    verdict.and(judge_heap(heap_bytes, |_| APP_HEAP_TOLERANCE_KIB))
 }
 
 fn judge_resources(samples: &[Sample], resources: &[Resource]) -> Result<()> {
@@ -198,9 +190,13 @@ fn judge_resources(samples: &[Sample], resources: &[Resource]) -> Result<()> {
     verdict
 }
 
-fn judge_heap(levels: [f64; 3], tolerance: fn(f64) -> f64) -> Result<()> {
+fn judge_heap(bytes: &[u64], tolerance: fn(f64) -> f64) -> Result<()> {
     let name = format!("Heap in KiB of n{NEVER_STOPPED}");
-    judge_levels(&name, levels, tolerance)
+    let amounts = bytes.iter().map(|bytes| *bytes as f64 / 1024.0);
+
+    // The heap may stay above its floor for a whole round, which could raise a quartile.
+    let minima = levels(amounts.collect(), 0)?;
+    judge_levels(&name, minima, tolerance)
 }
 
 fn judge_levels(name: &str, levels: [f64; 3], tolerance: fn(f64) -> f64) -> Result<()> {
