@@ -15,11 +15,12 @@ use crate::long::baseline;
 use crate::package;
 
 /// The groups of scenarios in `scenarios.sh`. Each installs its own release.
-const SUITES: [&str; 7] = [
+const SUITES: [&str; 8] = [
     "lifecycle",
     "copy",
     "upgrade",
     "rendered",
+    "rendered-upgrade",
     "manifest",
     "repair",
     "names",

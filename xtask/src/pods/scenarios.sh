@@ -3,8 +3,9 @@
 #
 #   KUBECONFIG=FILE IMAGE=NAME:TAG PROGRAMS=DIRECTORY scenarios.sh SUITE...
 #
-# Each function test_SUITE is a suite. Upgrades need OLD_CHART, OLD_MANIFEST and OLD_IMAGE, of the
-# previous release. Namespaces are copied only if kubernetes.sh has set VOLUMES.
+# Each function test_SUITE is a suite, with underscores for its hyphens. Upgrades need OLD_CHART,
+# OLD_MANIFEST and OLD_IMAGE, of the previous release. Namespaces are copied only if kubernetes.sh
+# has set VOLUMES.
 #
 # Each suite uses new namespaces, and deletes them at its end. One has the cluster, and another one a
 # client that writes all the time, each time with a new process.
@@ -428,6 +429,33 @@ render_and_apply() {
     kubectl apply -f - > /dev/null
 }
 
+check_empty_nodes_only_join() {
+  [ "$(kubectl get configmap raft-kv-members -o jsonpath='{.data.RAFT_KV_JOIN}')" = true ] ||
+    fail "empty nodes can bootstrap"
+}
+
+upgrade_by_rendering() {
+  identity > before
+  helm get values raft-kv --output yaml |
+    sed -e "s|repository: .*|repository: ${IMAGE%:*}|" -e "s|tag: .*|tag: \"${IMAGE##*:}\"|" > my-values.yaml
+  follow_guide '### Upgrade from 0.2.0 with `helm template`' > /dev/null
+  finish_rollout
+
+  [ "$(kubectl get pod raft-kv-1 -o jsonpath='{.spec.containers[0].image}')" = "$IMAGE" ] ||
+    fail "the pods still have the old image"
+  check_identity_is_kept
+  check_domain raft-kv.$SERVERS.svc
+  check_empty_nodes_only_join
+}
+
+migrate_addresses_by_rendering() {
+  follow_guide "### Remove the namespace from member addresses" \
+    "helm upgrade raft-kv packaging/helm/raft-kv --reuse-values --set qualifiedNames=false" > /dev/null
+  render_and_apply --set bootstrap=false,fullnameOverride=raft-kv,qualifiedNames=false
+  delete_pod_of_leader
+  check_domain raft-kv
+}
+
 # The value `bootstrap` is still true. Node 1 keeps the empty nodes from forming a second cluster.
 lose_volumes_with_bootstrap_enabled() {
   echo "── lose two of three volumes, with bootstrap=true"
@@ -521,16 +549,45 @@ identity() {
     -o custom-columns=NAME:.metadata.name,UID:.metadata.uid,SELECTOR:.spec.selector
 }
 
+# Compares with the output of `identity` in the file `before`.
+check_identity_is_kept() {
+  identity | diff before - || fail "the upgrade has changed names, selectors or volumes"
+}
+
 shop_client() {
   kubectl exec shop-1 -- raft-cli --tls-dir /tls --endpoints shop-client:7101 --timeout 1m "$@"
+}
+
+# Like `values`, but for the release `shop`, which uses the certificate of the release `raft-kv`.
+shop_values() {
+  echo "tls.secretName=raft-kv-tls,$(values "$1")"
+}
+
+install_old_shop() {
+  helm install shop "$OLD_CHART" --wait --timeout 10m --set "$(shop_values "$OLD_IMAGE")" > /dev/null
+  await shop_client put kept x
+}
+
+check_shop_has_data() {
+  kubectl rollout status statefulset shop --timeout 10m > /dev/null
+  await shop_client get kept
 }
 
 # Runs the Helm command $1 for the release `shop`, with the remaining arguments.
 check_shop_survives() {
   echo "── helm $*"
   helm "$1" shop packaging/helm/raft-kv "${@:2}" > /dev/null
-  kubectl rollout status statefulset shop --timeout 10m > /dev/null
-  await shop_client get kept
+  check_shop_has_data
+}
+
+# Without `fullnameOverride`, the chart would create a second, empty cluster named shop-raft-kv.
+upgrade_shop_by_rendering() {
+  echo "── helm template shop | kubectl apply"
+  identity > before
+  helm template shop packaging/helm/raft-kv --set "$(shop_values "$IMAGE")" \
+    --set bootstrap=false,fullnameOverride=shop,qualifiedNames=true | kubectl apply -f - > /dev/null
+  check_shop_has_data
+  check_identity_is_kept
 }
 
 can_copy_volumes() {
@@ -602,6 +659,15 @@ test_rendered() {
   await has_voters 3
 }
 
+test_rendered_upgrade() {
+  install "$OLD_CHART" "$OLD_IMAGE"
+  under_writes upgrade_by_rendering
+  under_writes migrate_addresses_by_rendering
+
+  install_old_shop
+  upgrade_shop_by_rendering
+}
+
 test_manifest() {
   echo "── kubectl apply $OLD_IMAGE"
   create_namespaces
@@ -625,22 +691,20 @@ test_repair() {
 # A new release named `shop` would get the name shop-raft-kv, but that of the old chart keeps `shop`.
 test_names() {
   create_namespaces
-  local common=tls.secretName=raft-kv-tls
-  helm install shop "$OLD_CHART" --wait --timeout 10m --set "$common,$(values "$OLD_IMAGE")" > /dev/null
-  await shop_client put kept x
+  install_old_shop
   identity > before
 
   check_shop_survives upgrade --reuse-values --set podSecurityContext.runAsUser=1000680000
-  check_shop_survives upgrade --set "$common,$(values "$IMAGE")"
-  identity | diff before - || fail "the upgrade has changed names, selectors or volumes"
+  check_shop_survives upgrade --set "$(shop_values "$IMAGE")"
+  check_identity_is_kept
 
   helm uninstall shop --cascade foreground --wait > /dev/null
-  check_shop_survives install --timeout 10m --set "$common,qualifiedNames=true,$(values "$IMAGE")"
+  check_shop_survives install --timeout 10m --set "qualifiedNames=true,$(shop_values "$IMAGE")"
 }
 
 directory=$(mktemp -d)
 cd "$directory"
 trap clean_up EXIT
 
-"test_$1"
+"test_${1//-/_}"
 echo "Passed: $1"
