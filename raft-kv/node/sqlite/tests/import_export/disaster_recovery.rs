@@ -66,7 +66,7 @@ async fn files_of_a_node_are_usable_for_export_or_restore_only_after_it_stops() 
 }
 
 #[tokio::test]
-async fn restore_from_the_files_of_a_node_continues_its_log_indexes() {
+async fn restore_from_the_files_of_a_node_reports_its_last_entry() {
     let (mut old, _db) = start_single_node(SCHEMA).await;
     old.stop_all().await;
     let source = Source::new(&old.config(1).data_dir);
@@ -76,6 +76,24 @@ async fn restore_from_the_files_of_a_node_continues_its_log_indexes() {
     let summary = source.restore(new.config(1)).unwrap();
 
     assert_eq!(Some(summary.last), exported.last);
+}
+
+#[tokio::test]
+async fn restore_from_the_files_of_a_node_continues_its_log_indexes() {
+    let (mut cluster, mut db) = start_single_node(SCHEMA).await;
+    for restores in 1..=2 {
+        db.execute(INSERT, [1]).await.unwrap();
+        cluster.stop_all().await;
+        (cluster, db) = start_restored(&Source::new(&cluster.config(1).data_dir)).await;
+
+        // Each restore skips 2⁴⁰ indexes.
+        db.execute(INSERT, [2]).await.unwrap();
+        let applied = db.status().await.unwrap().applied;
+        assert!(
+            applied > restores << 40,
+            "{applied} after {restores} restores"
+        );
+    }
 }
 
 #[tokio::test]
