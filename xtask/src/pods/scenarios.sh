@@ -74,6 +74,7 @@ follow_guide() {
     inside { print }
     found && /^```bash$/ { inside = 1 }' "$GUIDE")
   [ -n "$commands" ] || fail "the guide has no commands after $1"
+  [[ $commands == *"${2-}"* ]] || fail "the commands after $1 do not contain $2"
   eval "${commands/"${2-}"/}"
 }
 
@@ -430,16 +431,22 @@ render_and_apply() {
 }
 
 check_empty_nodes_only_join() {
+  check_bootstrap_is_over
   [ "$(kubectl get configmap raft-kv-members -o jsonpath='{.data.RAFT_KV_JOIN}')" = true ] ||
     fail "empty nodes can bootstrap"
+}
+
+apply_my_values() {
+  follow_guide '### Upgrade from 0.2.0 with `helm template`' > /dev/null
 }
 
 upgrade_by_rendering() {
   identity > before
   helm get values raft-kv --output yaml |
     sed -e "s|repository: .*|repository: ${IMAGE%:*}|" -e "s|tag: .*|tag: \"${IMAGE##*:}\"|" > my-values.yaml
-  follow_guide '### Upgrade from 0.2.0 with `helm template`' > /dev/null
-  finish_rollout
+  printf '%s\n' "fullnameOverride: raft-kv" "qualifiedNames: true" >> my-values.yaml
+  apply_my_values
+  await has_voters 3
 
   [ "$(kubectl get pod raft-kv-1 -o jsonpath='{.spec.containers[0].image}')" = "$IMAGE" ] ||
     fail "the pods still have the old image"
@@ -451,7 +458,8 @@ upgrade_by_rendering() {
 migrate_addresses_by_rendering() {
   follow_guide "### Remove the namespace from member addresses" \
     "helm upgrade raft-kv packaging/helm/raft-kv --reuse-values --set qualifiedNames=false" > /dev/null
-  render_and_apply --set bootstrap=false,fullnameOverride=raft-kv,qualifiedNames=false
+  sed -i 's/qualifiedNames: true/qualifiedNames: false/' my-values.yaml
+  apply_my_values
   delete_pod_of_leader
   check_domain raft-kv
 }
