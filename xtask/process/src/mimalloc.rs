@@ -122,4 +122,22 @@ mod tests {
 
         assert_eq!(possible_segments(maps), [0x200_0000, 0x400_0000].into());
     }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn process_with_another_allocator_has_no_pages() {
+        // This block is large enough to contain an address at which a segment could start.
+        let _block = std::hint::black_box(vec![1_u8; 2 * SEGMENT_BYTES as usize]);
+
+        let pages = pages(std::process::id()).unwrap();
+
+        assert!(pages.is_empty(), "{pages:?}");
+    }
+
+    #[test]
+    fn missing_process_is_an_error() {
+        let error = pages(u32::MAX).unwrap_err();
+
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+    }
 }
