@@ -444,7 +444,7 @@ upgrade_by_rendering() {
   identity > before
   helm get values raft-kv --output yaml |
     sed -e "s|repository: .*|repository: ${IMAGE%:*}|" -e "s|tag: .*|tag: \"${IMAGE##*:}\"|" > my-values.yaml
-  printf '%s\n' "fullnameOverride: raft-kv" "qualifiedNames: true" >> my-values.yaml
+  printf '%s\n' "bootstrap: false" "fullnameOverride: raft-kv" "qualifiedNames: true" >> my-values.yaml
   apply_my_values
   await has_voters 3
 
