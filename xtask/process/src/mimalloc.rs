@@ -125,11 +125,11 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn process_with_another_allocator_has_no_pages() {
-        // This block is large enough to contain an address at which a segment could start.
-        let _block = std::hint::black_box(vec![1_u8; 2 * SEGMENT_BYTES as usize]);
+    fn memory_that_is_not_a_segment_has_no_pages() {
+        let block = std::hint::black_box(vec![1_u8; SLICE_BYTES as usize]);
+        let mut memory = File::open("/proc/self/mem").unwrap();
 
-        let pages = pages(std::process::id()).unwrap();
+        let pages = pages_in_segment(&mut memory, block.as_ptr() as u64).unwrap();
 
         assert!(pages.is_empty(), "{pages:?}");
     }
