@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use raft_kv::{NodeConfig, Server};
-use raft_kv_store::backup::Backup;
+use raft_kv_state::backup::Backup;
 use xtask_fixtures::free_ports::port;
 use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::{Process, Signal, hermetic_command};

@@ -18,9 +18,9 @@ use raft_kv_api::{
 use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, Watchers};
 #[doc(no_inline)]
-pub use raft_kv_store::Store;
-use raft_kv_store::large_value::read_skipping_evicted;
-use raft_kv_store::{Settings, StoreSessions, with_sessions};
+pub use raft_kv_state::Store;
+use raft_kv_state::large_value::read_skipping_evicted;
+use raft_kv_state::{Settings, StoreSessions, with_sessions};
 use raft_net_tcp::{
     Frame, Hello, Link, Listener, Local, NetworkConfig, ProcessIdentity, Refusal, Sender,
 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_core::NodeId;
 use raft_kv_service::{KvService, StoreConfig, StoreConfigError};
-use raft_kv_store::backup::{BackupState, Summary};
+use raft_kv_state::backup::{BackupState, Summary};
 use raft_node_runtime::{Handle, ServeHttp};
 use tokio::sync::watch;
 

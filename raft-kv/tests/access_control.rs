@@ -1,4 +1,4 @@
-//! Access control (RBAC) on real nodes with certificates. `raft-kv/service/src/access_tests` has
+//! Access control (RBAC) on real nodes with certificates. `raft-kv/store/service/src/access_tests` has
 //! every kind of request.
 
 use std::fs::{self, File};

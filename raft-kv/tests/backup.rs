@@ -12,8 +12,8 @@ use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, resto
 use raft_kv::client::{Client, LeaseError, WatchError};
 use raft_kv::{Server, ServerConfig};
 use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
-use raft_kv_store::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
-use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
+use raft_kv_state::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
+use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::SnapshotEncoder;
 use raft_net_tcp::{Dial, Local, ProcessIdentity, Role, Versions};
 use raft_node::StateMachine;

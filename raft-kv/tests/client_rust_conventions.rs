@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use raft_kv::client::{AdminError, Client, MemberChange, Options, ReadFrom, WatchError};
-use raft_kv_store::backup::Backup;
+use raft_kv_state::backup::Backup;
 
 use crate::node_harness::{Nodes, with_timeout};
 

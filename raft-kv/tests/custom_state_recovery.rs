@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use raft_kv_store::backup::Backup;
+use raft_kv_state::backup::Backup;
 use raft_node::recovery::recover;
 use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::{Client, WriteError};
 use raft_kv::{Exit, Server, ServerConfig};
-use raft_kv_store::backup::{Backup, BackupWriter};
+use raft_kv_state::backup::{Backup, BackupWriter};
 use xtask_process::hermetic_command;
 
 use crate::binary_harness::{assert_fails, run};

@@ -11,8 +11,8 @@ use raft_kv_api::{
     CLUSTER_VERSION_MAX, Command, NodeStatus, Operation, Put, Reply, Request, RequestError,
 };
 use raft_kv_service::{KvService, StoreConfig};
-use raft_kv_store::backup::{Backup, BackupError, BackupState};
-use raft_kv_store::{Settings, Store};
+use raft_kv_state::backup::{Backup, BackupError, BackupState};
+use raft_kv_state::{Settings, Store};
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role, Versions};
 use raft_node_machine::{SessionSettings, Sessions};
 use raft_node_replica::Backend;

@@ -11,7 +11,7 @@ use raft_kv_api::{
     Put, Query, Reply, Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
 use raft_kv_service::{KvService, StoreConfig};
-use raft_kv_store::{Settings, with_sessions};
+use raft_kv_state::{Settings, with_sessions};
 use raft_net_tcp::{Dial, Link, Local, Role};
 use raft_node_replica::Backend;
 use raft_node_runtime::Handle;

@@ -2,7 +2,7 @@
 //!
 // These definitions replace the links of README.md, which lead to files in the repository.
 //! [docs/rollbacks.md]: #other-documents
-//! [raft-core/example/README.md]: #other-documents
+//! [raft-core/durable-counter/README.md]: #other-documents
 //! [sim/README.md]: #other-documents
 //!
 #![doc = include_str!("../README.md")]
@@ -70,7 +70,7 @@
 //! Some links on this page refer to these files in the repository:
 //!
 //! - `docs/rollbacks.md`
-//! - `raft-core/example/README.md`
+//! - `raft-core/durable-counter/README.md`
 //! - `raft-log/sim/README.md`
 #![warn(missing_debug_implementations)]
 

@@ -1,7 +1,7 @@
 //! Frames over TCP. A [`Listener`] accepts connections, and a [`Client`] or a [`Peer`] opens them.
 //!
 // These definitions replace the links of README.md, which lead to files in the repository.
-//! [raft-core/example/README.md]: #other-documents
+//! [raft-core/durable-counter/README.md]: #other-documents
 //!
 #![doc = include_str!("../README.md")]
 //!
@@ -9,7 +9,7 @@
 //!
 //! Some links on this page refer to these files in the repository:
 //!
-//! - `raft-core/example/README.md`
+//! - `raft-core/durable-counter/README.md`
 #![warn(missing_debug_implementations)]
 
 mod client;

@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use raft_kv_client::api::RequestError;
 use raft_kv_client::{BackupFailure, BackupStream};
 use raft_kv_command_line::advice;
-use raft_kv_store::backup::{
+use raft_kv_state::backup::{
     Backup, BackupError, BackupState, BackupWriteError, BackupWriter, NewerBackup, SnapshotFile,
     Summary, is_stdout,
 };

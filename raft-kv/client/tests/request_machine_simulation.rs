@@ -20,7 +20,7 @@ use raft_kv_client::raw::machine::{
     Config, ConnectionId, Machine, Output, Read, RequestKey, RequestOutcome, SendFailure,
     Submission, Time,
 };
-use raft_kv_store::{Settings, Store, StoreSessions};
+use raft_kv_state::{Settings, Store, StoreSessions};
 use raft_node_machine::{SessionSettings, Sessions};
 
 const CLUSTER: [u8; 16] = [3; 16];

@@ -8,7 +8,7 @@ use raft_core::{ClusterId, Payload};
 use raft_kv_api::Revision;
 use raft_kv_files::data::SalvagedFile;
 use raft_kv_files::history::salvage_items;
-use raft_kv_store::{Item, ItemId, key_values_in_command};
+use raft_kv_state::{Item, ItemId, key_values_in_command};
 use raft_log::Files;
 use raft_log::salvage::FlippedBit;
 use raft_node_recover::{Directories, MergedLog};

@@ -23,7 +23,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use raft_kv_store::backup::{BackupState, Summary};
+use raft_kv_state::backup::{BackupState, Summary};
 use raft_log::{Files, OsFiles};
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::SnapshotHead;

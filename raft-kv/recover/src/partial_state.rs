@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
-use raft_kv_store::{Item, RecoveryLosses, Settings, Store, with_sessions};
+use raft_kv_state::{Item, RecoveryLosses, Settings, Store, with_sessions};
 use raft_log::Files;
 use raft_node_machine::Sessions;
 use raft_node_recover::{MergedLog, RecoverError, Replay, apply_entry};

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use raft_core::LogId;
-use raft_kv_store::LostKeys;
-use raft_kv_store::backup::Summary;
+use raft_kv_state::LostKeys;
+use raft_kv_state::backup::Summary;
 use raft_node_recover::Report;
 
 /// The result of a recovery of the store.

@@ -5,7 +5,7 @@ use std::io;
 
 use raft_core::LogId;
 use raft_kv_files::snapshot_trailer::{Landmark, Payload};
-use raft_kv_store::{IntactKeyRun, Item, ItemId, ItemIds, Store, StoreSnapshotError};
+use raft_kv_state::{IntactKeyRun, Item, ItemId, ItemIds, Store, StoreSnapshotError};
 use raft_log::Files;
 use raft_log::salvage::CombinedSnapshot;
 use raft_node_machine::wire::{self, SnapshotHead};

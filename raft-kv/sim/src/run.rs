@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_node_replica::Backend;
 
 use crate::app::{App, HistoryResult};

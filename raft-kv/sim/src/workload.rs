@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{Index, LogId};
 use raft_kv_files::history::Archive;
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{AnyMachine, StateMachine};

@@ -12,8 +12,8 @@ use raft_kv_files::data::{DataConfig, VALUE_MEMORY_BYTES};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig};
 use raft_kv_files::{StoreBackend, StoreFiles};
 use raft_kv_sim::scripted::{ScriptedNode, StopReason};
-use raft_kv_store::backup::{Backup, BackupState};
-use raft_kv_store::{Settings, StoreSessions, with_sessions};
+use raft_kv_state::backup::{Backup, BackupState};
+use raft_kv_state::{Settings, StoreSessions, with_sessions};
 use raft_log::{Options, peek_identity_with};
 use raft_log_sim::{Keep, SimDisk};
 use raft_node_disk::{

@@ -14,7 +14,7 @@ use raft_kv_files::data::{DataConfig, VALUE_MEMORY_BYTES};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, StoreJob, StoreResult};
 use raft_kv_sim::scripted::ScriptedNode;
-use raft_kv_store::{Settings, Store};
+use raft_kv_state::{Settings, Store};
 use raft_log::{Files, Options};
 use raft_log_sim::SimDisk;
 use raft_node_disk::{BackendFiles, Directory, Worker, open_with};

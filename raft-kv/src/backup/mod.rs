@@ -13,8 +13,8 @@ pub use raft_kv_recover::{
     Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory,
     recover,
 };
-pub use raft_kv_store::LostKeys;
-pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, NewerBackup, Summary};
+pub use raft_kv_state::LostKeys;
+pub use raft_kv_state::backup::{BackupError, BackupWriteError, JumpTooFar, NewerBackup, Summary};
 pub use raft_log::inspect::InspectError;
 pub use raft_log::salvage::FlippedBit;
 pub use raft_node_disk::DirectoryError;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raft_core::{ClusterId, Incarnation, NodeId};
-use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
+use raft_kv_state::backup::{Backup, BackupError, JumpTooFar, Summary};
 use raft_log::OsFiles;
 use raft_node_disk::{
     DirectoryError, NotRestored, Predecessors, RestoreParams, generate_incarnation, log_options,

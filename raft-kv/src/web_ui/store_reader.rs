@@ -13,7 +13,7 @@ use raft_kv_api::{
 };
 use raft_kv_client::{Cause, Client, EndpointState, Options, ReadError, raw};
 use raft_kv_service::KvService;
-use raft_kv_store::access::AccessRules;
+use raft_kv_state::access::AccessRules;
 use raft_node_http::Visitor;
 use raft_node_runtime::HttpPort;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::pin::pin;
 use raft_kv::api::{Field, KeyValue, Query, Rejection, Relation, RevisionError, SortBy, StepReply};
 use raft_kv::client::raw::lock_queue as queue;
 use raft_kv::client::{LeaseError, LockError, Transacted, Transaction, WatchError, WriteRejection};
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 
 use super::*;
 

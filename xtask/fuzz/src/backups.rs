@@ -12,8 +12,8 @@ use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapsho
 use raft_kv_api::wire::{decode_command, encode_command};
 use raft_kv_api::{Command, KeyValue, TTL_MS_MAX};
 use raft_kv_etcd::proto::etcdserverpb as etcd;
-use raft_kv_store::backup::{Backup, BackupState};
-use raft_kv_store::{Store, StoreImport, StoreSnapshotError};
+use raft_kv_state::backup::{Backup, BackupState};
+use raft_kv_state::{Store, StoreImport, StoreSnapshotError};
 use raft_log_sim::SimDisk;
 use raft_node_database::{Image, offline_backup};
 use raft_node_disk::{NotRestored, RestoreParams, restore_data_dir};

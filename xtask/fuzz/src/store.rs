@@ -3,7 +3,7 @@
 use raft_core::{LogId, Term};
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, Delete, Grant, KeyRange, Operation, Put, Query, Revoke};
-use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
+use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
 use raft_node_machine::{Sessions, StateMachine};
 
 const LEASE: u64 = 7;

@@ -12,8 +12,8 @@ use std::sync::LazyLock;
 use crc32c::{crc32c, crc32c_append};
 use raft_core::LogId;
 use raft_kv_sim::scripted::ScriptedNode;
-use raft_kv_store::backup::{Backup, BackupState};
-use raft_kv_store::{SNAPSHOT_TRAILER_MAGIC, StoreSnapshotError};
+use raft_kv_state::backup::{Backup, BackupState};
+use raft_kv_state::{SNAPSHOT_TRAILER_MAGIC, StoreSnapshotError};
 use raft_log::SnapshotReader;
 use raft_log_sim::SimDisk;
 use raft_node_disk::{DirectoryError, members_file};
@@ -81,7 +81,7 @@ fn files_with(text: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The checksum of a block, as `raft-kv/files/src/block_file.rs` specifies it.
+/// The checksum of a block, as `raft-kv/store/files/src/block_file.rs` specifies it.
 fn checksum(file: &Path, offset: usize, content: &[u8]) -> [u8; 4] {
     let position = crc32c_append(
         crc32c(name(file).as_bytes()),

@@ -17,7 +17,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ("raft-net-tcp", &[]),
     // An example that has only the leaves.
     (
-        "raft-example-counter",
+        "raft-durable-counter",
         &["raft-core", "raft-log", "raft-net-tcp"],
     ),
     // The node.
@@ -46,8 +46,8 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ("raft-kv-api", &["raft-node-protocol"]),
     ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),
     ("raft-kv-etcd", &["raft-kv-client", "raft-node-budget"]),
-    ("raft-kv-store", &["raft-kv-api", "raft-node-machine"]),
-    ("raft-kv-files", &["raft-kv-store", "raft-node-disk"]),
+    ("raft-kv-state", &["raft-kv-api", "raft-node-machine"]),
+    ("raft-kv-files", &["raft-kv-state", "raft-node-disk"]),
     ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
     // The binaries.
@@ -64,7 +64,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ),
     (
         "raft-cli",
-        &["raft-kv-command-line", "raft-kv-client", "raft-kv-store"],
+        &["raft-kv-command-line", "raft-kv-client", "raft-kv-state"],
     ),
     // Simulators and tools.
     ("raft-core-search", &["raft-core"]),
@@ -136,7 +136,7 @@ fn tests_may_use(name: &str, on: &str) -> bool {
         | "xtask-testing" => true,
         // Clients need a server, and the binaries are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
-        "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",
+        "raft-core" | "raft-kv-state" | "raft-node-machine" => name == "raft-kv-client",
         "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
         _ => false,
     }

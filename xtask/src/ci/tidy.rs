@@ -62,17 +62,14 @@ const IMPURE_WORDS: [&str; 19] = [
 ];
 
 /// The folders of the libraries. They must not name the flags or commands of a binary.
-const LIBRARIES: [&str; 11] = [
+const LIBRARIES: [&str; 8] = [
     "raft-core/src/",
     "raft-log/src/",
     "raft-net-tcp/src/",
     "raft-kv/node/",
-    "raft-kv/api/",
     "raft-kv/client/",
     "raft-kv/etcd/",
-    "raft-kv/files/",
     "raft-kv/recover/",
-    "raft-kv/service/",
     "raft-kv/store/",
 ];
 

@@ -47,7 +47,7 @@
 //! # Snapshot payload
 //!
 //! The payload of a snapshot file (`raft-log/src/snapshot_format.rs`) is a head and the bytes of
-//! the state machine. Those of the store are in `raft-kv/store/src/snapshot_format.rs`.
+//! the state machine. Those of the store are in `raft-kv/store/state/src/snapshot_format.rs`.
 //!
 //! | offset | bytes | what |
 //! |---|---|---|

@@ -7,7 +7,7 @@
 //! | what | where |
 //! |---|---|
 //! | commands, requests and responses of any node | here |
-//! | what the key-value store adds to them | `raft-kv/api/src/wire_format.rs` |
+//! | what the key-value store adds to them | `raft-kv/store/api/src/wire_format.rs` |
 //! | log entries, memberships, snapshots and backups | `raft-kv/node/machine/src/wire_format.rs` |
 //! | messages between nodes, metadata of the log | `raft-kv/node/replica/src/wire_format.rs` |
 //!
@@ -105,7 +105,7 @@
 //! | id | state machine | operation and output |
 //! |---|---|---|
 //! | 0 | an application's own protocol | its bytes, without a length; it adds nothing else |
-//! | 1 | the key-value store | `raft-kv/api/src/wire_format.rs` |
+//! | 1 | the key-value store | `raft-kv/store/api/src/wire_format.rs` |
 //!
 //! A node rejects the operations and the added requests of another protocol as invalid. Everything
 //! else works with any id.

@@ -8,7 +8,7 @@ use raft_core::{Entry, Index, LogId, Payload};
 use raft_kv_api::{
     Compact, Condition, Delete, Grant, KeyRange, Operation, Put, Revoke, Step, Transaction,
 };
-use raft_kv_store::{Item, Store};
+use raft_kv_state::{Item, Store};
 use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, Recovered};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv_files::history::Archive;
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, DatabaseHost};

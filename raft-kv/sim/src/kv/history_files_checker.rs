@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raft_kv_api::{Event, KeyRange, Query, Revision};
 use raft_kv_files::history::{Archive, Position, WatchRead, read_with_evicted};
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 
 use super::oracle::Oracle;
 use super::watch_checker::key;

@@ -32,7 +32,7 @@ use raft_kv_api::{self as api, MemberAddresses, Reply, TTL_MS_MIN};
 use raft_kv_client::raw::machine::{RequestOutcome, Submission};
 use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
-use raft_kv_store::{Settings, Store};
+use raft_kv_state::{Settings, Store};
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{EntryReply, SessionSettings, Sessions};

@@ -10,7 +10,7 @@ use raft_kv_api::{
     Field, KeyRange, KeyValue, Operation, Rejection, Relation, Revision, RevisionError, SessionId,
     SetAccess, Step, Transaction, wire,
 };
-use raft_kv_store::Settings;
+use raft_kv_state::Settings;
 use raft_node_machine::SessionSettings;
 
 use super::alarms::Alarms;

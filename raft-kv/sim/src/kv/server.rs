@@ -13,7 +13,7 @@ use raft_kv_api::wire::{self, UNSOLICITED_REQUEST_ID, kind};
 use raft_kv_api::{self as api, Header, KvReply, MemberAddresses, NodeStatus, Reply, Response};
 use raft_kv_service::watchers::WatchLimits;
 use raft_kv_service::{KvRules, KvService};
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_net_tcp::Frame;
 use raft_node_machine::Sessions;
 use raft_node_protocol::release::ProtocolVersion;

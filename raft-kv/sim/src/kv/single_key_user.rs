@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_kv_api::{self as api, Condition, Delete, KeyRange, KvReply, Put, Query, Reply};
 use raft_kv_client::raw::machine::{Read, RequestOutcome, Submission};
-use raft_kv_store::large_value::LARGE_VALUE_BYTES;
+use raft_kv_state::large_value::LARGE_VALUE_BYTES;
 
 use crate::event_queue::Time;
 use crate::random::random_delay;

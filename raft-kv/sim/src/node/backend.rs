@@ -6,7 +6,7 @@ use raft_core::Index;
 use raft_kv_files::data::{Catalog, DataFiles};
 use raft_kv_files::history::HistoryKeeper;
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, StoreJob, StoreResult};
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
 use raft_node_database::{DatabaseBackend, DatabaseFiles, Job, JobResult};
 use raft_node_disk::{BackendFiles, MemoryFiles};

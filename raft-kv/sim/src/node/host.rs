@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
-use raft_kv_store::StoreSnapshotError;
+use raft_kv_state::StoreSnapshotError;
 use raft_log::{Log, OpenError, Options};
 use raft_log_sim::{Keep, SimDisk};
 use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadError, snapshot};

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 use raft_core::{LogId, Term};
 use raft_kv_files::{HoldsStore, StoreImage};
-use raft_kv_store::Store;
+use raft_kv_state::Store;
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::release::{FormatVersions, Release};
 

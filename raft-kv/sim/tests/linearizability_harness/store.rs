@@ -16,7 +16,7 @@ use raft_core::LogId;
 use raft_kv_api::*;
 use raft_kv_sim::linearizability::Outcome;
 use raft_kv_sim::linearizability::kv::{History, Input, Output};
-use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
+use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
 use raft_node_machine::Sessions;
 
 use super::{Random, parse};

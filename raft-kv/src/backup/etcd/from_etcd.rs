@@ -12,8 +12,8 @@ use raft_kv_etcd::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     RangeRequest, RangeResponse,
 };
-use raft_kv_store::StoreImport;
-use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter};
+use raft_kv_state::StoreImport;
+use raft_kv_state::backup::{BackupState, BackupWriteError, BackupWriter};
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 

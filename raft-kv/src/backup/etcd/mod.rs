@@ -11,7 +11,7 @@ mod users;
 
 use bytes::Bytes;
 use raft_kv_etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use raft_kv_store::backup::{BackupError, BackupWriteError};
+use raft_kv_state::backup::{BackupError, BackupWriteError};
 
 pub use endpoint::{EtcdLogin, EtcdOptions};
 pub use from_etcd::{FromEtcdOptions, from_etcd};

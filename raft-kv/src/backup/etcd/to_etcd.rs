@@ -9,9 +9,9 @@ use raft_kv_etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, PutRequest, PutResponse, RequestOp, TxnRequest,
     TxnResponse,
 };
-use raft_kv_store::Item;
-use raft_kv_store::backup::{Backup, BackupError, BackupState};
-use raft_kv_store::large_value::read_loading_evicted;
+use raft_kv_state::Item;
+use raft_kv_state::backup::{Backup, BackupError, BackupState};
+use raft_kv_state::large_value::read_loading_evicted;
 
 use super::connection::Connection;
 use super::{EtcdOptions, MoveError, Moved, read_revision_and_key_count};

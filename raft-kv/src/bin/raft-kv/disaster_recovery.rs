@@ -11,7 +11,7 @@ use raft_kv::backup::{
 use raft_kv_api::host_of;
 use raft_kv_command_line::advice;
 use raft_kv_command_line::quoting::{quote, quote_path};
-use raft_kv_store::backup::{BackupWriter, is_stdout};
+use raft_kv_state::backup::{BackupWriter, is_stdout};
 use raft_node_protocol::StateKind;
 use serde_json::{Value, json};
 

@@ -16,7 +16,7 @@ use raft_kv_api::{bytes_text, counted};
 use raft_kv_command_line::advice;
 use raft_kv_command_line::duration;
 use raft_kv_command_line::quoting::quote_path;
-use raft_kv_store::backup::{BackupWriter, is_stdout};
+use raft_kv_state::backup::{BackupWriter, is_stdout};
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
 

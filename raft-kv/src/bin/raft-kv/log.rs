@@ -9,7 +9,7 @@ use std::path::Path;
 
 use raft_core::Index;
 use raft_kv_api::{counted, escape_json};
-use raft_kv_store::{ItemIds, Settings, Store};
+use raft_kv_state::{ItemIds, Settings, Store};
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::salvage::Remains;
 use raft_log::{

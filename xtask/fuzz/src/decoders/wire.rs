@@ -9,12 +9,12 @@ mod heads;
 pub(crate) mod node;
 #[path = "../../../../raft-kv/node/replica/tests/wire/samples/mod.rs"]
 mod peers;
-#[path = "../../../../raft-kv/api/tests/wire/samples/mod.rs"]
+#[path = "../../../../raft-kv/store/api/tests/wire/samples/mod.rs"]
 pub(crate) mod store;
 
 use std::sync::LazyLock;
 
-use raft_kv_store::{ItemId, ItemIds};
+use raft_kv_state::{ItemId, ItemIds};
 use raft_node_protocol::access::{Token, decode_hello, encode_hello};
 use raft_node_protocol::release::Release;
 use raft_node_replica::wire::{

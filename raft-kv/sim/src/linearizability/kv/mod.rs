@@ -1,7 +1,7 @@
 //! The model of the key-value store.
 //!
 //! It is written from the documentation of [`raft_kv_api`], not from the code of
-//! [`raft_kv_store`] that it checks.
+//! [`raft_kv_state`] that it checks.
 
 mod conditions;
 mod format;

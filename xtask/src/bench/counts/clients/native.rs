@@ -1,7 +1,7 @@
 //! A client of our own protocol.
 //!
 //! The bytes are specified in `raft-net-tcp/src/frame_format.rs`,
-//! `raft-kv/node/protocol/src/wire_format.rs` and `raft-kv/api/src/wire_format.rs`.
+//! `raft-kv/node/protocol/src/wire_format.rs` and `raft-kv/store/api/src/wire_format.rs`.
 
 use std::ops::Range;
 
