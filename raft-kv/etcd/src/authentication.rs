@@ -427,7 +427,7 @@ mod tests {
             };
             let shutdown = watch::channel(()).1;
             let group = ConnectionSlot::default();
-            let budgets = crate::EtcdBudgets::new(&raft_node_budget::Budgets::default());
+            let budgets = crate::EtcdBudgets::new(&raft_node_protocol::budget::Budgets::default());
             ClientConnection::new(security, shutdown, Arc::default(), group, &budgets)
         };
         let identify_by = |name, tls, token: &str| {

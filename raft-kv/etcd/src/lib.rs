@@ -63,7 +63,7 @@ use raft_kv_api::{Advisor, Header, KeyRange, Query, ReadAvailability, Revision};
 use raft_kv_client::raw::{NO_KEYS, read, read_from_first_endpoint, without_deadline};
 use raft_kv_client::{Client, ReadError};
 use raft_net_tcp::Security;
-use raft_node_budget::{Account, Permit, UNAUTHENTICATED_USER};
+use raft_node_protocol::budget::{Account, Permit, UNAUTHENTICATED_USER};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

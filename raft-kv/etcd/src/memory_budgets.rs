@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_budget::{Account, Budget, Budgets, Permit};
+use raft_node_protocol::budget::{Account, Budget, Budgets, Permit};
 use tokio::time::sleep;
 
 /// About how much memory an open request takes, with a small message and a small response.

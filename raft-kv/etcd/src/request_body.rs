@@ -15,7 +15,7 @@ use futures_util::future::{Either, select};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming};
 use prost::Message;
-use raft_node_budget::{Account, Permit};
+use raft_node_protocol::budget::{Account, Permit};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -9,7 +9,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use raft_node_budget::Permit;
+use raft_node_protocol::budget::Permit;
 use tokio::sync::mpsc;
 
 use crate::error::Status;

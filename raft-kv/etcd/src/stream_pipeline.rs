@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use prost::Message;
-use raft_node_budget::Permit;
+use raft_node_protocol::budget::Permit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::Call;
@@ -134,7 +134,7 @@ fn try_take_request_slot(
 #[cfg(test)]
 mod tests {
     use raft_net_tcp::Security;
-    use raft_node_budget::Budgets;
+    use raft_node_protocol::budget::Budgets;
     use tokio::sync::watch;
 
     use super::*;

@@ -96,7 +96,7 @@ impl TestServer {
             readability: watch::channel(ReadAvailability::Readable).1,
             cluster_view: watch::channel(ClusterView::default()).1,
             draining: watch::Sender::new(false),
-            budgets: EtcdBudgets::new(&raft_node_budget::Budgets::default()),
+            budgets: EtcdBudgets::new(&raft_node_protocol::budget::Budgets::default()),
             front_end: OnceLock::new(),
             connection_groups: Arc::new(ConnectionGroups::new(
                 NetworkConfig::default().client.connections_max,

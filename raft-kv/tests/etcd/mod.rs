@@ -27,7 +27,6 @@ fn the_etcd_crate_does_not_depend_on_node_internals() {
         "raft-kv-api",
         "raft-kv-client",
         "raft-net-tcp",
-        "raft-node-budget",
         "raft-node-protocol",
     ];
     let manifest = include_str!("../../etcd/Cargo.toml");

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 38] = [
+const LAYERS: &[(&str, &[&str])] = &[
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -22,7 +22,6 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ),
     // The node.
     ("raft-node-protocol", &["raft-net-tcp"]),
-    ("raft-node-budget", &["raft-node-protocol"]),
     ("raft-node-client", &["raft-node-protocol"]),
     (
         "raft-node-machine",
@@ -30,10 +29,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ),
     ("raft-node-replica", &["raft-node-machine"]),
     ("raft-node-disk", &["raft-node-replica"]),
-    (
-        "raft-node-runtime",
-        &["raft-node-disk", "raft-node-client", "raft-node-budget"],
-    ),
+    ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
     ("raft-node-http", &["raft-node-runtime"]),
     ("raft-node-database", &["raft-node-disk"]),
     ("raft-node-recover", &["raft-node-disk"]),
@@ -45,7 +41,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
     ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),
-    ("raft-kv-etcd", &["raft-kv-client", "raft-node-budget"]),
+    ("raft-kv-etcd", &["raft-kv-client"]),
     ("raft-kv-state", &["raft-kv-api", "raft-node-machine"]),
     ("raft-kv-files", &["raft-kv-state", "raft-node-disk"]),
     ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
@@ -100,7 +96,7 @@ pub(super) fn check() -> Result<()> {
         .collect();
 
     // A new package must be added to `LAYERS`, so that its place is a deliberate choice.
-    let known = BTreeSet::from(LAYERS.map(|(name, _)| name));
+    let known = BTreeSet::from_iter(LAYERS.iter().map(|(name, _)| *name));
     let different: Vec<_> = names.symmetric_difference(&known).collect();
     ensure!(
         different.is_empty(),

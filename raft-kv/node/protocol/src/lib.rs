@@ -6,6 +6,7 @@
 //!   one kind of state machine. Applications with their own state machine use [`Opaque`].
 //! - [`wire`]: the encodings, with versions.
 //! - [`access`]: the names of users, and their tokens.
+//! - [`budget`]: how much memory the requests and replies of a client may take on a node.
 //! - [`release`]: the name and the versions of this release.
 //!
 //! These types are serialized directly, so a change of a field changes the format that
@@ -16,6 +17,7 @@
 pub mod access;
 mod admin;
 mod alarm;
+pub mod budget;
 mod command;
 mod error;
 pub mod etcdctl_padding;

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_budget::UNAUTHENTICATED_USER;
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::budget::UNAUTHENTICATED_USER;
 use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;

@@ -31,8 +31,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use raft_node_budget::Budgets;
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::budget::Budgets;
 use raft_node_protocol::{Header, Protocol, ReadAvailability};
 use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{Backend, Freshness};

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use raft_node_budget::{self as budget, Account, Budget, Budgets};
 use raft_node_protocol::access::{has_limited_share, is_within_fair_share};
+use raft_node_protocol::budget::{self, Account, Budget, Budgets};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The size of the memory budget `requests`, which covers all requests in progress.

@@ -280,7 +280,10 @@ mod tests {
     /// Without this rule, a user with many connections could keep a large value in each send queue.
     #[test]
     fn large_response_holds_quota_until_sent() {
-        let node_quota = Arc::new(NodeQuota::new(&raft_node_budget::Budgets::default(), 1));
+        let node_quota = Arc::new(NodeQuota::new(
+            &raft_node_protocol::budget::Budgets::default(),
+            1,
+        ));
         let quota = ConnectionQuota::open(node_quota, Bytes::new(), 1).unwrap();
         let is_idle = || quota.is_idle(1);
         let held = || HeldResources::Request(quota.try_take(0).unwrap(), None);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_node_budget::Budgets;
 use raft_node_protocol::Protocol;
+use raft_node_protocol::budget::Budgets;
 use tokio::sync::mpsc;
 
 use super::quota::{ConnectionQuota, NodeQuota, SOCKET_REQUESTS_MAX};

@@ -19,7 +19,7 @@ pub use crate::RequestKind;
 pub use crate::clients::metrics::{ClientTraffic, RequestKindMetrics, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
-pub use raft_node_budget::BudgetMetrics;
+pub use raft_node_protocol::budget::BudgetMetrics;
 
 /// A function that sends a [`MonitorRequest`] to the node loop. The request is dropped if the loop
 /// has exited.

@@ -1,11 +1,20 @@
 //! Limits the memory that a node uses for its clients, and shares it fairly among them. A
 //! [`Budget`] is a fixed amount of memory for one purpose, such as replies.
 //!
-//! This crate is internal, and has no stable API. Its README has an example.
-
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
+//! Each connection has an [`Account`] in a budget, and a [`Permit`] for the memory that it holds. A
+//! connection may hold no more memory than it leaves free, so the first gets at most half of the
+//! budget, and the next at most half of the rest. `docs/flow-control.md` lists a node's budgets.
+//!
+//! ```
+//! use raft_node_protocol::budget::{Account, Budgets};
+//!
+//! let budget = Budgets::default().add("replies", 100 << 20);
+//! let (greedy, modest) = (Account::new(&budget), Account::new(&budget));
+//!
+//! let held: Vec<_> = std::iter::from_fn(|| greedy.try_take(10 << 20)).collect();
+//! assert_eq!(held.len(), 4);
+//! assert!(modest.try_take(10 << 20).is_some());
+//! ```
 
 #[cfg(test)]
 mod tests;
@@ -16,9 +25,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_node_protocol::access::{has_limited_share, is_within_fair_share};
 use tokio::sync::oneshot;
 use tracing::warn;
+
+use crate::access::{has_limited_share, is_within_fair_share};
 
 /// The memory that each connection may always hold, in addition to the size of the budget.
 pub const CONNECTION_ALLOWANCE_BYTES: usize = 64 << 10;
