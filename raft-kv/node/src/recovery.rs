@@ -6,7 +6,7 @@
 pub use raft_core::{MemberId, Membership};
 pub use raft_log::inspect::InspectError;
 pub use raft_log::salvage::FlippedBit;
-pub use raft_node_machine::backup_file::BackupWriteError;
-pub use raft_node_recover::{
+pub use raft_node_disk::recover::{
     Obstacle, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory, recover,
 };
+pub use raft_node_machine::backup_file::BackupWriteError;

@@ -9,7 +9,7 @@ mod restore;
 
 pub use bytes::Bytes;
 pub use raft_core::{ClusterId, Incarnation, Index, LogId, MemberId, Membership, NodeId, Term};
-pub use raft_kv_recover::{
+pub use raft_kv_files::recover::{
     Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory,
     recover,
 };

@@ -32,11 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
     ("raft-node-http", &["raft-node-runtime"]),
     ("raft-node-database", &["raft-node-disk"]),
-    ("raft-node-recover", &["raft-node-disk"]),
-    (
-        "raft-node",
-        &["raft-node-database", "raft-node-http", "raft-node-recover"],
-    ),
+    ("raft-node", &["raft-node-database", "raft-node-http"]),
     ("raft-sqlite", &["raft-node"]),
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
@@ -44,7 +40,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft-kv-etcd", &["raft-kv-client"]),
     ("raft-kv-state", &["raft-kv-api", "raft-node-machine"]),
     ("raft-kv-files", &["raft-kv-state", "raft-node-disk"]),
-    ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
     // The binaries.
     ("raft-kv-command-line", &["raft-node-machine"]),
@@ -53,7 +48,6 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "raft-kv-command-line",
             "raft-kv-etcd",
-            "raft-kv-recover",
             "raft-kv-service",
             "raft-node-http",
         ],

@@ -62,14 +62,13 @@ const IMPURE_WORDS: [&str; 19] = [
 ];
 
 /// The folders of the libraries. They must not name the flags or commands of a binary.
-const LIBRARIES: [&str; 8] = [
+const LIBRARIES: [&str; 7] = [
     "raft-core/src/",
     "raft-log/src/",
     "raft-net-tcp/src/",
     "raft-kv/node/",
     "raft-kv/client/",
     "raft-kv/etcd/",
-    "raft-kv/recover/",
     "raft-kv/store/",
 ];
 

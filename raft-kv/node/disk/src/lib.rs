@@ -10,6 +10,7 @@
 //! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
 //! - [`NodeFiles`] scrubs the files of a running node.
 //! - [`offline_verification`] finds the corrupt files of a stopped node.
+//! - [`recover`] creates a backup from the directories of stopped nodes, after quorum loss.
 //! - [`restore_data_dir`] creates a directory from a backup.
 //! - [`BackendFiles`] loads and saves the state of a backend.
 
@@ -32,6 +33,7 @@ mod memory_backend_files;
 pub mod offline_verification;
 pub mod output_hashes_file;
 mod predecessor_clusters;
+pub mod recover;
 mod repair;
 mod restore;
 pub mod restored_state;

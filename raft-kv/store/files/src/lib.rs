@@ -7,6 +7,7 @@
 //! - [`block_file`]: the format that both kinds of files share.
 //! - [`snapshot_trailer`]: the checksums and parity with which a corrupt snapshot can be read.
 //! - [`fetch_objects`]: the items and changes that members fetch from each other's files.
+//! - [`recover`]: a backup from whatever is readable in the files of stopped nodes.
 //!
 //! [`StoreBackend`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
 //! jobs.
@@ -19,6 +20,7 @@ pub mod data;
 mod data_directory;
 pub mod fetch_objects;
 pub mod history;
+pub mod recover;
 pub mod snapshot_trailer;
 mod state_machine;
 mod verify;

@@ -13,7 +13,7 @@ use raft_node_machine::{
 };
 use raft_node_protocol::wire::Encoded;
 
-use crate::{
+use super::{
     BackupOutput, Directories, MergedLog, RecoverError, Replay, ReplayResult, Report, Unused,
     apply_entry,
 };

@@ -7,7 +7,7 @@
 use raft_core::LogId;
 use raft_log::Files;
 use raft_log::salvage::SnapshotCopy;
-use raft_node_recover::{Directories, MergedLog, Replay};
+use raft_node_disk::recover::{Directories, MergedLog, Replay};
 
 use super::item_finder::ItemFinder;
 use super::partial_state::{DataLoss, PartialState};

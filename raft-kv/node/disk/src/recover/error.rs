@@ -101,7 +101,7 @@ impl RecoverError {
 
     /// Returns the error message without the path of the directory, for a report that names the
     /// path itself.
-    pub(crate) fn message_without_path(&self) -> String {
+    pub(super) fn message_without_path(&self) -> String {
         match self {
             Self::UnknownCluster(_) => UNKNOWN_CLUSTER_MESSAGE.to_owned(),
             Self::NotFormed(_) => NOT_FORMED_MESSAGE.to_owned(),

@@ -4,16 +4,16 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use crate::data::DataConfig;
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
 use raft_kv_api::{Compact, Condition, Delete, Expire, Grant, Operation, Put, Revoke};
-use raft_kv_files::data::DataConfig;
 use raft_log::{Batch, Log, Record, peek_identity_with};
 use raft_log_sim::{SimDisk, records};
+use raft_node_disk::recover::{Directories, rebuild};
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::Encoded;
-use raft_node_recover::{Directories, rebuild};
 
 use super::super::{Obstacle, RecoverError};
 use super::model_cluster::{
@@ -528,7 +528,7 @@ fn uncommitted_log_branch_supplies_no_items_to_a_checkpoint() {
     let directories =
         Directories::lock_and_scan(&disk.fork(), &[0, 1, 2].map(node_dir), StateKind::Store)
             .unwrap();
-    let log = raft_node_recover::MergedLog::new(&directories).unwrap();
+    let log = raft_node_disk::recover::MergedLog::new(&directories).unwrap();
     assert_eq!(log.trusted_term_ends_after(fork), [dead.id]);
     let item_after = |entry| {
         cluster.states[&entry]

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::data::SalvagedFile;
+use crate::history::salvage_items;
 use raft_core::{ClusterId, Payload};
 use raft_kv_api::Revision;
-use raft_kv_files::data::SalvagedFile;
-use raft_kv_files::history::salvage_items;
 use raft_kv_state::{Item, ItemId, key_values_in_command};
 use raft_log::Files;
 use raft_log::salvage::FlippedBit;
-use raft_node_recover::{Directories, MergedLog};
+use raft_node_disk::recover::{Directories, MergedLog};
 
 /// Finds copies of items in the data files, history files and logs of all directories.
 pub(super) struct ItemFinder<'a, F: Files> {

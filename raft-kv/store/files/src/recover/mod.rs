@@ -1,12 +1,11 @@
 //! Creates a backup of the key-value store from the data directories of stopped nodes, however
 //! corrupt they are. The directories are not changed.
 //!
-//! This crate is internal, and has no stable API. Applications use `raft-kv`.
-//!
 //! The backup is the state after one log entry, without the keys that cannot be read. It never has
 //! a value that was deleted or overwritten by then.
 //!
-//! 1. `raft-node-recover` reads the directories, and decides which entries belong to the state.
+//! 1. [`raft_node_disk::recover`] reads the directories, and decides which entries belong to the
+//!    state.
 //! 2. `snapshot` loads a snapshot from all its copies. `item_finder` searches all directories for
 //!    the items that a checkpoint lists.
 //! 3. `rebuild` begins with the newest snapshot, fills its holes from older ones, and lets the
@@ -25,21 +24,18 @@ use std::path::{Path, PathBuf};
 
 use raft_kv_state::backup::{BackupState, Summary};
 use raft_log::{Files, OsFiles};
+use raft_node_disk::recover::{BackupOutput, Directories, MergedLog, ReplayResult};
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_protocol::StateKind;
-use raft_node_recover::{BackupOutput, Directories, MergedLog, ReplayResult};
 
 use item_finder::ItemFinder;
 use rebuild::StateBuilder;
 
-pub use raft_node_recover::{Obstacle, RecoverError, Report, Unapplied, Unused, UsedDirectory};
+pub use raft_node_disk::recover::{
+    Obstacle, RecoverError, Report, Unapplied, Unused, UsedDirectory,
+};
 pub use report::{OlderState, Recovered};
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
 
 /// Builds the backup `out` from the data directories `dirs`, for disaster recovery after quorum
 /// loss. The directories are locked during the recovery, and are not changed. With `force`, the

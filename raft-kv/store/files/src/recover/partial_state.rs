@@ -5,8 +5,8 @@ use bytes::Bytes;
 use raft_core::{LogId, Payload};
 use raft_kv_state::{Item, RecoveryLosses, Settings, Store, with_sessions};
 use raft_log::Files;
+use raft_node_disk::recover::{MergedLog, RecoverError, Replay, apply_entry};
 use raft_node_machine::Sessions;
-use raft_node_recover::{MergedLog, RecoverError, Replay, apply_entry};
 
 /// A store under recovery, with its position in the log and the record of its lost data.
 pub(super) struct PartialState {

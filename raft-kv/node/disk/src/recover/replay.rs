@@ -7,7 +7,7 @@ use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_replica::Fatal;
 
-use crate::{Directories, MergedLog, RecoverError, Report, Unused};
+use super::{Directories, MergedLog, RecoverError, Report, Unused};
 
 /// The progress of replaying the log on a recovered state.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Replay {
     /// lost, or nothing is applied.
     head: Option<SnapshotHead>,
     /// Whether the replay has stopped because the next entry depends on lost data.
-    pub(crate) is_blocked: bool,
+    pub(super) is_blocked: bool,
 }
 
 /// The result of a finished [`Replay`].

@@ -6,7 +6,7 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::backup_file::{BackupContent, BackupWriteError, BackupWriter, directory_of};
 use raft_node_machine::wire::SnapshotHead;
 
-use crate::RecoverError;
+use super::RecoverError;
 
 /// The backup file of a recovery, before its content is written. Create it first, so that a wrong
 /// path fails before the slow steps.

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use crate::data::DataConfig;
+use crate::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
+use crate::{HoldsStore, StoreBackend, StoreFiles, take_snapshot};
 use bytes::Bytes;
 use raft_core::{
     Entry, HardState, Incarnation, Index, LogId, MemberId, Membership, NodeId, Payload, Snapshot,
@@ -10,9 +13,6 @@ use raft_core::{
 };
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Operation};
-use raft_kv_files::data::DataConfig;
-use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
-use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, take_snapshot};
 use raft_kv_state::backup::Summary;
 use raft_kv_state::{self as store, Item, Settings, Store};
 use raft_log::{Batch, Options, Record};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use raft_core::LogId;
 use raft_kv_state::LostKeys;
 use raft_kv_state::backup::Summary;
-use raft_node_recover::Report;
+use raft_node_disk::recover::Report;
 
 /// The result of a recovery of the store.
 #[derive(Clone, Debug)]

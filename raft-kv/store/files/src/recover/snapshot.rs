@@ -3,14 +3,14 @@
 
 use std::io;
 
+use crate::snapshot_trailer::{Landmark, Payload};
 use raft_core::LogId;
-use raft_kv_files::snapshot_trailer::{Landmark, Payload};
 use raft_kv_state::{IntactKeyRun, Item, ItemId, ItemIds, Store, StoreSnapshotError};
 use raft_log::Files;
 use raft_log::salvage::CombinedSnapshot;
+use raft_node_disk::recover::Replay;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{Sessions, StateMachine};
-use raft_node_recover::Replay;
 
 use super::RecoverError;
 use super::item_finder::{FoundItems, ItemFinder};

@@ -1,8 +1,6 @@
 //! Creates a backup from the data directories of stopped nodes, even from corrupt directories. The
 //! directories are not changed.
 //!
-//! This crate is internal, and has no stable API. Applications use `raft-node`.
-//!
 //! 1. [`Directories`] scans the log and snapshots of each directory, and identifies the cluster.
 //! 2. [`MergedLog`] decides which entries are on the newest branch, and reads them from any copy.
 //! 3. A [`Replay`] applies these entries to a state that was loaded from a snapshot.
@@ -30,8 +28,3 @@ pub use merged_log::MergedLog;
 pub use replay::{Replay, ReplayResult, apply_entry};
 pub use report::{Obstacle, Report, Unapplied, Unused, UsedDirectory};
 pub use state_machine::{Recovered, rebuild, recover};
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use crate::{is_other_format_version, members_file, metadata_after_repair};
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::salvage::{FlippedBit, Remains, Salvage, SnapshotCopy};
 use raft_log::{Files, OpenError, RecordId, Recovery};
-use raft_node_disk::{is_other_format_version, members_file, metadata_after_repair};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
