@@ -9,9 +9,9 @@ use raft_kv::{NodeConfig, Server};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use xtask_fixtures::certificates::Authority;
-use xtask_fixtures::free_ports::port;
 use xtask_process::hermetic_command;
+use xtask_testing::certificates::Authority;
+use xtask_testing::free_ports::port;
 
 use crate::common::{
     CliOutput, SHORT_TIMEOUT, cli_command, quoted_binary_path, run_with_input, split_words,

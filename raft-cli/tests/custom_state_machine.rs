@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
-use xtask_fixtures::free_ports::addresses;
 use xtask_process::{Process, hermetic_command};
+use xtask_testing::free_ports::addresses;
 
 use crate::common::{CliOutput, assert_no_divergence, cli_command, run_with_input, wait_until};
 

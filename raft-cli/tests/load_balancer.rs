@@ -10,9 +10,9 @@ use tempfile::TempDir;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use xtask_fixtures::certificates::{Authority, replace};
-use xtask_fixtures::free_ports::addresses;
 use xtask_process::Process;
+use xtask_testing::certificates::{Authority, replace};
+use xtask_testing::free_ports::addresses;
 
 use crate::common::{
     CliOutput, WAIT_TIMEOUT, cli_command, run_with_input, split_words, wait_until,

@@ -10,8 +10,8 @@ use raft_node_machine::Sessions;
 use rustix::process::{Pid, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal, hermetic_command};
+use xtask_testing::free_ports::port;
 
 use crate::common::{
     SHORT_TIMEOUT, TestEnv, WAIT_TIMEOUT, cli_command, in_parallel, quoted_binary_path,

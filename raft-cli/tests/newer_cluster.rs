@@ -6,7 +6,7 @@ use raft_node::{
     ApplyError, Bytes, Encoded, LogId, NodeConfig, NodeHandle, Release, StateMachine, StateSnapshot,
 };
 use tokio::runtime::Runtime;
-use xtask_fixtures::free_ports::addresses;
+use xtask_testing::free_ports::addresses;
 
 use crate::common::{cli_command, run_with_input, wait_until};
 

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use raft_kv::{NodeConfig, Server};
 use raft_kv_state::backup::Backup;
-use xtask_fixtures::free_ports::port;
-use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::{Process, Signal, hermetic_command};
+use xtask_testing::free_ports::port;
+use xtask_testing::full_pipe::full_pipe;
 
 use crate::common::{TestEnv, WAIT_TIMEOUT, cli_command, run_with_input, wait_until};
 

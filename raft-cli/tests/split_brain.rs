@@ -12,8 +12,8 @@ use raft_sqlite::{Source, Sqlite};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use xtask_fixtures::directory_copy::DirectoryCopy;
-use xtask_fixtures::free_ports::addresses;
+use xtask_testing::directory_copy::DirectoryCopy;
+use xtask_testing::free_ports::addresses;
 
 use crate::common::{CliOutput, WAIT_TIMEOUT, run_without_cluster, split_words, wait_until};
 use crate::custom_state_machine::NumberCounts;

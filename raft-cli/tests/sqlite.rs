@@ -9,9 +9,9 @@ use raft_sqlite::Sqlite;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
-use xtask_fixtures::free_ports::addresses;
-use xtask_fixtures::socket_path::socket_path;
-use xtask_fixtures::timeouts::WAIT_TIMEOUT;
+use xtask_testing::free_ports::addresses;
+use xtask_testing::socket_path::socket_path;
+use xtask_testing::timeouts::WAIT_TIMEOUT;
 
 use crate::common::{assert_no_divergence, run_without_cluster};
 

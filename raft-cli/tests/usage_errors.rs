@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use xtask_fixtures::free_ports::addresses;
 use xtask_process::hermetic_command;
+use xtask_testing::free_ports::addresses;
 
 use crate::common::{
     SHORT_TIMEOUT, TestEnv, cli_command, in_parallel, run_with_input, run_without_cluster,

@@ -3,8 +3,8 @@
 
 use std::process::Stdio;
 
-use xtask_fixtures::timeouts::WAIT_TIMEOUT;
 use xtask_process::Process;
+use xtask_testing::timeouts::WAIT_TIMEOUT;
 
 use crate::common::{CliOutput, TestEnv, cli_command, run_with_input, split_words};
 

@@ -19,10 +19,10 @@ use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use xtask_fixtures::certificates::Authority;
-use xtask_fixtures::free_ports;
-use xtask_http::Http;
 use xtask_process::{Signal, hermetic_command};
+use xtask_testing::certificates::Authority;
+use xtask_testing::free_ports;
+use xtask_testing::http::Http;
 
 use crate::node_harness::{
     SHORT_TIMEOUT, WAIT_TIMEOUT, long_timeout_options, network_with_long_timeouts, wait_for_some,

@@ -8,8 +8,8 @@ use raft_kv::api::{KeyRange, Permissions};
 use raft_kv::client::{Client, raw};
 use raft_kv_api::Admin;
 use serde_json::Value;
-use xtask_fixtures::certificates::Authority;
-use xtask_fixtures::free_ports::port;
+use xtask_testing::certificates::Authority;
+use xtask_testing::free_ports::port;
 
 use crate::access_control::{change_access, user_with_grants};
 use crate::binary_harness::{Node, WAIT_TIMEOUT, assert_fails_with, single_node_arguments};

@@ -19,9 +19,9 @@ use raft_net_tcp::{Dial, Local, ProcessIdentity, Role, Versions};
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
-use xtask_fixtures::free_ports;
-use xtask_fixtures::socket_path::socket_path;
 use xtask_process::hermetic_command;
+use xtask_testing::free_ports;
+use xtask_testing::socket_path::socket_path;
 
 use crate::binary_harness;
 use crate::node_harness::{

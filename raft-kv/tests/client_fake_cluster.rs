@@ -17,7 +17,7 @@ use raft_node_machine::Sessions;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
-use xtask_fixtures::clock::pause_clock_during_stalls;
+use xtask_testing::clock::pause_clock_during_stalls;
 
 use crate::node_harness::{WAIT_TIMEOUT, long_timeout_options, with_timeout};
 

@@ -7,7 +7,7 @@ use raft_kv_state::backup::Backup;
 use raft_node::recovery::recover;
 use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
-use xtask_fixtures::free_ports::port;
+use xtask_testing::free_ports::port;
 
 use crate::node_harness::{WAIT_TIMEOUT, configs, restore_node, stop_node, with_timeout};
 

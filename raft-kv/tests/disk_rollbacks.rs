@@ -1,7 +1,7 @@
 //! Real processes whose data directories are rolled back. See `docs/rollbacks.md`.
 
 use tokio::task::block_in_place;
-use xtask_fixtures::directory_copy::DirectoryCopy;
+use xtask_testing::directory_copy::DirectoryCopy;
 
 use crate::binary_harness::{self, WAIT_TIMEOUT};
 use crate::node_harness::{Nodes, client_of, restore_node, wait_until};

@@ -572,7 +572,7 @@ async fn a_running_node_replaces_files_that_were_deleted() {
 async fn the_json_status_names_a_lost_key_only_while_authentication_is_disabled() {
     let (mut nodes, _) = cluster_with_evicted_values(1).await;
     nodes.stop_all().await;
-    let ca = xtask_fixtures::certificates::Authority::new(&nodes.home.path().join("certs"));
+    let ca = xtask_testing::certificates::Authority::new(&nodes.home.path().join("certs"));
     let mut config = with_value_memory(nodes.config(1));
     config.node.tls_dir = Some(ca.node(1));
     corrupt_value(&config.node.data_dir, 0);

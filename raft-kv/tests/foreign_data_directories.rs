@@ -8,7 +8,7 @@ use raft_core::{Incarnation, NodeId};
 use raft_log::{Log, Options};
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{DirectoryIdentity, encode_identity};
-use xtask_fixtures::free_ports::port;
+use xtask_testing::free_ports::port;
 
 use crate::binary_harness::{assert_fails, assert_fails_with, run, single_node_arguments};
 use crate::node_embedded::{self, Counter};

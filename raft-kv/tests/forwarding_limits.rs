@@ -7,8 +7,8 @@ use bytes::Bytes;
 use raft_kv_api::wire;
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
 use raft_node_protocol::forwarding::{ForwardRequest, decode_confirmation};
-use xtask_fixtures::free_ports;
 use xtask_process::hermetic_command;
+use xtask_testing::free_ports;
 
 use crate::binary_harness::{Node, command};
 use crate::node_harness::{network_with_long_timeouts, wait_until, with_timeout};

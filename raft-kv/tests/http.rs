@@ -10,7 +10,7 @@ use raft_kv::client::{Client, raw};
 use raft_node_client::member_row;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
-use xtask_http::Http;
+use xtask_testing::http::Http;
 
 use crate::binary_harness::WAIT_TIMEOUT;
 use crate::node_harness::{Nodes, wait_for_some};

@@ -13,7 +13,7 @@ use std::io::{Read, Write};
 
 use peak_alloc::PeakAlloc;
 use raft_kv::{Server, ServerConfig};
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

@@ -13,8 +13,8 @@ use crate::node_harness::{client_of, configs, stop_node};
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
-use xtask_fixtures::free_ports::port;
 use xtask_process::Signal;
+use xtask_testing::free_ports::port;
 
 /// A value in the log, which must never be shown.
 const SECRET: &str = "the-secret-value";

@@ -15,9 +15,9 @@ use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
-pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
+pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
 
 /// The timeout of a request that must fail. After a stall of two seconds, the client still has time
 /// to learn the reason.

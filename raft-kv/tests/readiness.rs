@@ -6,9 +6,9 @@ use raft_kv::api::NodeRole;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place};
-use xtask_fixtures::certificates::Authority;
-use xtask_fixtures::free_ports;
-use xtask_http::Http;
+use xtask_testing::certificates::Authority;
+use xtask_testing::free_ports;
+use xtask_testing::http::Http;
 
 use crate::binary_harness;
 use crate::node_harness::{wait_until, with_timeout};

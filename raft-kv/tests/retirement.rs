@@ -9,7 +9,7 @@ use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Local, ProcessIdentity, Role};
 use raft_node_protocol::wire::PROTOCOL_VERSIONS;
 use tempfile::TempDir;
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
 use crate::node_harness::{network_with_long_timeouts, stop, wait_until, with_timeout};
 use crate::tls::{Nodes, with_short_election_timeout, with_tls_migration, without_tls};

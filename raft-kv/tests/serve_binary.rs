@@ -10,9 +10,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use xtask_fixtures::free_ports::port;
-use xtask_fixtures::socket_path::socket_path;
 use xtask_process::{Process, Signal, hermetic_command};
+use xtask_testing::free_ports::port;
+use xtask_testing::socket_path::socket_path;
 
 use crate::binary_harness::{
     Node, WAIT_TIMEOUT, assert_fails, assert_fails_with, command, error_of, finish, run,

@@ -13,7 +13,7 @@ use raft_node_protocol::release::Release;
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
 use raft_node_replica::wire::{NodeInfo, encode_node_info};
-use xtask_fixtures::free_ports::{addresses, port};
+use xtask_testing::free_ports::{addresses, port};
 
 use crate::node_harness::{
     Nodes, SHORT_TIMEOUT, admin_rejection, client_of, is_healthy, long_timeout_options,

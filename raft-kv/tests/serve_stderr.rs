@@ -4,9 +4,9 @@
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::net::{TcpListener, TcpStream};
 
-use xtask_fixtures::free_ports::port;
-use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::Signal;
+use xtask_testing::free_ports::port;
+use xtask_testing::full_pipe::full_pipe;
 
 use crate::binary_harness::{Node, command, single_node_arguments};
 use crate::node_harness::client_of;

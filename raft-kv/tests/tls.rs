@@ -17,10 +17,10 @@ use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Rol
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
-use xtask_fixtures::certificates::{Authority, replace};
-use xtask_fixtures::free_ports;
-use xtask_http::Http;
 use xtask_process::{Process, Signal, hermetic_command, usage};
+use xtask_testing::certificates::{Authority, replace};
+use xtask_testing::free_ports;
+use xtask_testing::http::Http;
 
 use crate::binary_harness;
 use crate::node_harness::{

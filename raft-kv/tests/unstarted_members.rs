@@ -13,7 +13,7 @@ use raft_net_tcp::Role;
 use raft_node_machine::wire::cluster_id;
 use raft_node_replica::bootstrap::{Bootstrap, Formed, Verdict};
 use tokio::net::TcpStream;
-use xtask_fixtures::free_ports::port;
+use xtask_testing::free_ports::port;
 
 use crate::node_harness::{Nodes, client_of, stop, wait_for_some, wait_until, with_timeout};
 use crate::serve_cluster::fake_new_node_2;

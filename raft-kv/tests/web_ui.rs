@@ -343,7 +343,7 @@ pub(crate) mod permissions {
     use base64::prelude::{BASE64_STANDARD, Engine};
     use raft_kv_api::access::Token;
     use raft_kv_api::{Permissions, Role};
-    use xtask_http::Http;
+    use xtask_testing::http::Http;
 
     use super::*;
     use crate::access_control::{change_access, stored_token, user_with_grants};

@@ -14,7 +14,7 @@ use raft_net_tcp::{
     Role, Secured, Security, SendError, Socket, Transport,
 };
 use tokio::sync::Notify;
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
 fn spawn_peer_for_node(address: impl ToString, node: u64) -> Peer {
     spawn_peer(address, dial_node(Role::Peer, node))

@@ -12,7 +12,7 @@ use raft_net_tcp::{AdmitAll, Role};
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
 use tracing_subscriber::fmt::MakeWriter;
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
 /// Collects the log output.
 #[derive(Clone, Default)]

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use xtask_fixtures::certificates::{Authority, replace};
+use xtask_testing::certificates::{Authority, replace};
 
 const HTTP: &[&str] = &["http/1.1"];
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_node::NodeConfig;
 use serde_json::Value;
 use tempfile::TempDir;
-use xtask_fixtures::free_ports::addresses;
+use xtask_testing::free_ports::addresses;
 
 use crate::common::wait_until;
 

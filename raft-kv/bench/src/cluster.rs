@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_cluster::cargo::Binaries;
 use xtask_cluster::local::{Echo, LocalCluster, Settings};
-use xtask_http::Http;
+use xtask_testing::http::Http;
 use xtask_process::{free_ports, usage};
 
 use crate::backend::{Backend, Etcd};

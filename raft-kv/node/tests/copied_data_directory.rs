@@ -2,8 +2,8 @@
 
 use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind};
-use xtask_fixtures::directory_copy::DirectoryCopy;
-use xtask_fixtures::free_ports::port;
+use xtask_testing::directory_copy::DirectoryCopy;
+use xtask_testing::free_ports::port;
 
 use crate::helpers::{CounterNode, full_divergence_check, use_ports, wait_for_some};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_node::testing::Cluster;
 use raft_node::{DivergenceReport, NodeControl, NodeId, Replicated, State};
 use tokio::time::{sleep, timeout};
-use xtask_fixtures::free_ports;
+use xtask_testing::free_ports;
 
 /// The timeout for events that must happen. Only a hanging test reaches it, even on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

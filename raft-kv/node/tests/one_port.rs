@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
-use xtask_fixtures::free_ports::addresses;
+use xtask_testing::free_ports::addresses;
 
 use crate::helpers::{Counter, WAIT_TIMEOUT, wait_for_some, with_timeout};
 

@@ -15,8 +15,8 @@ use raft_node_protocol::Opaque;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use xtask_cluster::local::Forwarder;
-use xtask_fixtures::free_ports::{addresses, port};
 use xtask_process::hermetic_command;
+use xtask_testing::free_ports::{addresses, port};
 
 use crate::helpers::{
     SHORT_TIMEOUT, WAIT_TIMEOUT, node_by_id, use_ports, wait_for_some, with_timeout,

@@ -8,7 +8,7 @@ use raft_kv::api::{KeyRange, Rejection, SortBy};
 use raft_kv::client::{Client, Listed, ReadError, WriteError, WriteRejection};
 use raft_kv::fake::FakeCluster;
 use tokio::time::sleep;
-use xtask_fixtures::clock::pause_clock_during_stalls;
+use xtask_testing::clock::pause_clock_during_stalls;
 
 use super::BRIEF_TIMEOUT;
 

@@ -8,8 +8,8 @@ use raft_kv::api::{KeyRange, KeyValue};
 use raft_kv::client::{Client, raw};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
-use xtask_fixtures::free_ports;
 use xtask_process::hermetic_command;
+use xtask_testing::free_ports;
 
 use super::compatibility_edge_cases::single_node;
 use super::json_client::{Etcd, b64, number};

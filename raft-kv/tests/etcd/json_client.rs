@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use xtask_http::Http;
+use xtask_testing::http::Http;
 
 use crate::binary_harness::WAIT_TIMEOUT;
 

@@ -9,8 +9,8 @@ use raft_net_tcp::{
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
-pub(crate) use xtask_fixtures::clock::pause_clock_during_stalls;
-pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
+pub(crate) use xtask_testing::clock::pause_clock_during_stalls;
+pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
 
 pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     timeout(WAIT_TIMEOUT, future)

@@ -68,17 +68,15 @@ const LAYERS: &[(&str, &[&str])] = &[
             "raft-node-database",
         ],
     ),
-    ("xtask-testing", &[]),
     (
-        "xtask-fixtures",
+        "xtask-testing",
         &["raft-core", "raft-node-protocol", "xtask-process"],
     ),
     ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
     ("xtask-soak-app", &["raft-sqlite"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
-    ("xtask-http", &[]),
-    ("xtask", &["xtask-cluster", "xtask-http"]),
+    ("xtask", &["xtask-cluster", "xtask-testing"]),
     ("xtask-start", &[]),
 ];
 
@@ -122,8 +120,7 @@ fn below(name: &str) -> BTreeSet<&'static str> {
 /// Whether the tests of a package may use a package that is not below it.
 fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
-        "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-http" | "xtask-process"
-        | "xtask-testing" => true,
+        "raft-log-sim" | "xtask-cluster" | "xtask-process" | "xtask-testing" => true,
         // Clients need a server, and the binaries are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-state" | "raft-node-machine" => name == "raft-kv-client",

@@ -73,11 +73,7 @@ const LIBRARIES: [&str; 7] = [
 ];
 
 /// The folders of the code that starts processes for the tests of other crates.
-const TEST_SUPPORT: [&str; 3] = [
-    "xtask/cluster/src/local/",
-    "xtask/fixtures/",
-    "xtask/testing/",
-];
+const TEST_SUPPORT: [&str; 2] = ["xtask/cluster/src/local/", "xtask/testing/"];
 
 pub(super) fn check() -> Result<()> {
     let root = cargo::workspace_root();

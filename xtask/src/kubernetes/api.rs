@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask_http::{Http, Response};
+use xtask_testing::http::{Http, Response};
 
 use super::object::{Kind, Object, Objects, content, fields, first, text};
 use crate::abort;

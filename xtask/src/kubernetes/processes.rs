@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use xtask_http::Http;
 use xtask_process::hermetic_command;
+use xtask_testing::http::Http;
 
 use super::api::Api;
 use super::object::{LEASE, NODE, POD};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use xtask_http::Http;
+use xtask_testing::http::Http;
 
 /// The alarms that no event of a run justifies.
 const NEVER_EXPECTED_ALARMS: [&str; 3] = [

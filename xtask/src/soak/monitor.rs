@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use xtask_http::{Http, Response};
+use xtask_testing::http::{Http, Response};
 
 use super::alarms::{InjectedCorruption, Metrics, Releases};
 use super::coverage::Cases;

@@ -3,7 +3,7 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use xtask_fixtures::socket_path::socket_path;
+use xtask_testing::socket_path::socket_path;
 
 use crate::harness::{
     ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, prepared_with, started, started_with,

@@ -6,8 +6,8 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use xtask::local::wait_for;
-use xtask_http::Http;
 use xtask_process::{Process, free_port, hermetic_command};
+use xtask_testing::http::Http;
 
 use crate::harness::WAIT_TIMEOUT;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use xtask::local::{Client, Echo, Journal, Node, free_port};
 use xtask::writers::Writers;
-use xtask_fixtures::directory_copy::DirectoryCopy;
+use xtask_testing::directory_copy::DirectoryCopy;
 
 use crate::harness::{
     ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started,

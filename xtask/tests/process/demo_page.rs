@@ -7,8 +7,8 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use xtask::cargo::workspace_root;
 use xtask::local::Client;
-use xtask_http::Http;
 use xtask_process::hermetic_command;
+use xtask_testing::http::Http;
 
 use crate::browser::Browser;
 use crate::cluster_command::{ClusterCommand, base_port};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use xtask_http::Http;
 use xtask_process::{Process, hermetic_command};
+use xtask_testing::http::Http;
 
 use crate::harness::{
     ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, started, started_with,

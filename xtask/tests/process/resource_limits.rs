@@ -3,8 +3,8 @@
 
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
-use xtask_http::Http;
 use xtask_process::{hermetic_command, toolchain_command};
+use xtask_testing::http::Http;
 
 use crate::cluster_inspection::{LargeValue, put};
 use crate::harness::{

@@ -140,7 +140,7 @@ impl Cluster {
     #[cfg(feature = "http")]
     pub(super) async fn http_get(&self, node: usize, path: &str) -> (u16, String) {
         let address = self.node(node).control().local_addr();
-        let http = xtask_http::Http::plain(&address.to_string());
+        let http = xtask_testing::http::Http::plain(&address.to_string());
         let path = path.to_owned();
 
         let response = tokio::task::spawn_blocking(move || http.get(&path))

@@ -255,7 +255,7 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper::service::service_fn;
     use tokio::net::UnixListener;
-    use xtask_fixtures::socket_path::socket_path;
+    use xtask_testing::socket_path::socket_path;
 
     use super::*;
 

@@ -22,7 +22,7 @@ use raft_core::{Index, LogId};
 use raft_kv_api::*;
 use raft_kv_state::{self as store, Settings, Store};
 use raft_node_machine::StateMachine;
-use xtask_fixtures::wire::corruption::{apply, corruption};
+use xtask_testing::wire::corruption::{apply, corruption};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

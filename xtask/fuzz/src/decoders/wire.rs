@@ -20,7 +20,7 @@ use raft_node_protocol::release::Release;
 use raft_node_replica::wire::{
     self, FallbackMetadata, Inventory, MemberContext, ReplacementCountdown,
 };
-use xtask_fixtures::wire::{Encoding, Sample, join};
+use xtask_testing::wire::{Encoding, Sample, join};
 
 use super::{FIXED_BYTES, round_trip};
 use crate::input::{numbered, split_number};

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use tokio_rustls::{TlsConnector, TlsStream};
-use xtask_fixtures::certificates::Authority;
+use xtask_testing::certificates::Authority;
 
 use crate::input::split_once;
 use crate::running_node::{self, HANG_TIMEOUT, Node, RunningNode};

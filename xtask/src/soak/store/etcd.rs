@@ -8,8 +8,8 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use xtask_http::{Http, Lines, Response};
 use xtask_process::hermetic_command;
+use xtask_testing::http::{Http, Lines, Response};
 
 use super::protocol::{Condition, Item, NoReply, Protocol, list, text};
 use crate::soak::cluster::Cluster;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use xtask_http::Lines;
+use xtask_testing::http::Lines;
 
 use super::client_process::ClientProcess;
 use super::clients::{Clients, Workload};

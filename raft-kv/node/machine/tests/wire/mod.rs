@@ -3,4 +3,4 @@
 mod roundtrip;
 mod samples;
 
-xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());
+xtask_testing::encoding_tests!(samples::samples(), samples::crafted());

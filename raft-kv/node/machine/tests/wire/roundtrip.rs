@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Incarnation, Member, MemberId, Membership, MembershipParts, NodeId, Payload};
 use raft_node_machine::wire;
-use xtask_fixtures::wire::strategies::payload;
+use xtask_testing::wire::strategies::payload;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]

@@ -7,10 +7,10 @@ use raft_core::{
 };
 use raft_node_machine::wire::{self, RestoredStateHead, SnapshotFile, SnapshotHead};
 use raft_node_protocol::wire::DecodeError;
-use xtask_fixtures::wire::Encoding;
+use xtask_testing::wire::Encoding;
 
-type Sample = xtask_fixtures::wire::Sample<Value>;
-type Crafted = xtask_fixtures::wire::Crafted<Value>;
+type Sample = xtask_testing::wire::Sample<Value>;
+type Crafted = xtask_testing::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]

@@ -4,4 +4,4 @@ mod roundtrip;
 mod samples;
 mod status_compatibility;
 
-xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());
+xtask_testing::encoding_tests!(samples::samples(), samples::crafted());

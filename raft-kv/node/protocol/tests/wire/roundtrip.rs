@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_node_protocol::*;
-use xtask_fixtures::wire::join;
+use xtask_testing::wire::join;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]

@@ -4,4 +4,4 @@ mod roundtrip;
 mod samples;
 mod transfer_roundtrip;
 
-xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());
+xtask_testing::encoding_tests!(samples::samples(), samples::crafted());

@@ -4,4 +4,4 @@ mod protocol_mismatch;
 mod roundtrip;
 mod samples;
 
-xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());
+xtask_testing::encoding_tests!(samples::samples(), samples::crafted());

@@ -5,7 +5,7 @@ use raft_kv_api::{Admin, Kv, KvError, KvRequest, Operation, Protocol, Put};
 use raft_node_protocol::{
     Command, Opaque, OpaqueCommand, Request, undecodable_request_error, wire,
 };
-use xtask_fixtures::wire::join;
+use xtask_testing::wire::join;
 
 fn decode_as_protocol<From: Protocol, To: Protocol>(
     request: &Request<From>,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use raft_kv_api::*;
-use xtask_fixtures::wire::join;
+use xtask_testing::wire::join;
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     prop_oneof![4 => vec(any::<u8>(), 0..40), 1 => vec(any::<u8>(), 1000..1100)]

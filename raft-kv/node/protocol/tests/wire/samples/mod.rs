@@ -5,10 +5,10 @@ mod client_messages;
 use bytes::Bytes;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_protocol::*;
-use xtask_fixtures::wire::{Encoding, join};
+use xtask_testing::wire::{Encoding, join};
 
-type Sample = xtask_fixtures::wire::Sample<Value>;
-type Crafted = xtask_fixtures::wire::Crafted<Value>;
+type Sample = xtask_testing::wire::Sample<Value>;
+type Crafted = xtask_testing::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]

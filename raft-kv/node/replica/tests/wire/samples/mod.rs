@@ -15,10 +15,10 @@ use raft_node_replica::wire::{
     self, BlockId, BootstrapMessage, DirectoryIdentity, FetchMessage, FetchRequest, FetchRequestId,
     FetchResponse, Formed, Hello, Metadata, SnapshotMessage, SnapshotProgress,
 };
-use xtask_fixtures::wire::{Encoding, join};
+use xtask_testing::wire::{Encoding, join};
 
-type Sample = xtask_fixtures::wire::Sample<Value>;
-type Crafted = xtask_fixtures::wire::Crafted<Value>;
+type Sample = xtask_testing::wire::Sample<Value>;
+type Crafted = xtask_testing::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]

@@ -7,10 +7,10 @@ mod transactions_leases_watches;
 use bytes::Bytes;
 use raft_kv_api::wire::{DecodeError, KEY_VALUES_MAX};
 use raft_kv_api::*;
-use xtask_fixtures::wire::{Encoding, join};
+use xtask_testing::wire::{Encoding, join};
 
-type Sample = xtask_fixtures::wire::Sample<Value>;
-type Crafted = xtask_fixtures::wire::Crafted<Value>;
+type Sample = xtask_testing::wire::Sample<Value>;
+type Crafted = xtask_testing::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]

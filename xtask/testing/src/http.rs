@@ -2,8 +2,6 @@
 //!
 //! It ignores the proxy variables of the environment. A response with an error status is a
 //! [`Response`] like any other.
-//!
-//! This is a separate crate, so that `cargo xtask cluster` compiles neither ureq nor rustls.
 
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
