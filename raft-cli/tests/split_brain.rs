@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use raft_kv::Server;
 use raft_kv::backup::{RestoreOptions, recover, restore};
+use raft_node::database::{DATABASE_DIR, Database, DatabaseHandle, last_applied};
 use raft_node::{DirectoryError, Exit, Fatal, NodeConfig, NodeControl, Replicated, StartError};
-use raft_sqlite::{Source, Sqlite};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -17,6 +17,7 @@ use xtask_testing::free_ports::addresses;
 
 use crate::common::{CliOutput, WAIT_TIMEOUT, run_without_cluster, split_words, wait_until};
 use crate::custom_state_machine::NumberCounts;
+use crate::database::example;
 
 /// The data directories and addresses of up to four nodes.
 struct NodeLayout {
@@ -214,10 +215,11 @@ async fn a_node_with_a_custom_state_halts_after_a_fork() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn sqlite_halts_after_a_fork_and_can_be_exported() {
+async fn a_node_with_a_database_halts_after_a_fork_and_its_files_stay_readable() {
     let site = NodeLayout::new();
-    assert_halts_after_rollback(&site, Sqlite::start_without_waiting).await;
+    let start = async |config| DatabaseHandle::start_without_waiting(config, example::open).await;
+    assert_halts_after_rollback(&site, start).await;
 
-    let file = site.home.path().join("halted.db");
-    Source::new(site.dir(1)).export(file).unwrap();
+    let mut database = example::open(&site.dir(1).join(DATABASE_DIR)).unwrap();
+    assert!(last_applied(database.records().unwrap()).unwrap().is_some());
 }

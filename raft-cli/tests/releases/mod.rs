@@ -5,8 +5,8 @@
 //! of their content. This commit must give the same replies. If it does not, change the code, and
 //! never the fixture. `docs/compatibility.md` says how to add the fixtures of a new release.
 
+mod database;
 mod fixture;
-mod sqlite;
 mod state;
 mod store;
 
@@ -58,9 +58,9 @@ async fn a_custom_state_of_each_release_stays_readable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_sqlite_database_of_each_release_stays_readable() {
-    for fixture in released_fixtures("sqlite") {
-        sqlite::check_fixture(&fixture).await;
+async fn a_database_of_each_release_stays_readable() {
+    for fixture in released_fixtures("database") {
+        database::check_fixture(&fixture).await;
     }
 }
 
@@ -85,12 +85,12 @@ async fn this_version_writes_fixtures() {
         .await
         .save(&new("store-files"));
     state::write_fixture().await.save(&new("state"));
-    sqlite::write_fixture().await.save(&new("sqlite"));
+    database::write_fixture().await.save(&new("database"));
 
     store::check_fixture(&Fixture::copy_of(&new("store"))).await;
     store::check_fixture(&Fixture::copy_of(&new("store-files"))).await;
     state::check_fixture(&Fixture::copy_of(&new("state"))).await;
-    sqlite::check_fixture(&Fixture::copy_of(&new("sqlite"))).await;
+    database::check_fixture(&Fixture::copy_of(&new("database"))).await;
 
     if should_keep {
         copy_tree(home.path(), &release_folder);

@@ -24,19 +24,25 @@ async fn wait_for_toolkit_version(node: &impl AsRef<NodeControl>, version: u8) {
     .await;
 }
 
-/// Upgrades two nodes, one at a time. `start` starts a node of a release without waiting.
-pub(crate) async fn check_upgrade<H, F>(
-    start: impl Fn(NodeConfig, Release) -> F,
-    backup: impl AsyncFn(&H, PathBuf) -> Result<Summary, NodeError>,
-) where
-    H: AsRef<NodeControl>,
-    F: Future<Output = Result<H, StartError>>,
-{
-    let mut successor = Release::new("next", 1);
-    successor.toolkit_version_max = NEXT_TOOLKIT_VERSION;
-    let old = |config| start(config, Release::default());
-    let new = |config| start(config, successor.clone());
+/// A release that supports the next toolkit version.
+pub(crate) fn release_with_next_toolkit() -> Release {
+    let mut release = Release::new("next", 1);
+    release.toolkit_version_max = NEXT_TOOLKIT_VERSION;
+    release
+}
 
+/// Upgrades two nodes, one at a time. `old` and `new` start a node without waiting, and `new` has
+/// the [next toolkit version](release_with_next_toolkit).
+pub(crate) async fn check_upgrade<Old, New, StartOld, StartNew>(
+    old: impl Fn(NodeConfig) -> StartOld + Copy,
+    new: impl Fn(NodeConfig) -> StartNew + Copy,
+    backup: impl AsyncFn(&New, PathBuf) -> Result<Summary, NodeError>,
+) where
+    Old: AsRef<NodeControl>,
+    New: AsRef<NodeControl>,
+    StartOld: Future<Output = Result<Old, StartError>>,
+    StartNew: Future<Output = Result<New, StartError>>,
+{
     // Until the last node is upgraded, a node can return to the old release.
     let mut cluster = Cluster::new(2);
     cluster.start(1, new).await.unwrap();
@@ -103,13 +109,12 @@ impl StateMachine for CounterWithRelease {
 
 #[tokio::test]
 async fn in_memory_nodes_upgrade_the_toolkit_version_after_the_last_node() {
+    let start = |config, release| {
+        NodeHandle::start_without_waiting(config, CounterWithRelease(Machine::default(), release))
+    };
     check_upgrade(
-        |config, release| {
-            NodeHandle::start_without_waiting(
-                config,
-                CounterWithRelease(Machine::default(), release),
-            )
-        },
+        |config| start(config, Release::default()),
+        |config| start(config, release_with_next_toolkit()),
         async |node, file| node.backup(file).await,
     )
     .await;

@@ -1,11 +1,12 @@
 //! The application that `cargo xtask soak-app` tests, written as a user would write it. It numbers
-//! the notes of each writer, and keeps the newest ones in a `State` or in SQLite.
+//! the notes of each writer, and keeps the newest ones in a `State`. The long check `upgrade` also
+//! runs it with a `Database`.
 //!
 //! It contains four releases, so that an upgrade needs no build. Its flags have the same names as
 //! the flags of `raft-kv`, so that the same code can run clusters of both.
 
+mod database;
 mod service;
-mod sqlite;
 mod state;
 
 use std::io;
@@ -16,8 +17,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use peak_alloc::PeakAlloc;
+use raft_node::database::DatabaseHandle;
 use raft_node::{NodeConfig, Replicated};
-use raft_sqlite::Sqlite;
 
 use crate::service::Notes;
 use crate::state::{v1, v2, v3, v4};
@@ -25,7 +26,7 @@ use crate::state::{v1, v2, v3, v4};
 /// How many notes of each writer are kept.
 const NOTES_KEPT: u32 = 64;
 
-/// Counts the allocations of Rust code. Those of SQLite bypass it.
+/// Counts the allocations.
 #[global_allocator]
 static HEAP: PeakAlloc = PeakAlloc;
 
@@ -34,9 +35,9 @@ struct Arguments {
     verb: Verb,
     /// The file to restore
     backup: Option<PathBuf>,
-    /// Keep the notes in SQLite instead of a `State`
+    /// Keep the notes in a `Database` instead of a `State`
     #[arg(long)]
-    sqlite: bool,
+    database: bool,
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=4))]
     release: u8,
     #[arg(long)]
@@ -96,7 +97,7 @@ async fn main() -> Result<()> {
     log.with_writer(io::stderr).with_target(false).init();
 
     match arguments.release {
-        _ if arguments.sqlite => run::<Sqlite>(&arguments).await,
+        _ if arguments.database => run::<DatabaseHandle<database::Books>>(&arguments).await,
         1 => run::<Replicated<v1::Books>>(&arguments).await,
         2 => run::<Replicated<v2::Books>>(&arguments).await,
         3 => run::<Replicated<v3::Books>>(&arguments).await,
@@ -109,7 +110,7 @@ async fn run<N: Notes>(arguments: &Arguments) -> Result<()> {
         Verb::Serve => service::run::<N>(arguments).await,
         Verb::Restore => {
             let backup = arguments.backup.as_ref().context("name a backup")?;
-            N::restore(&arguments.config(), arguments.release, backup)
+            N::restore(&arguments.config(), backup)
         }
     }
 }

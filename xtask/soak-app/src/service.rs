@@ -29,10 +29,10 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The replicated notes, on one node.
 pub(crate) trait Notes: AsRef<NodeControl> + Clone + Send + Sync + 'static {
-    fn restore(config: &NodeConfig, release: u8, backup: &Path) -> Result<()>;
+    fn restore(config: &NodeConfig, backup: &Path) -> Result<()>;
 
     /// Starts the node, and waits until it can serve.
-    async fn open(config: NodeConfig, release: u8) -> Result<Self>;
+    async fn open(config: NodeConfig) -> Result<Self>;
 
     /// Adds a note, and returns its position.
     fn add(&self, writer: u32, note: String) -> impl Future<Output = Result<u32>> + Send;
@@ -58,7 +58,7 @@ pub(crate) async fn run<N: Notes>(arguments: &Arguments) -> Result<()> {
         });
     }
 
-    let notes = N::open(arguments.config(), arguments.release).await?;
+    let notes = N::open(arguments.config()).await?;
     stop_on_sigterm(notes.clone())?;
     let listener = TcpListener::bind((HOST, arguments.listen.port())).await?;
 
@@ -120,13 +120,7 @@ async fn execute(notes: &impl Notes, request: &str) -> Result<String> {
 }
 
 fn outcome(error: &anyhow::Error) -> &'static str {
-    let of_node = match error.downcast_ref() {
-        Some(raft_sqlite::Error::Storage(_)) => return "refused",
-        Some(raft_sqlite::Error::Node(error)) => Some(error),
-        _ => error.downcast_ref::<NodeError>(),
-    };
-
-    match of_node {
+    match error.downcast_ref::<NodeError>() {
         Some(NodeError::Unknown(_)) => "unknown",
         Some(NodeError::NotApplied(_) | NodeError::Stopped(_)) => "refused",
         _ => "failed",

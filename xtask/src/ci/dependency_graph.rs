@@ -73,7 +73,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["raft-core", "raft-node-protocol", "xtask-process"],
     ),
     ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
-    ("xtask-soak-app", &["raft-sqlite"]),
+    ("xtask-soak-app", &["raft-node"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster", "xtask-testing"]),
@@ -122,7 +122,7 @@ fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
         "raft-log-sim" | "xtask-cluster" | "xtask-process" | "xtask-testing" => true,
         // Clients need a server, and the binaries are tried with other state machines too.
-        "raft-kv" | "raft-sqlite" => name == "raft-cli",
+        "raft-kv" => name == "raft-cli",
         "raft-core" | "raft-kv-state" | "raft-node-machine" => name == "raft-kv-client",
         "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
         _ => false,

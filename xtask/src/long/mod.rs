@@ -18,7 +18,6 @@ use clap::Args;
 use self::saved_results::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::soak::app::Kind;
 use crate::{
     bench, cargo, ci, fuzz, git, kubernetes, mutants, pods, portability, robustness, soak,
 };
@@ -63,7 +62,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 28] = [
+const PARTS: [LongPart; 27] = [
     Part {
         name: ADVISORIES,
         description: "no dependency has a security advisory, or was yanked",
@@ -199,12 +198,7 @@ const PARTS: [LongPart; 28] = [
     Part {
         name: "soak-state",
         description: "soak test of an application with a `State` whose types change",
-        run: |seeds| soak::app::long(Kind::State, seeds.first),
-    },
-    Part {
-        name: "soak-sqlite",
-        description: "soak test of an application with SQLite whose schema changes",
-        run: |seeds| soak::app::long(Kind::Sqlite, seeds.first),
+        run: |seeds| soak::app::long(seeds.first),
     },
     Part {
         name: "portability",

@@ -5,7 +5,7 @@
 //! keys: `cluster` runs the nodes; `faults`, `corruption` and `member_replacement` inject the
 //! incidents; and `monitor` watches the `alarms` and the `resource_growth` of the nodes.
 //!
-//! `app` has the shorter soak tests of an application with a `State` or with SQLite.
+//! `app` has the shorter soak test of an application with a `State`.
 //!
 //! The first failure of any thread ends the run, and its files are kept.
 

@@ -32,11 +32,6 @@ const STORE_HEAP_TOLERANCE_KIB: f64 = 1024.0;
 /// growing block shows only in resident memory, while a growing number of blocks still counts.
 const BLOCK_BYTES_JUDGED_MAX: u64 = 256 << 10;
 
-/// SQLite's write-ahead log fills again after each start, and would hide the growth of all other
-/// files. So only what exceeds its usual size counts.
-const WAL: &str = "data.sqlite-wal";
-const WAL_BYTES_USUAL: u64 = 10 << 20;
-
 /// A repair may copy the whole store into one data file, which the keys that never change then keep
 /// in use: the store tolerates that much garbage. So the disk usage alternates between two levels,
 /// for many minutes each. Of the largest data file, only what exceeds this size is judged.
@@ -149,7 +144,6 @@ fn bytes_in(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
-        Ok(metadata) if entry.file_name() == WAL => metadata.len().saturating_sub(WAL_BYTES_USUAL),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });

@@ -1,5 +1,7 @@
 //! Backups, upgrades and divergence checks of nodes with a database.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,7 +11,8 @@ use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
 use super::example;
-use crate::helpers::{SHORT_TIMEOUT, full_divergence_check, with_timeout};
+use super::faulty_database::FaultyDatabase;
+use crate::helpers::{SHORT_TIMEOUT, full_divergence_check, wait_for_some, with_timeout};
 use crate::toolkit_version::check_upgrade;
 
 #[tokio::test]
@@ -42,6 +45,39 @@ async fn a_database_backup_is_restored_as_a_new_cluster() {
     new.increment(1).await;
     new.assert_replicas_equal().await;
     assert_eq!(new.images_made(), 0);
+}
+
+#[tokio::test]
+async fn each_restore_has_higher_fencing_tokens() {
+    let old = Cluster::new(1).started().await;
+    let backup = old.nodes.path().join("backup");
+    old.node(0).backup(&backup).await.unwrap();
+    let mut before = old.node(0).leadership().await.unwrap().fencing_token();
+
+    for _ in 0..2 {
+        let mut new = Cluster::new(1);
+        new.nodes.restore(&backup).unwrap();
+        new.start(0).await;
+
+        let token = new.node(0).leadership().await.unwrap().fencing_token();
+        assert!(token > before, "{token} after {before}");
+        before = token;
+    }
+}
+
+#[tokio::test]
+async fn a_backup_fails_if_the_scan_of_its_copy_finds_corruption() {
+    let cluster = Cluster::new(1).started().await;
+    let backup = cluster.nodes.path().join("backup");
+    let faults = &cluster.faults[0];
+    faults
+        .all_scans_find_corruption
+        .store(true, Ordering::Relaxed);
+
+    let error = cluster.node(0).backup(&backup).await.unwrap_err();
+
+    assert!(error.to_string().contains("would not restore"), "{error}");
+    assert!(!backup.exists());
 }
 
 /// Stops a cluster of one node, and starts a new cluster from its database.
@@ -105,6 +141,28 @@ async fn the_cluster_version_rises_after_the_last_node_is_upgraded() {
     with_timeout(first.ended()).await;
     let rejected = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     assert!(rejected.contains("start that release"), "{rejected}");
+}
+
+#[tokio::test]
+async fn the_end_of_a_rolling_upgrade_triggers_a_divergence_check() {
+    let mut cluster = Cluster::new(3);
+    let nodes = &mut cluster.nodes;
+    nodes.configure(|config| config.compare_interval = Duration::from_hours(24));
+    let mut cluster = cluster.started().await;
+    cluster.stop(0).await;
+    let first = cluster.try_start::<2>(0).await.unwrap();
+    cluster.stop(1).await;
+    let _second = cluster.try_start::<2>(1).await.unwrap();
+    first.propose("n").await.unwrap();
+
+    // After this, no restart is a reason for a scan.
+    cluster.nodes.compare().await.unwrap();
+    let mixed_until = first.status().await.unwrap().applied;
+    cluster.stop(2).await;
+    let _third = cluster.try_start::<2>(2).await.unwrap();
+
+    let hashed = async || first.status().await.unwrap().hashed;
+    wait_for_some(async || hashed().await.filter(|index| *index > mixed_until)).await;
 }
 
 #[tokio::test]
@@ -307,8 +365,11 @@ async fn an_outvoted_database_is_not_used_as_the_source_of_an_image() {
 
 #[tokio::test]
 async fn database_nodes_upgrade_the_toolkit_version_after_the_last_node() {
+    let open_old = |dir: &Path| FaultyDatabase::<1>::open(dir, &Arc::default());
+    let open_new = |dir: &Path| FaultyDatabase::<1, true>::open(dir, &Arc::default());
     check_upgrade(
-        |config, release| DatabaseHandle::start_as(release, |_| Ok(()), config, example::open),
+        |config| DatabaseHandle::start_without_waiting(config, open_old),
+        |config| DatabaseHandle::start_without_waiting(config, open_new),
         async |node, file| node.backup(file).await,
     )
     .await;

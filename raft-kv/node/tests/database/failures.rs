@@ -77,6 +77,24 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
 }
 
 #[tokio::test]
+async fn the_replay_after_a_power_cut_waits_while_the_disk_is_full() {
+    let mut cluster = Cluster::new(1).without_compaction().started().await;
+    let faults = cluster.faults[0].clone();
+    let before_command = faults.synced_content.lock().unwrap().clone();
+    cluster.increment(0).await;
+    cluster.stop(0).await;
+    std::fs::write(cluster.database_file(0), before_command).unwrap();
+    faults.set_apply_fault(Some(ApplyFault::Fails(Fault::Full)));
+
+    cluster.start(0).await;
+    cluster.wait_until(0, |status| status.has_no_space).await;
+
+    faults.set_apply_fault(None);
+    cluster.increment(0).await;
+    cluster.wait_until(0, |status| !status.has_no_space).await;
+}
+
+#[tokio::test]
 async fn a_batch_that_commits_despite_an_error_is_not_applied_again() {
     let mut cluster = Cluster::new(1).started().await;
     cluster.faults[0].set_apply_fault(Some(ApplyFault::CommitsAndFails));

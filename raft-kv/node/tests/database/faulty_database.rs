@@ -9,10 +9,14 @@ use raft_node::database::{Batch, Command, Database, Fault, FileHandle, Image, Sc
 use raft_node::{Bytes, Release};
 
 use super::example::{self, Counters, FILE};
+use crate::toolkit_version::release_with_next_toolkit;
 
 /// The size of a constant second file in measured images. redb's own file is unsuitable for
 /// measuring, because the number of pages that differ between members depends on their batches.
 pub(super) const BULK_BYTES: i64 = 2 << 20;
+
+/// The only command that `Database::validate` rejects.
+pub(super) const INVALID_COMMAND: &str = "invalid";
 
 /// The fault that `Database::apply` simulates for the next batches.
 #[derive(Clone, Copy, Debug)]
@@ -88,14 +92,14 @@ impl Faults {
 }
 
 /// The database of the example, with injected faults. `VERSION` is the newest command version that
-/// it supports.
-pub(super) struct FaultyDatabase<const VERSION: u16 = 1> {
+/// it supports. With `HAS_NEXT_TOOLKIT`, it claims to support the next toolkit version.
+pub(super) struct FaultyDatabase<const VERSION: u16 = 1, const HAS_NEXT_TOOLKIT: bool = false> {
     counters: Counters,
     file: PathBuf,
     faults: Arc<Faults>,
 }
 
-impl<const VERSION: u16> FaultyDatabase<VERSION> {
+impl<const VERSION: u16, const HAS_NEXT_TOOLKIT: bool> FaultyDatabase<VERSION, HAS_NEXT_TOOLKIT> {
     pub(super) fn open(dir: &Path, faults: &Arc<Faults>) -> Result<Self, redb::Error> {
         faults.await_engine();
         if faults.is_too_full_to_open.load(Ordering::Relaxed) {
@@ -120,7 +124,9 @@ pub(super) fn error_of(fault: Fault) -> redb::Error {
     }
 }
 
-impl<const VERSION: u16> Database for FaultyDatabase<VERSION> {
+impl<const VERSION: u16, const HAS_NEXT_TOOLKIT: bool> Database
+    for FaultyDatabase<VERSION, HAS_NEXT_TOOLKIT>
+{
     type Reader = Arc<redb::Database>;
     type Error = redb::Error;
 
@@ -225,7 +231,17 @@ impl<const VERSION: u16> Database for FaultyDatabase<VERSION> {
         self.counters.reader()
     }
 
+    fn validate(command: &[u8]) -> Result<(), String> {
+        if command == INVALID_COMMAND.as_bytes() {
+            return Err("no counter may have this name".into());
+        }
+        Ok(())
+    }
+
     fn release() -> Release {
+        if HAS_NEXT_TOOLKIT {
+            return release_with_next_toolkit();
+        }
         Release::new(format!("counters {VERSION}"), VERSION)
     }
 }

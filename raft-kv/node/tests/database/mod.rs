@@ -10,5 +10,7 @@ mod backup_upgrade_divergence;
 mod corruption;
 mod failures;
 mod images;
+mod import;
+mod requests;
 mod restart;
 mod slow_commands;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raft_node::testing::ClusterError;
 use raft_node::{DirectoryError, StartError, StateKind};
 
-use super::cluster::{Cluster, Handle};
+use super::cluster::{Cluster, Handle, count};
 use super::example;
 use crate::helpers::{CounterNode, wait_for_some, with_timeout};
 
@@ -38,6 +38,21 @@ async fn unsynced_database_changes_are_replayed_from_the_log_after_a_power_cut()
         cluster.assert_counts().await;
     }
     assert_eq!(cluster.copies_opened(0), 1, "only the new database");
+}
+
+#[tokio::test]
+async fn a_node_without_a_quorum_replays_committed_commands_and_serves_local_reads() {
+    let mut cluster = Cluster::new(2).without_compaction().started().await;
+    cluster.increment(0).await;
+    cluster.assert_counts().await;
+    cluster.stop_all().await;
+    fs::remove_dir_all(cluster.database_dir(0)).unwrap();
+
+    cluster.start(0).await;
+
+    // The log need not know that its last entry is committed.
+    let found = cluster.node(0).read_local(count).await.unwrap();
+    assert!((1..=2).contains(&found), "{found}");
 }
 
 /// The commands in progress are sent again, and the other nodes may be beyond the log meanwhile.

@@ -22,12 +22,12 @@ pub(crate) trait Release: State<Output = u32> {
 }
 
 impl<T: Release> Notes for Replicated<T> {
-    fn restore(config: &NodeConfig, _: u8, backup: &Path) -> Result<()> {
+    fn restore(config: &NodeConfig, backup: &Path) -> Result<()> {
         raft_node::restore_checked(config, backup, Machine::<T>::default())?;
         Ok(())
     }
 
-    async fn open(config: NodeConfig, _: u8) -> Result<Self> {
+    async fn open(config: NodeConfig) -> Result<Self> {
         Ok(Self::start(config).await?)
     }
 

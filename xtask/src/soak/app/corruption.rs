@@ -1,21 +1,14 @@
-//! Corrupts the state of nodes in ways that they repair by themselves. That excludes a wrong bit in
-//! a value of a database, because SQLite has no checksums.
+//! Corrupts the state of nodes in ways that they repair by themselves.
 
-use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 use anyhow::Result;
 
-use super::{Kind, Run};
+use super::Run;
 use crate::soak::corruption::{SNAPSHOTS, corrupt_files};
 
 pub(super) const REPAIRED_AT_START: &str = "states repaired at a start";
 pub(super) const REPAIRED_RUNNING: &str = "states repaired without a restart";
-
-const MAIN_FILE: &str = "database/data.sqlite";
-const PAGE_BYTES: usize = 4096;
 
 impl Run<'_> {
     /// Corrupts the state of the leader while it runs.
@@ -43,9 +36,6 @@ impl Run<'_> {
 
         for id in &corrupted {
             self.corrupt_state(*id)?;
-            if self.kind == Kind::Sqlite && self.cluster.random.bool() {
-                fs::remove_file(self.cluster.local.data_dir(*id).join(MAIN_FILE))?;
-            }
         }
 
         for id in ids {
@@ -61,14 +51,11 @@ impl Run<'_> {
         self.cluster.monitor.expect_corruption(id);
 
         let data_dir = self.cluster.local.data_dir(id);
-        match self.kind {
-            Kind::State => corrupt_files(&data_dir, SNAPSHOTS, &mut self.cluster.random),
-            Kind::Sqlite => erase_page_types(&data_dir.join(MAIN_FILE)),
-        }
+        corrupt_files(&data_dir, SNAPSHOTS, &mut self.cluster.random)
     }
 
-    /// Waits until a node has an intact state again. A new snapshot or the WAL may cover the
-    /// corruption, so there may be nothing to repair.
+    /// Waits until a node has an intact state again. A new snapshot may cover the corruption, so
+    /// there may be nothing to repair.
     fn wait_for_state(&self, id: u8, repairs_before: u64, case: &str) -> Result<()> {
         self.cluster.wait_repaired(id)?;
         self.cluster
@@ -78,19 +65,7 @@ impl Run<'_> {
     }
 
     fn repairs(&self, id: u8) -> Result<u64> {
-        self.cluster.metrics(id)?.sum(match self.kind {
-            Kind::State => r#"raft_kv_repairs_total{kind="snapshot"}"#,
-            Kind::Sqlite => r#"raft_kv_repairs_total{kind="database"}"#,
-        })
+        let metrics = self.cluster.metrics(id)?;
+        metrics.sum(r#"raft_kv_repairs_total{kind="snapshot"}"#)
     }
-}
-
-/// Clears the first byte of each page but the first. In a B-tree, that is the type of the page. In
-/// other pages, it is the highest byte of a page number, and 0 already.
-fn erase_page_types(path: &Path) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
-    for offset in (0..file.metadata()?.len()).step_by(PAGE_BYTES).skip(1) {
-        file.write_all_at(&[0], offset)?;
-    }
-    Ok(())
 }

@@ -1,5 +1,4 @@
-//! `cargo xtask soak-app`: the soak test of the application `xtask/soak-app`, with a `State` or
-//! with SQLite.
+//! `cargo xtask soak-app`: the soak test of the application `xtask/soak-app`, with a `State`.
 //!
 //! First the cluster goes through all releases of the application, and loses each disk once. Then
 //! it goes through identical rounds of faults, in which its resources must stop growing. Writers
@@ -13,7 +12,7 @@ mod upgrades;
 pub(crate) mod writers;
 
 use anyhow::Result;
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, value_parser};
 
 use self::backups::Backup;
 use self::connection::Connection;
@@ -34,14 +33,12 @@ const DEFAULT_ROUNDS: u64 = 12;
 /// The writes after each fault. They cause a snapshot.
 const WRITES_PER_EVENT: u64 = 100;
 
-/// Soak-test an application with a State or with SQLite, in about 15 minutes
+/// Soak-test an application with a State, in about 15 minutes
 ///
 /// Upgrade it three times under load, and then repeat rounds of faults. Check that no write is lost
 /// or doubled, that no alarm is false, and that its resources stop growing.
 #[derive(Args)]
 pub struct Arguments {
-    /// Where the application keeps its data
-    kind: Kind,
     /// Number of rounds of faults; more rounds find slower leaks
     #[arg(long, value_name = "N", default_value_t = DEFAULT_ROUNDS, value_parser = value_parser!(u64).range(ROUNDS_MIN..=500))]
     rounds: u64,
@@ -50,27 +47,12 @@ pub struct Arguments {
     seed: Option<u64>,
 }
 
-/// Where the application keeps its data.
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Kind {
-    /// A `State` of raft-node
-    State,
-    /// raft-sqlite
-    Sqlite,
-}
-
-impl Kind {
-    pub(crate) fn arguments(self, release: u8) -> Vec<String> {
-        let mut arguments = vec![format!("--release={release}")];
-        if self == Kind::Sqlite {
-            arguments.push("--sqlite".to_owned());
-        }
-        arguments
-    }
+/// The arguments that start this release of the application.
+pub(crate) fn release_arguments(release: u8) -> Vec<String> {
+    vec![format!("--release={release}")]
 }
 
 struct Run<'a> {
-    kind: Kind,
     cluster: Cluster,
     writers: &'a Writers,
     /// The heap of the node that keeps its process, after each event of the rounds.
@@ -78,9 +60,8 @@ struct Run<'a> {
 }
 
 /// Runs a soak test of the application for `cargo xtask long`.
-pub(crate) fn long(kind: Kind, seed: u64) -> Result<()> {
+pub(crate) fn long(seed: u64) -> Result<()> {
     run(&Arguments {
-        kind,
         rounds: DEFAULT_ROUNDS,
         seed: Some(seed),
     })
@@ -93,13 +74,11 @@ pub(crate) fn long(kind: Kind, seed: u64) -> Result<()> {
 pub fn run(arguments: &Arguments) -> Result<()> {
     let binaries = build()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
-    let kind = arguments.kind;
 
     with_temporary_folder(seed, |folder| {
-        let cluster = Cluster::bootstrap(binaries, kind.arguments(1), &[], folder, seed)?;
+        let cluster = Cluster::bootstrap(binaries, release_arguments(1), &[], folder, seed)?;
         let writers = &Writers::new(&cluster);
         let mut run = Run {
-            kind,
             cluster,
             writers,
             heap_bytes: Vec::new(),
@@ -237,9 +216,6 @@ impl Run<'_> {
         cases.require(corruption::REPAIRED_RUNNING, rounds / 3)?;
 
         // New commands are rejected while the releases are mixed.
-        if self.kind == Kind::State {
-            cases.require(writers::REJECTED, 1)?;
-        }
-        Ok(())
+        cases.require(writers::REJECTED, 1)
     }
 }

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 
 use super::backups::Backup;
-use super::{Kind, Run};
+use super::{Run, release_arguments};
 use crate::soak::alarms::Releases;
 use crate::soak::member_replacement::Replacement;
 use crate::soak::wait_until;
@@ -31,7 +31,7 @@ impl Run<'_> {
         let killed = ids.iter().copied().find(|id| *id != replaced);
         for id in ids {
             if id == replaced {
-                self.cluster.arguments = self.kind.arguments(release);
+                self.cluster.arguments = release_arguments(release);
                 self.cluster.replace(id, Replacement::EmptyDisk)?;
                 self.wait_serving(id)?;
             } else if Some(id) == killed {
@@ -43,10 +43,7 @@ impl Run<'_> {
             }
         }
 
-        // With SQLite, the application serves only after its migrations.
-        if self.kind == Kind::State {
-            self.wait_for_version(release)?;
-        }
+        self.wait_for_version(release)?;
         self.cluster.inspect()?;
         self.cluster.monitor.expect_releases(Releases::Equal);
         self.cluster.cases.add(UPGRADES, 1);
@@ -56,7 +53,7 @@ impl Run<'_> {
     fn start_release(&mut self, id: u8, release: u8) -> Result<()> {
         self.cluster
             .announce(&format!("start n{id} with release {release}"));
-        self.cluster.arguments = self.kind.arguments(release);
+        self.cluster.arguments = release_arguments(release);
         self.cluster.start(id)?;
         self.wait_serving(id)
     }

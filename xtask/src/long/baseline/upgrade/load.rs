@@ -11,7 +11,7 @@ use crate::soak::store::{self, clients::Clients};
 pub(super) enum Load<'a> {
     /// Writes, watches, leases and locks of the store, through raft-cli and the etcd API.
     Store(&'a Clients),
-    /// Writes and reads of `xtask/soak-app`, with a `State` or with SQLite.
+    /// Writes and reads of `xtask/soak-app`, with a `State` or with a `Database`.
     App(&'a Writers),
 }
 

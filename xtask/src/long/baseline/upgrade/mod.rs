@@ -1,4 +1,4 @@
-//! Rolling upgrades from the baseline: of the store, of a `State` and of SQLite.
+//! Rolling upgrades from the baseline: of the store, of a `State` and of a `Database`.
 //!
 //! The cluster and its clients come from [`crate::soak`]. So the nodes use TLS, and the check fails
 //! if a node raises an alarm, repairs a file or logs an error. `schedule` has the steps of an
@@ -8,6 +8,7 @@ mod load;
 mod schedule;
 mod transcript;
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -16,7 +17,8 @@ use fastrand::Rng;
 
 use self::load::Load;
 use crate::cargo::{self, Binaries};
-use crate::soak::app::{self, Kind};
+use crate::checks::run_to_success;
+use crate::soak::app;
 use crate::soak::cluster::Cluster;
 use crate::soak::store::{clients, users};
 use crate::soak::with_temporary_folder;
@@ -72,6 +74,10 @@ impl Build {
 }
 
 pub(crate) fn check(seed: u64) -> Result<()> {
+    if super::source().join("raft-kv/node/sqlite").exists() {
+        copy_app_to_baseline()?;
+    }
+
     // The baseline comes first, so that cargo's folder has the binaries of this source in the end.
     let mut baseline = super::cargo_command(&BUILD, &cargo::workspace_root().join("target"));
     let old = Build::run(
@@ -88,14 +94,30 @@ pub(crate) fn check(seed: u64) -> Result<()> {
     })
     .context("the store")?;
 
-    for (name, kind) in [("a State", Kind::State), ("SQLite", Kind::Sqlite)] {
+    for (name, flag) in [("a State", None), ("a Database", Some("--database"))] {
         println!("\nUpgrade {name}");
         with_temporary_folder(seed, |folder| {
-            upgrade_app(kind, &old.app, &new.app, folder, seed)
+            upgrade_app(flag, &old.app, &new.app, folder, seed)
         })
         .context(name)?;
     }
     Ok(())
+}
+
+/// Replaces the baseline's `xtask/soak-app` by the one of this source. Up to 0.3.0, the `Database`
+/// of the application was raft-sqlite, whose files this source cannot open.
+fn copy_app_to_baseline() -> Result<()> {
+    let app = "xtask/soak-app";
+    let copy = super::source().join(app);
+    if copy.exists() {
+        fs::remove_dir_all(&copy)?;
+    }
+    let original = cargo::workspace_root().join(app);
+    run_to_success(Command::new("cp").arg("-R").arg(original).arg(copy))?;
+
+    // The baseline's lock file lists the dependencies of the old application.
+    let mut update = cargo::command(&["update", "--workspace"]);
+    run_to_success(update.current_dir(super::source()))
 }
 
 fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
@@ -139,8 +161,16 @@ fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Re
     cluster.finish()
 }
 
-fn upgrade_app(kind: Kind, old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
-    let settings = kind.arguments(APP_RELEASE);
+/// Upgrades the application. `flag` selects where it keeps its data.
+fn upgrade_app(
+    flag: Option<&str>,
+    old: &Binaries,
+    new: &Binaries,
+    folder: &Path,
+    seed: u64,
+) -> Result<()> {
+    let mut settings = app::release_arguments(APP_RELEASE);
+    settings.extend(flag.map(str::to_owned));
     let mut cluster = Cluster::bootstrap(old.clone(), settings, &[], folder, seed)?;
     let writers = app::writers::Writers::new(&cluster);
     let load = Load::App(&writers);
