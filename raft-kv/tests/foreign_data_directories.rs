@@ -44,7 +44,7 @@ fn assert_neither_served_nor_recovered(dir: &Path, reason: &str) {
     assert_fails(&recover, 3, &[reason]);
     if reason == format!("holds {}", StateKind::Database) {
         let output_text = String::from_utf8(run(&recover).stderr).unwrap();
-        assert!(output_text.contains("raft_sqlite::Source"), "{output_text}");
+        assert!(output_text.contains("database::Import"), "{output_text}");
     }
 
     assert!(contents(dir) == before, "the directory has changed");
@@ -99,25 +99,6 @@ fn other_state_kinds_are_rejected_without_a_snapshot_and_with_a_corrupt_superblo
         assert_neither_served_nor_recovered(&dir, &format!("holds {kind}"));
         assert_fails(&verify, 3, &[&kind.to_string(), "cannot check"]);
     }
-}
-
-#[test]
-fn restoring_an_sqlite_file_points_to_raft_sqlite_restore() {
-    let home = tempfile::tempdir().unwrap();
-    let file = home.path().join("app.sqlite");
-    fs::write(&file, b"SQLite format 3\0".repeat(256)).unwrap();
-    let dir = home.path().join("node");
-
-    let restore = [
-        "restore",
-        file.to_str().unwrap(),
-        "--id=1",
-        "--cluster=1=127.0.0.1:1",
-        "--data-dir",
-        dir.to_str().unwrap(),
-    ];
-
-    assert_fails(&restore, 2, &["raft_sqlite::restore"]);
 }
 
 #[test]

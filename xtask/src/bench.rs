@@ -29,8 +29,6 @@ enum Benchmark {
     Log,
     /// The protocol core, compared with raft-rs
     Core,
-    /// Replicated SQLite: inserts compared with hiqlite, a large database, power loss, full disks
-    Sqlite,
     /// Instructions, allocations and system calls of an operation; fails if they have risen
     Counts,
 }
@@ -51,7 +49,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         }
         Benchmark::Log => "raft-log",
         Benchmark::Core => "raft-core",
-        Benchmark::Sqlite => "raft-kv/node/sqlite",
         Benchmark::Counts if arguments.options.is_empty() => return counts(),
         Benchmark::Counts => return counts::run(&arguments.options),
     };

@@ -54,7 +54,7 @@ enum Package {
 const CORE: &str = "raft-core/fuzz";
 const LOG: &str = "raft-log/fuzz";
 
-const TARGETS: [Part<Package>; 10] = [
+const TARGETS: [Part<Package>; 9] = [
     Part {
         name: "attack",
         description: "any calls and messages for the core",
@@ -98,11 +98,6 @@ const TARGETS: [Part<Package>; 10] = [
     Part {
         name: "backups",
         description: "backups of all kinds of state, log entries and keys from etcd",
-        run: Package::Shared,
-    },
-    Part {
-        name: "sqlite",
-        description: "commands, SQL and imported files",
         run: Package::Shared,
     },
 ];

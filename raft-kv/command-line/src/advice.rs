@@ -18,9 +18,8 @@ pub const ANY_APPLICATION: Advisor = Advisor::new(for_any_application);
 
 /// The advice for disaster recovery from the data directory of a database, which only the
 /// database's engine can read.
-pub const RECOVER_DATABASE: &str = "the application must export it: with SQLite, call \
-    `raft_sqlite::Source::new(DIR).export(FILE)`, then `raft_sqlite::restore` with that file on each \
-    new node; for other engines, see docs/databases.md";
+pub const RECOVER_DATABASE: &str = "the application must pass the files in the subdirectory \
+    `database` to `raft_node::database::Import` on each new node; see docs/databases.md";
 
 const JOIN_OPTION: &str = "--join (in your application: `NodeConfig::joining`)";
 const RECOVER_ADVICE: &str = "stop all nodes and give their data directories to `raft-kv recover`";

@@ -1,7 +1,7 @@
 //! State machines on disk. They keep their state across restarts, and may be larger than memory.
 //!
 //! Implement [`Database`] for an engine, and start it with [`DatabaseHandle::start`].
-//! `examples/redb.rs` does that for redb. For SQLite, the crate `raft-sqlite` has done it.
+//! `examples/redb.rs` does that for redb.
 //!
 //! `docs/databases.md` says what a node does with the database, and what operators should know.
 

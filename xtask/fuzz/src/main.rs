@@ -21,7 +21,6 @@ mod port;
 mod running_node;
 mod scripted_node;
 mod session_hash;
-mod sqlite;
 mod store;
 mod store_files;
 
@@ -30,13 +29,12 @@ use cli::{arg_parsers, cluster_options, export_format, failure, output, system};
 use parser::Parser;
 
 /// The first byte of an input chooses among the parsers of its target.
-const TARGETS: [(&str, &[Parser]); 6] = [
+const TARGETS: [(&str, &[Parser]); 5] = [
     ("decoders", decoders::PARSERS),
     ("port", port::PARSERS),
     ("peers", peers::PARSERS),
     ("store-files", store_files::PARSERS),
     ("backups", backups::PARSERS),
-    ("sqlite", sqlite::PARSERS),
 ];
 
 fn parsers_of(target: &str) -> &'static [Parser] {

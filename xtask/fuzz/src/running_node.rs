@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use raft_kv::{Exit, NodeConfig};
+use raft_kv::{Exit, NodeConfig, Server};
 use raft_net_tcp::{Client, Dial, Local, NetworkConfig, ProcessIdentity, Role};
 use raft_node_protocol::wire::{self, kind};
 use raft_node_protocol::{
@@ -15,6 +15,8 @@ use raft_node_protocol::{
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
+
+use crate::port::Store;
 
 /// The memory for a node and its buffers.
 pub(crate) const FIXED_BYTES: usize = 256 << 20;
@@ -29,26 +31,19 @@ pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 pub(crate) static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().enable_all().build().unwrap());
 
-/// A server of the store, or of SQLite.
-pub(crate) trait Node {
-    async fn reports_status(&self) -> bool;
-    fn stop(&self);
-    async fn ended(&self) -> Exit;
-}
-
-pub(crate) struct RunningNode<N> {
-    pub(crate) node: N,
-    pub(crate) home: TempDir,
+pub(crate) struct RunningNode {
+    node: Store,
+    _home: TempDir,
     inputs: usize,
 }
 
-impl<N: Node> RunningNode<N> {
-    pub(crate) async fn start(start: impl AsyncFnOnce(NodeConfig) -> N) -> Self {
+impl RunningNode {
+    async fn start(start: impl AsyncFnOnce(NodeConfig) -> Store) -> Self {
         let home = tempfile::tempdir().unwrap();
         let config = config(&home);
         Self {
             node: start(config).await,
-            home,
+            _home: home,
             inputs: 0,
         }
     }
@@ -56,8 +51,8 @@ impl<N: Node> RunningNode<N> {
     /// Runs one input on the node that `kept` has, or on a new one.
     pub(crate) fn with(
         kept: &Mutex<Option<Self>>,
-        start: impl AsyncFnOnce(NodeConfig) -> N,
-        input: impl AsyncFnOnce(&N) -> Option<()>,
+        start: impl AsyncFnOnce(NodeConfig) -> Store,
+        input: impl AsyncFnOnce(&Store) -> Option<()>,
     ) -> Option<()> {
         let mut kept = kept.lock().unwrap();
         let mut running = kept
@@ -65,21 +60,21 @@ impl<N: Node> RunningNode<N> {
             .unwrap_or_else(|| RUNTIME.block_on(Self::start(start)));
 
         let accepted = RUNTIME.block_on(input(&running.node));
-        RUNTIME.block_on(check_alive(&running.node));
+        RUNTIME.block_on(check_alive(&running.node.server));
 
         running.inputs += 1;
         if running.inputs < INPUTS_PER_NODE {
             *kept = Some(running);
         } else {
-            RUNTIME.block_on(stop(&running.node));
+            RUNTIME.block_on(stop(&running.node.server));
         }
         accepted
     }
 }
 
-async fn check_alive(node: &impl Node) {
+async fn check_alive(node: &Server) {
     let status = async {
-        while !node.reports_status().await {
+        while node.status().await.is_err() {
             if let Some(exit) = node.ended().now_or_never() {
                 panic!("the node has stopped: {exit}");
             }
@@ -91,7 +86,7 @@ async fn check_alive(node: &impl Node) {
         .expect("the node tells its status");
 }
 
-pub(crate) async fn stop(node: &impl Node) {
+async fn stop(node: &Server) {
     node.stop();
     let exit = timeout(HANG_TIMEOUT, node.ended())
         .await
@@ -165,7 +160,7 @@ fn in_session(body: &Bytes, session: SessionId, sequence: u64) -> Option<Bytes> 
 }
 
 /// The settings of the only node of a cluster.
-pub(crate) fn config(home: &TempDir) -> NodeConfig {
+fn config(home: &TempDir) -> NodeConfig {
     let mut config = NodeConfig::new(1, home.path().join("data"), [(1, "127.0.0.1:1")]);
     config.listen = "127.0.0.1:0".into();
     // The start of a node waits for these.

@@ -33,7 +33,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft-node-http", &["raft-node-runtime"]),
     ("raft-node-database", &["raft-node-disk"]),
     ("raft-node", &["raft-node-database", "raft-node-http"]),
-    ("raft-sqlite", &["raft-node"]),
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
     ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),
@@ -72,7 +71,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "xtask-testing",
         &["raft-core", "raft-node-protocol", "xtask-process"],
     ),
-    ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
+    ("xtask-fuzz", &["raft-kv", "raft-kv-sim"]),
     ("xtask-soak-app", &["raft-node"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
@@ -104,7 +103,6 @@ pub(super) fn check() -> Result<()> {
     benches_are_locked()?;
     binaries_compile_once()?;
     tests_have_all_features()?;
-    sqlite_has_one_node_loop()?;
     libraries_are_light()
 }
 
@@ -188,7 +186,7 @@ fn no_registry_crate_has_our_name(names: &BTreeSet<&str>) -> Result<()> {
 /// Checks that the lock files of the benchmarks fit the dependencies of our crates, without
 /// compiling the benchmarks.
 fn benches_are_locked() -> Result<()> {
-    for package in ["raft-core", "raft-log", "raft-kv", "raft-kv/node/sqlite"] {
+    for package in ["raft-core", "raft-log", "raft-kv"] {
         let manifest = format!("{package}/bench/Cargo.toml");
         cargo::output(&["update", "--workspace", "--locked", "--manifest-path", &manifest])
             .with_context(|| {
@@ -223,17 +221,6 @@ fn tests_have_all_features() -> Result<()> {
     ensure!(
         lacking.is_empty(),
         "`cargo test` lacks features of these; enable them in a dev-dependency: {lacking:?}"
-    );
-    Ok(())
-}
-
-/// Checks that a user of SQLite does not compile the node for states in memory too.
-fn sqlite_has_one_node_loop() -> Result<()> {
-    let used = features(&["--edges=normal", "--package=raft-sqlite"])?;
-    let node = used.iter().find(|line| line.starts_with("raft-node "));
-    ensure!(
-        node.is_some_and(|line| line.ends_with(" database")),
-        "raft-sqlite must enable only the feature `database` of raft-node: {node:?}"
     );
     Ok(())
 }

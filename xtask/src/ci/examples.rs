@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// The documents for the authors of applications.
-const DOCUMENTS: [&str; 11] = [
+const DOCUMENTS: [&str; 10] = [
     "README.md",
     "raft-core/README.md",
     "raft-log/README.md",
@@ -18,7 +18,6 @@ const DOCUMENTS: [&str; 11] = [
     "raft-kv/README.md",
     "raft-kv/client/README.md",
     "raft-kv/node/README.md",
-    "raft-kv/node/sqlite/README.md",
     "raft-kv/sim/README.md",
     "raft-kv/node/GUIDE.md",
 ];

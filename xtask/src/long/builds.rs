@@ -19,8 +19,6 @@ pub(super) fn benchmarks() -> Result<()> {
     all_pass([
         package_compiles("raft-log/bench/Cargo.toml", &[]),
         package_compiles("raft-core/bench/Cargo.toml", &[]),
-        // Without its node of hiqlite, which takes minutes and uses none of our crates.
-        package_compiles("raft-kv/node/sqlite/bench/Cargo.toml", &[]),
         package_compiles("raft-kv/bench/Cargo.toml", &[]),
         tool_passes("cc", "-fsyntax-only -Wall -Werror raft-kv/bench/floor.c"),
         needs::run_with("the build of etcd-load", "go", || {

@@ -8,7 +8,6 @@ mod builds;
 mod environments;
 mod saved_results;
 mod seeds;
-mod sqlite;
 
 use std::io::{self, Write};
 
@@ -62,7 +61,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 27] = [
+const PARTS: [LongPart; 25] = [
     Part {
         name: ADVISORIES,
         description: "no dependency has a security advisory, or was yanked",
@@ -151,16 +150,6 @@ const PARTS: [LongPart; 27] = [
         name: "multi-raft",
         description: "the example with 1,000 groups survives kills, partitions and moves",
         run: seeds::multi_raft,
-    },
-    Part {
-        name: "sql",
-        description: "generated SQL does the same on plain SQLite and on all replicas",
-        run: sqlite::statements,
-    },
-    Part {
-        name: "rusqlite",
-        description: "the oldest and the newest rusqlite work, and one fits sqlx and diesel",
-        run: |_| sqlite::versions(),
     },
     Part {
         name: "fuzz",

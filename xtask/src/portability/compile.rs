@@ -9,13 +9,6 @@ use crate::checks::needs;
 /// So it leaves them out, and needs no C compiler for the target.
 const C_LIBRARIES: [&str; 2] = ["mimalloc", "ring_core_0_17_14_"];
 
-/// The build script of SQLite has to run, because it also writes Rust code. With these variables,
-/// it believes that the library is installed.
-const WITHOUT_SQLITE: [(&str, &str); 2] = [
-    ("LIBSQLITE3_SYS_USE_PKG_CONFIG", "1"),
-    ("SQLITE3_LIB_DIR", "/not/linked"),
-];
-
 /// Lints all libraries and binaries, with all features.
 pub(super) fn workspace(target: &str) -> Result<()> {
     if !needs::has_target(&format!("the check for {target}"), target) {
@@ -25,7 +18,6 @@ pub(super) fn workspace(target: &str) -> Result<()> {
     let mut clippy = cargo_for(target, "clippy");
     clippy.args(["--workspace", "--all-features", "--keep-going"]);
 
-    clippy.envs(WITHOUT_SQLITE);
     for library in C_LIBRARIES {
         clippy.arg(format!(
             "--config=target.{target}.{library}.rustc-link-lib=[]"

@@ -6,8 +6,8 @@ use raft_node_protocol::release::Release;
 
 use crate::{Batch, Image};
 
-/// An on-disk state machine, built on a storage engine such as SQLite or redb. After a restart it
-/// resumes from the last applied entry in its files, and its state may be larger than memory.
+/// An on-disk state machine, built on a storage engine such as redb. After a restart it resumes
+/// from the last applied entry in its files, and its state may be larger than memory.
 ///
 /// All nodes apply the same commands in the same order, and must reach the same logical content,
 /// although their files may differ. The node calls one method at a time, on threads that may block,

@@ -14,6 +14,7 @@ use crate::decoders::wire::{node, store};
 use crate::input;
 use crate::parser::Parser;
 use crate::running_node::{self, FIXED_BYTES, with_timeout};
+pub(crate) use senders::Store;
 use senders::{Sender, TOKEN};
 
 pub(crate) const PARSERS: &[Parser] = &[

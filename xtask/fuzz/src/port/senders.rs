@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use raft_kv::{Exit, NodeConfig, Server};
+use raft_kv::{NodeConfig, Server};
 use raft_kv_api::access::{ADMIN, Token, encode_hello};
 use raft_kv_api::{Access, AccessToken, KeyGrant, KeyRange, Permissions, User};
 use raft_kv_client::{Client, Options};
@@ -22,7 +22,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use xtask_testing::certificates::Authority;
 
 use crate::input::split_once;
-use crate::running_node::{self, HANG_TIMEOUT, Node, RunningNode};
+use crate::running_node::{self, HANG_TIMEOUT, RunningNode};
 
 /// A token of the limited user, except on the nodes of unauthenticated clients.
 pub(super) const TOKEN: &str = "rkv_limited_0123456789012345678901234567890123456789012";
@@ -46,7 +46,7 @@ const SENDERS: [Sender; 5] = [
     Sender::Admin,
 ];
 
-static NODES: [Mutex<Option<RunningNode<Store>>>; SENDERS.len()] =
+static NODES: [Mutex<Option<RunningNode>>; SENDERS.len()] =
     [const { Mutex::new(None) }; SENDERS.len()];
 
 /// Puts the number of each sender before its seeds.
@@ -119,8 +119,8 @@ impl Sender {
 }
 
 /// The node of one sender.
-pub(super) struct Store {
-    server: Server,
+pub(crate) struct Store {
+    pub(crate) server: Server,
     sender: Sender,
     /// The certificates of the sender.
     tls_dir: Option<PathBuf>,
@@ -223,20 +223,6 @@ impl Store {
         let name = "localhost".try_into().unwrap();
         let stream = TlsConnector::from(Arc::new(config)).connect(name, socket);
         Box::new(TlsStream::from(stream.await.unwrap()))
-    }
-}
-
-impl Node for Store {
-    async fn reports_status(&self) -> bool {
-        self.server.status().await.is_ok()
-    }
-
-    fn stop(&self) {
-        self.server.stop();
-    }
-
-    async fn ended(&self) -> Exit {
-        self.server.ended().await
     }
 }
 

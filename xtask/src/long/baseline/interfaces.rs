@@ -14,14 +14,13 @@ use crate::cargo;
 use crate::checks::{needs, run_to_success};
 
 /// The libraries that users choose. The others count only as far as these export their items.
-const PUBLIC: [&str; 7] = [
+const PUBLIC: [&str; 6] = [
     "raft_core",
     "raft_kv",
     "raft_kv_client",
     "raft_log",
     "raft_net_tcp",
     "raft_node",
-    "raft_sqlite",
 ];
 
 /// The arguments of cargo that document the public libraries and all libraries below them.

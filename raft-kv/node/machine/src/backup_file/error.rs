@@ -66,12 +66,6 @@ pub enum BackupError {
         /// The path of the backup.
         file: PathBuf,
     },
-    /// The file is a plain SQLite database. Only an application that includes SQLite can verify it.
-    #[error("{}: it is an ordinary SQLite file; a program creates a cluster from it with `raft_sqlite::restore`", file.display())]
-    SqliteFile {
-        /// The path of the backup.
-        file: PathBuf,
-    },
     /// All checksums are correct, but the header or the state cannot be decoded.
     #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
     Content {
@@ -133,10 +127,7 @@ impl BackupError {
     pub fn is_wrong_input(&self) -> bool {
         matches!(
             self,
-            Self::Missing { .. }
-                | Self::NoInput { .. }
-                | Self::Wrapped { .. }
-                | Self::SqliteFile { .. }
+            Self::Missing { .. } | Self::NoInput { .. } | Self::Wrapped { .. }
         )
     }
 

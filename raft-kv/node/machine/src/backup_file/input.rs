@@ -137,9 +137,6 @@ impl<'a> BackupInput<'a> {
         if has_magic(BBOLT_MAGIC.0, BBOLT_MAGIC.1) {
             return BackupError::EtcdSnapshot { file };
         }
-        if has_magic(0, b"SQLite format 3\0") {
-            return BackupError::SqliteFile { file };
-        }
 
         let mut wrappers = ARCHIVE_AND_CIPHER_FORMATS.into_iter();
         match wrappers.find(|(offset, magic, ..)| has_magic(*offset, magic)) {
