@@ -5,7 +5,6 @@
 //!
 //! `docs/databases.md` says what a node does with the database, and what operators should know.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::panic::resume_unwind;
@@ -23,25 +22,21 @@ use raft_node_replica::{Exit, Freshness};
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::Term;
 use crate::common_handle_methods::common_methods;
-use crate::{ClusterInfo, NodeId, Release, Term};
 
 pub use crate::database_import::{Import, unpack};
 pub use raft_log::FileHandle;
 pub use raft_node_database::DATABASE_DIR;
 pub use raft_node_database::offline_backup::last_applied;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
-pub use raft_node_disk::file_system_bytes;
 
 /// The maximum number of concurrent database reads on a node. Further reads wait.
 const CONCURRENT_READS_MAX: usize = 16;
 /// The pause before a read is tried again.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The first timeout for collecting the members' statuses, and its increase for each retry. A
-/// member that is down uses up the whole timeout.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Service = AnyService<DatabaseFiles<WatchedFiles>>;
 
@@ -129,28 +124,9 @@ impl<D: Database> DatabaseHandle<D> {
         config: NodeConfig,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
-        Self::start_as(D::release(), D::validate, config, open).await
-    }
-
-    /// Like [`start_without_waiting`](Self::start_without_waiting), for a release that depends on
-    /// the application's settings. The first two arguments replace [`Database::release`] and
-    /// [`Database::validate`].
-    ///
-    /// # Errors
-    /// The node cannot start, see [`StartError`].
-    pub async fn start_as(
-        release: Release,
-        validate: impl Fn(&[u8]) -> Result<(), String> + Send + Sync + 'static,
-        config: NodeConfig,
-        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
-    ) -> Result<Self, StartError> {
+        let host = DatabaseHost::new(open);
         Ok(Self {
-            handle: start_type_erased(
-                config,
-                DatabaseHost::with_release(release, open),
-                Arc::new(validate),
-            )
-            .await?,
+            handle: start_type_erased(config, host, Arc::new(D::validate)).await?,
             read_permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)),
             database: PhantomData,
         })
@@ -274,30 +250,6 @@ impl<D: Database> DatabaseHandle<D> {
         self.handle.backup_as::<EncodedState>(file).await
     }
 
-    /// The release name of each running member. A member is omitted if it responds neither to this
-    /// node nor to the leader.
-    ///
-    /// # Errors
-    /// [`NodeError::NotApplied`] if the leader, or a member in contact with it, does not respond in
-    /// time.
-    pub async fn releases(&self) -> Result<BTreeMap<NodeId, String>, NodeError> {
-        let deadline = self.handle.deadline();
-        let mut timeout = STATUS_TIMEOUT;
-
-        loop {
-            let attempt_deadline = deadline.min(Instant::now() + timeout);
-            let handle = self.timeout(attempt_deadline.saturating_duration_since(Instant::now()));
-            match releases(&handle.control().overview().await?) {
-                Ok(releases) => return Ok(releases),
-                Err(reason) if attempt_deadline == deadline => {
-                    return Err(NodeError::NotApplied(reason));
-                }
-                Err(_) => sleep_until(attempt_deadline).await,
-            }
-            timeout += STATUS_TIMEOUT;
-        }
-    }
-
     common_methods!();
 
     fn handle(&self) -> &Handle<Service> {
@@ -338,27 +290,6 @@ impl<D: Database> DatabaseHandle<D> {
             wait_before_retry(deadline).await?;
         }
     }
-}
-
-/// Extracts each node's release from the cluster's statuses. Fails if the status of the leader, or
-/// of a member in contact with it, is missing.
-fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
-    let leader = cluster
-        .leader
-        .and_then(|id| cluster.nodes.get(&id))
-        .ok_or("no leader tells its release")?;
-
-    let is_within_election_timeout = |silence| silence <= leader.election_timeout;
-    for member in &leader.members {
-        if member.silent_for.is_some_and(is_within_election_timeout)
-            && !cluster.nodes.contains_key(&member.id)
-        {
-            return Err(format!("node {} does not tell its release", member.id));
-        }
-    }
-
-    let nodes = cluster.nodes.values();
-    Ok(nodes.map(|node| (node.id, node.release.clone())).collect())
 }
 
 /// Waits until the database is as up to date as `freshness` requires, and returns access for one

@@ -1,10 +1,10 @@
 //! `Batch`: the committed entries that a database applies in one transaction.
 
 use std::fmt;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, Payload};
+use raft_node_machine::hash::hash_chunks;
 use raft_node_machine::{ApplyError, EntryReply};
 use raft_node_protocol::SessionReply;
 
@@ -51,7 +51,7 @@ pub struct Record {
 /// The replies and the progress of a batch, collected while it runs.
 #[derive(Debug, Default)]
 pub(crate) struct BatchOutcome {
-    /// Whether the batch has ended, and has handed its final metadata records to the database.
+    /// Whether the batch has ended, and has handed its metadata records to the database.
     pub(crate) is_complete: bool,
     /// The entry that the batch has processed most recently.
     pub(crate) current_entry: LogId,
@@ -74,6 +74,18 @@ pub(crate) struct BatchReply {
     pub(crate) has_run: bool,
 }
 
+impl BatchReply {
+    /// The hash of the output, for the divergence check.
+    pub(crate) fn output_hash(&self) -> u64 {
+        match &self.reply {
+            EntryReply::Machine(output) if self.has_run && output.byte_count() > 0 => {
+                hash_chunks([&output.whole()[..]])
+            }
+            _ => 0,
+        }
+    }
+}
+
 impl Batch<'_> {
     /// Passes each command to `apply`, which returns an output of at most 2 MiB. Retries of
     /// commands that were already applied are skipped. Returns the node's metadata
@@ -86,52 +98,25 @@ impl Batch<'_> {
     /// # Errors
     /// The first error of `apply`. Then roll the transaction back.
     pub fn run<O: Into<Bytes>, E>(
-        mut self,
+        self,
         mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
-    ) -> Result<Vec<Record>, E> {
-        self.run_part(|command| apply(command).map(ControlFlow::Continue))
-    }
-
-    /// Like [`run`](Self::run), but can split the batch into several transactions: it returns as
-    /// soon as `apply` returns its output in `ControlFlow::Break`. Store the records, commit, and
-    /// call this method again in a new transaction until the batch [is
-    /// complete](Self::is_complete).
-    ///
-    /// # Errors
-    /// The first error of `apply`. Then roll the open transaction back.
-    pub fn run_part<O: Into<Bytes>, E>(
-        &mut self,
-        mut apply: impl FnMut(Command<'_>) -> Result<ControlFlow<O, O>, E>,
     ) -> Result<Vec<Record>, E> {
         let mut failure = None;
         let records = self.run_entries(&mut |command| {
-            let flow = apply(command).map_err(|error| failure = Some(error)).ok()?;
-            Some(flow.map_break(Into::into).map_continue(Into::into))
+            let output = apply(command).map_err(|error| failure = Some(error)).ok()?;
+            Some(output.into())
         });
         failure.map_or(Ok(records), Err)
     }
 
-    /// Returns whether [`run_part`](Self::run_part) has finished the batch and returned its last
-    /// records.
-    #[must_use]
-    pub fn is_complete(&self) -> bool {
-        self.outcome.is_complete
-    }
-
-    /// Applies entries until the batch or its current transaction ends. Returns the changed
-    /// metadata records, or no records if `apply` returns `None` because the database has failed.
-    fn run_entries(
-        &mut self,
-        apply: &mut dyn FnMut(Command<'_>) -> Option<ControlFlow<Bytes, Bytes>>,
-    ) -> Vec<Record> {
-        if self.is_complete() {
-            return Vec::new();
-        }
+    /// Applies entries until the batch ends. Returns the changed metadata records, or no records if
+    /// `apply` returns `None` because the database has failed.
+    fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
         let Self {
             metadata, outcome, ..
         } = self;
 
-        for entry in &mut *self.entries {
+        for entry in self.entries {
             outcome.current_entry = entry.id;
             let Payload::Command(payload) = &entry.payload else {
                 metadata.skip_entry(entry.id);
@@ -139,13 +124,9 @@ impl Batch<'_> {
             };
 
             let mut has_run = false;
-            let mut ends_transaction = false;
             let mut apply = |command: Command<'_>| {
-                let flow = apply(command)?;
                 has_run = true;
-                ends_transaction = flow.is_break();
-                let (ControlFlow::Break(output) | ControlFlow::Continue(output)) = flow;
-                Some(output)
+                apply(command)
             };
             let reply = match metadata.apply(entry.id, payload, &mut apply) {
                 Ok(Some(reply)) => reply,
@@ -170,9 +151,6 @@ impl Batch<'_> {
             });
             if outcome.needs_divergence_check || outcome.output_bytes >= OUTPUT_BYTES_MAX {
                 break;
-            }
-            if ends_transaction {
-                return metadata.changed_records(self.cluster);
             }
         }
 

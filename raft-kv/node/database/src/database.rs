@@ -84,14 +84,6 @@ pub trait Database: Send + 'static {
         Ok(())
     }
 
-    /// Returns the part of an output that members compare to detect replica divergence. Leave out
-    /// anything that may differ between equal replicas, such as the wording of a storage engine's
-    /// error. The default is the whole output.
-    #[must_use]
-    fn compared_part(output: &[u8]) -> &[u8] {
-        output
-    }
-
     /// Returns the name of the application, and the newest [version](crate::Command::version) of
     /// commands that it supports. The leader upgrades the cluster version when all members support
     /// a later version. The default is version 1.

@@ -14,7 +14,7 @@ use raft_node_machine::hash::{HashItemKind, ItemHash, StateScanResult};
 use raft_node_protocol::release::{FormatVersions, Release};
 use sha2::{Digest, Sha256};
 
-use crate::batch::BatchOutcome;
+use crate::batch::{BatchOutcome, BatchReply};
 use crate::corruption::{DatabaseCorruption, UsageLevel};
 use crate::erased_database::{AnyReader, ErasedDatabase, Failure, call_application};
 use crate::records::{AppliedPosition, NodeMetadata};
@@ -86,21 +86,13 @@ impl DatabaseHost {
     pub fn new<D: Database>(
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Self::with_release(D::release(), open)
-    }
-
-    /// Like [`new`](Self::new), but reports `release` instead of [`Database::release`].
-    pub fn with_release<D: Database>(
-        release: Release,
-        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
-    ) -> Arc<Self> {
         let opener = move |dir: &Path| {
             let database = call_application::<D, _>(|| open(dir))?;
             Ok(Box::new(database) as Box<dyn ErasedDatabase>)
         };
         Arc::new(Self {
             opener: Box::new(opener),
-            release,
+            release: D::release(),
             open: Mutex::default(),
             reader_state: Mutex::default(),
             corruption: Mutex::default(),
@@ -306,11 +298,11 @@ impl DatabaseHost {
             };
             let position = open.publish_position();
 
-            let hashes = outcome
+            let output_hashes = outcome
                 .replies
                 .iter()
-                .map(|reply| open.loaded.engine.hash_reply(reply));
-            let output_hashes = hashes.collect::<Result<_, _>>()?;
+                .map(BatchReply::output_hash)
+                .collect();
             let scan = if outcome.needs_divergence_check {
                 // If the scan cannot begin, the requester of the divergence check retries.
                 self.record_if_corrupt(open.begin_scan(self), UsageLevel::Commands)

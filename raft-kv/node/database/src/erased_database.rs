@@ -5,11 +5,8 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{fmt, io};
 
-use raft_node_machine::EntryReply;
-use raft_node_machine::hash::hash_chunks;
 use raft_node_replica::panic_message;
 
-use crate::batch::BatchReply;
 use crate::{Batch, Database, Fault, Image, Scan};
 
 /// A type-erased error of a database, or an I/O error on its files.
@@ -71,7 +68,6 @@ pub(crate) trait ErasedDatabase: Send {
     fn image(&mut self) -> Result<Image, Failure>;
     fn scan(&mut self) -> Result<Scan<Failure>, Failure>;
     fn reader(&mut self) -> Result<AnyReader, Failure>;
-    fn hash_reply(&self, reply: &BatchReply) -> Result<u64, Failure>;
 }
 
 impl<D: Database> ErasedDatabase for D {
@@ -102,15 +98,6 @@ impl<D: Database> ErasedDatabase for D {
         Ok(Box::new(call_application::<D, _>(|| {
             Database::reader(self)
         })?))
-    }
-
-    fn hash_reply(&self, reply: &BatchReply) -> Result<u64, Failure> {
-        match &reply.reply {
-            EntryReply::Machine(output) if reply.has_run && output.byte_count() > 0 => {
-                call_application::<D, _>(|| Ok(hash_chunks([D::compared_part(&output.whole())])))
-            }
-            _ => Ok(0),
-        }
     }
 }
 

@@ -27,12 +27,6 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
     system::free_bytes(dir)
 }
 
-/// The size of the file system of a directory, if it is known.
-#[must_use]
-pub fn file_system_bytes(dir: &Path) -> Option<u64> {
-    system::file_system_bytes(dir)
-}
-
 /// Returns the total size of the files in a directory. Includes subdirectories, such as the
 /// database's, but follows no symbolic links.
 fn size_of_files(dir: &Path) -> u64 {

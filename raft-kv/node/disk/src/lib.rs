@@ -53,7 +53,7 @@ pub use directory::{
     Directory, generate_incarnation, is_new, is_other_format_version, load, load_state,
     log_options, open, open_with,
 };
-pub use disk_space::{DiskSpace, file_system_bytes, free_bytes, measure_disk_space};
+pub use disk_space::{DiskSpace, free_bytes, measure_disk_space};
 pub use error::DirectoryError;
 pub use io_errors::{is_disk_full, is_resource_exhaustion};
 pub use log_reader::fetch_entries;

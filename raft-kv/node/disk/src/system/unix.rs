@@ -52,12 +52,6 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     (disk.f_blocks > 0).then(|| disk.f_bavail * disk.f_frsize)
 }
 
-/// The size of the file system of a directory, if it is known.
-pub(crate) fn file_system_bytes(dir: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(dir).ok()?;
-    (disk.f_blocks > 0).then(|| disk.f_blocks.saturating_mul(disk.f_frsize))
-}
-
 /// Evicts the files of a directory from the page cache, which hides what the disk has lost. If the
 /// eviction fails, a scrub only proves less.
 #[cfg(target_os = "linux")]

@@ -25,8 +25,4 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     fs4::available_space(dir).ok().filter(|_| dir.is_dir())
 }
 
-pub(crate) fn file_system_bytes(dir: &Path) -> Option<u64> {
-    fs4::total_space(dir).ok().filter(|_| dir.is_dir())
-}
-
 pub(crate) fn evict_page_cache(_: &Path) {}
