@@ -4,7 +4,7 @@
 //! dropped.
 
 use std::sync::OnceLock;
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
@@ -60,20 +60,4 @@ pub(crate) fn retry<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result
         Ok(()) => ask().map(Ok),
         Err(reason) => Ok(Err(reason)),
     })?
-}
-
-/// Runs `work` on each item, each on its own thread.
-pub(crate) fn in_parallel<I: Send, T: Send>(
-    items: impl IntoIterator<Item = I>,
-    work: impl Fn(I) -> Result<T> + Sync,
-) -> Result<Vec<T>> {
-    let work = &work;
-    thread::scope(|scope| {
-        let spawn = |item| scope.spawn(move || on_error(work(item)));
-        let threads: Vec<_> = items.into_iter().map(spawn).collect();
-        let ended = threads.into_iter().map(ScopedJoinHandle::join);
-        ended
-            .map(|outcome| outcome.expect("the thread does not panic"))
-            .collect()
-    })
 }

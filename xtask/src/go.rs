@@ -35,11 +35,11 @@ pub(crate) fn command(folder: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Downloads a module, and returns one of the paths that Go reports for it.
-pub(crate) fn download(folder: &Path, module: &str, path: &str) -> Result<PathBuf> {
+/// Downloads a module, and returns its directory.
+pub(crate) fn download(folder: &Path, module: &str) -> Result<PathBuf> {
     let output = command(folder, &["mod", "download", "-json", module]).output()?;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let path = report.get(path).and_then(Value::as_str).map(PathBuf::from);
+    let path = report.get("Dir").and_then(Value::as_str).map(PathBuf::from);
     path.with_context(|| format!("cannot download {module}: {report}"))
 }
 

@@ -1,7 +1,7 @@
 // Package testserver gives Kubernetes' storage tests a node of raft-kv instead of an etcd.
 //
-// `cargo xtask kubernetes --storage-tests` puts this file in place of the one with the same name in
-// k8s.io/apiserver, and sets RAFT_KV to the program. The tests themselves are not changed.
+// `cargo xtask kubernetes` puts this file in place of the one with the same name in k8s.io/apiserver,
+// and sets RAFT_KV to the program. The tests themselves are not changed.
 package testserver
 
 import (
@@ -47,7 +47,7 @@ func RunEtcd(t testing.TB, settings *embed.Config) *kubernetes.Client {
 func startNode(t testing.TB, settings *embed.Config) string {
 	program := os.Getenv("RAFT_KV")
 	if program == "" {
-		t.Fatal("RAFT_KV is not set; run `cargo xtask kubernetes --storage-tests`")
+		t.Fatal("RAFT_KV is not set; run `cargo xtask kubernetes`")
 	}
 
 	free, err := net.Listen("tcp", "127.0.0.1:0")

@@ -104,7 +104,7 @@ fn empty_folder() -> Result<PathBuf> {
 fn replace_test_server(folder: &Path) -> Result<PathBuf> {
     let ours = go::module();
     let copy = folder.join("apiserver");
-    copy_folder(&go::download(&ours, LIBRARY, "Dir")?, &copy)?;
+    copy_folder(&go::download(&ours, LIBRARY)?, &copy)?;
 
     // If the file had moved, the tests would pass with etcd.
     let replaced = copy.join(TEST_SERVER);

@@ -164,7 +164,7 @@ const PARTS: [LongPart; 25] = [
     Part {
         name: "kubernetes",
         description: "Kubernetes' storage tests",
-        run: |_| needs::run_with("Kubernetes' storage tests", "go", kubernetes::storage_tests),
+        run: |_| needs::run_with("Kubernetes' storage tests", "go", kubernetes::long),
     },
     Part {
         name: "pods",
