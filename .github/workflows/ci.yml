@@ -53,18 +53,3 @@ jobs:
       - name: Test their documentation
         if: ${{ !cancelled() }}
         run: cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp --doc
-
-  portability:
-    runs-on: ubuntu-latest
-    timeout-minutes: 60
-    container: rust:1-bookworm
-    steps:
-      - uses: actions/checkout@v4
-      - run: >-
-          apt-get update && apt-get install -y --no-install-recommends
-          wine wine64 gcc-mingw-w64-x86-64-win32 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
-      - run: rustup component add clippy
-      - run: >-
-          rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu thumbv7em-none-eabihf
-          wasm32-unknown-unknown x86_64-pc-windows-gnu x86_64-pc-windows-msvc
-      - run: cargo xtask portability

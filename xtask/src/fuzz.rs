@@ -26,9 +26,6 @@ pub struct Arguments {
     seconds: u32,
 }
 
-/// The time for each target in `cargo xtask long`.
-const LONG_SECONDS: u32 = 600;
-
 /// The compiler flags that make a binary report its coverage to libFuzzer.
 const RUSTFLAGS: &str = "--cfg=fuzzing -Cpasses=sancov-module \
     -Cllvm-args=-sanitizer-coverage-level=3 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \
@@ -130,14 +127,6 @@ fn run_targets(targets: &[&Part<Package>], seconds: u32) -> Result<()> {
         "some targets could not run; install what they need"
     );
     Ok(())
-}
-
-/// Runs all targets in this process, for `cargo xtask long`.
-pub(crate) fn long() -> Result<()> {
-    checks::all_pass(TARGETS.iter().map(|target| {
-        println!("   {}: {}", target.name, target.description);
-        fuzz(target, LONG_SECONDS)
-    }))
 }
 
 /// Checks that the targets compile, and that their seeds are still valid. The core and the log

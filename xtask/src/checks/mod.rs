@@ -4,6 +4,7 @@
 //! known, and not even its crash keeps the next part from running.
 
 pub(crate) mod needs;
+mod stage;
 mod summary;
 
 use std::fs::{self, File};
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use xtask_process::{Signal, signal_group, usage};
 
 use self::needs::SkippedCheck;
+pub(crate) use self::stage::Stage;
 pub(crate) use self::summary::{HEADINGS, conclude, print_table};
 
 /// A check that can run alone.

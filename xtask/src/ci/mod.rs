@@ -9,14 +9,13 @@ mod examples;
 mod guarantee_evidence;
 mod links;
 mod no_std_build;
-pub(crate) mod packages;
+mod packages;
 mod references;
 mod standalone_builds;
 mod test_files;
 mod tidy;
 
 use std::path::Path;
-use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -24,7 +23,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::cargo;
-use crate::checks::{self, Mode, Outcome, Part, Selection, Task};
+use crate::checks::{self, Outcome, Part, Selection, Stage, Task};
 use crate::test::{self, Test, TestBinary, Tier};
 
 /// Run all checks that a change must pass
@@ -168,13 +167,6 @@ const PARTS: [Part; 24] = [
     },
 ];
 
-/// Lists that run at the same time. The parts of each list run one after the other.
-struct Stage {
-    foreground: &'static [&'static str],
-    /// Parts that only compute, and many of them on one core.
-    background: &'static [&'static [&'static str]],
-}
-
 /// The order of the parts. Each stage waits for the one before.
 ///
 /// `build` and `quick-start` replace the binaries that `slow` starts, so they never run beside it.
@@ -232,39 +224,11 @@ fn run_stages(selected: &[&Part]) -> Result<()> {
     let begun = Instant::now();
     let outcomes: Vec<Outcome> = STAGES
         .iter()
-        .flat_map(|stage| stage.run(selected))
+        .flat_map(|stage| stage.run(selected, |part, mode| part.start(&["ci"], mode)))
         .collect();
 
     checks::print_table(&outcomes, begun.elapsed());
     checks::conclude("ci", &outcomes)
-}
-
-impl Stage {
-    /// Runs those of its parts that are selected.
-    fn run(&self, selected: &[&Part]) -> Vec<Outcome> {
-        let find = |name: &&str| selected.iter().copied().find(|part| part.name == *name);
-        let mut lists = std::iter::once(&self.foreground)
-            .chain(self.background)
-            .map(|names| Vec::from_iter(names.iter().filter_map(find)))
-            .filter(|parts| !parts.is_empty());
-
-        let run = |parts: Vec<&Part>, mode| -> Vec<Outcome> {
-            parts.iter().map(|part| part.start(&["ci"], mode)).collect()
-        };
-
-        // If no part of the foreground is selected, the next list takes its place.
-        let foreground = lists.next().unwrap_or_default();
-        thread::scope(|scope| {
-            let spawn = |parts| scope.spawn(move || run(parts, Mode::Background));
-            let threads: Vec<_> = lists.map(spawn).collect();
-
-            let mut outcomes = run(foreground, Mode::Foreground);
-            for thread in threads {
-                outcomes.extend(thread.join().expect("the thread does not panic"));
-            }
-            outcomes
-        })
-    }
 }
 
 /// Runs cargo, and shows its output.
@@ -385,10 +349,7 @@ mod tests {
 
     #[test]
     fn each_ci_part_is_scheduled_in_exactly_one_stage() {
-        let lists = STAGES
-            .iter()
-            .flat_map(|stage| [stage.foreground.to_vec(), stage.background.concat()]);
-        let mut staged: Vec<&str> = lists.flatten().collect();
+        let mut staged: Vec<&str> = STAGES.iter().flat_map(Stage::names).collect();
         let mut parts = PARTS.map(|part| part.name);
         staged.sort_unstable();
         parts.sort_unstable();

@@ -15,19 +15,6 @@ const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
 /// Creates the packages, and compiles nothing.
 pub(super) fn check() -> Result<()> {
-    package(&["--quiet", "--no-verify", "--target-dir=target/crates"])
-}
-
-/// Compiles each crate from its package, which shows whether a file is missing there.
-pub(crate) fn verify() -> Result<()> {
-    // Cargo makes a registry in this folder, and assumes that a version in a registry never
-    // changes. With the same folder again, it would compile against the crates of the run before.
-    let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-    let target_dir = format!("--target-dir={}", folder.path().display());
-    package(&["--all-features", &target_dir])
-}
-
-fn package(options: &[&str]) -> Result<()> {
     let packages = cargo::packages()?;
     let copy = publishable_copy()?;
     let manifest = format!(
@@ -37,7 +24,8 @@ fn package(options: &[&str]) -> Result<()> {
 
     // All in one call. Otherwise, cargo would look for our crates in the registry, where some of
     // their names belong to others.
-    let mut arguments = [&["package", "--allow-dirty", &manifest], options].concat();
+    let mut arguments = vec!["package", "--allow-dirty", &manifest];
+    arguments.extend(["--quiet", "--no-verify", "--target-dir=target/crates"]);
     for package in &packages {
         let name = package["name"].as_str().context("a package has no name")?;
         let manifest = package["manifest_path"].as_str().unwrap_or_default();

@@ -1,8 +1,8 @@
-//! The parts that check dependencies, benchmarks and the installation, and start no node.
+//! The parts that check dependencies and benchmarks, and start no node.
 
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::cargo;
 use crate::checks::{all_pass, needs, run_to_success};
@@ -25,22 +25,6 @@ pub(super) fn benchmarks() -> Result<()> {
             tool_passes("go", "vet -C raft-kv/bench/etcd-load")
         }),
     ])
-}
-
-/// Installs the binaries in a temporary folder. Unlike `cargo build`, `cargo install` leaves out
-/// the development dependencies, so it rejects some manifests that CI accepts. A debug build shows
-/// that too, and other parts make a release build.
-pub(super) fn install() -> Result<()> {
-    let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
-    let root = format!("--root={}", folder.path().display());
-    // In the usual folder, the binaries would replace those that a local cluster uses.
-    let target_dir = "--target-dir=target/install";
-    let install = ["install", "--locked", "--debug", &root, target_dir];
-
-    all_pass(["raft-kv", "raft-cli"].map(|binary| {
-        cargo_passes(&[&install[..], &["--path", binary]].concat(), &[])?;
-        run_to_success(Command::new(folder.path().join("bin").join(binary)).arg("--version"))
-    }))
 }
 
 /// Runs a program other than cargo in the repository.

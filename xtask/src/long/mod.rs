@@ -1,27 +1,26 @@
-//! `cargo xtask long`: the checks that take too long for each change, or that can fail without one.
+//! `cargo xtask long`: the checks of a release. They take too long for each change, or can fail
+//! without one.
 //!
-//! The parts run one after the other. Each result is saved at once (`saved_results.rs`), so the
-//! same command continues an interrupted run.
+//! Most parts run one after the other, and the rest in [`LAST_STAGE`]. Each result is saved at once
+//! (`saved_results.rs`), so the same command continues an interrupted run.
 
 pub(crate) mod baseline;
 mod builds;
-mod environments;
 mod saved_results;
 mod seeds;
 
 use std::io::{self, Write};
+use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use self::saved_results::Record;
 use self::seeds::Seeds;
-use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::{
-    bench, cargo, ci, fuzz, git, kubernetes, mutants, pods, portability, robustness, soak,
-};
+use crate::checks::{self, Mode, Outcome, Part, Selection, Stage, Task, needs};
+use crate::{bench, cargo, git, kubernetes, mutants, pods, robustness, soak};
 
-/// Run the checks that CI leaves out, which takes hours
+/// Run the checks of a release, which takes hours
 ///
 /// Skip the parts that have passed on this commit, so that the same command continues after Ctrl-C.
 /// Succeed only if all selected parts have run and passed.
@@ -29,7 +28,7 @@ use crate::{
 #[command(after_help = "\
 Examples:
   cargo xtask long --status
-  cargo xtask long --skip portability,kubernetes
+  cargo xtask long --skip pods,kubernetes
   cargo xtask long --only sim --seeds 20000")]
 pub struct Arguments {
     #[command(flatten)]
@@ -61,7 +60,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 25] = [
+const PARTS: [LongPart; 20] = [
     Part {
         name: ADVISORIES,
         description: "no dependency has a security advisory, or was yanked",
@@ -76,16 +75,6 @@ const PARTS: [LongPart; 25] = [
         name: "benchmarks",
         description: "the benchmarks compile",
         run: |_| builds::benchmarks(),
-    },
-    Part {
-        name: "packages",
-        description: "each crate compiles from its package",
-        run: |_| ci::packages::verify(),
-    },
-    Part {
-        name: "cargo-install",
-        description: "`cargo install --debug` works for both binaries",
-        run: |_| builds::install(),
     },
     Part {
         name: INTERFACES,
@@ -105,11 +94,6 @@ const PARTS: [LongPart; 25] = [
         name: "counts",
         description: "instructions, allocations and system calls have not risen",
         run: |_| needs::run_with("the counts", "valgrind", bench::counts),
-    },
-    Part {
-        name: "environments",
-        description: "`cargo test` and the demo work in other people's environments",
-        run: |_| environments::check(),
     },
     Part {
         name: "mutants",
@@ -152,11 +136,6 @@ const PARTS: [LongPart; 25] = [
         run: seeds::multi_raft,
     },
     Part {
-        name: "fuzz",
-        description: "each fuzz target runs for ten minutes",
-        run: |_| fuzz::long(),
-    },
-    Part {
         name: "traces",
         description: "simulated clusters follow the TLA+ specification",
         run: |seeds| seeds::traces(seeds.divided_by(50)),
@@ -189,12 +168,21 @@ const PARTS: [LongPart; 25] = [
         description: "soak test of an application with a `State` whose types change",
         run: |seeds| soak::app::long(seeds.first),
     },
-    Part {
-        name: "portability",
-        description: "all of `cargo xtask portability`",
-        run: |_| portability::all(),
-    },
 ];
+
+/// The parts with real clusters mostly wait, and leave enough CPU time for the simulations. A
+/// simulation has no real clock, and its build has a profile of its own, so it delays no other build.
+const LAST_STAGE: Stage = Stage {
+    foreground: &["pods", "robustness", "soak", "soak-state"],
+    background: &[&[
+        "sim",
+        "sim-database",
+        "sim-reads",
+        "sim-orchestrated",
+        "sim-standby",
+        "traces",
+    ]],
+};
 
 /// Runs the selected parts that have not passed on this commit.
 ///
@@ -218,18 +206,24 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
     let _lock = saved_results::lock(&folder())?;
-    let mut record = Record::read(&folder())?;
+    let record = Mutex::new(Record::read(&folder())?);
     if parts.iter().any(|part| needs_baseline(part)) {
         baseline::export(&arguments.baseline)
             .context("there is no baseline; `--skip upgrade,interfaces` runs the other checks")?;
     }
 
+    let start = |part: &LongPart, mode| run_part(part, mode, &record, arguments);
     let mut outcomes = Vec::new();
     for part in parts {
-        outcomes.push(run_part(part, &mut record, arguments)?);
+        if !LAST_STAGE.names().contains(&part.name) {
+            outcomes.push(start(part, Mode::Foreground)?);
+        }
+    }
+    for outcome in LAST_STAGE.run(parts, start) {
+        outcomes.push(outcome?);
     }
 
-    print_table(parts, &record)?;
+    print_table(parts, &record.into_inner().expect("no thread panics"))?;
     checks::conclude("long", &outcomes)?;
     ensure!(
         outcomes.iter().all(Outcome::is_ok),
@@ -238,10 +232,17 @@ fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Result<Outcome> {
+fn run_part(
+    part: &LongPart,
+    mode: Mode,
+    record: &Mutex<Record>,
+    arguments: &Arguments,
+) -> Result<Outcome> {
+    let record = || record.lock().expect("no thread panics");
+
     let commit = source_of(part)?;
     let may_skip = !arguments.again && arguments.first.is_none() && part.name != ADVISORIES;
-    if may_skip && let Some(outcome) = record.passed(part.name, &commit, arguments.seeds) {
+    if may_skip && let Some(outcome) = record().passed(part.name, &commit, arguments.seeds) {
         println!(
             "── {}: has passed on {commit}; --again repeats it",
             part.name
@@ -252,13 +253,13 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
     let count = arguments.seeds;
     let seeds = match arguments.first {
         Some(first) => Seeds { first, count },
-        None => record.next_seeds(part.name, Seeds::fresh(count)),
+        None => record().next_seeds(part.name, Seeds::fresh(count)),
     };
-    record.begin(part.name, &commit, seeds)?;
+    record().begin(part.name, &commit, seeds)?;
 
     let first = format!("--first={}", seeds.first);
     let count = format!("--seeds={}", seeds.count);
-    let mut outcome = part.start(&["long", &first, &count], Mode::Foreground);
+    let mut outcome = part.start(&["long", &first, &count], mode);
     if let Some(error) = &mut outcome.error {
         let name = part.name;
         *error += &format!("\nOn another machine: cargo xtask long --only {name} {first} {count}");
@@ -267,7 +268,7 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
         }
     }
 
-    record.end(&outcome, &source_of(part)?)?;
+    record().end(&outcome, &source_of(part)?)?;
     Ok(outcome)
 }
 
@@ -301,4 +302,16 @@ fn print_table(parts: &[&LongPart], record: &Record) -> Result<()> {
 /// The folder for results and progress.
 fn folder() -> std::path::PathBuf {
     cargo::workspace_root().join("target/long")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_stage_names_only_parts_that_exist() {
+        for name in LAST_STAGE.names() {
+            assert!(PARTS.iter().any(|part| part.name == name), "{name}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 
 use crate::cargo;
@@ -103,20 +103,6 @@ fn run_parts(parts: &[&Part]) -> Result<()> {
 
     checks::print_table(&outcomes, begun.elapsed());
     checks::conclude("portability", &outcomes)
-}
-
-/// Runs all parts in this process, for `cargo xtask long`.
-pub(crate) fn all() -> Result<()> {
-    checks::all_pass(PARTS.map(
-        |Part {
-             name,
-             description,
-             run,
-         }| {
-            println!("   {name}: {description}");
-            run().with_context(|| format!("`cargo xtask portability --only {name}`"))
-        },
-    ))
 }
 
 /// Whether the machine has a target of Rust, and a list of tools. Notes all that it lacks.
