@@ -152,7 +152,7 @@ const NEEDS: [Need; 26] = [
     },
 ];
 
-/// The one need that CI may lack, because many containers forbid network namespaces.
+/// The one need in the list that CI may lack, because many containers forbid network namespaces.
 const NETWORK_NAMESPACES: &str = "network namespaces";
 
 /// A test or a check that did not run.
@@ -201,12 +201,35 @@ pub(crate) fn run_with(check: &str, needs: &str, run: impl FnOnce() -> Result<()
 
 /// Whether Rust's libraries for a target are installed. If not, notes that the check does not run.
 pub(crate) fn has_target(check: &str, target: &str) -> bool {
-    let probe = format!(r#"test -d "$(rustc --print target-libdir --target {target})""#);
-    let is_installed = succeeds(&probe);
+    let is_installed = is_target_installed(target);
     if !is_installed {
-        record_skipped(check, &format!("run `rustup target add {target}`"));
+        record_skipped(check, &target_advice(target));
     }
     is_installed
+}
+
+/// Like [`has_target`], but CI may pass without the check, because not every machine can download a
+/// target.
+pub(crate) fn has_optional_target(check: &str, target: &str) -> bool {
+    let is_installed = is_target_installed(target);
+    if !is_installed {
+        push_skipped(SkippedCheck {
+            what: check.to_owned(),
+            advice: target_advice(target),
+            is_excused: true,
+        });
+    }
+    is_installed
+}
+
+fn is_target_installed(target: &str) -> bool {
+    succeeds(&format!(
+        r#"test -d "$(rustc --print target-libdir --target {target})""#
+    ))
+}
+
+fn target_advice(target: &str) -> String {
+    format!("run `rustup target add {target}`")
 }
 
 /// Fails in CI if a check did not run, because nobody reads the summary of a CI run that passes.

@@ -39,7 +39,7 @@ pub struct Arguments {
     selection: Selection,
 }
 
-const PARTS: [Part; 24] = [
+const PARTS: [Part; 25] = [
     Part {
         name: "test",
         description: "`cargo test`: the quick tests, and those in the documentation",
@@ -146,6 +146,11 @@ const PARTS: [Part; 24] = [
         run: doc,
     },
     Part {
+        name: "systems",
+        description: "all crates compile for macOS and Windows",
+        run: crate::portability::compile::ci,
+    },
+    Part {
         name: "fuzz",
         description: "the fuzz targets compile, and their seeds are valid",
         run: crate::fuzz::ci,
@@ -190,6 +195,7 @@ const STAGES: [Stage; 4] = [
                 "features",
                 "oldest-rust",
                 "doc",
+                "systems",
                 "fuzz",
                 "examples",
             ],

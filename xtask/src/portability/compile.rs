@@ -1,8 +1,11 @@
 //! The parts that compile for another target, and run nothing.
 
+use std::process::Command;
+
 use anyhow::Result;
 
-use super::{cargo_for, run_to_success};
+use super::{MACOS, WINDOWS_MSVC, cargo_for, run_to_success};
+use crate::cargo;
 use crate::checks::needs;
 
 /// The C libraries of our dependencies, by the `links` in their manifests. A check links nothing.
@@ -16,15 +19,38 @@ pub(super) fn workspace(target: &str) -> Result<()> {
     }
 
     let mut clippy = cargo_for(target, "clippy");
-    clippy.args(["--workspace", "--all-features", "--keep-going"]);
+    select_workspace(&mut clippy, &[target]);
+    run_to_success(clippy.args(["--", "--deny", "warnings"]))
+}
 
-    for library in C_LIBRARIES {
-        clippy.arg(format!(
-            "--config=target.{target}.{library}.rustc-link-lib=[]"
-        ));
+/// Checks that all libraries and binaries compile for macOS and Windows. This is the short form for
+/// CI: it does not lint, and uses the build scripts and macros in the usual target directory.
+pub(crate) fn ci() -> Result<()> {
+    let mut targets = vec![MACOS, WINDOWS_MSVC];
+    targets.retain(|target| needs::has_optional_target(&format!("the check for {target}"), target));
+    if targets.is_empty() {
+        return Ok(());
     }
 
-    run_to_success(clippy.args(["--", "--deny", "warnings"]))
+    let mut check = cargo::command(&["check", "--locked"]);
+    for target in &targets {
+        check.args(["--target", target]);
+    }
+    select_workspace(&mut check, &targets);
+    run_to_success(&mut check)
+}
+
+/// Makes a command of cargo check all crates with all features, but without their C code.
+fn select_workspace(cargo: &mut Command, targets: &[&str]) {
+    cargo.args(["--workspace", "--all-features", "--keep-going"]);
+
+    for target in targets {
+        for library in C_LIBRARIES {
+            cargo.arg(format!(
+                "--config=target.{target}.{library}.rustc-link-lib=[]"
+            ));
+        }
+    }
 }
 
 /// Builds raft-core for a target without an operating system.

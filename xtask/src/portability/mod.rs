@@ -3,7 +3,7 @@
 //! Some parts only compile (`compile.rs`). The others run binaries under Wine (`wine.rs`) or qemu
 //! (`emulation.rs`). All of them use a target directory of their own.
 
-mod compile;
+pub(crate) mod compile;
 mod emulation;
 mod wine;
 
@@ -47,12 +47,12 @@ const PARTS: [Part; 9] = [
     Part {
         name: "macos",
         description: "all crates compile for macOS, without warnings",
-        run: || compile::workspace("aarch64-apple-darwin"),
+        run: || compile::workspace(MACOS),
     },
     Part {
         name: "windows",
         description: "all crates compile for Windows with Microsoft's tools, without warnings",
-        run: || compile::workspace("x86_64-pc-windows-msvc"),
+        run: || compile::workspace(WINDOWS_MSVC),
     },
     Part {
         name: "mingw",
@@ -81,6 +81,8 @@ const PARTS: [Part; 9] = [
     },
 ];
 
+const MACOS: &str = "aarch64-apple-darwin";
+const WINDOWS_MSVC: &str = "x86_64-pc-windows-msvc";
 const AARCH64: &str = "aarch64-unknown-linux-gnu";
 
 /// Runs the selected parts.

@@ -61,6 +61,15 @@ fn check_that_cannot_run_is_never_reported_as_ok() {
 }
 
 #[test]
+fn missing_target_is_reported_but_does_not_fail_ci() {
+    let report = ci("systems", "exit 1", &[("CI", "true")]);
+
+    assert_eq!(report.result("systems"), "incomplete");
+    assert!(report.printed.contains("rustup target add"));
+    assert!(report.has_passed);
+}
+
+#[test]
 fn killing_ci_ends_the_running_part_and_its_children() {
     // The fourth field names the parent of the part. `ci` waits until the output is closed.
     let cargo = "set -- $(/bin/cat /proc/$PPID/stat); kill -9 $4; /bin/sleep 60; echo survived";
