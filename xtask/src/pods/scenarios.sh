@@ -25,6 +25,9 @@ readonly SERVICE=raft-kv-client.$SERVERS.svc:7101
 export PATH=$PROGRAMS:$PATH
 unset "${!RAFT_@}"
 
+# A release that began with the chart of 0.2.0 still has the namespace in its member addresses.
+readonly QUALIFIED=qualifiedNames=true
+
 # The commands of the guide name no namespace.
 namespace=$SERVERS
 kubectl() { command kubectl --namespace $namespace "$@"; }
@@ -157,11 +160,11 @@ check_bootstrap_is_over() {
   ! kubectl get configmap raft-kv-bootstrap &> /dev/null || fail "empty nodes can still bootstrap"
 }
 
-# Installs the chart $1 with the image $2.
+# Installs the chart $1 with the image $2, and passes the remaining arguments to Helm.
 install() {
   echo "── install $2"
   create_namespaces
-  helm install raft-kv "$1" --wait --timeout 10m --set "$(values "$2")" > /dev/null
+  helm install raft-kv "$1" --wait --timeout 10m --set "$(values "$2")" "${@:3}" > /dev/null
   check_bootstrap_is_over
   await has_voters 3
 }
@@ -444,7 +447,7 @@ upgrade_by_rendering() {
   identity > before
   helm get values raft-kv --output yaml |
     sed -e "s|repository: .*|repository: ${IMAGE%:*}|" -e "s|tag: .*|tag: \"${IMAGE##*:}\"|" > my-values.yaml
-  printf '%s\n' "bootstrap: false" "fullnameOverride: raft-kv" "qualifiedNames: true" >> my-values.yaml
+  printf '%s\n' "bootstrap: false" "fullnameOverride: raft-kv" >> my-values.yaml
   apply_my_values
   await has_voters 3
 
@@ -571,8 +574,10 @@ shop_values() {
   echo "tls.secretName=raft-kv-tls,$(values "$1")"
 }
 
+# Installs the previous release with the names and addresses that the chart of 0.2.0 has given it.
 install_old_shop() {
-  helm install shop "$OLD_CHART" --wait --timeout 10m --set "$(shop_values "$OLD_IMAGE")" > /dev/null
+  helm install shop "$OLD_CHART" --wait --timeout 10m --set "$(shop_values "$OLD_IMAGE")" \
+    --set fullnameOverride=shop,$QUALIFIED > /dev/null
   await shop_client put kept x
 }
 
@@ -637,7 +642,7 @@ test_copy() {
 }
 
 test_upgrade() {
-  install "$OLD_CHART" "$OLD_IMAGE"
+  install "$OLD_CHART" "$OLD_IMAGE" --set $QUALIFIED
   under_writes upgrade_from_old_chart
   if can_copy_volumes; then
     copy_namespace
@@ -668,7 +673,7 @@ test_rendered() {
 }
 
 test_rendered_upgrade() {
-  install "$OLD_CHART" "$OLD_IMAGE"
+  install "$OLD_CHART" "$OLD_IMAGE" --set $QUALIFIED
   under_writes upgrade_by_rendering
   under_writes migrate_addresses_by_rendering
 
@@ -681,7 +686,6 @@ test_manifest() {
   create_namespaces
   apply_manifest "$OLD_IMAGE" < "$OLD_MANIFEST"
   await has_voters 3
-  kubectl delete configmap raft-kv-bootstrap --ignore-not-found > /dev/null
 
   under_writes upgrade_from_old_manifest
 }
@@ -696,9 +700,17 @@ test_repair() {
   lose_all_volumes
 }
 
-# A new release named `shop` would get the name shop-raft-kv, but that of the old chart keeps `shop`.
+# With each `--reuse-values`, a release of the chart of 0.2.0 still hides all newer defaults.
+check_hidden_defaults_apply() {
+  helm template shop packaging/helm/raft-kv > rendered \
+    --set nameOverride=null,podSecurityContext.fsGroup=null,podSecurityContext.runAsUser=1000680000
+  grep -q 'fsGroup: 65532' rendered || fail "one value of podSecurityContext replaces all defaults"
+}
+
+# A new release named `shop` would get the name shop-raft-kv, but an existing one keeps `shop`.
 test_names() {
   create_namespaces
+  check_hidden_defaults_apply
   install_old_shop
   identity > before
 

@@ -1,7 +1,8 @@
 //! Compares the public interfaces with those of the baseline, through cargo-semver-checks.
 //!
 //! The tool takes from the two version numbers what may change. If they are equal, nothing may
-//! break. After a step such as from 0.1 to 0.2, anything may.
+//! break. After a step such as from 0.1 to 0.2, anything may. The version rises only with a release,
+//! so [`BROKEN_ON_PURPOSE`] can announce such a step before.
 
 use std::fs;
 use std::path::Path;
@@ -12,6 +13,10 @@ use anyhow::{Context, Result};
 use super::rustdoc::Crates;
 use crate::cargo;
 use crate::checks::{needs, run_to_success};
+
+/// A release whose interfaces the next one is meant to break. Once the source has another version,
+/// this has no effect, so it cannot excuse a patch release.
+const BROKEN_ON_PURPOSE: &str = "0.3.0";
 
 /// The libraries that users choose. The others count only as far as these export their items.
 const PUBLIC: [&str; 6] = [
@@ -61,6 +66,13 @@ fn compare() -> Result<()> {
     )?;
 
     let mut tool = cargo::command(&["semver-checks"]);
+    let is_against_release =
+        super::exported().is_some_and(|commit| commit.starts_with(super::PREVIOUS_RELEASE));
+    if is_against_release && env!("CARGO_PKG_VERSION") == BROKEN_ON_PURPOSE {
+        println!("   the release after {BROKEN_ON_PURPOSE} may break its interfaces");
+        tool.arg("--release-type=major");
+    }
+
     tool.arg("--baseline-rustdoc").arg(old);
     run_to_success(tool.arg("--current-rustdoc").arg(new))
 }

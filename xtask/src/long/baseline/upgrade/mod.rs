@@ -34,9 +34,8 @@ const BUILD: [&str; 5] = [
     "--test=raft-cli",
 ];
 
-/// The binary of `xtask/soak-app`, and its name in the baseline.
+/// The binary of `xtask/soak-app`.
 const APP: &str = "xtask-soak-app";
-const APP_OF_BASELINE: &str = "xtask-notes";
 
 /// With these limits, the store soon has checkpoints, data files and history files.
 const STORE_SETTINGS: [&str; 4] = [
@@ -57,10 +56,10 @@ struct Build {
 
 impl Build {
     /// Runs cargo, and keeps the binaries in a folder with this name.
-    fn run(command: &mut Command, app_name: &str, name: &str) -> Result<Build> {
-        command.args(["--bin", app_name]);
+    fn run(command: &mut Command, name: &str) -> Result<Build> {
+        command.args(["--bin", APP]);
         let [server, client, built_app] =
-            cargo::executables(command, ["raft-kv", "raft-cli", app_name])?;
+            cargo::executables(command, ["raft-kv", "raft-cli", APP])?;
 
         let folder = crate::long::folder().join("programs").join(name);
         let store = Binaries { server, client }.kept_in(&folder)?;
@@ -80,12 +79,8 @@ pub(crate) fn check(seed: u64) -> Result<()> {
 
     // The baseline comes first, so that cargo's folder has the binaries of this source in the end.
     let mut baseline = super::cargo_command(&BUILD, &cargo::workspace_root().join("target"));
-    let old = Build::run(
-        baseline.env("CARGO_INCREMENTAL", "0"),
-        APP_OF_BASELINE,
-        "old",
-    )?;
-    let new = Build::run(&mut cargo::command(&BUILD), APP, "new")?;
+    let old = Build::run(baseline.env("CARGO_INCREMENTAL", "0"), "old")?;
+    let new = Build::run(&mut cargo::command(&BUILD), "new")?;
     transcript::check_complete(&old.store.client)?;
 
     println!("\nUpgrade the store");
