@@ -178,11 +178,11 @@ const PARTS: [Part; 25] = [
 /// Only one cargo at a time compiles with a profile, and the simulator has one of its own.
 const STAGES: [Stage; 4] = [
     Stage {
-        foreground: &["test", "fmt", "tidy", "graph"],
+        foreground: &["test"],
         background: &[],
     },
     Stage {
-        foreground: &["clippy", "build", "quick-start"],
+        foreground: &["fmt", "tidy", "graph", "clippy", "build", "quick-start"],
         background: &[&["simulator"]],
     },
     Stage {
