@@ -171,7 +171,8 @@ const PARTS: [LongPart; 20] = [
 ];
 
 /// The parts with real clusters mostly wait, and leave enough CPU time for the simulations. A
-/// simulation has no real clock, and its build has a profile of its own, so it delays no other build.
+/// simulation has no real clock, and its build has a profile of its own, so it delays no other
+/// build.
 const LAST_STAGE: Stage = Stage {
     foreground: &["pods", "robustness", "soak", "soak-state"],
     background: &[&[

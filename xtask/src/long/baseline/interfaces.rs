@@ -1,8 +1,8 @@
 //! Compares the public interfaces with those of the baseline, through cargo-semver-checks.
 //!
 //! The tool takes from the two version numbers what may change. If they are equal, nothing may
-//! break. After a step such as from 0.1 to 0.2, anything may. The version rises only with a release,
-//! so [`BROKEN_ON_PURPOSE`] can announce such a step before.
+//! break. After a step such as from 0.1 to 0.2, anything may. The version rises only with a
+//! release, so [`BROKEN_ON_PURPOSE`] can announce such a step before.
 
 use std::fs;
 use std::path::Path;
