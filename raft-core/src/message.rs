@@ -201,9 +201,6 @@ pub enum Message {
     },
     /// Asks a voter for its term and the state of its log. A node sends this after a restart, or
     /// when it has proof of split brain. See [Rollbacks](crate#rollbacks).
-    ///
-    /// Version 0.1 lacks this message. Send a node of that version a [`Message::PreVote`] with the
-    /// same id instead. Its response counts as a survey response that reports only the term.
     SurveyRequest {
         /// Identifies the round of the survey.
         id: RequestId,

@@ -3,7 +3,7 @@
 use crate::effect::{Effect, Event};
 use crate::error::Rejected;
 use crate::log::entry::{Entry, Payload};
-use crate::message::{AppendResult, Envelope, LogReport, Message, RequestId};
+use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::snapshot::Snapshot;
@@ -290,8 +290,6 @@ impl Raft {
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {
                 self.on_pre_vote_response(from, id, granted);
-                // A node of version 0.1 responds to a survey with a `PreVoteResponse`.
-                self.on_survey_response(from, id, LogReport::default());
             }
             // All other responses count only in the term of their request.
             _ if term < self.term => {}

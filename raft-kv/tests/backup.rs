@@ -15,7 +15,6 @@ use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv_state::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
 use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::SnapshotEncoder;
-use raft_net_tcp::{Dial, Local, ProcessIdentity, Role, Versions};
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
@@ -24,9 +23,7 @@ use xtask_testing::free_ports;
 use xtask_testing::socket_path::socket_path;
 
 use crate::binary_harness;
-use crate::node_harness::{
-    Nodes, client_of, network_with_long_timeouts, restore_node, stop, wait_for_some, with_timeout,
-};
+use crate::node_harness::{Nodes, client_of, stop, wait_for_some, with_timeout};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -612,33 +609,4 @@ async fn fencing_tokens_keep_rising_after_a_restore_by_release_0_1_0() {
         highest = token;
         nodes.stop_all().await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_node_refuses_peers_of_0_1_0_until_its_cluster_is_formed() {
-    let mut nodes = Nodes::new(2);
-    let backup = nodes.home.path().join("backup");
-    std::fs::write(&backup, backup_bytes()).unwrap();
-    restore_node(&nodes.config(1), &backup);
-    restore_node(&nodes.config(2), &backup);
-
-    let node_2 = ProcessIdentity {
-        node: 2,
-        ..ProcessIdentity::default()
-    };
-    let of_0_1_0 = move || Local::new(Versions::only(2), node_2);
-    let dial = Dial::new(network_with_long_timeouts(), Role::Peer, of_0_1_0);
-
-    nodes.start_node(1).await;
-    let connect_error = dial.connect(&nodes.cluster[&1]).await.unwrap_err();
-    assert!(
-        connect_error.to_string().contains("same release"),
-        "{connect_error}"
-    );
-
-    nodes.start_node(2).await;
-    with_timeout(nodes.running[&1].ready()).await.unwrap();
-    nodes.stop(2).await;
-    let _ = dial.connect(&nodes.cluster[&1]).await.unwrap();
-    nodes.stop_all().await;
 }

@@ -74,17 +74,8 @@ pub struct WatchCursor {
     received_events: usize,
     /// How many of the received events the current endpoint will still send again.
     events_to_skip: usize,
-    acceptance: Acceptance,
-}
-
-/// Whether any node has accepted a watch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Acceptance {
-    Pending,
-    /// The watch was reported to the caller as started, but it went to a node of release 0.1.0,
-    /// which has not responded yet.
-    Presumed,
-    Confirmed,
+    /// Whether any node has accepted the watch.
+    is_accepted: bool,
 }
 
 /// `watch.from` must not be 0, because then the watch could not continue on another node without a
@@ -95,7 +86,7 @@ impl From<Watch> for WatchCursor {
             watch,
             received_events: 0,
             events_to_skip: 0,
-            acceptance: Acceptance::Pending,
+            is_accepted: false,
         }
     }
 }
@@ -143,23 +134,14 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn on_accepted(&mut self) -> Option<WatchMessage> {
-        let before = std::mem::replace(&mut self.acceptance, Acceptance::Confirmed);
-        (before == Acceptance::Pending).then_some(WatchMessage::Started)
-    }
-
-    fn on_presumed_accepted(&mut self) -> Option<WatchMessage> {
-        if self.acceptance != Acceptance::Pending {
+        if self.is_accepted {
             return None;
         }
-        self.acceptance = Acceptance::Presumed;
+        self.is_accepted = true;
         Some(WatchMessage::Started)
     }
 
     fn receive(&mut self, reply: KvReply) -> Option<WatchMessage> {
-        if self.acceptance == Acceptance::Presumed {
-            self.acceptance = Acceptance::Confirmed;
-        }
-
         match reply {
             KvReply::Watch(WatchReply::Changes {
                 changes,
@@ -175,7 +157,6 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn rejections_max(&self, error: &RequestError) -> Option<u32> {
-        let is_confirmed = self.acceptance == Acceptance::Confirmed;
         match error {
             // End the watch at the first of these rejections. Other nodes would reject it too,
             // unless they keep more history.
@@ -184,7 +165,7 @@ impl Stream<Kv> for WatchCursor {
             | RequestError::TooLarge { .. } => Some(1),
             // Keep retrying an accepted watch if a node has too many watches: the caller relies on
             // it.
-            RequestError::App(KvError::TooManyWatches) if is_confirmed => None,
+            RequestError::App(KvError::TooManyWatches) if self.is_accepted => None,
             RequestError::App(KvError::TooManyWatches) => Some(WATCH_REJECTIONS_MAX),
             _ if error.is_denial() => Some(WATCH_REJECTIONS_MAX),
             // Another error is a problem of the node, and not of the watch.
@@ -210,7 +191,7 @@ impl WatchCursor {
     /// if no node has capacity.
     pub fn already_accepted(watch: Watch) -> WatchCursor {
         WatchCursor {
-            acceptance: Acceptance::Confirmed,
+            is_accepted: true,
             ..watch.into()
         }
     }

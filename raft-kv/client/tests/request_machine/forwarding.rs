@@ -1,7 +1,5 @@
 //! A client that reaches only one node, or only a load balancer.
 
-use raft_kv_api::wire::ProtocolVersion;
-
 use super::*;
 
 impl Script {
@@ -76,18 +74,6 @@ fn a_request_for_one_node_is_forwarded_as_soon_as_another_node_is_reached() {
     script.accept_connection("a:1");
     script.request_status("c:1");
     assert_eq!(script.pending_forwards(), [("b:1", "a:1"), ("c:1", "a:1")]);
-}
-
-#[test]
-fn node_of_release_0_1_0_is_not_asked_to_forward() {
-    let mut script = Script::new(&["a:1"]);
-    script.put(10_000);
-    let (connection, _) = script.connects[0];
-    script.machine.set_protocol(connection, ProtocolVersion::V2);
-
-    let a = script.accept_connection("a:1");
-    script.respond_to_status(a, NodeRole::Follower, 1, Some("b:1"));
-    assert_eq!(script.forwards, []);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //! nodes, with random faults.
 
 use super::*;
-use raft_kv_api::wire::ProtocolVersion;
 use raft_kv_api::{
     Change, Event, KeyValue, LeaseReply, LeaseRequest, RevisionError, Watch, WatchReply,
 };
@@ -181,26 +180,6 @@ fn a_new_watch_ends_if_no_node_has_capacity_for_it() {
     };
     let rejected = Cause::Rejected(RequestError::App(KvError::TooManyWatches));
     assert_eq!((ended, failure.cause), (key, rejected));
-}
-
-#[test]
-fn new_watch_ends_if_nodes_of_release_0_1_0_have_no_capacity() {
-    let mut script = Script::new(&["a:1"]);
-    let key = script.watch(3);
-    let (connection, _) = script.connects[0];
-    script.machine.set_protocol(connection, ProtocolVersion::V2);
-    let a = script.accept_connection("a:1");
-    assert_eq!(script.messages, [(key, WatchMessage::Started)]);
-
-    for _ in 0..3 {
-        let (id, _) = script.take_watch_request(a);
-        script.respond(a, id, Err(RequestError::App(KvError::TooManyWatches)));
-        script.advance(50);
-    }
-    assert!(matches!(
-        script.messages[1..],
-        [(_, WatchMessage::Ended(_))]
-    ));
 }
 
 fn watch_reply(reply: WatchReply) -> Result<Reply, RequestError> {

@@ -125,11 +125,6 @@ impl<P: Protocol> Connector<P> {
 /// to reach the member.
 async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<OpenedConnection> {
     let mut link = dial.connect(via).await.ok()?;
-    // Give up if the node cannot forward: a load balancer may have chosen a node of 0.1.0.
-    if ProtocolVersion::negotiated(link.version) < ProtocolVersion::V3 {
-        return None;
-    }
-
     let confirmation = timeout(limit, link.receiver.recv()).await.ok()?.ok()?;
     Some(OpenedConnection {
         protocol: decode_confirmation(&confirmation)?,

@@ -467,9 +467,6 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
         } else {
             open.forwarded_task = None;
         }
-        if let RequestSender::Socket(_, protocol) = requests {
-            self.machine.set_protocol(connection, protocol);
-        }
 
         open.request_sender = Some(requests);
         self.machine.connected(now, connection, cluster);

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::protocol_2;
+use crate::wire::cbor;
 use crate::{MemberStatus, ScrubReport};
 
 /// The longest pause of the automatic replacement of dead voters: a day.
@@ -83,8 +83,7 @@ pub enum Admin {
         /// Whether to start a scrub first, unless one is in progress.
         start: bool,
     },
-    /// Set the priority of a member. Leadership returns to a voter with a higher priority. A leader
-    /// of release 0.1.0 rejects this request.
+    /// Set the priority of a member. Leadership returns to a voter with a higher priority.
     SetPriority {
         /// The id of the member.
         id: u64,
@@ -97,11 +96,11 @@ pub enum Admin {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AdminReply {
     /// The membership after the request.
+    #[serde(skip_serializing, deserialize_with = "cbor::reject_packed")]
     Members {
         /// Whether the request changed the membership.
         changed: bool,
         /// All members.
-        #[serde(with = "protocol_2::members")]
         members: Vec<MemberStatus>,
     },
     /// The leader is transferring leadership, and accepts no writes meanwhile. The status of the

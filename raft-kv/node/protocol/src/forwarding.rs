@@ -90,10 +90,11 @@ mod tests {
             })
         };
 
-        assert_eq!(&encode_confirmation(ProtocolVersion::V2)[..], [2, 0]);
-        assert_eq!(decode(kind::FORWARDED, &[2, 0]), Some(ProtocolVersion::V2));
-        assert_eq!(decode(kind::RESPONSE, &[2, 0]), None);
+        assert_eq!(&encode_confirmation(ProtocolVersion::V3)[..], [3, 0]);
+        assert_eq!(decode(kind::FORWARDED, &[3, 0]), Some(ProtocolVersion::V3));
+        assert_eq!(decode(kind::RESPONSE, &[3, 0]), None);
+        assert_eq!(decode(kind::FORWARDED, &[2, 0]), None);
         assert_eq!(decode(kind::FORWARDED, &[255, 0]), None);
-        assert_eq!(decode(kind::FORWARDED, &[2]), None);
+        assert_eq!(decode(kind::FORWARDED, &[3]), None);
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{packed, protocol_2};
+use crate::wire::{cbor, packed};
 use crate::{AdminReply, MemberAddresses, NodeStatus, Protocol, RequestError, SessionReply};
 
 /// The response of a node to a request.
@@ -41,7 +41,8 @@ pub enum Reply<P: Protocol> {
     /// The reply to [`Request::Confirm`](crate::Request::Confirm).
     Confirmed,
     /// The reply to [`Request::Status`](crate::Request::Status).
-    Status(#[serde(with = "protocol_2::status")] Box<NodeStatus>),
+    #[serde(skip_serializing, deserialize_with = "cbor::reject_packed")]
+    Status(Box<NodeStatus>),
     /// The reply to [`Request::Admin`](crate::Request::Admin).
     Admin(AdminReply),
     /// The reply to [`Request::Backup`](crate::Request::Backup).

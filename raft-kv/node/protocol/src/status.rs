@@ -144,7 +144,7 @@ pub struct NodeStatus {
     /// The newest cluster version that the node supports.
     pub cluster_version_max: u16,
     /// The current toolkit version, which covers the formats that this library adds to any state
-    /// machine. None if the node runs release 0.1.0, which has version 1.
+    /// machine. None stands for version 1.
     pub toolkit_version: Option<u8>,
     /// On the leader: why the cluster version or the toolkit version is lower than the newest that
     /// it supports. Empty if neither is.
@@ -436,8 +436,7 @@ pub struct MemberStatus {
     pub silent_ms: Option<u64>,
     /// On the leader: whether another member has reported a full disk. False elsewhere.
     pub has_full_disk: bool,
-    /// The member's leadership priority: voters with a higher one are preferred as the leader. 0 in
-    /// the status of release 0.1.0.
+    /// The member's leadership priority: voters with a higher one are preferred as the leader.
     pub priority: u8,
 }
 

@@ -42,9 +42,10 @@
 //! - **A message is written in the newest version that both sides of its connection speak.** In the
 //!   handshake, each side names the versions of the protocol that it supports
 //!   (`raft-net-tcp/src/frame_format.rs`). The connection uses the newest common one, which
-//!   determines the form of each message. Release 0.1.0 has protocol 2. Protocol 3 adds the
-//!   responses of kinds 2 and 3. Messages that are queued while there is no connection are encoded
-//!   for the oldest protocol. A decoder accepts every form, whatever the connection uses.
+//!   determines the form of each message. This release supports only protocol 3, which came with
+//!   release 0.2.0. Messages that are queued while there is no connection are encoded for the
+//!   oldest supported protocol. A decoder accepts the forms of all supported protocols, whatever
+//!   the connection uses.
 //! - **A status can grow without a new version.** Its fields are *named*: a struct is a CBOR map
 //!   (RFC 8949) from the name of each field to its value. Lists and pairs are arrays, a missing
 //!   `Option` is null, and a variant without fields is its name (in lower case for a role). The
@@ -163,8 +164,8 @@
 //! |---|---|
 //! | 0 | the output of a command, as the state machine has encoded it |
 //! | 1 | packed: 0 and a reply, or 1 and an error |
-//! | 2 | from protocol 3 on, named: `NodeStatus` in `status.rs` |
-//! | 3 | from protocol 3 on, named: `changed`, and `members`, a list of `MemberStatus` |
+//! | 2 | named: `NodeStatus` in `status.rs` |
+//! | 3 | named: `changed`, and `members`, a list of `MemberStatus` |
 //!
 //! The header contains cluster (16 bytes, 0 while not formed), responding node, revision (0 if the
 //! state has none), applied index and term (`u64` each).
@@ -173,8 +174,8 @@
 //! |---|---|---|
 //! | 0 | to a command, from the session | 0 registered: session `u64`; 1 ended; 2 expired; 3 forgotten; 4 too many outstanding; 5 the state is hashed |
 //! | 1 | confirmed | |
-//! | 2 | status, only in protocol 2 | `StatusLayout` in `wire/protocol_2.rs`, in the order of its fields |
-//! | 3 | to an operator's request | 0 members, only in protocol 2: changed `bool`, list of `MemberLayout`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the scrub report: `Option` of `ScrubReport` in `scrub.rs`, in the order of its fields |
+//! | 2 | reserved: a status is a response of kind 2 | |
+//! | 3 | to an operator's request | 0 reserved: the members are a response of kind 3; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the scrub report: `Option` of `ScrubReport` in `scrub.rs`, in the order of its fields |
 //! | 4 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool`. Without bytes, it is not ready yet, and the client asks again |
 //! | 5 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 6 | a reply that the protocol adds | that reply |
@@ -222,8 +223,8 @@
 //!
 //! # Forwarding
 //!
-//! Since protocol 3, a client can ask a node to forward its connection to another member. It then
-//! sends this as the application blob:
+//! A client can ask a node to forward its connection to another member. It then sends this as the
+//! application blob:
 //!
 //! | bytes | what |
 //! |---|---|

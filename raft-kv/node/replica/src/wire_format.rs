@@ -36,9 +36,6 @@
 //! | 14 | survey request | |
 //! | 15 | survey response | last: index 8, term 8; committed: index 8, term 8; acknowledged 8; then 0 and 8 zeros, or 1 and the leader 8 |
 //!
-//! Messages 14 and 15 need protocol 3. In protocol 2, a survey request is sent as a PreVote request
-//! for an empty log.
-//!
 //! A row of AppendEntries has 21 bytes: index 8, term 8, kind of payload 1, length of payload 4.
 //! The payloads follow the rows, in the same order and without gaps. Everything that is not payload
 //! is therefore one chunk at the start.
@@ -131,7 +128,7 @@
 //! | 4 | *n* | the name of its release, UTF-8 |
 //! | 4 + *n* | 2 | length of the address, *m*; at most 1024 |
 //! | 6 + *n* | *m* | where other nodes reach it, `host:port` |
-//! | 6 + *n* + *m* | 1 | the newest toolkit version that it supports; 1 if it is missing, as in release 0.1.0 |
+//! | 6 + *n* + *m* | 1 | the newest toolkit version that it supports |
 //! | 7 + *n* + *m* | 8 | the process id, a random number for each start; missing up to release 0.2.0 |
 //!
 //! A later version begins with the same fields. A reader ignores everything after them, as in the

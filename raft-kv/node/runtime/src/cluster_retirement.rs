@@ -61,7 +61,6 @@ pub(crate) fn read_predecessors(config: &NodeConfig, security: &NodeSecurity) ->
 }
 
 /// Returns the refusal with which the successor tells a node of `cluster` that it is retired.
-/// Release 0.1.0 only reports the message.
 pub(crate) fn retirement_refusal(cluster: ClusterId) -> Refusal {
     Refusal::Application {
         code: RETIRED,

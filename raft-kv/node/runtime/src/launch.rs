@@ -15,7 +15,7 @@ use raft_node_disk::{
 };
 use raft_node_machine::StateError;
 use raft_node_machine::hash::BuildInfo;
-use raft_node_protocol::{ProblemKind, StateKind};
+use raft_node_protocol::ProblemKind;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
@@ -346,8 +346,8 @@ fn start_loaded_node<S: Service>(
 
     let cpu_monitor = CpuMonitor::start().map_err(StartError::Thread)?;
     let predecessors = cluster_retirement::read_predecessors(config, &port_settings.security);
-    let policy = handshake_policy(&replica, &clients, is_restored)
-        .with_predecessors(predecessors.clusters.clone());
+    let policy =
+        handshake_policy(&replica, &clients).with_predecessors(predecessors.clusters.clone());
     let mut bound_port = port_settings.listen(config, &replica, &clients, policy)?;
     let local_addr = bound_port.listener.local_addr();
     if !is_loopback_only(config, local_addr) {
@@ -458,13 +458,8 @@ fn replica_config(
 fn handshake_policy<S: Service>(
     replica: &ReplicaOf<S>,
     clients: &Arc<Clients<S>>,
-    is_restored: bool,
 ) -> HandshakePolicy {
-    let mut policy =
-        HandshakePolicy::new(replica.identity(), replica.release().clone(), random_u64());
-    if is_restored && S::Files::KIND == StateKind::Store {
-        policy = policy.with_restored_store();
-    }
+    let policy = HandshakePolicy::new(replica.identity(), replica.release().clone(), random_u64());
 
     // The policy holds weak references, because a handshake may outlive `Clients`.
     let weak_clients = Arc::downgrade(clients);

@@ -170,7 +170,6 @@ impl Server {
                 let stream = StreamRequest {
                     request,
                     caller,
-                    protocol: ProtocolVersion::NEWEST,
                     responder,
                     streams: Arc::downgrade(&connection.streams),
                 };

@@ -137,10 +137,10 @@ pub enum WatchReply {
     /// The watch has ended, because the client cancelled it or the node is stopping. In the second
     /// case, continue the watch on another node.
     Ended,
-    /// The node has accepted the watch. This is its first message, from protocol 3 on.
+    /// The node has accepted the watch. This is its first message.
     Started,
-    /// [`Progress`](Self::Progress) for several watches of the connection, from protocol 3 on. It
-    /// has the request id of the first of these watches.
+    /// [`Progress`](Self::Progress) for several watches of the connection. It has the request id
+    /// of the first of these watches.
     SharedProgress {
         /// The revision up to which all changes have been reported.
         revision: Revision,

@@ -83,9 +83,9 @@
 //! for variant 2, a client should ask the leader.
 //!
 //! A watch gets many responses with its own request id, until one of them is an error or says that
-//! the watch has ended. From protocol 3 on, the first response is an error or says that the watch
-//! has started, and one response may report the progress of several watches of the connection. That
-//! response has the request id of the first of these watches.
+//! the watch has ended. The first response is an error or says that the watch has started. One
+//! response may report the progress of several watches of the connection. That response has the
+//! request id of the first of these watches.
 //!
 //! # Reply
 //!

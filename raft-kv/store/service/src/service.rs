@@ -206,11 +206,8 @@ where
         };
         let responder = stream.responder;
         let connect = || {
-            self.watch_streams.register_connection(
-                responder.response_sender(),
-                stream.protocol,
-                context.scheduler,
-            )
+            self.watch_streams
+                .register_connection(responder.response_sender(), context.scheduler)
         };
         let watches = watches.get_or_init(connect);
 

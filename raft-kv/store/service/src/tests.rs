@@ -8,7 +8,6 @@ use raft_kv_api::{
     CommandReply, Freshness, Header, KeyRange, KeyValue, Kv, KvReply, KvRequest, PutReply, Query,
     QueryReply, Rejection, Reply, RequestError, Response, TransactionReply, Watch, WatchReply,
 };
-use raft_kv_files::history::Archive;
 use raft_kv_state::{Settings, Store};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::Protocol;
@@ -92,7 +91,6 @@ fn progress_request_counts_against_the_quota_until_it_is_processed() {
     };
 
     let change = StreamRequest::<KvService> {
-        protocol: ProtocolVersion::NEWEST,
         request: progress,
         caller: Caller::default(),
         responder: client.responder(2),
@@ -109,11 +107,8 @@ fn watch_responses_count_against_the_quota_until_they_are_sent() {
     let mut client = TestConnection::new();
     let mut streams = WatchStreams::new(WatchLimits::default());
     let header = Header::default();
-    let watcher = streams.register_connection(
-        client.response_sender.clone(),
-        ProtocolVersion::NEWEST,
-        &Scheduler::default(),
-    );
+    let watcher =
+        streams.register_connection(client.response_sender.clone(), &Scheduler::default());
     let store = Store::new(Settings::default());
     let begin = |responder, caller: &Caller| {
         let watch = Watch {
@@ -150,44 +145,6 @@ fn watch_responses_count_against_the_quota_until_they_are_sent() {
     assert_eq!(client.responses.try_recv().unwrap().request_id, 7);
     assert!(client.is_idle());
     assert_eq!(streams.watch_count(), 0);
-}
-
-#[test]
-fn protocol_2_client_gets_a_separate_progress_message_for_each_watch() {
-    let mut client = TestConnection::new();
-    let mut streams = WatchStreams::new(WatchLimits {
-        progress_every_ms: 0,
-        ..WatchLimits::default()
-    });
-    let scheduler = Scheduler::default();
-    let watches = streams.register_connection(
-        client.response_sender.clone(),
-        ProtocolVersion::V2,
-        &scheduler,
-    );
-    let store = Store::new(Settings::default());
-    let header = Header::default();
-
-    for request_id in [7, 8] {
-        let watch = Watch {
-            keys: KeyRange::Key("a".into()),
-            from: 0,
-            want_previous: false,
-        };
-        let responder = client.responder(request_id);
-        watches.start_watch(responder, &Caller::default(), watch, &store, header);
-    }
-    for _ in 0..2 {
-        streams.send_notifications(&store, &Archive::default(), header, &scheduler);
-    }
-
-    let progress: Reply = KvReply::Watch(WatchReply::Progress { revision: 1 }).into();
-    for request_id in [7, 8] {
-        let sent = client.responses.try_recv().unwrap();
-        assert_eq!(sent.request_id, request_id);
-        assert_eq!(sent.response.into_decoded().body, Ok(progress.clone()));
-    }
-    assert!(client.responses.is_empty());
 }
 
 /// Both encoders contain the numbers of the enum variants as literals.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_kv_api::access::Caller;
-use raft_kv_api::wire::ProtocolVersion;
 use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
@@ -34,7 +33,6 @@ struct SharedWatchState {
 
 struct ClientConnection {
     outlet: ResponseSender<Kv>,
-    protocol: ProtocolVersion,
     on_sent: OnSentCallback,
 }
 
@@ -58,7 +56,6 @@ impl WatchStreams {
     pub(super) fn register_connection(
         &mut self,
         outlet: ResponseSender<Kv>,
-        protocol: ProtocolVersion,
         scheduler: &Scheduler,
     ) -> ConnectionWatches {
         self.last_connection_id += 1;
@@ -73,17 +70,9 @@ impl WatchStreams {
         });
 
         let shared = self.shared.clone();
-        let client = ClientConnection {
-            outlet,
-            protocol,
-            on_sent,
-        };
+        let client = ClientConnection { outlet, on_sent };
         lock(&shared).clients.insert(connection, client);
-        ConnectionWatches {
-            shared,
-            connection,
-            protocol,
-        }
+        ConnectionWatches { shared, connection }
     }
 
     /// The number of active watches.
@@ -152,23 +141,6 @@ impl SharedWatchState {
             .get(&connection)
             .expect("the watches of a connection end with it");
 
-        // A client of 0.1.0 needs one progress message for each watch. The last message carries the
-        // in-flight bytes of all.
-        if let Ok(WatchReply::SharedProgress { revision, watches }) = &body
-            && client.protocol < ProtocolVersion::V3
-        {
-            for (nth, &request_id) in (1..).zip(watches) {
-                let progress = Notification {
-                    body: Ok(WatchReply::Progress {
-                        revision: *revision,
-                    }),
-                    bytes: if nth == watches.len() { bytes } else { 0 },
-                };
-                self.send_notification((connection, request_id), header, progress);
-            }
-            return;
-        }
-
         let body = body.map(|reply| KvReply::Watch(reply).into());
         let on_sent = client.on_sent.clone();
         let sent = client.outlet.send(OutgoingResponse {
@@ -192,7 +164,6 @@ impl SharedWatchState {
 pub struct ConnectionWatches {
     shared: Arc<Mutex<SharedWatchState>>,
     connection: u64,
-    protocol: ProtocolVersion,
 }
 
 impl ConnectionWatches {
@@ -216,7 +187,7 @@ impl ConnectionWatches {
             .start_watch(id, caller, watch, store);
         match started {
             Err(error) => responder.send(header, Err(error)),
-            Ok(()) if is_compacted || self.protocol < ProtocolVersion::V3 => {}
+            Ok(()) if is_compacted => {}
             Ok(()) => responder.without_metrics().send(header, Ok(WATCH_STARTED)),
         }
     }

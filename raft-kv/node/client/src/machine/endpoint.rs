@@ -5,7 +5,6 @@
 //! removed when their connection ends. But until a node has sent the members, every address that
 //! was reached counts as a member's, because it may be the only way to the cluster.
 
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{AppError, MemberAddresses};
 
 use super::{ConnectionId, RequestKey, Time};
@@ -54,8 +53,6 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) cut_off_node: Option<u64>,
     /// How many times in a row the client has disconnected because that node was cut off.
     pub(super) cut_off_disconnects: u32,
-    /// The protocol version of the endpoint's last connection.
-    pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
     /// The request id of the open status request, if there is one.
     pub(super) probe_id: Option<u64>,
@@ -101,7 +98,6 @@ impl<E: AppError> Endpoint<E> {
             cut_off_since: None,
             cut_off_node: None,
             cut_off_disconnects: 0,
-            protocol: ProtocolVersion::NEWEST,
             state: EndpointState::NotAsked,
             probe_id: None,
             in_flight: 0,
@@ -129,9 +125,7 @@ impl<E: AppError> Endpoint<E> {
 
     /// Whether the request to start a stream still waits in the node's queue.
     pub(super) fn is_stream_queued(&self, request_id: u64) -> bool {
-        // Always false for a node of release 0.1.0, which does not confirm that it accepted a
-        // stream.
-        self.protocol >= ProtocolVersion::V3 && request_id > self.newest_served_id
+        request_id > self.newest_served_id
     }
 
     fn is_unused(&self) -> bool {

@@ -9,7 +9,6 @@
 //! The client does not ask for forwarding to other members. Some of them may be down, and during an
 //! election, each attempt of each client would cost the remaining nodes a TLS handshake.
 
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{MemberStatus, Protocol};
 
 use super::endpoint::{Endpoint, EndpointIndex, LinkState, Route};
@@ -74,8 +73,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// An endpoint that the client has reached directly, and that can forward. Its connection may
-    /// have been closed as idle since.
+    /// An endpoint that the client has reached directly, and so can ask to forward. Its connection
+    /// may have been closed as idle since.
     fn choose_forwarder(&self, preferred: Option<EndpointIndex>) -> Option<&Endpoint<P::Error>> {
         if !self.config.forwarding {
             return None;
@@ -85,9 +84,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         preferred
             .into_iter()
             .chain(self.endpoints.iter())
-            .filter(|endpoint| {
-                endpoint.route == Route::Direct && endpoint.protocol >= ProtocolVersion::V3
-            })
+            .filter(|endpoint| endpoint.route == Route::Direct)
             .min_by_key(|endpoint| endpoint.connection().is_none())
     }
 
@@ -101,7 +98,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         node: u64,
         members: &[MemberStatus],
     ) {
-        let lacks_leader = self.leader.is_none();
         let Some(endpoint) = self.endpoints.get_mut(index) else {
             return;
         };
@@ -113,10 +109,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             || members
                 .iter()
                 .any(|member| member.address == endpoint.address);
-        // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
-        let cannot_reach_leader = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
-        let is_useful = endpoint.cluster_contact_at == now && !cannot_reach_leader;
-        if !self.config.forwarding || is_member || is_useful {
+        let is_in_contact = endpoint.cluster_contact_at == now;
+        if !self.config.forwarding || is_member || is_in_contact {
             endpoint.cut_off_since = None;
             endpoint.cut_off_disconnects = 0;
             return;

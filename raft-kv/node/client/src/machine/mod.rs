@@ -45,7 +45,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
@@ -368,15 +367,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.run_timers_and_send(now);
-    }
-
-    /// Reports the protocol that a connection has negotiated, before it is
-    /// [`connected`](Self::connected). The default is the newest protocol.
-    pub fn set_protocol(&mut self, connection: ConnectionId, protocol: ProtocolVersion) {
-        let index = self.endpoints.by_connection(connection);
-        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
-            endpoint.protocol = protocol;
-        }
     }
 
     /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has

@@ -63,10 +63,6 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
     /// time.
     fn on_accepted(&mut self) -> Option<Self::Message>;
 
-    /// Like [`on_accepted`](Self::on_accepted), for a node of 0.1.0, which confirms no stream and
-    /// may still reject it.
-    fn on_presumed_accepted(&mut self) -> Option<Self::Message>;
-
     /// Advances the stream's position past `reply`. Returns a message if the reply has anything new
     /// for the caller.
     fn receive(&mut self, reply: P::Reply) -> Option<Self::Message>;
@@ -149,10 +145,6 @@ impl<P: Protocol> Stream<P> for Never {
     }
 
     fn on_accepted(&mut self) -> Option<()> {
-        match *self {}
-    }
-
-    fn on_presumed_accepted(&mut self) -> Option<()> {
         match *self {}
     }
 

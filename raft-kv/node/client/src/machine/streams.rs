@@ -16,7 +16,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Protocol, Reply, Request, RequestError, Response};
 
 use super::backoff::Backoff;
@@ -237,16 +236,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let id = self.start_attempt(now, attempt, request);
             if let Some(open) = self.streams.by_key.get_mut(&key) {
                 open.attempt = Some(id);
-            }
-
-            // Presume that a node of release 0.1.0 accepts the stream, because it sends no
-            // confirmation.
-            let endpoint = self.endpoints.get(index);
-            if endpoint.is_some_and(|endpoint| endpoint.protocol < ProtocolVersion::V3)
-                && let Some(open) = self.streams.by_key.get_mut(&key)
-                && let Some(message) = open.cursor.on_presumed_accepted()
-            {
-                self.deliver_stream_message(key, message);
             }
         }
     }

@@ -8,7 +8,7 @@ use cbor4ii::core::dec::Read;
 use cbor4ii::core::utils::SliceReader;
 use cbor4ii::serde::{Deserializer, to_vec};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{self, DeserializeOwned};
 
 use super::{DecodeError, RESPONSE_LIST_MAX, buffer, packed};
 
@@ -40,4 +40,10 @@ pub(super) fn decode<T: DeserializeOwned>(
         0 => Ok(value),
         bytes => Err(DecodeError::Remainder { what, bytes }),
     }
+}
+
+/// Rejects the packed form of an enum variant that is encoded in CBOR. `serde(skip)` would reject
+/// it too, but would change the numbers of the later variants.
+pub(crate) fn reject_packed<'de, D: de::Deserializer<'de>, T>(_: D) -> Result<T, D::Error> {
+    Err(de::Error::custom("this reply has no packed form"))
 }

@@ -8,9 +8,8 @@
 //! those that are kept for long, because each of them keeps the whole frame in memory.
 
 pub mod buffer;
-mod cbor;
+pub(crate) mod cbor;
 pub mod packed;
-pub(crate) mod protocol_2;
 mod requests;
 
 use raft_net_tcp::Versions;

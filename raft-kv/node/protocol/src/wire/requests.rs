@@ -30,9 +30,9 @@ const KIND_WRITE: u8 = 0;
 const KIND_GENERAL: u8 = 1;
 /// The kind of a request that only the nodes of one protocol know.
 const KIND_APP: u8 = 2;
-/// The kind of a response with a status, from protocol 3 on.
+/// The kind of a response with a status.
 const KIND_STATUS: u8 = 2;
-/// The kind of a response with the members after an operator's request, from protocol 3 on.
+/// The kind of a response with the members after an operator's request.
 const KIND_MEMBERS: u8 = 3;
 
 /// The content of a response of the kind [`KIND_MEMBERS`].
@@ -224,8 +224,8 @@ pub fn encode_leader_command(cluster_version: u16, operation: &Bytes) -> Bytes {
 /// copied.
 #[must_use]
 pub fn encode_request<P: Protocol>(request: &Request<P>, protocol: ProtocolVersion) -> Vec<Bytes> {
-    // Requests have the same encoding in all protocol versions so far.
-    let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
+    // A new protocol version must decide here how it encodes requests.
+    let ProtocolVersion::V3 = protocol;
 
     let begin = |kind| {
         let mut out = buffer::take_scratch_buffer();
@@ -290,13 +290,14 @@ pub fn encode_response<P: Protocol>(
     response: &Response<P>,
     protocol: ProtocolVersion,
 ) -> Vec<Bytes> {
-    let begin = |kind| begin_response(kind, &response.header);
-    let uses_named_fields = protocol >= ProtocolVersion::V3;
+    // A new protocol version must decide here how it encodes responses.
+    let ProtocolVersion::V3 = protocol;
 
+    let begin = |kind| begin_response(kind, &response.header);
     match &response.body {
         Ok(Reply::Command(output)) => P::encode_output(begin(KIND_WRITE), output),
-        Ok(Reply::Status(status)) if uses_named_fields => cbor::encode(begin(KIND_STATUS), status),
-        Ok(Reply::Admin(AdminReply::Members { changed, members })) if uses_named_fields => {
+        Ok(Reply::Status(status)) => cbor::encode(begin(KIND_STATUS), status),
+        Ok(Reply::Admin(AdminReply::Members { changed, members })) => {
             let members = MembersReply {
                 changed: *changed,
                 members: members.clone(),

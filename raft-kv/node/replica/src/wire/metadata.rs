@@ -7,7 +7,7 @@ use raft_node_machine::wire::ADDRESS_BYTES_MAX;
 use raft_node_protocol::wire::{DATA_VERSION, DecodeError, Reader, VERSION};
 
 use super::{DirectoryIdentity, FallbackMetadata, Metadata};
-use raft_node_protocol::release::{self, FormatVersions, Release};
+use raft_node_protocol::release::{self, Release};
 
 /// Encodes the metadata of a log, as 52 bytes, or 68 with a claim.
 #[must_use]
@@ -201,8 +201,7 @@ pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     };
 
     let mut release = Release::new(release::truncate_release_name(&name), version_max);
-    // Default to the first toolkit version, because release 0.1.0 sends nothing after the address.
-    release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
+    release.toolkit_version_max = reader.u8()?;
     Ok(NodeInfo {
         release,
         address,

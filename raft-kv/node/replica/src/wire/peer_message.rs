@@ -1,7 +1,7 @@
 //! [`PeerMessage`]: all kinds of messages between nodes, and their frame kinds.
 
 use bytes::Bytes;
-use raft_core::{Envelope, LogId, Message};
+use raft_core::Envelope;
 use raft_node_protocol::wire::{DecodeError, ProtocolVersion, kind};
 
 use super::{
@@ -34,8 +34,11 @@ impl PeerMessage {
     /// chunks of the body.
     #[must_use]
     pub fn encode(&self, protocol: ProtocolVersion) -> (u8, Vec<Bytes>) {
+        // A new protocol version must decide here how it encodes these messages.
+        let ProtocolVersion::V3 = protocol;
+
         match self {
-            Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope_for(envelope, protocol)),
+            Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope(envelope)),
             Self::Bootstrap(message) => (kind::BOOTSTRAP, vec![encode_bootstrap(message)]),
             Self::Fetch(message) => (kind::FETCH, encode_fetch(message)),
             Self::Snapshot(message) => (kind::SNAPSHOT, vec![encode_snapshot_message(message)]),
@@ -63,14 +66,6 @@ impl PeerMessage {
         }
     }
 
-    /// Whether the message may be queued until a connection exists, encoded for the oldest
-    /// protocol. A survey request would then get an incomplete response, and the core repeats it
-    /// anyway.
-    #[must_use]
-    pub fn may_wait_for_connection(&self) -> bool {
-        !matches!(self, Self::Raft(envelope) if matches!(envelope.message, Message::SurveyRequest { .. }))
-    }
-
     /// Whether the message belongs on the connection for bulk data, where it delays no heartbeat or
     /// vote.
     #[must_use]
@@ -80,62 +75,5 @@ impl PeerMessage {
             Self::Fetch(message) => matches!(message, FetchMessage::Response(_)),
             Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) | Self::Hashes(_) => false,
         }
-    }
-}
-
-fn encode_envelope_for(envelope: &Envelope, protocol: ProtocolVersion) -> Vec<Bytes> {
-    match (protocol, &envelope.message) {
-        // Send a `PreVote` in place of the survey request, which release 0.1.0 does not know. Such
-        // a node never sends a survey, so responses need no translation.
-        (ProtocolVersion::V2, &Message::SurveyRequest { id }) => {
-            let last = LogId::ZERO;
-            encode_envelope(&Envelope {
-                message: Message::PreVote { id, last },
-                ..*envelope
-            })
-        }
-        (ProtocolVersion::V2 | ProtocolVersion::V3, _) => encode_envelope(envelope),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_core::{Boot, ClusterId, Incarnation, MemberId, NodeId, RequestId, Sender, Term};
-
-    use super::*;
-
-    #[test]
-    fn survey_request_is_encoded_as_pre_vote_for_protocol_version_2() {
-        let boot = Boot(1);
-        let member = MemberId {
-            node: NodeId(1),
-            incarnation: Incarnation(1),
-        };
-        let wrap = |message| {
-            PeerMessage::Raft(Envelope {
-                cluster: ClusterId([1; 16]),
-                from: Sender { member, boot },
-                to: member,
-                term: Term(1),
-                message,
-            })
-        };
-
-        let id = RequestId { boot, number: 7 };
-        let survey = wrap(Message::SurveyRequest { id });
-        let pre_vote = wrap(Message::PreVote {
-            id,
-            last: LogId::ZERO,
-        });
-
-        assert_eq!(
-            survey.encode(ProtocolVersion::V2),
-            pre_vote.encode(ProtocolVersion::V2)
-        );
-        assert_ne!(
-            survey.encode(ProtocolVersion::V3),
-            pre_vote.encode(ProtocolVersion::V3)
-        );
-        assert!(pre_vote.may_wait_for_connection() && !survey.may_wait_for_connection());
     }
 }

@@ -287,8 +287,6 @@ fn node_info_of_older_and_newer_releases_decodes() {
     let of_0_2_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 8)).unwrap();
     assert_eq!(of_0_2_0.release, info.release);
     assert_eq!(of_0_2_0.process_id, None);
-    let of_0_1_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 9)).unwrap();
-    assert_eq!(of_0_1_0.release.toolkit_version_max, 1);
 
     let mut later = bytes.to_vec();
     later[0] = 7;
@@ -302,6 +300,7 @@ fn node_info_of_older_and_newer_releases_decodes() {
         "010102",
         "01010205312e",
         "01010205312e322e300300623a",
+        "01010205312e322e300300623a32",
     ] {
         let bytes: Vec<u8> = (0..cut.len() / 2)
             .map(|at| u8::from_str_radix(&cut[2 * at..2 * at + 2], 16).unwrap())
@@ -334,6 +333,8 @@ fn invalid_address_in_node_info_decodes_as_empty() {
         let mut bytes = vec![1, 1, 0, 0];
         bytes.extend(u16::try_from(address.len()).unwrap().to_le_bytes());
         bytes.extend(address);
+        // The toolkit version.
+        bytes.push(1);
 
         let decoded = wire::decode_node_info(bytes.into()).unwrap();
         assert_eq!(decoded.address, "");

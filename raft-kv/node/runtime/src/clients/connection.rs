@@ -12,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::budget::UNAUTHENTICATED_USER;
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;
 use tokio::sync::watch;
@@ -125,7 +124,6 @@ async fn wait_for_lockout<A: Admit>(caller: Option<Caller>, mut rules: watch::Re
 pub(super) struct Connection<S: Service> {
     /// The client's identity. `None` if the client is unauthenticated.
     caller: Option<Caller>,
-    protocol: ProtocolVersion,
     clients: Arc<Clients<S>>,
     quota: ConnectionQuota,
     inbox: RequestQueue<S>,
@@ -145,7 +143,6 @@ impl<S: Service> Connection<S> {
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
         caller: Option<Caller>,
-        protocol: ProtocolVersion,
         outgoing: ResponseSender<ProtocolOf<S>>,
         requests_max: usize,
     ) -> Option<Self> {
@@ -168,7 +165,6 @@ impl<S: Service> Connection<S> {
             streams: Arc::default(),
             _announcements: Subscription::new(&clients, outgoing.clone(), caller.clone()),
             caller,
-            protocol,
             clients,
             inbox,
             outgoing,
@@ -377,7 +373,6 @@ impl<S: Service> Connection<S> {
         let request = LoopRequest::Stream(StreamRequest {
             request,
             caller: self.caller(),
-            protocol: self.protocol,
             responder,
             streams: Arc::downgrade(&self.streams),
         });

@@ -11,7 +11,6 @@ use raft_net_tcp::Transport;
 use raft_node_client::{Client, ConnectError, LocalNode, Options, ResponseCallback};
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::budget::Budgets;
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Protocol, ReadAvailability, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -178,17 +177,9 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
         let (outgoing, responses) = mpsc::unbounded_channel();
         let inbox = self.local.inbox.clone();
         let caller = Some(self.caller.clone());
-        let protocol = ProtocolVersion::NEWEST;
 
         let served = async {
-            let opened = Connection::open(
-                clients,
-                inbox,
-                caller,
-                protocol,
-                outgoing,
-                USER_REQUESTS_MAX,
-            );
+            let opened = Connection::open(clients, inbox, caller, outgoing, USER_REQUESTS_MAX);
             if let Some(connection) = opened.await {
                 connection.run(&mut requests).await;
             }

@@ -8,7 +8,6 @@ use raft_core::{LogId, NodeId, Status, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, ScrubReport};
 use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
@@ -161,8 +160,6 @@ pub struct PendingRead<A: Admit> {
 pub struct StreamRequest<S: Service> {
     pub request: <S::Rules as Admit>::Stream,
     pub caller: Caller,
-    /// The protocol of the connection, which decides what the messages of the stream may be.
-    pub protocol: ProtocolVersion,
     /// Holds the request's share of the quotas until it is processed, even if it gets no response.
     pub responder: Responder<ProtocolOf<S>>,
     /// The streams of the request's connection, unless the connection has closed meanwhile.

@@ -60,14 +60,7 @@ pub(crate) async fn serve<S: Service>(
     tokio::spawn(sending);
 
     let caller = identify_caller(&link);
-    let opened = Connection::open(
-        clients,
-        inbox,
-        caller,
-        protocol,
-        outgoing,
-        SOCKET_REQUESTS_MAX,
-    );
+    let opened = Connection::open(clients, inbox, caller, outgoing, SOCKET_REQUESTS_MAX);
     let Some(connection) = opened.await else {
         return link.sender.close();
     };

@@ -286,8 +286,7 @@ impl Peers {
             Some(version) => ProtocolVersion::negotiated(version),
             // Use the oldest protocol for a message that waits for a connection, which may lead to
             // an older release.
-            None if message.may_wait_for_connection() => ProtocolVersion::OLDEST,
-            None => return,
+            None => ProtocolVersion::OLDEST,
         };
 
         let (kind, body) = message.encode(protocol);

@@ -10,7 +10,7 @@ use raft_core::{Boot, ClusterId, Identity, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 use raft_node_protocol::access::{Caller, Token, decode_hello};
 use raft_node_protocol::forwarding::ForwardRequest;
-use raft_node_protocol::release::{ProtocolVersion, Release};
+use raft_node_protocol::release::Release;
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::type_conversions;
@@ -32,8 +32,7 @@ const CLUSTER_WITHOUT_NODE: u16 = 3;
 /// up.
 const NOT_CAUGHT_UP: u16 = 4;
 
-/// Refusal code: the two nodes would begin a restored store at different revisions.
-const FIRST_REVISION_MISMATCH: u16 = 5;
+// Releases 0.2.0 and 0.3.0 use refusal code 5, so it must not get another meaning.
 
 /// Refusal code: the refusing node belongs to a cluster that has retired the other node's cluster.
 pub(crate) const RETIRED: u16 = 6;
@@ -74,8 +73,6 @@ pub struct HandshakePolicy {
     verified_peers: VerifiedPeers,
     is_authenticated: AuthenticateClient,
     may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Whether this node has started with a restored store that had no cluster yet.
-    has_restored_store: bool,
     /// The clusters that this node retires.
     predecessors: BTreeSet<ClusterId>,
     state: Mutex<PolicyState>,
@@ -103,7 +100,6 @@ impl HandshakePolicy {
             verified_peers: VerifiedPeers::default(),
             is_authenticated: Box::new(|_| false),
             may_lack_users: Box::new(|| false),
-            has_restored_store: false,
             predecessors: BTreeSet::new(),
             state: Mutex::new(state),
         }
@@ -121,15 +117,6 @@ impl HandshakePolicy {
     pub fn with_catch_up_check(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
             may_lack_users,
-            ..self
-        }
-    }
-
-    /// Refuses nodes of release 0.1.0 until the cluster is formed. Each node computes the first
-    /// revision of a restored store by itself, and that release has another rule.
-    pub(crate) fn with_restored_store(self) -> Self {
-        Self {
-            has_restored_store: true,
             ..self
         }
     }
@@ -271,16 +258,6 @@ impl Policy for SharedHandshakePolicy {
         match remote.role {
             Role::Client => return Ok(()),
             Role::Peer | Role::PeerBulk => {}
-        }
-
-        let runs_0_1_0 = remote.versions.max < ProtocolVersion::V3 as u16;
-        if runs_0_1_0 && self.0.has_restored_store && !ours.has_cluster() {
-            let message = "release 0.1.0 and a later one cannot form a cluster from a backup; \
-                stop the old cluster, and start all new nodes with the same release";
-            return Err(Refusal::Application {
-                code: FIRST_REVISION_MISMATCH,
-                message: message.into(),
-            });
         }
 
         let member = type_conversions::member_from_handshake(&remote.identity);

@@ -89,16 +89,6 @@ pub(super) fn other_replies() -> Vec<Sample> {
     };
     vec![
         (
-            "status reply",
-            response_value(Ok(Reply::Status(Box::new(status())))),
-            "0101 636c75737465722d6964656e7469747901020304 0002 \
-                01020304010203623a3204050607080100ac02b81780808080080c0207ac02 \
-                08ad02130b03302e310102386e6f646520332072756e732072656c6561736520302e312e302c207768 \
-                69636820666f6c6c6f777320757020746f2076657273696f6e2031 010100017200 01020b090165010161 \
-                e8070c0d010e011101 \
-                120101022203623a3201000008011401010300010a0f1013",
-        ),
-        (
             "not leader",
             response_value(Err(RequestError::NotLeader {
                 leader: Some(leader_hint()),
@@ -250,7 +240,7 @@ fn status() -> NodeStatus {
 /// A new field adds bytes here. The existing names and values must stay.
 pub(super) fn cbor_replies() -> Vec<Sample> {
     let named = |reply| {
-        Value::Named(Response {
+        Value::Response(Response {
             header: Header::default(),
             body: Ok(reply),
         })
@@ -357,15 +347,6 @@ pub(super) fn admin() -> Vec<Sample> {
             "admin priority",
             Admin::SetPriority { id: 2, priority: 5 },
             "010100 02 090205",
-        ),
-        (
-            "members",
-            response_value(Ok(Reply::Admin(AdminReply::Members {
-                changed: true,
-                members: status().members,
-            }))),
-            "0101 636c75737465722d6964656e7469747901020304 0003 \
-                000101022203623a3201000008011401",
         ),
         (
             "moving",

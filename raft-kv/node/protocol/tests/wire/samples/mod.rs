@@ -15,10 +15,7 @@ type Crafted = xtask_testing::wire::Crafted<Value>;
 pub(crate) enum Value {
     Command(Command<OpaqueCommand>),
     Request(Request<Opaque>),
-    /// A response as protocol 2 has it.
     Response(Response<Opaque>),
-    /// A response whose fields have names from protocol 3 on.
-    Named(Response<Opaque>),
 }
 
 impl Encoding for Value {
@@ -26,8 +23,9 @@ impl Encoding for Value {
         match self {
             Self::Command(command) => vec![wire::encode_command(command)],
             Self::Request(request) => wire::encode_request(request, wire::ProtocolVersion::NEWEST),
-            Self::Response(response) => wire::encode_response(response, wire::ProtocolVersion::V2),
-            Self::Named(response) => wire::encode_response(response, wire::ProtocolVersion::V3),
+            Self::Response(response) => {
+                wire::encode_response(response, wire::ProtocolVersion::NEWEST)
+            }
         }
     }
 
@@ -35,10 +33,7 @@ impl Encoding for Value {
         Ok(match self {
             Self::Command(_) => Self::Command(wire::decode_command(bytes)?),
             Self::Request(_) => Self::Request(wire::decode_request(bytes)?),
-            Self::Response(_) | Self::Named(_) => match *bytes {
-                [_, 2 | 3, ..] => Self::Named(wire::decode_response(bytes)?),
-                _ => Self::Response(wire::decode_response(bytes)?),
-            },
+            Self::Response(_) => Self::Response(wire::decode_response(bytes)?),
         })
     }
 
