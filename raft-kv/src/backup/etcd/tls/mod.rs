@@ -1,8 +1,8 @@
-//! The TLS client for migrations from and to etcd. It accepts what `etcdctl` does, which is more
-//! than our own nodes and clients do: TLS 1.2, keys on the curve P-521, a certificate that is its
-//! own CA, and client certificates of any kind.
+//! The TLS client for migrations from and to etcd. It accepts more than our own nodes and clients
+//! do: TLS 1.2, a certificate that is its own CA, and client certificates of X.509 version 1.
+//!
+//! Unlike `etcdctl`, it cannot make or verify signatures on the curve P-521, which ring lacks.
 
-mod p521;
 #[cfg(test)]
 mod tests;
 
@@ -23,12 +23,24 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName,
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, OtherError,
+    RootCertStore, SignatureScheme,
 };
 
 use super::connection::BoxError;
 use super::endpoint::EtcdOptions;
+
+/// The object identifier of the curve P-521, in DER.
+const P521_OID: &[u8] = &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x23];
+
+/// The error for a member whose own key is on P-521.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "etcd's certificate has a key on the curve P-521, as with --auto-tls, and cannot be verified; \
+     restart a member with --cert-file and --key-file for an RSA or P-256 key, or accept any \
+     certificate with --insecure-skip-tls-verify"
+)]
+struct P521Certificate;
 
 /// Performs the TLS handshake with an etcd member, whose certificate must be valid for `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
@@ -46,6 +58,15 @@ pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
 
 fn with_certificate_hint(error: io::Error) -> BoxError {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::Other(OtherError(cause))) if cause.is::<P521Certificate>() => {
+            P521Certificate.into()
+        }
+        Some(Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        )) => "a CA has signed etcd's certificate with an algorithm that is not supported, such as \
+               ECDSA on the curve P-521; give the member's own certificate with --cacert"
+            .into(),
         Some(Error::InvalidCertificate(_)) => format!(
             "{error}; use an address that it names, and give its CA or the certificate itself with --cacert; \
              or accept any with --insecure-skip-tls-verify"
@@ -68,7 +89,7 @@ fn client_config(options: &EtcdOptions) -> Result<ClientConfig, BoxError> {
     };
     let verifier = EtcdCertVerifier {
         trusted,
-        algorithms: p521::with_p521_algorithms(provider.signature_verification_algorithms),
+        algorithms: provider.signature_verification_algorithms,
     };
 
     let config = ClientConfig::builder_with_provider(provider.clone())
@@ -111,10 +132,16 @@ fn load_client_certificate(
     let key_path = key_file.display();
     let key =
         PrivateKeyDer::from_pem_file(key_file).map_err(|error| format!("{key_path}: {error}"))?;
+    if names_p521(key.secret_der()) {
+        return Err(format!(
+            "{key_path} is a key on the curve P-521, which is not supported; give a client \
+             certificate with an RSA or P-256 key with --cert and --key"
+        )
+        .into());
+    }
     let key = provider
         .key_provider
-        .load_private_key(key.clone_key())
-        .or_else(|error| p521::signing_key(&key).ok_or(error))
+        .load_private_key(key)
         .map_err(|error| format!("{key_path}: {error}"))?;
 
     let certified_key = CertifiedKey::new(read_pem_certificates(certificate)?, key);
@@ -122,6 +149,11 @@ fn load_client_certificate(
         return Err(format!("{key_path} is not the key of {}", certificate.display()).into());
     }
     Ok(certified_key)
+}
+
+/// Whether a private or public key in DER names the curve P-521.
+fn names_p521(key: &[u8]) -> bool {
+    key.windows(P521_OID.len()).any(|bytes| bytes == P521_OID)
 }
 
 fn read_pem_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -157,6 +189,10 @@ impl ServerCertVerifier for EtcdCertVerifier {
         roots.add_parsable_certificates(trusted.iter().cloned());
 
         let parsed = ParsedCertificate::try_from(certificate)?;
+        if names_p521(&parsed.subject_public_key_info()) {
+            return Err(OtherError(Arc::new(P521Certificate)).into());
+        }
+
         let algorithms = self.algorithms.all;
         let chain = verify_server_cert_signed_by_trust_anchor(
             &parsed,
@@ -201,7 +237,11 @@ impl ServerCertVerifier for EtcdCertVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        // Offer P-521 too, or a member with such a key would end the handshake with an alert that
+        // names no cause. It comes last, so that members with other keys do not choose it.
+        let mut schemes = self.algorithms.supported_schemes();
+        schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
+        schemes
     }
 }
 
