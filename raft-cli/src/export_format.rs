@@ -1,4 +1,4 @@
-//! The export file format, which `export` writes, and `import` and `diff` read.
+//! The export file format, which `export` writes and `import` reads.
 //!
 //! # Format, version 1
 //!

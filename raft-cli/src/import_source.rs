@@ -1,4 +1,4 @@
-//! Opens the input of `import` and `diff`: a file, standard input, or a directory.
+//! Opens the input of `import`: a file, standard input, or a directory.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};

@@ -7,7 +7,7 @@
 //! - `command_line` is the parser, with the layout of the help and hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `confirm` asks the user a question at a terminal.
-//! - `import_source` opens the input of `import` and `diff`.
+//! - `import_source` opens the input of `import`.
 //! - `export_format` reads and writes export files; `import_directory` reads one file per key.
 //! - `context` is the state that all commands share: client, deadline, output and Ctrl-C.
 //! - `paging_and_batching` splits long reads into pages, and large transactions into nested ones.

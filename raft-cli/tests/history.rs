@@ -137,44 +137,22 @@ fn diff_compares_two_revisions() {
 }
 
 #[test]
-fn diff_compares_with_a_file_whose_keys_are_in_any_order() {
-    let env = env_with_mistaken_writes();
-    let diff = |input: &str| {
-        let mut command = env.cli_command(&split_words("diff --prefix app/ --file -"));
-        env.run_with_input(&mut command, input)
-    };
-
-    let old = cli(&env, "-o json range --prefix app/ --rev 4").stdout;
-    diff(&old).assert_prints("change\tapp/a\t1\t5\ndelete\tapp/b\t2\ncreate\tapp/new\t4\n");
-
-    diff(
-        r#"{"key":"app/same","value":"3"}
-        {"key":"outside","value":"1"}
-        {"key":"app/a","value":"5"}"#,
-    )
-    .assert_prints("create\tapp/new\t4\n");
-    diff(&old.repeat(2))
-        .assert_fails_with(2)
-        .assert_stderr_has("more than once");
-
-    // A truncated file must not look as if keys were new.
-    diff(&old[..old.len() / 2])
-        .assert_fails_with(2)
-        .assert_stderr_has("truncated");
-}
-
-#[test]
-fn diff_warns_if_the_export_has_fewer_keys_than_are_selected() {
+fn diff_with_a_file_suggests_a_dry_run_of_a_sync() {
     let env = env_with_mistaken_writes();
     let export = cli(&env, "export --prefix app/").stdout;
-    let diff = |line| env.run_with_input(&mut env.cli_command(&split_words(line)), &export);
 
-    diff("diff --prefix app/a --file -").assert_prints("");
-    let wider = diff("diff --all --file -");
-    wider
-        .assert_exit_code(0)
-        .assert_stderr_has(r#"only keys that start with "app/""#);
-    assert_eq!(wider.stdout, "create\tother\t6\n");
+    let rejected = cli(&env, "diff --prefix app/ --file app.jsonl");
+    rejected.assert_fails_with(2);
+    let suggested = rejected.stderr.split('`').nth(1).unwrap();
+    let line = suggested.replace("FILE", "-").replace("PREFIX", "app/");
+    let compare = || env.run_with_input(&mut env.cli_command(&split_words(&line)), &export);
+    compare().assert_prints("nothing to change\n");
+
+    cli(&env, "put app/a 7").assert_exit_code(0);
+    assert_eq!(
+        compare().assert_exit_code(4).stdout,
+        "change\tapp/a\t7\t5\nwould change 1 key\n"
+    );
 }
 
 #[test]

@@ -115,6 +115,24 @@ fn sync_restores_a_prefix_from_an_export() {
 }
 
 #[test]
+fn sync_takes_keys_in_any_order_but_each_only_once() {
+    let env = TestEnv::new(1);
+    env.run_shell(&[], "put app/a 1\nput app/b 2\nput app/c 3")
+        .assert_exit_code(0);
+    let unsorted = r#"{"key":"app/c","value":"3"}
+        {"key":"outside","value":"1"}
+        {"key":"app/a","value":"1"}"#;
+
+    sync_piped(&env, "app/", &unsorted.repeat(2))
+        .assert_exit_code(2)
+        .assert_stderr_has("more than once");
+
+    let synced = sync_piped(&env, "app/", unsorted);
+    let printed = &synced.assert_exit_code(0).stdout;
+    assert!(printed.starts_with("delete\tapp/b\t2\nOK 5;"), "{printed}");
+}
+
+#[test]
 fn a_change_after_the_dry_run_stops_the_sync() {
     let env = TestEnv::new(1);
     let config = directory_with([("a", "1")]);

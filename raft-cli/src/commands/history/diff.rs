@@ -1,22 +1,18 @@
-//! The `diff` command: compares keys at two revisions, or with a file.
+//! The `diff` command: compares keys at two revisions.
 
-use std::path::{Path, PathBuf};
-
-use clap::{ArgGroup, Args};
-use raft_kv_client::api::{KeyRange, Revision};
+use clap::Args;
+use raft_kv_client::api::Revision;
 
 use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
-use super::sorted_file_keys::SortedInput;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::parse_revision;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{DisplayKey, print_note};
 
-/// Compare keys at two revisions, or with a file
+/// Compare keys at two revisions
 ///
-/// Print what has happened between the old state (--from or --file) and the new one (--to, or now).
+/// Print what has happened between the old state (--from) and the new one (--to, or now).
 /// Each key that differs has one line, in byte order, with tabs between the fields:
 ///
 ///   create  KEY  NEW-VALUE
@@ -25,27 +21,21 @@ use crate::output::{DisplayKey, print_note};
 ///
 /// At a terminal, a text with several lines follows its key as a unified diff.
 ///
-/// Leases are not compared. With --file, select only keys that the export covered, because all
-/// other keys would be reported as created.
+/// Leases are not compared. To compare keys with a file, use `import --sync --dry-run`.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,
-    group = ArgGroup::new("old").required(true).args(["from", "file"]),
     after_help = "\
 Example:
   raft-cli diff --prefix app/ --from 16            what has changed since revision 16?
-  raft-cli diff --prefix app/ --from 16 --to 17    what did revision 17 change?
-  raft-cli diff --prefix app/ --file app.jsonl     what has changed since this export?"
+  raft-cli diff --prefix app/ --from 16 --to 17    what did revision 17 change?"
 )]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     pub(crate) selection: KeySelection,
     /// Take the old state from this revision
     #[arg(long, alias = "rev", value_name = "REVISION", value_parser = parse_revision)]
-    from: Option<Revision>,
-    /// Take the old state from a directory, or a file that `export` wrote; - for standard input
-    #[arg(long, value_name = "FILE")]
-    file: Option<PathBuf>,
+    from: Revision,
     /// Take the new state from this revision [default: the newest]
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     to: Option<Revision>,
@@ -100,33 +90,13 @@ async fn open_comparison(
     args: &DiffArgs,
 ) -> Result<KeyStreamComparison, Failure> {
     let keys = args.selection.keys();
-    // Read the file before the cluster's newest revision, which a slow pipe would leave outdated.
-    let file = match &args.file {
-        Some(path) => Some(read_file(context, path, &keys)?),
-        None => None,
-    };
-
     let client = context.client_without_deadline();
     let newest = newest_revision(&client, &keys).await?;
-    let from = args.from.unwrap_or(newest);
     let to = args.to.unwrap_or(newest);
-    check_revision_exists(from.max(to), newest)?;
+    check_revision_exists(args.from.max(to), newest)?;
 
-    let old = file.unwrap_or_else(|| KeyStream::at_revision(&client, &keys, from));
     Ok(KeyStreamComparison::new(
-        old,
+        KeyStream::at_revision(&client, &keys, args.from),
         KeyStream::at_revision(&client, &keys, to),
     ))
-}
-
-/// Reads the selected keys of a file or directory.
-fn read_file(context: &Context, path: &Path, keys: &KeyRange) -> Result<KeyStream, Failure> {
-    let input = SortedInput::read(context, path, keys)?;
-    if let Some(prefix) = input.narrower_prefix(keys) {
-        let prefix = DisplayKey(prefix);
-        print_note(format!(
-            "the export has only keys that start with {prefix}, so all others count as created"
-        ));
-    }
-    Ok(KeyStream::Spooled(input.records))
 }

@@ -105,14 +105,14 @@ fn read_desired_state(
     keys: &KeyRange,
 ) -> Result<KeyStream, Failure> {
     check_prefix_ends_with_separator(&request.prefix)?;
-    let input = SortedInput::read(context, request.input, keys)?;
+    let input = SortedInput::read(context, request.input, &request.prefix)?;
     let prefix = DisplayKey(&request.prefix);
 
     if input.coverage.has_list_of_unknown_range {
         let failure = Failure::usage("the input is a list of keys that may be incomplete");
         return Err(failure.hint("use the output of `export`, or a directory"));
     }
-    if let Some(exported) = input.narrower_prefix(keys) {
+    if let Some(exported) = input.narrower_prefix(&request.prefix) {
         let message = format!(
             "the export has only keys that start with {}, so all other keys under {prefix} would be deleted",
             DisplayKey(exported)

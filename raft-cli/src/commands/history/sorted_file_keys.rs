@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_kv_client::api::{KeyRange, Put};
+use raft_kv_client::api::Put;
 
 use crate::context::Context;
 use crate::export_format::Coverage;
@@ -29,8 +29,9 @@ pub(super) struct SortedInput {
 }
 
 impl SortedInput {
-    /// Reads and checks the whole input. An export is sorted already, so it can have any size.
-    pub(super) fn read(context: &Context, path: &Path, keys: &KeyRange) -> Result<Self, Failure> {
+    /// Reads and checks the whole input, and selects the keys that start with `prefix`. An export
+    /// is sorted already, so it can have any size.
+    pub(super) fn read(context: &Context, path: &Path, prefix: &[u8]) -> Result<Self, Failure> {
         let mut spool = Spool::new();
         let mut previous_key = Bytes::new();
         let mut is_sorted = true;
@@ -38,12 +39,8 @@ impl SortedInput {
         let mut unleased_count = 0;
         let mut unselected_count = 0;
 
-        let prefix = match keys {
-            KeyRange::Prefix(prefix) => &prefix[..],
-            _ => b"",
-        };
         let coverage = import_source::read(context, path, prefix, |record| {
-            if !keys.contains(&record.key) {
+            if !record.key.starts_with(prefix) {
                 unselected_count += 1;
                 return Ok(());
             }
@@ -73,12 +70,9 @@ impl SortedInput {
     }
 
     /// The prefix of an export, if the input has exports and none covers all selected keys.
-    pub(super) fn narrower_prefix(&self, keys: &KeyRange) -> Option<&Bytes> {
+    pub(super) fn narrower_prefix(&self, selected: &[u8]) -> Option<&Bytes> {
         let prefixes = &self.coverage.prefixes;
-        if prefixes
-            .iter()
-            .any(|prefix| keys.start().starts_with(prefix))
-        {
+        if prefixes.iter().any(|prefix| selected.starts_with(prefix)) {
             return None;
         }
         prefixes.first()
