@@ -11,8 +11,8 @@ use std::sync::Arc;
 use axum::Router;
 use raft_net_tcp::{Dial, Local, NetworkConfig, ProcessIdentity, Role, Tunnels};
 use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, Tunnel};
-use raft_node_client::{Client, Options};
-use raft_node_protocol::{Opaque, wire};
+use raft_node_client::{Cause, Client, Options};
+use raft_node_protocol::{Opaque, RequestError, wire};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
@@ -167,19 +167,27 @@ async fn a_tunnel_has_only_the_permissions_of_the_identity_that_the_application_
         .unwrap();
     let user = |name: &str| Remote::User(name.into());
 
-    for (caller, is_admitted) in [
-        (user("admin"), true),
-        (user("guest"), false),
-        (Remote::Node(9), false),
-    ] {
+    let connect_as = |caller| {
         let mut options = Options::default().timeout(WAIT_TIMEOUT);
-        options.tunnels = Some(tunnels(&transport, caller.clone(), Remote::Node(1)));
-        let client = Client::<Opaque>::connect(["one"], options).unwrap();
-        let is_confirmed = tokio::select! {
-            confirmed = client.confirm_quorum() => confirmed.is_ok(),
-            () = client.wait_for_permanent_failure() => false,
-        };
-        assert_eq!(is_confirmed, is_admitted, "{caller:?}");
+        options.tunnels = Some(tunnels(&transport, caller, Remote::Node(1)));
+        Client::<Opaque>::connect(["one"], options).unwrap()
+    };
+
+    connect_as(user("admin")).confirm_quorum().await.unwrap();
+
+    let guest = connect_as(user("guest")).confirm_quorum().await;
+    let denied = Cause::Rejected(RequestError::Unauthenticated);
+    assert_eq!(guest.unwrap_err().cause, denied);
+
+    // A node may become a member at any time, so its client keeps trying.
+    let non_member = connect_as(Remote::Node(9));
+    let refused = wait_for_some(async || {
+        let failure = non_member.deadline_failure();
+        failure.to_string().contains("not a member").then_some(())
+    });
+    tokio::select! {
+        confirmed = non_member.confirm_quorum() => panic!("a non-member got {confirmed:?}"),
+        () = refused => {}
     }
 
     // Each caller poses as node 2, and wants to reach node 1.
