@@ -8,9 +8,6 @@ on:
 permissions:
   contents: read
 
-env:
-  CARGO_INCREMENTAL: 0
-
 jobs:
   # The checks of a release. The part `pods` needs cgroup v1, which the hosted runners do not have.
   long:

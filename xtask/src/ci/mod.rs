@@ -168,7 +168,7 @@ const PARTS: [Part; 25] = [
     Part {
         name: "alone",
         description: "timing-sensitive tests, while nothing else runs",
-        run: || test::ci(&TestBinary::all()?, |test| test.mark.tier == Tier::Alone),
+        run: || test::ci(&TestBinary::all(&[])?, |test| test.mark.tier == Tier::Alone),
     },
 ];
 

@@ -4,12 +4,11 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::checks::needs;
 use crate::sim::SimBinaries;
 use crate::test::{self, Options, Test, TestBinary};
-use crate::{cargo, git, spec};
+use crate::{git, spec};
 
 /// The options of the simulator for many replacements by standbys.
 pub(super) const STANDBY: [&str; 2] = [
@@ -17,8 +16,11 @@ pub(super) const STANDBY: [&str; 2] = [
     "standby,partition,loss,reorder,replay,reset,black-hole",
 ];
 
-/// The libraries from which tests get their seeds.
-const SEED_SOURCES: [&str; 2] = ["proptest", "xtask-testing"];
+/// The tests of the log open it millions of times here, which pays for an optimized build.
+const OPTIMIZED_LOG: [&str; 2] = [
+    "--config=profile.test.package.raft-log.opt-level=2",
+    "--config=profile.test.package.raft-log-sim.opt-level=2",
+];
 
 /// Consecutive seeds.
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -72,13 +74,18 @@ pub(super) fn traces(seeds: Seeds) -> Result<()> {
 
 /// Runs all tests of the crates that have random ones. So a new test needs no entry in a list.
 pub(super) fn properties(seeds: Seeds) -> Result<()> {
-    let mut packages = cargo::packages()?;
-    packages.retain(has_random_tests);
-    let mut binaries = TestBinary::all()?;
+    let random_tests = git::output(&[
+        "grep",
+        "-lE",
+        "xtask_testing::.*seed|proptest",
+        "--",
+        "*.rs",
+    ])?;
+    let mut binaries = TestBinary::all(&OPTIMIZED_LOG)?;
     binaries.retain(|binary| {
-        packages
-            .iter()
-            .any(|package| package["name"] == *binary.package)
+        random_tests
+            .lines()
+            .any(|file| binary.package_contains(file))
     });
 
     let factor = seeds.divided_by(200).count;
@@ -95,12 +102,6 @@ pub(super) fn properties(seeds: Seeds) -> Result<()> {
     };
     let needs_only_rust = |test: &Test| test.mark.needs.is_none();
     test::run_selected(&binaries, needs_only_rust, &options)
-}
-
-fn has_random_tests(package: &Value) -> bool {
-    let dependencies = package["dependencies"].as_array().into_iter().flatten();
-    let mut names = dependencies.filter_map(|dependency| dependency["name"].as_str());
-    names.any(|name| SEED_SOURCES.contains(&name))
 }
 
 /// Runs the tests of the Multi-Raft example, which is outside of the workspace.

@@ -54,7 +54,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     let binaries = match &arguments.package {
         Some(package) => TestBinary::of_package(package)?,
-        None => TestBinary::all()?,
+        None => TestBinary::all(&[])?,
     };
 
     let is_wanted = |test: &Test| {

@@ -25,7 +25,7 @@ const THREADS_MIN: usize = 3;
 /// A compiled test binary.
 pub(crate) struct TestBinary {
     /// The name of its package.
-    pub(crate) package: String,
+    package: String,
     /// The folder of its package, in which it runs.
     folder: PathBuf,
     /// Its name in the manifest.
@@ -57,11 +57,11 @@ impl TestBinary {
         Self::compile(&["--test", PROCESS])
     }
 
-    /// All binaries. The process tests come last, because those of the demo replace the `raft-kv`
-    /// that other tests start.
-    pub(crate) fn all() -> Result<Vec<TestBinary>> {
-        let mut binaries = Self::of_cargo_test()?;
-        binaries.extend(Self::of_process_tests()?);
+    /// All binaries, compiled with further `options` for cargo. The process tests come last, because
+    /// those of the demo replace the `raft-kv` that other tests start.
+    pub(crate) fn all(options: &[&str]) -> Result<Vec<TestBinary>> {
+        let mut binaries = Self::compile(&[&["--tests"], options].concat())?;
+        binaries.extend(Self::compile(&[&["--test", PROCESS], options].concat())?);
         Ok(binaries)
     }
 
@@ -121,6 +121,12 @@ impl TestBinary {
             target: artifact.pointer("/target/name")?.as_str()?.into(),
             path: artifact["executable"].as_str()?.into(),
         })
+    }
+
+    /// Whether a file, given from the root of the workspace, is a source or a test of its package.
+    pub(crate) fn package_contains(&self, file: &str) -> bool {
+        let file = cargo::workspace_root().join(file);
+        file.starts_with(self.folder.join("src")) || file.starts_with(self.folder.join("tests"))
     }
 
     /// All tests of the binary.

@@ -5,9 +5,8 @@
 
 mod system;
 
-use std::path::Path;
 use std::process::{Command, exit};
-use std::{env, fs, io};
+use std::{env, io};
 
 /// Cargo chooses the features of common dependencies for all named packages together. With these
 /// packages and features each time, it compiles the dependencies only once.
@@ -17,9 +16,6 @@ const BINARY_PACKAGES: [&str; 4] = [
     "--no-default-features",
     "--features=raft-kv/server",
 ];
-
-/// The variable that tells cargo whether to compile incrementally.
-const INCREMENTAL: &str = "CARGO_INCREMENTAL";
 
 fn main() -> io::Result<()> {
     // Cargo puts all binaries into one folder.
@@ -49,26 +45,8 @@ fn main() -> io::Result<()> {
     }
     build.args(["-p", binary, "--bin", binary]);
 
-    let mut command = Command::new(folder.join(binary));
-    let is_first_demo = binary == "xtask-cluster" && !has_incremental_data(&folder);
-    if is_first_demo && env::var_os(INCREMENTAL).is_none() {
-        build.env(INCREMENTAL, "0");
-        command.env(INCREMENTAL, "0");
-    }
-
     if !build.status()?.success() {
         exit(1);
     }
-    system::hand_over(command.args(arguments))
-}
-
-/// Whether anything but the demo has compiled one of our crates, such as `cargo test` or an editor.
-/// Then cargo has stored data that makes the next build after a change faster. Until then, the demo
-/// is built without it. That makes the first start faster, and the start after a change slower.
-fn has_incremental_data(folder: &Path) -> bool {
-    let stored = fs::read_dir(folder.join("incremental"))
-        .into_iter()
-        .flatten();
-    let mut names = stored.flatten().map(|entry| entry.file_name());
-    names.any(|name| name.as_encoded_bytes().starts_with(b"raft_"))
+    system::hand_over(Command::new(folder.join(binary)).args(arguments))
 }
