@@ -114,9 +114,13 @@ async fn members_are_added_before_their_nodes_run() {
     })
     .await;
 
+    // A voter is listed as soon as its joint configuration is in the log. Committing that needs both
+    // of the old voters, and a later write proves that it has happened.
+    let client = nodes.client();
+    client.put("k", "v").await.unwrap();
+
     // With a voter away, neither one more nor one less would leave a majority.
     nodes.stop(3).await;
-    let client = nodes.client();
     wait_until(async || raw::overview(&client).await.voter_counts() == Some((3, 2))).await;
     let unhealthy = "etcdserver: unhealthy cluster";
     assert_eq!(rejected("add", json!({ "peerURLs": url(2) })), unhealthy);
