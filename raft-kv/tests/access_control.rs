@@ -1,5 +1,5 @@
-//! Access control (RBAC) on real nodes with certificates. `raft-kv/store/service/src/access_tests` has
-//! every kind of request.
+//! Access control (RBAC) on real nodes with certificates. `raft-kv/store/service/src/access_tests`
+//! has every kind of request.
 
 use std::fs::{self, File};
 use std::path::Path;

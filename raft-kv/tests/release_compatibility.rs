@@ -1,5 +1,5 @@
-//! Compatibility with the clients, nodes and files of a simulated next release, and the refusal
-//! of those of 0.1.0.
+//! Compatibility with the clients, nodes and files of a simulated next release. Clients and nodes
+//! of 0.1.0 are rejected.
 
 use std::path::Path;
 

@@ -114,8 +114,8 @@ async fn members_are_added_before_their_nodes_run() {
     })
     .await;
 
-    // A voter is listed as soon as its joint configuration is in the log. Committing that needs both
-    // of the old voters, and a later write proves that it has happened.
+    // A voter is listed as soon as its joint configuration is in the log. Committing that needs
+    // both of the old voters, and a later write proves that it has happened.
     let client = nodes.client();
     client.put("k", "v").await.unwrap();
 

@@ -1,7 +1,7 @@
 // Package testserver gives Kubernetes' storage tests a node of raft-kv instead of an etcd.
 //
-// `cargo xtask kubernetes` puts this file in place of the one with the same name in k8s.io/apiserver,
-// and sets RAFT_KV to the program. The tests themselves are not changed.
+// `cargo xtask kubernetes` puts this file in place of the one with the same name in
+// k8s.io/apiserver, and sets RAFT_KV to the program. The tests themselves are not changed.
 package testserver
 
 import (

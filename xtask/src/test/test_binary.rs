@@ -57,8 +57,8 @@ impl TestBinary {
         Self::compile(&["--test", PROCESS])
     }
 
-    /// All binaries, compiled with further `options` for cargo. The process tests come last, because
-    /// those of the demo replace the `raft-kv` that other tests start.
+    /// All binaries, compiled with further `options` for cargo. The process tests come last,
+    /// because those of the demo replace the `raft-kv` that other tests start.
     pub(crate) fn all(options: &[&str]) -> Result<Vec<TestBinary>> {
         let mut binaries = Self::compile(&[&["--tests"], options].concat())?;
         binaries.extend(Self::compile(&[&["--test", PROCESS], options].concat())?);

@@ -21,7 +21,8 @@ use crate::failure::{Exit, Failure, Outcome};
 ///
 /// At a terminal, a text with several lines follows its key as a unified diff.
 ///
-/// Leases are not compared. To compare keys with a file, use `import --sync --dry-run`.
+/// Leases are not compared. To compare keys with a file, use
+/// `import FILE --prefix PREFIX --sync --dry-run`.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,

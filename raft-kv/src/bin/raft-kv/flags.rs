@@ -65,8 +65,8 @@ pub(crate) enum CliCommand {
     /// Run this before you restart a corrupt node. A restart erases a last write that looks
     /// incomplete, which this command may be able to repair.
     ///
-    /// This command recovers only the key-value store. An application with a database imports its
-    /// own files: see docs/databases.md on quorum loss.
+    /// This command recovers only the key-value store. For an application with a database, see
+    /// "Import and disaster recovery after quorum loss" in docs/databases.md.
     ///
     /// Exit status: 0 a backup was written, even if it is incomplete; 2 wrong usage or only empty
     /// directories; 3 nothing can be saved, or a directory is in use or was written by another

@@ -223,9 +223,9 @@ fn sample_store() -> Store {
     store
 }
 
-/// An independent implementation of `raft-kv/store/state/src/snapshot_format.rs` has read this snapshot
-/// and computed the same state hash. It has a header, an empty access document, an alarm, a lease,
-/// two keys, the changes of three revisions, and the hash.
+/// An independent implementation of `raft-kv/store/state/src/snapshot_format.rs` has read this
+/// snapshot and computed the same state hash. It has a header, an empty access document, an alarm,
+/// a lease, two keys, the changes of three revisions, and the hash.
 const GOLDEN: &str = "
     02000000010001000000100000000000a086010000000000e09304000000000050c300000000000000000001000000
     0006000000000000000400000000000000010000000000000002000000000000000400000000000000000000000000

@@ -361,7 +361,7 @@ impl Drop for Permit {
     }
 }
 
-/// Locks a mutex, and ignores poisoning. No code in this crate panics while it holds a lock.
+/// Locks a mutex, and ignores poisoning. No code in this module panics while it holds a lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

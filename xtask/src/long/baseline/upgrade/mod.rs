@@ -104,9 +104,8 @@ pub(crate) fn check(seed: u64) -> Result<()> {
 fn copy_app_to_baseline() -> Result<()> {
     let app = "xtask/soak-app";
     let copy = super::source().join(app);
-    if copy.exists() {
-        fs::remove_dir_all(&copy)?;
-    }
+    ensure!(copy.exists(), "this check needs a baseline from 0.3.0 on");
+    fs::remove_dir_all(&copy)?;
     let original = cargo::workspace_root().join(app);
     run_to_success(Command::new("cp").arg("-R").arg(original).arg(copy))?;
 
