@@ -1,7 +1,7 @@
 //! `cargo xtask long`: the checks of a release. They take too long for each change, or can fail
 //! without one.
 //!
-//! Most parts run one after the other, and the rest in [`LAST_STAGE`]. Each result is saved at once
+//! Most parts run one after the other, and the rest in `LAST_STAGE`. Each result is saved at once
 //! (`saved_results.rs`), so the same command continues an interrupted run.
 
 pub(crate) mod baseline;
