@@ -19,6 +19,8 @@ pub mod full_pipe;
 #[cfg(feature = "http")]
 pub mod http;
 mod seeds;
+#[cfg(target_os = "linux")]
+pub mod small_disk;
 #[cfg(unix)]
 pub mod socket_path;
 #[cfg(feature = "timeouts")]

@@ -2,14 +2,12 @@
 //! problem is reported, reads succeed, and writes continue automatically.
 
 use std::fs;
-use std::io::{ErrorKind, Write};
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
 use xtask::local::Shell;
-use xtask_process::hermetic_command;
+use xtask_testing::small_disk::SmallDisk;
 
 use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
 
@@ -18,59 +16,15 @@ use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, pr
 const DISK_BYTES: u64 = 64 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// A tmpfs with the data directory of a node. Dropping this unmounts it.
-struct Disk {
-    at: PathBuf,
-}
-
-impl Disk {
-    fn mount(at: &Path) -> Disk {
-        fs::create_dir_all(at).unwrap();
-        let mounted = hermetic_command("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "none"])
-            .arg(at)
-            .output();
-        assert!(mounted.unwrap().status.success(), "cannot mount a tmpfs");
-        Disk { at: at.to_owned() }
-    }
-
-    fn ballast(&self) -> PathBuf {
-        self.at.join("ballast")
-    }
-
-    /// Fills the disk with another file.
-    fn fill(&self) {
-        let mut ballast = fs::File::create(self.ballast()).unwrap();
-        let page = [1; 4096];
-        loop {
-            match ballast.write_all(&page) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::StorageFull => return,
-                Err(error) => panic!("{error}"),
-            }
-        }
-    }
-
-    fn free(&self) {
-        fs::remove_file(self.ballast()).unwrap();
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        let _ = hermetic_command("umount").arg("-l").arg(&self.at).status();
-    }
-}
-
 /// Three nodes that are not started yet, each with its own disk.
-fn prepare_three_nodes() -> (TestCluster, Vec<Disk>) {
+fn prepare_three_nodes() -> (TestCluster, Vec<SmallDisk>) {
     let flags = [("--snapshot-bytes", "2MiB"), ("--segment-bytes", "1MiB")];
     let cluster = prepared_with(3, ELECTION_TIMEOUT, &flags);
     let mut disks = Vec::new();
     for id in cluster.ids() {
-        let disk = Disk::mount(&cluster.path(&format!("disk{id}")));
-        fs::create_dir(disk.at.join("data")).unwrap();
-        symlink(disk.at.join("data"), cluster.data_dir(id)).unwrap();
+        let disk = SmallDisk::mount(&cluster.path(&format!("disk{id}")), DISK_BYTES);
+        fs::create_dir(disk.data_dir()).unwrap();
+        symlink(disk.data_dir(), cluster.data_dir(id)).unwrap();
         disks.push(disk);
     }
     (cluster, disks)
@@ -164,7 +118,7 @@ fn full_disks_lose_no_write_and_writes_resume_when_space_is_freed() {
     });
 
     // If all disks are full, writes are rejected, and reads succeed.
-    disks.iter().for_each(Disk::fill);
+    disks.iter().for_each(SmallDisk::fill);
     let hasty = cluster.client().with_timeout(Duration::from_secs(2));
     let mut hasty_shell = hasty.shell().unwrap();
     let rejected = (0..200)

@@ -9,6 +9,8 @@ mod faulty_database;
 mod backup_upgrade_divergence;
 mod corruption;
 mod failures;
+#[cfg(target_os = "linux")]
+mod full_disks;
 mod images;
 mod import;
 mod requests;
