@@ -41,6 +41,8 @@ struct OpenDatabase {
     revoker: Revoker,
     reader_state: Arc<ReaderState>,
     loaded: LoadedDatabase,
+    /// The failure of a batch or a sync because of which the node is stopping.
+    fatal_failure: Option<Failure>,
 }
 
 /// The part of an open database that reads and scans use without the main lock.
@@ -164,6 +166,7 @@ impl DatabaseHost {
             revoker,
             reader_state,
             loaded,
+            fatal_failure: None,
         });
         Ok(position)
     }
@@ -271,6 +274,29 @@ impl DatabaseHost {
         Some(self.record_if_corrupt(work(open), usage_if_corrupt))
     }
 
+    /// Like [`with_open_database`](Self::with_open_database), for a batch or a sync. After one of
+    /// them has failed fatally, all later ones return that failure. Otherwise, another thread could
+    /// sync successfully before the node stops, or report an error that hides the cause.
+    fn write_to_database<T>(
+        &self,
+        needed_index: Index,
+        work: impl FnOnce(&mut OpenDatabase) -> Result<T, Failure>,
+    ) -> Option<Result<T, Failure>> {
+        self.with_open_database(needed_index, UsageLevel::Reads, |open| {
+            if let Some(failure) = &open.fatal_failure {
+                return Err(failure.clone());
+            }
+
+            let result = work(open);
+            if let Err(failure) = &result
+                && failure.fault == Fault::Other
+            {
+                open.fatal_failure = Some(failure.clone());
+            }
+            result
+        })
+    }
+
     /// Applies the entries that the database has not applied yet, in one transaction.
     pub(crate) fn apply(
         &self,
@@ -278,7 +304,7 @@ impl DatabaseHost {
         entries: &[Entries],
         may_check_divergence: bool,
     ) -> Option<Result<AppliedBatch, Failure>> {
-        self.with_open_database(Index::ZERO, UsageLevel::Reads, |open| {
+        self.write_to_database(Index::ZERO, |open| {
             let before = open.loaded.metadata.position().applied.index;
             let entries = entries
                 .iter()
@@ -321,7 +347,7 @@ impl DatabaseHost {
 
     /// Makes the database durable, at least up to `needed_index`. Returns the durable index.
     pub(crate) fn sync(&self, needed_index: Index) -> Option<Result<Index, Failure>> {
-        self.with_open_database(needed_index, UsageLevel::Reads, |open| {
+        self.write_to_database(needed_index, |open| {
             open.loaded.engine.sync()?;
             Ok(open.loaded.metadata.position().applied.index)
         })
@@ -566,4 +592,70 @@ impl Write for ContentHasher<'_> {
 /// stops the node.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An engine whose first sync fails. Like Linux, it then forgets the error.
+    struct FailsOnce {
+        has_failed: bool,
+    }
+
+    impl Database for FailsOnce {
+        type Reader = ();
+        type Error = &'static str;
+
+        fn fault(_: &Self::Error) -> Fault {
+            Fault::Other
+        }
+
+        fn sync(&mut self) -> Result<(), Self::Error> {
+            if std::mem::replace(&mut self.has_failed, true) {
+                return Ok(());
+            }
+            Err("the disk is gone")
+        }
+
+        fn apply(&mut self, _: Batch<'_>) -> Result<(), Self::Error> {
+            Err("an earlier call has failed")
+        }
+
+        fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Self::Error> {
+            let mut metadata = NodeMetadata::new(Release::default().supported());
+            let records = metadata.changed_records(ClusterId::UNKNOWN).into_iter();
+            Ok(records
+                .filter_map(|record| Some((record.key, record.value?)))
+                .collect())
+        }
+
+        fn image(&mut self) -> Result<Image, Self::Error> {
+            unreachable!()
+        }
+
+        fn scan(&mut self) -> Result<Scan<Self::Error>, Self::Error> {
+            unreachable!()
+        }
+
+        fn reader(&mut self) -> Result<(), Self::Error> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn failed_sync_is_final_for_all_threads() {
+        let host = DatabaseHost::new(|_| Ok(FailsOnce { has_failed: false }));
+        host.open(Path::new("unused"), None, Incarnation(1))
+            .unwrap();
+
+        let first_sync = host.sync(Index::ZERO).unwrap().err();
+        let second_sync = host.sync(Index::ZERO).unwrap().err();
+        let batch = host.apply(ClusterId::UNKNOWN, &[], false).unwrap().err();
+
+        for failure in [first_sync, second_sync, batch] {
+            let reason = failure.map(|failure| failure.reason);
+            assert_eq!(reason.as_deref(), Some("the disk is gone"));
+        }
+    }
 }

@@ -21,7 +21,6 @@ async fn has_noticed_full_disk(node: &DatabaseHandle<Counters>) -> bool {
     match node.status().await {
         Ok(status) => status.has_no_space,
         Err(NodeError::Stopped(exit)) => {
-            println!("{exit}");
             assert!(exit.to_string().contains("No space left"), "{exit}");
             true
         }
@@ -68,7 +67,6 @@ async fn acknowledged_commands_survive_full_disks_of_all_nodes() {
     cluster.stop_all().await;
     let nodes = cluster.start_all(start).await.unwrap();
 
-    println!("{acknowledged:?}");
     for number in acknowledged {
         let output = nodes[0].propose(counter_name(number)).await.unwrap();
         assert_eq!(output, "2", "counter {number}");
