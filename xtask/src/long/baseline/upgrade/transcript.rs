@@ -163,14 +163,18 @@ pub(super) fn check_complete(cli: &Path) -> Result<()> {
 /// Lists the commands below `parent` at any depth, such as `lease` and `lease grant`.
 fn subcommands(client: &Client, parent: &[&str]) -> Result<Vec<String>> {
     let help = client.run(&[parent, &["--help"]].concat())?.success()?;
-    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let rows = section.map_while(|line| line.strip_prefix("  "));
+    // The commands come between the usage and the options, under one or more headings.
+    let rows = help
+        .lines()
+        .skip_while(|line| !line.starts_with("Usage:"))
+        .take_while(|line| !line.to_lowercase().ends_with("options:"))
+        .filter_map(|line| line.strip_prefix("  "));
 
     let mut commands = Vec::new();
     for row in rows {
-        // A row without a name continues a description.
+        // Other rows continue a description, or describe an argument.
         let name = row.split(' ').next().unwrap_or_default();
-        if !name.is_empty() && name != "help" {
+        if name.starts_with(char::is_lowercase) && name != "help" {
             let command = [parent, &[name]].concat();
             commands.push(command.join(" "));
             commands.extend(subcommands(client, &command)?);
