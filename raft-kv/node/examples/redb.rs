@@ -80,6 +80,7 @@ impl Database for Counters {
 
     fn image(&mut self) -> Result<Image, redb::Error> {
         // redb overwrites its pages, so this needs a copy. Commands wait until it is complete.
+        // If the sync fails, redb rejects all later writes, which stops the node.
         self.sync()?;
         let mut copy = tempfile::tempfile_in(&self.dir)?;
         let bytes = io::copy(&mut fs::File::open(self.dir.join(FILE))?, &mut copy)?;

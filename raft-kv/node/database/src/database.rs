@@ -57,7 +57,8 @@ pub trait Database: Send + 'static {
     /// time.
     ///
     /// # Errors
-    /// See [`Fault`]. Only [`Fault::Corrupt`] has consequences for this node.
+    /// See [`Fault`]. Only [`Fault::Corrupt`] has consequences for this node. So if this method
+    /// syncs and that fails, every later [`apply`](Self::apply) and [`sync`](Self::sync) must fail.
     fn image(&mut self) -> Result<Image, Self::Error>;
 
     /// Begins a [`Scan`] of the current content, which a background thread completes. The node uses

@@ -275,8 +275,8 @@ impl DatabaseHost {
     }
 
     /// Like [`with_open_database`](Self::with_open_database), for a batch or a sync. After one of
-    /// them has failed fatally, all later ones return that failure. Otherwise, another thread could
-    /// sync successfully before the node stops, or report an error that hides the cause.
+    /// them has failed fatally, all later ones return that failure. Without this, another thread
+    /// could sync successfully before the node stops, or report an error that hides the cause.
     fn write_to_database<T>(
         &self,
         needed_index: Index,
@@ -348,7 +348,8 @@ impl DatabaseHost {
     /// Makes the database durable, at least up to `needed_index`. Returns the durable index.
     pub(crate) fn sync(&self, needed_index: Index) -> Option<Result<Index, Failure>> {
         self.write_to_database(needed_index, |open| {
-            open.loaded.engine.sync()?;
+            let synced = open.loaded.engine.sync();
+            synced.map_err(|failure| failure.context("cannot sync the database"))?;
             Ok(open.loaded.metadata.position().applied.index)
         })
     }
@@ -655,7 +656,8 @@ mod tests {
 
         for failure in [first_sync, second_sync, batch] {
             let reason = failure.map(|failure| failure.reason);
-            assert_eq!(reason.as_deref(), Some("the disk is gone"));
+            let expected = "cannot sync the database: the disk is gone";
+            assert_eq!(reason.as_deref(), Some(expected));
         }
     }
 }

@@ -39,7 +39,10 @@ async fn acknowledged_commands_survive_full_disks_of_all_nodes() {
 
     let start = |config| DatabaseHandle::start(config, example::open);
     let nodes = cluster.start_all(start).await.unwrap();
+
+    // After the snapshot, only the databases have the first counter.
     nodes[0].propose(counter_name(0)).await.unwrap();
+    cluster.snapshot().await.unwrap();
     let mut acknowledged = vec![0];
 
     // Write until the full disks leave no quorum.
@@ -62,6 +65,7 @@ async fn acknowledged_commands_survive_full_disks_of_all_nodes() {
         }
     })
     .await;
+    assert!(acknowledged.len() > 1, "no command ran on a full disk");
 
     disks.iter().for_each(SmallDisk::free);
     cluster.stop_all().await;

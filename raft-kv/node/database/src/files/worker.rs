@@ -114,9 +114,7 @@ impl<F: Files> DatabaseWorker<F> {
         let Some(synced) = self.database_files.host.sync(needed_index) else {
             return Ok(Err(Failure::other("the database is being replaced")));
         };
-        separate_fatal_failure(
-            synced.map_err(|failure| failure.context("cannot sync the database")),
-        )
+        separate_fatal_failure(synced)
     }
 
     fn open(&mut self, cluster: ClusterId) -> Result<Result<AppliedPosition, Failure>, Fatal> {
