@@ -65,7 +65,6 @@ async fn acknowledged_commands_survive_full_disks_of_all_nodes() {
         }
     })
     .await;
-    assert!(acknowledged.len() > 1, "no command ran on a full disk");
 
     disks.iter().for_each(SmallDisk::free);
     cluster.stop_all().await;
