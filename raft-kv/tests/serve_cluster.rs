@@ -451,7 +451,7 @@ async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
 
 /// With two voters, there is no leader until one is given the new address of the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_the_member_list_gives_the_address_of_a_moved_node() {
+async fn without_a_quorum_a_dial_override_gives_the_address_of_a_moved_node() {
     let (mut nodes, client) = Nodes::start_with_key(2).await;
     let elsewhere = addresses(1).remove(&1).unwrap();
     let address = elsewhere.replace("127.0.0.1", "localhost");
@@ -460,33 +460,97 @@ async fn without_a_quorum_the_member_list_gives_the_address_of_a_moved_node() {
     moved.node.advertise = Some(address.clone());
     nodes.start_node_with(moved).await;
     let ignored = format!("ignoring a process at {address} that claims to be node 2");
+    let command = format!("`raft-cli member update 2 {address}`");
     wait_for_problem(&client, &nodes.cluster[&1], |error| {
-        error.contains(&ignored)
+        error.contains(&ignored) && error.contains("`dial_override`") && error.contains(&command)
     })
     .await;
 
-    nodes.cluster.insert(2, address.clone());
+    let mut config = nodes.config(1);
+    config.node.dial_override.insert(2, address.clone());
+    nodes.start_node_with(config).await;
+    raw::admin(&client, update(2, &address)).await.unwrap();
+
+    // The outdated member list does no harm.
     nodes.start_node(1).await;
-    correct_member_address(&client, &nodes.cluster[&1], 2, &address).await;
+    client.put("k", "w").await.unwrap();
     wait_until_healthy(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
+/// A deployment tool has written the future address of node 3 into the configuration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_with_all_new_addresses_continues_with_a_new_member_list() {
+async fn an_edited_member_list_does_not_cut_off_a_member() {
+    let (mut nodes, client) = Nodes::start_with_key(3).await;
+    for address in nodes.cluster.values() {
+        wait_until(async || {
+            client
+                .status(address)
+                .await
+                .is_ok_and(|s| s.leader.is_some())
+        })
+        .await;
+    }
+
+    let future_address = format!("127.0.0.1:{}", port());
+    for id in [1, 2] {
+        let mut config = nodes.config(id);
+        config.node.cluster.insert(3, future_address.clone());
+        nodes.start_node_with(config).await;
+    }
+
+    // Now the quorum needs node 3.
+    nodes.stop(2).await;
+    client.put("k", "w").await.unwrap();
+    nodes.stop_all().await;
+}
+
+/// The membership already has the right address, so `member update` would not help.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_names_a_wrong_dial_override() {
+    let (mut nodes, client) = Nodes::start_with_key(2).await;
+    let mut config = nodes.config(1);
+    let wrong = format!("127.0.0.1:{}", port());
+    config.node.dial_override.insert(2, wrong);
+    nodes.start_node_with(config).await;
+
+    wait_for_problem(&client, &nodes.cluster[&1], |error| {
+        assert!(!error.contains("member update"), "{error}");
+        error.contains("check this node's `dial_override`")
+    })
+    .await;
+    nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_all_new_addresses_continues_with_dial_overrides() {
     let (mut nodes, _) = Nodes::start_with_key(3).await;
     nodes.stop_all().await;
 
     let new = addresses(3);
     nodes.cluster = new.clone();
-    nodes.start_all(|config| config).await;
+    let with_overrides = |mut config: ServerConfig| {
+        config.node.dial_override = new.clone();
+        config
+    };
+    nodes.start_all(with_overrides).await;
     // The client knows only one node, and finds the leader.
     let client = client_of(&new[&1]);
     let found = client.get("k").await.unwrap();
     assert_eq!(found.kv.unwrap().value, "v");
+
     for (&id, address) in &new {
-        let neighbour = &new[&(id % 3 + 1)];
-        correct_member_address(&client, neighbour, id, address).await;
+        raw::admin(&client, update(id, address)).await.unwrap();
+    }
+    for address in new.values() {
+        wait_until(async || {
+            let members = client.status(address).await.unwrap().members;
+            members
+                .iter()
+                .map(|member| &member.address)
+                .eq(new.values())
+        })
+        .await;
     }
     nodes.stop_all().await;
 

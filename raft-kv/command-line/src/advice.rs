@@ -22,6 +22,7 @@ pub const RECOVER_DATABASE: &str = "the application must pass the files in the s
     `database` to `raft_node::database::Import` on each new node; see docs/databases.md";
 
 const JOIN_OPTION: &str = "--join (in your application: `NodeConfig::joining`)";
+const DIAL_OVERRIDE_OPTION: &str = "--dial-override (in your application: `dial_override`)";
 const RECOVER_ADVICE: &str = "stop all nodes and give their data directories to `raft-kv recover`";
 
 fn for_store(kind: &ProblemKind) -> Option<String> {
@@ -67,8 +68,8 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             start this node with --cluster instead of --join; if all nodes have lost their data, \
             restore a backup"
             .into(),
-        ProblemKind::Isolated => "they belong in --cluster; if the members are down, start them; \
-            if the quorum is lost permanently, see docs/operations/recovery.md"
+        ProblemKind::Isolated => "they belong in --dial-override; if the members are down, \
+            start them; if the quorum is lost permanently, see docs/operations/recovery.md"
             .into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
         ProblemKind::MemberWiped { node, address } => {
@@ -124,9 +125,10 @@ fn for_any_application(kind: &ProblemKind) -> Option<String> {
         ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
         ProblemKind::NeedsUpgrade => "`raft-cli status` names the nodes to upgrade".into(),
         ProblemKind::CertificateExpires => "renew it with `raft-cli certs node`".into(),
-        ProblemKind::InitialMembersOutdated => {
-            "use `raft-cli member add` or `raft-cli member update`".into()
-        }
+        ProblemKind::InitialMembersOutdated => format!(
+            "use `raft-cli member add` or `raft-cli member update`; \
+            without a quorum, first restart the nodes with {DIAL_OVERRIDE_OPTION}"
+        ),
         ProblemKind::NotAMember => "use `raft-cli member add`".into(),
         ProblemKind::Joining {
             node,

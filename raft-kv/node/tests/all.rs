@@ -14,6 +14,7 @@ mod copied_data_directory;
 mod database;
 mod divergence;
 mod lifecycle;
+mod moved_cluster;
 mod one_port;
 mod replay_changed_outputs;
 mod replicated;

@@ -45,6 +45,15 @@ impl CopiedNode {
 
     /// Starts or restarts the copy. No partition of the original cluster affects it.
     fn start(&mut self, members: &str) {
+        self.start_with(format!("--cluster={members}"));
+    }
+
+    /// Like [`start`](Self::start), but the copy dials `members` instead of the originals.
+    fn start_dialing(&mut self, members: &str) {
+        self.start_with(format!("--dial-override={members}"));
+    }
+
+    fn start_with(&mut self, option: String) {
         if self.process.pid().is_some() {
             self.process.kill().unwrap();
         }
@@ -55,7 +64,7 @@ impl CopiedNode {
             format!("--id={}", self.id),
             format!("--listen={}", self.address),
             format!("--data-dir={}", self.dir.display()),
-            format!("--cluster={members}"),
+            option,
         ];
         arguments.extend(election_arguments(ELECTION_TIMEOUT));
         self.process = Node::new(Journal::new(self.id, Echo::Off));
@@ -124,19 +133,26 @@ fn copies_with_a_history_of_their_own_do_not_halt_the_originals() {
     let mut cluster = started(3);
     let mut copies = [1, 2, 3].map(|id| CopiedNode::of(&mut cluster, id));
     let [one, two, three] = copies.each_ref().map(|copy| copy.address.clone());
-    for copy in &mut copies {
-        copy.start(&format!("1={one},2={two},3={three}"));
-    }
 
-    // The copies do not send their clients to the originals, even before they have a leader.
-    cluster.put("owner", "original");
+    // The originals are down during this write, because the copies send their clients to them.
+    for id in cluster.ids() {
+        cluster.stop(id);
+    }
+    for copy in &mut copies {
+        copy.start_dialing(&format!("1={one},2={two},3={three}"));
+    }
     copies[0].client().json(&["put", "owner", "copy"]).unwrap();
+
+    for id in cluster.ids() {
+        cluster.start(id).unwrap();
+    }
+    cluster.put("owner", "original");
     assert_eq!(cluster.get("owner"), "original");
 
     // Now a quorum of the copies takes the original of node 3 for its third member.
     let mixed = format!("1={one},2={two},3={}", cluster.endpoint(3));
     for copy in &mut copies[..2] {
-        copy.start(&mixed);
+        copy.start_dialing(&mixed);
         copy.wait_for_log(REJECTED);
     }
 

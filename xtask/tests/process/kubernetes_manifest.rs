@@ -55,7 +55,7 @@ export RAFT_ENDPOINTS=raft-kv-1.raft-kv:7101,raft-kv-2.raft-kv:7101,raft-kv-3.ra
 check_probes
 "$client" --timeout 60s put old 1
 # A node restarts at its address while no name can be resolved.
-until [ "$(grep -c ^resolved "$folder/3/data/node/addresses")" = 2 ]; do
+until [ "$(grep -c ^resolved "$folder/3/data/node/resolved-names")" = 2 ]; do
   test "$SECONDS" -lt 300
   sleep 0.1
 done

@@ -16,7 +16,6 @@
 
 #![allow(missing_docs)]
 
-mod addresses_file;
 mod backend_files;
 mod deleted_files;
 mod directory;
@@ -35,6 +34,7 @@ pub mod output_hashes_file;
 mod predecessor_clusters;
 pub mod recover;
 mod repair;
+mod resolved_names_file;
 mod restore;
 pub mod restored_state;
 mod scrub;
@@ -43,7 +43,6 @@ mod system;
 mod watched_files;
 mod worker;
 
-pub use addresses_file::SavedAddresses;
 pub use backend_files::{
     BackendFiles, BackendWorker, LoadError, MissingParts, ScrubDepth, StateReader, StateSource,
     TakeSnapshotError,
@@ -62,6 +61,7 @@ pub use marker_file::write_marker;
 pub use memory_backend_files::MemoryFiles;
 pub use predecessor_clusters::{Predecessors, parse_cluster_id};
 pub use repair::{NoRepair, metadata_after_repair};
+pub use resolved_names_file::ResolvedNames;
 pub use restore::{NotRestored, RESTORE_INDEX_JUMP_MIN, RestoreParams, Restored, restore_data_dir};
 pub use restored_state::LoadedState;
 pub use scrub::{

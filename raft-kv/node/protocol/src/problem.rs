@@ -97,7 +97,7 @@ pub enum ProblemKind {
     SlowLeader,
     /// The automatic replacement of dead voters by standbys is paused.
     ReplacementsPaused,
-    /// A member responds at `address`, but the membership lists a different address for it.
+    /// A member seems to run at `address`, but the membership lists a different address for it.
     MemberMoved { node: u64, address: String },
     /// A member has a new data directory, and may not have been started to join.
     MemberWiped { node: u64, address: String },

@@ -44,9 +44,8 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The initial members with their addresses, including this node, like etcd's
     /// `--initial-cluster`. They bootstrap the cluster if the data directory is new. On later
-    /// starts, the list may be empty. If you change a member's entry, the node dials that address
-    /// until the member's address in the membership changes. So members that have moved can find
-    /// each other without a quorum.
+    /// starts, the list may be empty, and the node dials the addresses in the membership. To change
+    /// one, call `move_member`.
     pub cluster: BTreeMap<u64, String>,
     /// Address at which the other nodes reach this one, as `host:port`. The default is `listen`.
     /// Their hints suggest this address if the node does not respond at its address in the
@@ -91,8 +90,9 @@ pub struct NodeConfig {
     /// a day. Default 1 minute. Command outputs and the state of the key-value store are compared
     /// continuously.
     pub compare_interval: Duration,
-    /// Addresses at which this node dials members, whatever the membership and `cluster` say, for
-    /// example through a proxy. Clients are not told about them.
+    /// Addresses at which this node dials members, instead of their addresses in the membership.
+    /// Use it for a proxy, or to let members that have moved find each other without a quorum.
+    /// Clients are not told about these addresses.
     pub dial_override: BTreeMap<u64, String>,
     /// Take a snapshot and compact the log after this number of entries, like etcd's
     /// `--snapshot-count`. At least 1. Default 500,000. A restart replays up to that many entries.

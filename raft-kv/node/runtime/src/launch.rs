@@ -20,7 +20,7 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
     ClusterOrigin, DiskEvent, Divergence, Exit, Replica, ReplicaConfig, ReplicaError, StartParams,
-    addresses, panic_message,
+    panic_message,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -35,8 +35,8 @@ use crate::monitoring::Liveness;
 use crate::node_loop::cluster_view_publisher::ViewPublisher;
 use crate::node_loop::inbox::{Inbox, inbox};
 use crate::node_loop::{NodeComponents, NodeLoop};
-use crate::peers::address_book::{AddressBook, read_saved_addresses};
 use crate::peers::forwarding_routes::Routes;
+use crate::peers::name_cache::NameCache;
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
@@ -566,12 +566,8 @@ fn check_initial_members(
     })
 }
 
-/// Logs how `--cluster` differs from the membership, and which addresses the node uses.
-fn log_outdated_initial_members(
-    config: &NodeConfig,
-    members: &NodeAddresses,
-    moved: &NodeAddresses,
-) {
+/// Logs how the setting `cluster` differs from the membership.
+fn log_outdated_initial_members(config: &NodeConfig, members: &NodeAddresses) {
     let listed = initial_members_of(config);
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
     // Log nothing if the addresses match, or if the membership is still empty, as it is before the
@@ -580,14 +576,8 @@ fn log_outdated_initial_members(
         return;
     }
 
-    let used = if moved.is_empty() {
-        "the addresses in the membership".to_owned()
-    } else {
-        format!("the changed entries {}", format_addresses(moved))
-    };
-    let problem = ProblemKind::InitialMembersOutdated.with_text(format!(
-        "`cluster` differs from the membership and does not change it; this node uses {used}"
-    ));
+    let problem = ProblemKind::InitialMembersOutdated
+        .with_text("`cluster` differs from the membership, but does not add or move a member");
     info!(
         membership = format_addresses(members),
         cluster = format_addresses(&listed),
@@ -605,7 +595,7 @@ fn format_addresses(initial_members: &NodeAddresses) -> String {
         .join(",")
 }
 
-/// Creates the connections to the other nodes, and the task that saves their addresses.
+/// Creates the connections to the other nodes, and the task that saves their IP addresses.
 fn start_peers<S: Service>(
     config: &NodeConfig,
     replica: &ReplicaOf<S>,
@@ -613,27 +603,15 @@ fn start_peers<S: Service>(
     files: &WatchedFiles,
     inbox: &Inbox<S>,
 ) -> (Peers, JoinHandle<()>) {
-    let saved = read_saved_addresses(&config.data_dir);
-    let current = replica.member_addresses();
-    let initial = replica
-        .initial_membership()
-        .map(addresses)
-        .unwrap_or_default();
-    let book = AddressBook::new(
-        initial_members_of(config),
-        saved.as_ref(),
-        &current,
-        &initial,
-    );
-    log_outdated_initial_members(config, &current, &book.address_overrides(&current));
-    let writer = tokio::spawn(book.persist_changes(saved, files.clone(), config.data_dir.clone()));
+    log_outdated_initial_members(config, &replica.member_addresses());
+    let (names, writer) = NameCache::open(files, &config.data_dir);
 
     // The seed gives each node a different backoff, so that nodes do not reconnect in lockstep.
     let Identity { member, boot, .. } = replica.identity();
     let seed = member.incarnation.0 ^ boot.0;
     let readmits = config.readmit_after.is_some();
     let events = inbox.peers.clone();
-    let peers = Peers::new(member.node, dialer, book, seed, readmits, events);
+    let peers = Peers::new(member.node, dialer, names, seed, readmits, events);
     (peers, writer)
 }
 

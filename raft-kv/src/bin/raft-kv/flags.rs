@@ -227,8 +227,8 @@ pub(crate) struct ServeFlags {
     /// Directory for this node's data; created if it does not exist
     #[arg(long, value_name = "DIR", env = "RAFT_KV_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap,
-    /// change an entry to tell this node that the member has moved
+    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap, the
+    /// node dials the addresses in the membership, which `raft-cli member update` changes
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
     /// With an empty data directory, wait for `raft-cli member add`, and never bootstrap a new
@@ -367,7 +367,8 @@ pub(crate) struct ServeFlags {
     /// non-loopback address without --tls-dir
     #[arg(long, env = "RAFT_KV_INSECURE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) insecure: bool,
-    /// Dial members at these addresses, whatever the membership and --cluster say
+    /// Dial members at these addresses instead of their addresses in the membership, for example
+    /// after a move without a quorum
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_DIAL_OVERRIDE")]
     pub(crate) dial_override: Option<Addresses>,
     /// Print new entries of the log as JSON lines, with keys but without values. Under load, some

@@ -240,7 +240,7 @@ fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Re
         }
         return writeln!(
             out,
-            "if these are the latest directories of nodes that no longer run, and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
+            "if these are the latest directories of nodes that no longer run, and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster and --dial-override"
         );
     }
 

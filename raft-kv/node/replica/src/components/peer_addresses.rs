@@ -43,8 +43,6 @@ pub(crate) struct PeerAddresses {
     peers: NodeAddresses,
     learned: LearnedAddresses,
     former_members: BTreeMap<NodeId, FormerMember>,
-    /// The configured addresses that replace those in the membership.
-    overrides: NodeAddresses,
 }
 
 impl PeerAddresses {
@@ -70,17 +68,10 @@ impl PeerAddresses {
         &self.learned
     }
 
-    pub(crate) fn set_overrides(&mut self, overrides: NodeAddresses) {
-        self.overrides = overrides;
-    }
-
     /// The leader and its address, as far as this node knows.
     pub(crate) fn leader(&self, local: &LocalNode) -> Option<(NodeId, &str)> {
         let leader = local.raft()?.leader()?;
-        let address = self
-            .overrides
-            .get(&leader)
-            .or_else(|| self.peers.get(&leader));
+        let address = self.peers.get(&leader);
         Some((leader, address.map_or("", String::as_str)))
     }
 
@@ -387,16 +378,5 @@ mod tests {
 
         addresses.reconnect_former_member(NodeId(3), local, &mut out);
         assert_eq!(take_action_summaries(&mut out), ["n1 n2 n3"]);
-    }
-
-    #[test]
-    fn redirect_uses_the_overridden_address_of_the_leader() {
-        let mut cluster = Cluster::new();
-        let local = cluster.follower();
-        let mut addresses = initial_addresses(local);
-        assert_eq!(addresses.leader(local), Some((NodeId(1), "n1")));
-
-        addresses.set_overrides([(NodeId(1), "there".into())].into());
-        assert_eq!(addresses.leader(local), Some((NodeId(1), "there")));
     }
 }

@@ -13,7 +13,7 @@ use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 
 use super::Replica;
-use crate::bootstrap::{BootstrapMessage, NodeAddresses};
+use crate::bootstrap::BootstrapMessage;
 use crate::components::{Outbox, peer_filter};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
 use crate::{Backend, Exit, Fatal, Notice, type_conversions};
@@ -381,11 +381,6 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(core) = self.local.raft_mut() {
             core.set_disk_wait(ticks);
         }
-    }
-
-    /// Sets the configured addresses that replace those in the membership. Clients are sent there.
-    pub fn set_address_overrides(&mut self, overrides: NodeAddresses) {
-        self.addresses.set_overrides(overrides);
     }
 
     /// Sets the nodes that this node is connected to. A leader that readmits members needs this at

@@ -63,22 +63,11 @@ impl<S: Service> NodeLoop<S> {
         if let Err(error) = peers.set_nodes(nodes) {
             tracing::error!(%error, "cannot connect to peers");
         }
-        replica.set_address_overrides(peers.address_overrides().clone());
     }
 
-    fn on_members_committed(&mut self, mut members: CommittedMembers) {
-        let NodeComponents { replica, peers, .. } = &self.node;
+    fn on_members_committed(&mut self, members: CommittedMembers) {
         self.scrub_schedule
-            .on_members_file_write_started(replica.ticks());
-        peers
-            .address_book
-            .on_membership_committed(&members.addresses, &replica.member_addresses());
-
-        for (node, address) in &mut members.addresses {
-            if let Some(moved) = peers.address_overrides().get(node) {
-                address.clone_from(moved);
-            }
-        }
+            .on_members_file_write_started(self.node.replica.ticks());
 
         // Announce the members to clients, who need them to find another node if theirs is removed.
         self.node.clients.announce_members(members.for_clients());

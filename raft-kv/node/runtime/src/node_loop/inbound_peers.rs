@@ -10,7 +10,7 @@ use raft_node_replica::PeerEvent;
 use tracing::warn;
 
 use super::NodeLoop;
-use crate::peers::is_ip_address;
+use crate::peers::{Peers, is_ip_address};
 use crate::service::Service;
 
 /// An unverified process is reported after this number of election timeouts, and forgotten when it
@@ -39,6 +39,39 @@ struct UnverifiedProcess {
     first_heard_tick: u64,
     last_heard_tick: u64,
     is_reported: bool,
+}
+
+impl UnverifiedProcess {
+    /// Describes this process, which claims to be `node`. Returns `None` if `node` is not a peer.
+    fn describe(&self, node: NodeId, peers: &Peers) -> Option<Problem> {
+        let address = &self.address;
+        let expected = peers.address(node)?;
+        let description = format!(
+            "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"
+        );
+
+        let is_dns_name = !is_ip_address(expected) && !expected.starts_with("localhost:");
+        let suspect = if address == expected {
+            "the network"
+        } else if peers.has_dial_override(node) {
+            // A new address in the membership would not change where this node dials.
+            "this node's `dial_override`, which sets that address"
+        } else if is_dns_name && is_ip_address(address) {
+            // A pod's IP address is temporary, so it must not replace the name.
+            "what that name resolves to"
+        } else {
+            let kind = ProblemKind::MemberMoved {
+                node: node.0,
+                address: address.clone(),
+            };
+            return Some(kind.with_text(format!(
+                "{description}; if the member has moved there for good, update its address; if this node has no leader, first restart it with that address in `dial_override`"
+            )));
+        };
+        Some(Problem::other(format!(
+            "{description}; otherwise, check {suspect}"
+        )))
+    }
 }
 
 impl<S: Service> NodeLoop<S> {
@@ -92,10 +125,9 @@ impl<S: Service> NodeLoop<S> {
         for (&node, process) in unverified {
             if !process.is_reported
                 && process.last_heard_tick - process.first_heard_tick >= timeout
-                && let Some(expected) = self.node.peers.address(node)
+                && let Some(problem) = process.describe(node, &self.node.peers)
             {
                 process.is_reported = true;
-                let problem = describe_unverified_process(node, &process.address, expected);
                 warn!("{}", self.node.advisor.advise(problem));
             }
         }
@@ -113,14 +145,7 @@ impl<S: Service> NodeLoop<S> {
             .unverified
             .iter()
             .filter(|(_, process)| process.is_reported)
-            .filter_map(|(&node, process)| {
-                let expected = self.node.peers.address(node)?;
-                Some(describe_unverified_process(
-                    node,
-                    &process.address,
-                    expected,
-                ))
-            })
+            .filter_map(|(&node, process)| process.describe(node, &self.node.peers))
     }
 
     /// Returns a running voter that has not connected since this node's start. The voter may still
@@ -137,31 +162,4 @@ impl<S: Service> NodeLoop<S> {
         })?;
         Some(voter.node)
     }
-}
-
-/// Describes a process at `address` that claims to be `node`, which this node dials at `expected`.
-fn describe_unverified_process(node: NodeId, address: &str, expected: &str) -> Problem {
-    let description = format!(
-        "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"
-    );
-    if address == expected {
-        return Problem::other(format!("{description}; otherwise, check the network"));
-    }
-
-    // Suggest a DNS check instead of a new address: a pod's IP address is temporary, so it must not
-    // replace the name.
-    let is_dns_name = !is_ip_address(expected) && !expected.starts_with("localhost:");
-    if is_dns_name && is_ip_address(address) {
-        return Problem::other(format!(
-            "{description}; otherwise, check what that name resolves to"
-        ));
-    }
-
-    let kind = ProblemKind::MemberMoved {
-        node: node.0,
-        address: address.to_owned(),
-    };
-    kind.with_text(format!(
-        "{description}; if the member has moved there for good, update its address; without a quorum, first restart this node with that address in `cluster`"
-    ))
 }

@@ -91,7 +91,7 @@ pub(crate) struct NodeComponents<S: Service> {
     pub(crate) inbox: InboxReceivers<S>,
     pub(crate) clients: Arc<Clients<S>>,
     pub(crate) peers: Peers,
-    /// The task that writes the file `addresses`. It ends after `peers` was dropped.
+    /// The task that writes the file `resolved-names`. It ends after `peers` was dropped.
     pub(crate) address_writer: JoinHandle<()>,
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) files: WatchedFiles,

@@ -1,6 +1,6 @@
 //! Collects a node's status, its metrics, and its problems with other nodes.
 
-use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
+use raft_core::{Index, MemberId, Raft, RoleName, Term};
 use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Reply, days_until};
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
@@ -229,14 +229,6 @@ impl<S: Service> NodeLoop<S> {
         let backend = self.node.replica.backend();
         node.disk_bytes = disk_bytes;
         self.node.service.add_status(&mut node, backend, viewer);
-
-        // Report the overridden addresses, because clients dial them. If this node runs on a copied
-        // data directory, the membership has the addresses of the original cluster.
-        for member in &mut node.members {
-            if let Some(address) = self.node.peers.address_overrides().get(&NodeId(member.id)) {
-                member.address.clone_from(address);
-            }
-        }
 
         for problem in node.problems.iter_mut().chain(&mut node.replacements) {
             problem.advice = self.node.advisor.advice(&problem.kind);

@@ -34,7 +34,7 @@ pub(crate) struct Routes {
     /// The addresses to dial instead of the members' own, by node id. See
     /// [`NodeConfig::dial_override`](crate::NodeConfig::dial_override).
     overrides: BTreeMap<u64, String>,
-    /// The members, keyed by their addresses in the membership and by the configured replacements.
+    /// The members, keyed by their addresses in the membership.
     members: Mutex<BTreeMap<String, Destination>>,
 }
 

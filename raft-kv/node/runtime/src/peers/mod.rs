@@ -1,9 +1,9 @@
 //! Connections to the other nodes. Each carries messages in one direction only. This node opens
 //! those for its own messages, and opens them again when they end.
 
-pub(crate) mod address_book;
 pub(crate) mod forwarding_routes;
 pub(crate) mod incoming;
+pub(crate) mod name_cache;
 pub(crate) mod process_verification;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tracing::trace;
 
-use self::address_book::AddressBook;
 use self::forwarding_routes::{Destination, Routes};
+use self::name_cache::NameCache;
 use self::process_verification::NodeProcess;
 use crate::node_loop::inbox::QueuedPeerEvent;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_non_member_refusal};
@@ -94,9 +94,7 @@ pub(crate) struct Peers {
     peers: BTreeMap<NodeId, Peer>,
     /// The address of each node, as recorded in the membership.
     addresses: NodeAddresses,
-    /// The addresses in the setting `cluster` that replace those in the membership.
-    replaced_addresses: NodeAddresses,
-    pub(crate) address_book: AddressBook,
+    name_cache: NameCache,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
     /// The traffic totals of the connections that this node has closed.
@@ -127,7 +125,7 @@ impl Peers {
     pub(crate) fn new(
         me: NodeId,
         dialer: Dialer,
-        address_book: AddressBook,
+        name_cache: NameCache,
         seed: u64,
         readmits_wiped_members: bool,
         events: mpsc::Sender<QueuedPeerEvent>,
@@ -139,8 +137,7 @@ impl Peers {
             readmits_wiped_members,
             peers: BTreeMap::new(),
             addresses: NodeAddresses::new(),
-            replaced_addresses: NodeAddresses::new(),
-            address_book,
+            name_cache,
             unstarted: BTreeSet::new(),
             closed_traffic: BTreeMap::new(),
             seen_connections: BTreeMap::new(),
@@ -160,7 +157,6 @@ impl Peers {
             .verified_peers()
             .retain(|node| nodes.contains_key(node));
         self.addresses = nodes.clone();
-        self.replaced_addresses = self.address_book.address_overrides(nodes);
 
         for &node in nodes.keys().filter(|node| **node != self.me) {
             let address = self.address(node).expect("each node has an address");
@@ -175,11 +171,7 @@ impl Peers {
             Some(peer) => (address.clone(), Destination::Peer(*node, peer.status())),
             None => (address.clone(), Destination::ThisNode),
         };
-        let members = nodes
-            .iter()
-            .chain(&self.replaced_addresses)
-            .map(destination)
-            .collect();
+        let members = nodes.iter().map(destination).collect();
         self.dialer.routes.set_members(members);
         Ok(())
     }
@@ -204,18 +196,15 @@ impl Peers {
         self.set_nodes(&self.addresses.clone())
     }
 
-    /// Returns the address at which this node dials a peer, after all overrides.
+    /// Returns the address at which this node dials a peer.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
-        let address = self
-            .replaced_addresses
-            .get(&node)
-            .or(self.addresses.get(&node))?;
+        let address = self.addresses.get(&node)?;
         Some(self.dialer.routes.dial_override_of(node).unwrap_or(address))
     }
 
-    /// The addresses in the setting `cluster` that replace those in the membership.
-    pub(crate) fn address_overrides(&self) -> &NodeAddresses {
-        &self.replaced_addresses
+    /// Whether the setting `dial_override`, and not the membership, gives the address of a peer.
+    pub(crate) fn has_dial_override(&self, node: NodeId) -> bool {
+        self.dialer.routes.dial_override_of(node).is_some()
     }
 
     /// Saves the IP addresses that the peers' host names resolve to, for a restart while DNS is
@@ -237,7 +226,7 @@ impl Peers {
                     .map(|to| to.remote),
             ))
         });
-        self.address_book.set_resolved_addresses(names);
+        self.name_cache.set_resolved_addresses(names);
     }
 
     /// Uses the saved IP address for a peer's host name, if the peer has connected and reports that
@@ -245,7 +234,7 @@ impl Peers {
     pub(crate) fn restore_resolved_name(&self, node: NodeId, reported_address: &str) {
         if let Some(peer) = self.peers.get(&node)
             && let Some(name) = self.address(node)
-            && let Some(resolved) = self.address_book.last_resolved_address(name)
+            && let Some(resolved) = self.name_cache.last_resolved_address(name)
             && reported_address.parse() == Ok(resolved)
         {
             peer.seed_name_cache(resolved);
@@ -345,7 +334,7 @@ impl Peers {
     }
 
     /// Describes the problems of the peers for which `is_relevant` is true: a new data directory,
-    /// another address, or no connection. Peers with the same connection error share a line.
+    /// or no connection. Peers with the same connection error share a line.
     pub(crate) fn problems(
         &self,
         is_relevant: impl Fn(NodeId) -> bool,
@@ -361,11 +350,6 @@ impl Peers {
                 && connected_as.incarnation != expected_incarnation
             {
                 problems.push(self.describe_wiped_member(*node, is_standby(*node)));
-            } else if let Some(moved) = self
-                .describe_moved_member(*node, peer)
-                .filter(|_| expected_incarnation(*node).is_some())
-            {
-                problems.push(moved);
             } else if let Some(error) = connection_error(peer) {
                 let (_, nodes) = nodes_by_error
                     .entry(error.text)
@@ -382,22 +366,6 @@ impl Peers {
             ))
         }));
         problems
-    }
-
-    /// Describes a member that is reachable at a configured address that differs from the
-    /// membership's.
-    fn describe_moved_member(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
-        connected_identity(peer)?;
-        let configured_address = self.replaced_addresses.get(&node)?;
-        let address = self.addresses.get(&node)?;
-
-        let kind = ProblemKind::MemberMoved {
-            node: node.0,
-            address: configured_address.to_owned(),
-        };
-        Some(kind.with_text(format!(
-            "node {node} answers at {configured_address}, but the membership has {address}"
-        )))
     }
 
     /// The nodes that are connected, with the incarnations that they have now.
@@ -421,12 +389,8 @@ impl Peers {
     }
 
     /// Like [`connected_node`](Self::connected_node), but only if the connection leads to
-    /// `address`, or to the configured address that replaces it.
+    /// `address`, or to the node's entry in `dial_override`.
     pub(crate) fn connected_node_at(&self, node: NodeId, address: &str) -> Option<ContactedNode> {
-        let address = self
-            .replaced_addresses
-            .get(&node)
-            .map_or(address, String::as_str);
         let address = self.dialer.routes.dial_override_of(node).unwrap_or(address);
         let receiver = self.peers.get(&node)?.status();
         let status = receiver.borrow();
