@@ -117,6 +117,8 @@ pub struct PeerStatus {
     pub inflight_bytes: usize,
     /// Whether the peer has reported a full disk.
     pub full: bool,
+    /// Whether the peer has reported that it is [unusable](Raft::set_unusable).
+    pub unusable: bool,
     /// Ticks since the peer's last response. None if it has not responded in this term.
     pub silent_ticks: Option<u64>,
 }
@@ -209,7 +211,8 @@ fn peer_status(peer: &Progress, now: u64) -> PeerStatus {
         },
         inflight_appends,
         inflight_bytes,
-        full: peer.is_disk_full,
+        full: peer.health.is_disk_full,
+        unusable: peer.health.is_unusable == Some(true),
         silent_ticks: peer
             .has_responded
             .then(|| now.saturating_sub(peer.last_response_at)),

@@ -2,6 +2,7 @@
 
 use crate::effect::{Effect, Event};
 use crate::error::Rejected;
+use crate::extensions::health::peer_health::HealthReport;
 use crate::log::entry::{Entry, Payload};
 use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::raft::Raft;
@@ -127,14 +128,7 @@ impl Raft {
                 if term < self.term {
                     // The response carries this node's term, which makes the former leader step
                     // down.
-                    let message = Message::HeartbeatResponse {
-                        id,
-                        match_index: Index::ZERO,
-                        full: self.disk_full.is_full(),
-                        unusable: self.usability.is_unusable(),
-                        stalls: self.own_stalls(),
-                        delays: self.own_delays.latest(),
-                    };
+                    let message = self.heartbeat_response(id, Index::ZERO);
                     self.send(from, message, None);
                 } else if self.accept_leader(from, term, id) {
                     self.on_heartbeat(from, id, commit);
@@ -310,8 +304,13 @@ impl Raft {
                 stalls,
                 delays,
             } => {
-                self.with_peer(from.node, |peer| peer.stalls = stalls);
-                self.on_heartbeat_response(from, id, match_index, full, unusable, delays);
+                let health = HealthReport {
+                    full,
+                    unusable,
+                    stalls,
+                    delays,
+                };
+                self.on_heartbeat_response(from, id, match_index, health);
             }
             _ => {}
         }

@@ -139,9 +139,9 @@ impl Raft {
         voters.filter(move |&node| {
             let is_fit = |peer: &Progress| {
                 peer.member.node == node
-                    && peer.is_unusable == Some(false)
-                    && !peer.is_disk_full
-                    && peer.stalls.longest_ticks() == 0
+                    && peer.health.is_unusable == Some(false)
+                    && !peer.health.is_disk_full
+                    && peer.health.stalls.longest_ticks() == 0
                     && peer.mode == Mode::Replicate
                     && peer.next_index > self.commit
             };
@@ -172,7 +172,7 @@ impl Raft {
             && leadership
                 .peers
                 .get(&node)
-                .is_some_and(|peer| peer.lacks_quorum)
+                .is_some_and(|peer| peer.health.lacks_quorum)
         {
             return Err(TransferError::LacksQuorum(node));
         }
@@ -195,7 +195,7 @@ impl Raft {
         };
 
         let lacks_quorum = !self.is_quorum(|node| !is_silent(node));
-        self.with_peer(peer, |peer| peer.lacks_quorum = lacks_quorum);
+        self.with_peer(peer, |peer| peer.health.lacks_quorum = lacks_quorum);
     }
 
     fn best_transfer_target(&self) -> Option<MemberId> {
@@ -222,16 +222,16 @@ impl Raft {
             })
             // Skip peers that reach no quorum: they would depose this leader, and then lose the
             // election.
-            .filter(|peer| !peer.lacks_quorum)
+            .filter(|peer| !peer.health.lacks_quorum)
             .max_by_key(|peer| {
                 let member = self.membership().member(peer.member.node);
                 (
-                    peer.is_unusable != Some(true),
-                    !peer.is_disk_full,
+                    peer.health.is_unusable != Some(true),
+                    !peer.health.is_disk_full,
                     // Rank having all committed entries above the priority, so that the target need
                     // not catch up first.
                     peer.match_index >= self.commit,
-                    Reverse(peer.stalls.longest_ticks()),
+                    Reverse(peer.health.stalls.longest_ticks()),
                     // After a failed transfer to this peer, try each of the other voters first.
                     Reverse(
                         self.transfer_attempts
@@ -245,8 +245,8 @@ impl Raft {
                     self.slow_predecessor() != Some(peer.member.node),
                     // Prefer peers with a measured fsync latency, so that an unmeasured disk does
                     // not rank as the fastest.
-                    peer.delays.sync_micros.is_some(),
-                    Reverse(peer.delays.sync_micros),
+                    peer.health.delays.sync_micros.is_some(),
+                    Reverse(peer.health.delays.sync_micros),
                     peer.match_index,
                     Reverse(peer.member),
                 )

@@ -150,14 +150,7 @@ impl Raft {
         // Report only durable entries, so that the response does not wait for the disk. The leader
         // needs it at once to confirm its leadership.
         let match_index = self.verified_index.min(self.durable_index());
-        let response = Message::HeartbeatResponse {
-            id,
-            match_index,
-            full: self.disk_full.is_full(),
-            unusable: self.usability.is_unusable(),
-            stalls: self.own_stalls(),
-            delays: self.own_delays.latest(),
-        };
+        let response = self.heartbeat_response(id, match_index);
         self.send(from, response, Some(match_index));
     }
 

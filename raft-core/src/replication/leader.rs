@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use crate::effect::{Effect, Event};
 use crate::extensions::health::disk_full::RESERVE_COMMAND_BYTES_MAX;
-use crate::extensions::health::slow_members::Delays;
+use crate::extensions::health::peer_health::HealthReport;
 use crate::log::entries::Entries;
 use crate::log::entry::Entry;
 use crate::membership::quorum;
@@ -106,9 +106,7 @@ impl Raft {
         from: MemberId,
         id: RequestId,
         match_index: Index,
-        full: bool,
-        unusable: bool,
-        delays: Delays,
+        health: HealthReport,
     ) {
         let now = self.now;
         let base = self.log.base().index;
@@ -124,9 +122,7 @@ impl Raft {
         peer.record_response(now);
         // Responses can arrive out of order. An older one must not take back a confirmation.
         peer.acknowledged_round = peer.acknowledged_round.max(id.number);
-        peer.is_disk_full = full;
-        peer.is_unusable = Some(unusable);
-        peer.delays = delays;
+        peer.health.record(health);
 
         let advanced = peer.record_match(match_index, last, newest_request);
         // Let a heartbeat response confirm that a snapshot has arrived, because the snapshot's own
@@ -299,7 +295,7 @@ impl Raft {
 
         // A peer with a full disk gets no commands, unless nothing can be committed without it. A
         // probe still finds out where the logs match, which needs no entries.
-        if peer.is_disk_full
+        if peer.health.is_disk_full
             && next <= last
             && self.log.may_be_command(next)
             && !self.needs_full_peer(peer)
@@ -395,7 +391,7 @@ impl Raft {
         let wanted = self.with_peer(node, |peer| {
             // A peer with a full disk can only store a few commands. If there are more, it has to
             // wait until it has space again.
-            let fits = !peer.is_disk_full || bytes <= RESERVE_COMMAND_BYTES_MAX;
+            let fits = !peer.health.is_disk_full || bytes <= RESERVE_COMMAND_BYTES_MAX;
             peer.is_fetching = false;
             peer.fetch_not_before = if fits { retry_at } else { later };
             // Send the fetched entries only if the peer still needs them next. That may have

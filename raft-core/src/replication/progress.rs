@@ -6,9 +6,7 @@
 use alloc::collections::VecDeque;
 
 use crate::config::Config;
-use crate::extensions::health::disk_stall::Stalls;
-use crate::extensions::health::replication_stall::ConnectionLosses;
-use crate::extensions::health::slow_members::Delays;
+use crate::extensions::health::peer_health::PeerHealth;
 use crate::types::{Index, LogId, MemberId};
 use crate::util::dequeue_if::Dequeue;
 
@@ -88,21 +86,8 @@ pub(crate) struct Progress {
     pub(crate) fetch_not_before: u64,
     /// Set while the peer catches up after a long snapshot transfer.
     pub(crate) catch_up: Option<SnapshotCatchUp>,
-
-    // The health of the peer, for our extensions.
-    /// Whether the peer last reported a full disk.
-    pub(crate) is_disk_full: bool,
-    /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
-    /// before the first one.
-    pub(crate) is_unusable: Option<bool>,
-    /// Whether the peer last reported that too many voters are silent for it to win an election.
-    pub(crate) lacks_quorum: bool,
-    /// The disk stalls that the peer has reported in its last heartbeat response.
-    pub(crate) stalls: Stalls,
-    /// The fsync latency and CPU wait that the peer has reported in its last heartbeat response.
-    pub(crate) delays: Delays,
-    /// Set if the connection for entries has broken since `match_index` last rose.
-    pub(crate) connection_losses: Option<ConnectionLosses>,
+    /// The health of the peer, for our extensions.
+    pub(crate) health: PeerHealth,
 }
 
 impl Progress {
@@ -125,12 +110,7 @@ impl Progress {
             is_fetching: false,
             fetch_not_before: 0,
             catch_up: None,
-            is_disk_full: false,
-            is_unusable: None,
-            lacks_quorum: false,
-            stalls: Stalls::default(),
-            delays: Delays::default(),
-            connection_losses: None,
+            health: PeerHealth::default(),
         }
     }
 
@@ -239,7 +219,7 @@ impl Progress {
         let advanced = index > self.match_index;
         if advanced {
             self.match_index = index;
-            self.connection_losses = None;
+            self.health.connection_losses = None;
         }
         // Record that the peer still has all entries that it has acknowledged, as of the newest
         // request.
@@ -257,7 +237,7 @@ impl Progress {
     /// Stores whether the peer's disk is full, according to its response to `AppendEntries` request
     /// `number`.
     pub(crate) fn record_disk_full(&mut self, full: bool, number: u64) {
-        self.is_disk_full = full;
+        self.health.is_disk_full = full;
 
         // The peer has rejected the commands of this request. They must be sent again when it has
         // space.

@@ -73,7 +73,7 @@ impl Raft {
                 if peer
                     .catch_up
                     .is_some_and(|catch_up| end > catch_up.deadline_index)
-                    || peer.is_disk_full
+                    || peer.health.is_disk_full
                     || self.disk_full.is_full()
                 {
                     peer.catch_up = None;

@@ -18,8 +18,7 @@
 //!   `needs_full_peer`. `raft-core/src/replication/leader.rs::on_fetched_for_peer` limits their
 //!   size.
 //! - `raft-core/src/replication/follower.rs::on_append_entries` calls `reject_commands_if_full`.
-//!   That handler and `raft-core/src/replication/follower.rs::on_heartbeat` report the full disk to
-//!   the leader, which stores it with `Progress::record_disk_full`.
+//!   That handler and `peer_health.rs` report the full disk to the leader.
 //! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
 //!   `raft-core/src/election/transfer.rs::preferred_leaders` avoid full voters.
 //! - `raft-core/src/election/transitions.rs::enter_term` calls `DiskFull::forget_rejected_append`.
@@ -80,14 +79,14 @@ impl Leadership {
     ) -> bool {
         // Fast path: usually no disk is full. Then silent voters are no reason to reject commands,
         // because they can store them when they return.
-        if !self.peers.values().any(|peer| peer.is_disk_full) {
+        if !self.peers.values().any(|peer| peer.health.is_disk_full) {
             return true;
         }
 
         let has_space = |node| {
             let peer = self.peers.get(&node);
             peer.is_none_or(|peer| {
-                !peer.is_disk_full && now - peer.last_response_at < u64::from(silence_ticks)
+                !peer.health.is_disk_full && now - peer.last_response_at < u64::from(silence_ticks)
             })
         };
         quorum::tally(membership, |node| Some(has_space(node))) == Tally::Won

@@ -12,8 +12,7 @@
 //! # Where it enters the protocol
 //!
 //! - `raft-core/src/step.rs::on_tick` calls `remember_disk_stall`.
-//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports `own_stalls` to the leader,
-//!   `raft-core/src/step.rs::on_response` stores them, and
+//! - `peer_health.rs` reports `own_stalls` to the leader, and
 //!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
 //! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
 //! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets
@@ -171,7 +170,8 @@ impl Raft {
     /// Then the remaining voters may seem better only because they have not led yet.
     fn is_driver_stall_shared(&self) -> bool {
         let is_similar = |peer: &Progress| {
-            let ticks = u64::from(peer.stalls.driver_ticks).min(self.remembered_stall_ticks_max());
+            let ticks =
+                u64::from(peer.health.stalls.driver_ticks).min(self.remembered_stall_ticks_max());
             ticks * STEP_DOWN_STALL_RATIO >= self.disk_stall.driver_wait_ticks
         };
         self.best_transfer_target_where(is_similar).is_some()
@@ -205,8 +205,9 @@ impl Raft {
             // Compare a log stall only with the peer's log stalls. It blocks all writes, so even a
             // voter whose reads hang is a better leader.
             peer.match_index >= needed
-                && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
-                    || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest_ticks())))
+                && ((log_counts && is_much_longer(log_wait, peer.health.stalls.log_ticks))
+                    || (driver_counts
+                        && is_much_longer(driver_wait, peer.health.stalls.longest_ticks())))
         };
         let stepped_down = self.best_transfer_target_where(is_better).is_some();
 

@@ -44,10 +44,10 @@ impl Raft {
         let to = self.best_transfer_target_where(|peer| {
             // The target must have none of the problems that this node does not have. Otherwise
             // nodes with different problems would depose each other forever.
-            let peer_unusable = peer.is_unusable.unwrap_or(true);
-            let is_worse = (peer.is_disk_full && !full) || (peer_unusable && !unusable);
-            let is_healthier = (full && !peer.is_disk_full) || (unusable && !peer_unusable);
-            let is_faster = slow && self.compare_delays(delays, peer.delays).is_some();
+            let peer_unusable = peer.health.is_unusable.unwrap_or(true);
+            let is_worse = (peer.health.is_disk_full && !full) || (peer_unusable && !unusable);
+            let is_healthier = (full && !peer.health.is_disk_full) || (unusable && !peer_unusable);
+            let is_faster = slow && self.compare_delays(delays, peer.health.delays).is_some();
 
             !is_worse
                 && (is_healthier || is_faster)

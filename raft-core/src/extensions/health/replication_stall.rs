@@ -62,9 +62,10 @@ impl Raft {
         self.with_peer(peer, |peer| {
             if peer.match_index < last {
                 let first_at = peer
+                    .health
                     .connection_losses
                     .map_or(now, |earlier| earlier.first_at);
-                peer.connection_losses = Some(ConnectionLosses {
+                peer.health.connection_losses = Some(ConnectionLosses {
                     first_at,
                     last_at: now,
                 });
@@ -150,7 +151,7 @@ impl Raft {
     /// Whether entries are pending, and each quorum of responding voters needs a stalled peer.
     fn is_commit_blocked(&self, has_stalled: impl Fn(ConnectionLosses) -> bool) -> bool {
         let me = self.me().node;
-        let receives = |peer: &Progress| !peer.connection_losses.is_some_and(&has_stalled);
+        let receives = |peer: &Progress| !peer.health.connection_losses.is_some_and(&has_stalled);
 
         matches!(self.role, Role::Leader(_))
             && self.commit < self.log.last().index

@@ -13,8 +13,7 @@
 //!
 //! # Where it enters the protocol
 //!
-//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports this node's delays, and
-//!   `raft-core/src/replication/leader.rs::on_heartbeat_response` stores them on the leader.
+//! - `peer_health.rs` reports this node's delays to the leader.
 //! - `raft-core/src/raft.rs::tick` calls `count_slow_ticks`, and
 //!   `raft-core/src/replication/leader.rs::on_leader_tick` calls `find_slow_members`.
 //! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
@@ -303,7 +302,7 @@ impl Raft {
                 // delays.
                 let is_responding =
                     peer.acknowledged_round > 0 && self.now - peer.last_response_at < timeout;
-                is_responding.then_some(peer.delays)
+                is_responding.then_some(peer.health.delays)
             }
             // A node that is not a peer is this leader, so use its own measurements.
             None => Some(self.own_delays.latest),

@@ -5,8 +5,7 @@
 //!
 //! # Where it enters the protocol
 //!
-//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports the flag, and
-//!   `raft-core/src/replication/leader.rs::on_heartbeat_response` stores it on the leader.
+//! - `peer_health.rs` reports the flag to the leader.
 //! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
 //!   `raft-core/src/election/transfer.rs::preferred_leaders` avoid unusable voters.
 //! - `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets other voters campaign
