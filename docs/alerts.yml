@@ -27,8 +27,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a voter is not responding to {{ $labels.instance }}; {{ $value }} more may fail before the quorum is lost"
-          description: "`raft-cli status` names the voter. Start it or replace it, and stop no other node meanwhile."
+          summary: "a voter of {{ $labels.instance }} is down, behind or cut off; {{ $value }} more may fail before writes stop"
+          description: "`raft-cli health --all` names the voter or the link. Repair or replace it, and stop no other node meanwhile."
+
+      - alert: RaftKvVoterLinkBroken
+        expr: raft_kv_voter_link_broken{job="etcd-raft-kv"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "node {{ $labels.member }} and node {{ $labels.peer }} cannot exchange messages"
+          description: "Writes may stop when the leader does. Each node must be able to connect to the other; `raft-cli status` shows the error. Stop no node meanwhile."
 
       - alert: RaftKvUnstableLeader
         expr: increase(raft_kv_leader_changes_total{job="etcd-raft-kv"}[15m]) >= 4

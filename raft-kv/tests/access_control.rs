@@ -17,7 +17,7 @@ use raft_kv_api::wire::{self, UNSOLICITED_REQUEST_ID, kind};
 use raft_kv_api::*;
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
-use tokio::task::spawn_blocking;
+use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 use xtask_process::{Signal, hermetic_command};
 use xtask_testing::certificates::Authority;
@@ -93,6 +93,37 @@ async fn is_token_rejected(client: &Client) -> bool {
         Err(ReadError::Rejected(RequestError::Unauthenticated)) => true,
         _ => false,
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn test_writes_of_health_checks_need_no_permission() {
+    let nodes = Nodes::start(|config| config).await;
+    let certificates = nodes.ca.user("admin");
+    let admin = nodes.client(Some(certificates.clone()));
+    let worker = nodes.client(Some(nodes.ca.user("worker")));
+    add_worker(&admin).await;
+
+    // Each node writes in turn, when the cluster has become idle.
+    let let_nodes_write = async || {
+        for address in nodes.cluster.values() {
+            let http = Http::mutual_tls(address, &certificates).unwrap();
+            let before = with_timeout(worker.confirm_commit()).await.unwrap();
+            wait_until(async || {
+                let health = block_in_place(|| http.get("/health").unwrap());
+                let status = admin.status(address).await;
+                health.status == 200 && status.is_ok_and(|status| status.applied > before)
+            })
+            .await;
+        }
+    };
+
+    // A denial would be counted here, and would keep the operator from enabling authentication.
+    let_nodes_write().await;
+    assert_eq!(with_timeout(admin.access()).await.unwrap().would_reject, []);
+
+    change_access(&admin, |access| access.auth_enabled = true).await;
+    let_nodes_write().await;
 }
 
 #[tokio::test]

@@ -21,6 +21,8 @@ tests:
       - {series: 'raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
       - {series: 'raft_kv_voters{job="etcd-raft-kv", instance="a"}', values: '3x120'}
       - {series: 'raft_kv_failure_tolerance{job="etcd-raft-kv", instance="a"}', values: '1x120'}
+      # A restart of node 2.
+      - {series: 'raft_kv_voter_link_broken{job="etcd-raft-kv", instance="a", member="2", peer="3"}', values: '0x98 1x1 0x20'}
       - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '0x120'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '79x120'}
@@ -39,6 +41,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvNoLeader}
       - {eval_time: 100m, alertname: RaftKvMemberDown}
       - {eval_time: 100m, alertname: RaftKvVoterMissing}
+      - {eval_time: 100m, alertname: RaftKvVoterLinkBroken}
       - {eval_time: 100m, alertname: RaftKvUnstableLeader}
       - {eval_time: 100m, alertname: RaftKvSlowDisk}
       - {eval_time: 100m, alertname: RaftKvSlowMember}
@@ -82,6 +85,7 @@ tests:
       - {series: 'raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_voters{job="etcd-raft-kv", instance="a"}', values: '5x3000'}
       - {series: 'raft_kv_failure_tolerance{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
+      - {series: 'raft_kv_voter_link_broken{job="etcd-raft-kv", instance="a", member="2", peer="3"}', values: '1x3000'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
       - {series: 'raft_kv_state_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
@@ -104,6 +108,7 @@ tests:
           - {labels: '{alertname="RaftKvNoLeader"}', value: 1}
           - {labels: '{alertname="RaftKvMemberDown"}', value: 1}
           - {labels: '{alertname="RaftKvVoterMissing"}', value: 1}
+          - {labels: '{alertname="RaftKvVoterLinkBroken"}', value: 1}
           - {labels: '{alertname="RaftKvUnstableLeader"}', value: 1}
           - {labels: '{alertname="RaftKvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftKvSlowMember"}', value: 1}

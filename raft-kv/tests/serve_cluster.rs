@@ -469,6 +469,10 @@ async fn without_a_quorum_a_dial_override_gives_the_address_of_a_moved_node() {
     let mut config = nodes.config(1);
     config.node.dial_override.insert(2, address.clone());
     nodes.start_node_with(config).await;
+    // A leader of two voters may not give itself an address that nobody else has tried.
+    raw::admin(&client, Admin::TransferLeadership { to: 1 })
+        .await
+        .unwrap();
     raw::admin(&client, update(2, &address)).await.unwrap();
 
     // The outdated member list does no harm.

@@ -18,16 +18,16 @@ use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
 use crate::output::with_waiting_note;
 
-/// How long `--all` waits without `--wait`. Even a healthy member may lack the newest entries for a
-/// moment.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `--all` waits without `--wait`, after its first test write. Even a healthy member may
+/// lack the newest entries for a moment.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Check the health of the cluster
 ///
-/// The cluster is healthy if it has a leader that reaches a quorum, a read succeeds, and no full
-/// disk prevents writes. No replica may have diverged, and no node's certificate may be about to
-/// expire. There must be no split brain: all endpoints belong to one cluster, and no two nodes lead
-/// independently. Exit with status 10 if the cluster is unhealthy.
+/// The cluster is healthy if it commits a test write, which changes no data and needs no
+/// permission. No alarm may be raised, no replica may have diverged, and no node's certificate may
+/// be about to expire. There must be no split brain: all endpoints belong to one cluster, and no
+/// two nodes lead independently. Exit with status 10 if the cluster is unhealthy.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -37,7 +37,8 @@ pub(crate) struct HealthArgs {
     /// Wait up to this long for the cluster to become healthy, such as 30s or 5m
     #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     wait: Option<Duration>,
-    /// Require that every member, including learners, responds, has caught up and has no disk fault
+    /// Check that any one node may be stopped: every member, including learners, must store the
+    /// test write and have no disk fault, and all voters must reach each other
     #[arg(long)]
     all: bool,
 }
@@ -60,15 +61,15 @@ pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome 
 }
 
 async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcome {
-    // With `--all`: the commit index at the first check. Each member has to apply all entries up to
-    // there.
-    let mut committed = None;
-    let Some(wait) = args.wait.or(args.all.then_some(CATCH_UP_TIMEOUT)) else {
+    if args.wait.is_none() && !args.all {
         let report = check_health(context, None).await;
         return print_health(context, report);
-    };
+    }
 
-    let end = Instant::now() + wait;
+    // With `--all`: the index of the first test write. Each member has to store and apply all
+    // entries up to there.
+    let mut committed = None;
+    let mut end = Instant::now() + args.wait.unwrap_or(CATCH_UP_TIMEOUT);
     loop {
         // Give the last check enough time for all requests. Otherwise it would always fail.
         let remaining = end.saturating_duration_since(Instant::now());
@@ -76,11 +77,17 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
         if args.wait.is_some() {
             context.deadline = Instant::now()
                 + remaining
-                    .max(2 * context.status_timeout())
+                    .max(3 * context.status_timeout())
                     .min(context.global.timeout);
         }
 
+        let had_written = committed.is_some();
         let report = check_health(context, args.all.then_some(&mut committed)).await;
+        // The statuses of this check are older than its write, so give the members their time.
+        if !had_written && committed.is_some() {
+            end = end.max(context.deadline.min(Instant::now() + CATCH_UP_TIMEOUT));
+        }
+
         let is_healthy = report.health.is_healthy() && report.problems.is_empty();
         if is_healthy || Instant::now() + RETRY_INTERVAL >= end {
             return print_health(context, report);
@@ -97,13 +104,13 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
     }
 }
 
-/// Checks the cluster once. With `--all`, `committed` keeps the commit index that all members must
-/// reach.
+/// Checks the cluster once. With `--all`, `committed` keeps the index that all members must reach.
 async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) -> HealthReport {
-    // A member that does not respond may use up the time limit. Leave some time for the read.
+    // A member that does not respond may use up the time limit. Leave some time for the write, and
+    // some for finding out why it has failed.
     let remaining = context.deadline.saturating_duration_since(Instant::now());
-    let read_time = context.status_timeout().min(remaining / 2);
-    let overview = fetch_overview_until(context, context.deadline - read_time).await;
+    let step_time = context.status_timeout().min(remaining / 3);
+    let overview = fetch_overview_until(context, context.deadline - 2 * step_time).await;
     let mut health = overview.health();
     let hint = match health.voters {
         0 if overview.forming_nodes().next().is_some() => BOOTSTRAP_HINT.into(),
@@ -112,18 +119,24 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
         _ => "`raft-cli status` shows every member".into(),
     };
 
-    let mut warnings = Vec::new();
-    // Try a linearizable read only with a leader and a majority. Otherwise it would just time out.
+    // Try the write only with a leader and a quorum. Otherwise it would just time out.
+    let mut written = None;
     if health.is_healthy() {
-        if let Err(error) = context.client().confirm_quorum().await {
-            health.add_read_failure(error);
-        } else if let Some(leader) = fetch_leader_status(context, &overview).await {
-            health.voters_reached = leader.responsive_voters().count();
-            // With `--all`, silent or lagging members are reported below, as problems instead of
-            // warnings.
-            if committed.is_none() {
-                warnings = collect_health_warnings(context, &overview, leader).await;
-            }
+        match try_write(context, context.deadline - step_time).await {
+            Ok(index) => written = Some(index),
+            Err(unhealthy) => health = unhealthy,
+        }
+    }
+
+    let mut warnings = Vec::new();
+    if written.is_some()
+        && let Some(leader) = fetch_leader_status(context, &overview).await
+    {
+        health.voters_reached = leader.responsive_voters().count();
+        // With `--all`, silent or lagging members are reported below, as problems instead of
+        // warnings.
+        if committed.is_none() {
+            warnings = collect_health_warnings(context, &overview, leader).await;
         }
     }
     // With `--all`, disk faults are reported below, as problems instead of warnings.
@@ -134,10 +147,13 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
 
     let mut problems: Vec<String> = overview.expiring_certificates().collect();
     if let Some(committed) = committed {
-        // Keep the commit index of the first check, because new entries would move the goal.
-        *committed = committed.or(overview.leader().map(|leader| leader.commit));
-        let member_problems = overview.member_problems(committed.unwrap_or(0));
-        problems.extend(member_problems.into_iter().map(|problem| problem.text));
+        // Keep the index of the first write, because new entries would move the goal.
+        *committed = committed.or(written);
+        for problem in overview.member_problems(committed.unwrap_or(0)) {
+            if !health.failures.contains(&problem.text) {
+                problems.push(problem.text);
+            }
+        }
     }
 
     let mut statuses = overview.members.iter().map(|member| &member.status);
@@ -151,8 +167,20 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
     }
 }
 
-/// Fetches the leader's status again. Call it after a linearizable read, by which time even a new
-/// leader has heard from a majority.
+/// Tries a test write until `deadline`. Returns its log index, or the failure with its causes.
+async fn try_write(context: &Context, deadline: Instant) -> Result<u64, Health> {
+    match context.client().until(deadline).confirm_commit().await {
+        Ok(index) => Ok(index),
+        // Ask the nodes again, because an idle cluster may have noticed the cause only now.
+        Err(error) => {
+            let overview = fetch_overview_until(context, context.deadline).await;
+            Err(overview.health_after_failed_write(error))
+        }
+    }
+}
+
+/// Fetches the leader's status again. Call it after a write, by which time even a new leader has
+/// heard from a quorum.
 async fn fetch_leader_status(context: &Context, overview: &Overview) -> Option<NodeStatus> {
     let id = overview.leader()?.id;
     let mut members = overview.members.iter();

@@ -34,6 +34,16 @@ impl Client {
     pub async fn confirm_quorum(&self) -> Result<(), ReadError> {
         self.inner.confirm_quorum().await.map_err(read_error)
     }
+
+    /// Commits a log entry that changes nothing, as `raft-cli health` does. It needs no permission,
+    /// and succeeds if the cluster can commit writes, whatever its state machine is. Returns a
+    /// committed log index that includes the entry.
+    ///
+    /// # Errors
+    /// See [`ReadError`]. The entry has no effect, so it does not matter whether it was applied.
+    pub async fn confirm_commit(&self) -> Result<u64, ReadError> {
+        self.inner.confirm_commit().await.map_err(read_error)
+    }
 }
 
 /// An empty key range, which every user may read.

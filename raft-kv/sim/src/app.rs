@@ -10,8 +10,10 @@ use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
+use raft_node_machine::EntryReply;
 use raft_node_replica::{Backend, NotApplied, ReadRequest, Replica, WriteFailure};
 use raft_node_runtime::StatusInputs;
+use tokio::sync::oneshot;
 
 use crate::clock::Clock;
 use crate::coverage::Marks;
@@ -27,6 +29,9 @@ pub(crate) type Output<A> = <<A as App>::Backend as Backend>::Output;
 
 /// The replica of an application's state machine.
 pub(crate) type AppReplica<A> = Replica<<A as App>::Backend, <A as App>::Write, <A as App>::Read>;
+
+/// The channel for the result of a test write.
+pub(crate) type TestWriteSender = oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>;
 
 /// A state machine, its clients, and the code at the nodes that serves them.
 ///
@@ -168,6 +173,11 @@ pub(crate) trait App: Sized {
     /// The process of a node has ended.
     fn node_stopped(&mut self, host: usize) {
         let _ = host;
+    }
+
+    /// Returns the waiter for a test write of `health`. None if commands have no sessions.
+    fn test_write_waiter(_: TestWriteSender) -> Option<Self::Write> {
+        None
     }
 
     /// A node has the result of a write.

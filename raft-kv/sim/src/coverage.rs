@@ -123,6 +123,19 @@ marks! {
     Removed,
     /// A node without data joined the cluster.
     Joined,
+    /// A member was added before its node ran, and the leader found that node.
+    UnstartedMemberBound,
+    /// An operator gave a member another address.
+    MemberMoved,
+    /// While the faults were frozen, `health` failed although a quorum responded to the leader.
+    UnhealthyWithQuorum,
+    /// While the faults were frozen, `health` passed, and `health --all` failed.
+    HealthyButDegraded,
+    /// A write committed after as many voters had stopped as `health --all` or the failure
+    /// tolerance allowed.
+    ToleratedStops,
+    /// While the faults were frozen, a voter was removed without force, and a write committed.
+    SafeRemoval,
     /// A leader started to transfer leadership.
     Transfer,
     /// A wiped node rejoined as a new member.

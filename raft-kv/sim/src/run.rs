@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft_kv_state::Store;
 use raft_node_replica::Backend;
+use raft_node_replica::unstarted_members::is_unstarted;
 
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
@@ -28,7 +29,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The minimum number of acknowledged operations. A run with fewer proves too little.
 const ACKNOWLEDGED_MIN: u64 = 200;
 /// The longest time that a client operation may take, even if it cannot succeed.
-const OPERATION_DURATION_MAX: Duration = Duration::from_secs(20);
+pub(crate) const OPERATION_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The longest time that a watcher may make no progress. After that, it is stuck or up to date.
 const WATCHER_PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -143,6 +144,7 @@ impl<A: App> World<A> {
     fn run_to_end(&mut self) -> Checked<HistoryResult> {
         let horizon = self.setup.horizon;
         self.run_until(horizon)?;
+        self.check_health_under_frozen_faults()?;
         let intact_hosts = self.recover()?;
 
         let hosts = self.hosts.iter().filter(|host| !host.was_corrupted);
@@ -294,6 +296,7 @@ impl<A: App> World<A> {
         })?;
 
         self.wait_for_databases(&intact_hosts)?;
+        self.check_no_false_alarm(&intact_hosts)?;
         self.check_dead_voters(&intact_hosts)?;
         self.check_slow_nodes()?;
         self.check_orchestration(&intact_hosts)?;
@@ -341,6 +344,7 @@ impl<A: App> World<A> {
     /// continue now. All others are stopped.
     fn end_faults(&mut self) -> Checked<(Vec<usize>, Vec<usize>)> {
         self.heal_all();
+        self.faults_ended_at = Some(self.now());
         self.upgrade_all();
 
         let changes = self.setup.changes_members();
@@ -447,7 +451,7 @@ impl<A: App> World<A> {
         members.map(|(member, _)| host_of(member)).collect()
     }
 
-    /// Returns whether no running member waits for its promotion.
+    /// Returns whether no running member waits to be bound to its node, or for its promotion.
     fn have_promoted_all(&self, hosts: &[usize]) -> bool {
         let leader = self.leader(hosts);
         let process = leader.and_then(|leader| self.hosts[leader].process.as_ref());
@@ -458,8 +462,10 @@ impl<A: App> World<A> {
                 let here = self.hosts[host].member;
                 here.is_none_or(|here| {
                     let known = raft.membership().member(here.node);
-                    known
-                        .is_none_or(|known| known.incarnation != here.incarnation || !known.promote)
+                    let is_promotable = known.is_some_and(|known| {
+                        known.incarnation == here.incarnation && known.promote
+                    });
+                    !is_promotable && !is_unstarted(raft.membership(), here.node)
                 })
             })
         })

@@ -105,6 +105,10 @@ pub(crate) enum Heal {
     StalledEntries {
         host: usize,
     },
+    OneWayLinks,
+    StarvedFollower {
+        host: usize,
+    },
     Disk {
         host: usize,
     },
@@ -133,8 +137,12 @@ pub(crate) struct World<A: App> {
     pub(crate) marks: Marks,
     pub(crate) rngs: Rngs,
     effects: Vec<Effect<A>>,
-    /// Whether faults still occur.
+    /// Whether new faults still occur.
     pub(crate) faults_active: bool,
+    /// While the faults are frozen: the events that would have ended them.
+    pub(crate) frozen_events: Option<Vec<Event>>,
+    /// When the last fault ended, and the recovery began.
+    pub(crate) faults_ended_at: Option<Time>,
     /// Sent messages, for `replay` faults.
     pub(crate) frames_to_replay: Vec<(usize, Channel, NodeFrame)>,
     /// The faults that have occurred.
@@ -191,6 +199,8 @@ impl<A: App> World<A> {
             rngs,
             effects: Vec::new(),
             faults_active: true,
+            frozen_events: None,
+            faults_ended_at: None,
             frames_to_replay: Vec::new(),
             occurrences: Vec::new(),
             fault_counts: [0; Fault::ALL.len()],
@@ -244,7 +254,7 @@ impl<A: App> World<A> {
 
     fn handle(&mut self, event: Event) -> Checked {
         // A suspended process must not run, but its events must not be lost either.
-        if self.defer_if_suspended(&event) {
+        if self.defer_if_suspended(&event) || self.defer_if_frozen(&event) {
             return Ok(());
         }
 
@@ -412,7 +422,7 @@ impl<A: App> World<A> {
 
     /// Passes a request to a node from the application that embeds it. If the node is down, so is
     /// the application.
-    fn submit_local_request(&mut self, host: usize, call: LocalRequest<A>) {
+    pub(crate) fn submit_local_request(&mut self, host: usize, call: LocalRequest<A>) {
         let Some(process) = self
             .hosts
             .get_mut(host)

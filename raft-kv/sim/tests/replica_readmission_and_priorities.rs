@@ -1,7 +1,7 @@
 //! Readmissions of wiped members, and the return of leadership to a preferred voter.
 
-use raft_core::{ChangeStep, MemberId, MembershipChange, NodeId};
-use raft_node_replica::{Notice, pause_replacements};
+use raft_core::{ChangeStep, Identity, MemberId, MembershipChange, NodeId};
+use raft_node_replica::{ContactedNode, NodeProcess, Notice, pause_replacements};
 
 use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS, World};
 
@@ -32,11 +32,19 @@ fn wipe(world: &mut World, node: u64) -> MemberId {
     world.wipe(node);
     world.start(node);
 
-    let others = world.nodes().into_iter().skip(1);
-    let connected = others
-        .map(|other| world.replica(other).identity().member)
-        .collect();
-    world.replica_mut(1).set_connected_peers(connected);
+    let contact = |other| {
+        let replica = world.replica(other);
+        let Identity { member, boot, .. } = replica.identity();
+        ContactedNode {
+            member,
+            boot,
+            process: NodeProcess::new(member, boot, None),
+            release: replica.release().clone(),
+            has_cluster: other != node,
+        }
+    };
+    let connections = world.nodes().into_iter().skip(1).map(contact).collect();
+    world.replica_mut(1).set_connections(connections);
     world.replica(node).identity().member
 }
 

@@ -2,7 +2,13 @@
 
 mod cluster;
 
+use std::time::Duration;
+
+use raft_kv::client::raw;
+use raft_kv_api::Admin;
+
 use crate::binary_harness::WAIT_TIMEOUT;
+use crate::http::get;
 use crate::node_harness::{wait_until, with_timeout};
 use cluster::{Cluster, HANGS, IO_ERROR, NO_SPACE, VALUE};
 
@@ -28,6 +34,54 @@ async fn assert_leader_replaced(cluster: &Cluster, old: u8, wait: &str) {
     cluster
         .wait_for_fault_report(old, wait, HANGING_METRIC)
         .await;
+}
+
+/// Without a write, no node would notice these disks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn health_checks_find_hanging_disks_in_an_idle_cluster() {
+    let cluster = Cluster::start_with_value(3, NO_SNAPSHOTS).await;
+    let leader = cluster.leader().await;
+    let address = &cluster.nodes.address(leader);
+    let tolerates = |count| {
+        let line = format!("\nraft_kv_failure_tolerance {count}\n");
+        get(address, "/metrics").body.contains(&line)
+    };
+    wait_until(async || tolerates(1)).await;
+
+    cluster.inject(leader % 3 + 1, "sync", ".seg", HANGS);
+    wait_until(async || tolerates(0)).await;
+    cluster.wait_until_healthy(leader).await;
+
+    cluster.inject((leader + 1) % 3 + 1, "sync", ".seg", HANGS);
+    wait_until(async || get(address, "/health").body.contains("test write")).await;
+    cluster.client.confirm_quorum().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn an_idle_leader_tests_the_remaining_voters_before_a_removal() {
+    let cluster = Cluster::start_with_value(3, NO_SNAPSHOTS).await;
+    let leader = cluster.leader().await;
+    let written = cluster.client.confirm_commit().await.unwrap();
+    wait_until(async || {
+        let overview = raw::overview(&cluster.client).await;
+        overview.member_problems(written).is_empty()
+    })
+    .await;
+
+    let hanging = leader % 3 + 1;
+    cluster.inject(hanging, "sync", ".seg", HANGS);
+    let id = u64::from(hanging % 3 + 1);
+    let client = cluster.client.timeout(Duration::from_secs(5));
+    let removal = raw::admin(&client, Admin::RemoveMember { id, force: false }).await;
+
+    let error = removal.unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("node {hanging} does not keep up")),
+        "{error}"
+    );
+    cluster.write(1, 1).await;
 }
 
 /// Known fault F-P16.

@@ -7,7 +7,6 @@ use xtask_testing::socket_path::socket_path;
 
 use crate::harness::{
     ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, eventually, prepared_with, started, started_with,
-    wait_for_text,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,26 +20,6 @@ fn a_leader_whose_large_packets_vanish_is_replaced() {
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     client.json(&["put", "k", &"x".repeat(3000)]).unwrap();
     assert_ne!(cluster.leader(), old);
-}
-
-#[test]
-fn health_fails_while_the_entries_of_the_leader_reach_no_quorum() {
-    // The leader stays, because the other running voter could not win.
-    let mut cluster = started(3);
-    let leader = cluster.leader();
-    cluster.kill(leader % 3 + 1);
-    cluster.network().lose_large_packets(leader);
-
-    let client = cluster.client_of(leader);
-    let put = client
-        .with_timeout(ELECTION_TIMEOUT)
-        .run(&["put", "k", &"x".repeat(3000)]);
-    assert!(put.unwrap().success().is_err());
-    wait_for_text("its entries reach no quorum", || {
-        let health = client.run(&["health"])?;
-        anyhow::ensure!(health.status != Some(0), "{health:?}");
-        Ok(health.stdout + &health.stderr)
-    });
 }
 
 #[test]

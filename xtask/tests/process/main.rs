@@ -24,6 +24,7 @@ mod etcd_history;
 mod failover;
 mod full_disk;
 mod harness;
+mod health;
 mod hostile_network;
 mod kubernetes_manifest;
 mod lock;

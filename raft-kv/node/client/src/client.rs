@@ -414,6 +414,18 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
+    /// Commits a log entry that changes nothing, and returns a committed index that includes it.
+    /// Unlike a read, this needs the disks of a quorum, and the connections that carry entries.
+    ///
+    /// # Errors
+    /// If no leader committed the entry in time, or the leader rejected this user.
+    pub async fn confirm_commit(&self) -> Result<u64, Failure<P::Error>> {
+        match self.submit(Submission::TestWrite).await {
+            RequestOutcome::Replied { header, .. } => Ok(header.applied),
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => Err(failure),
+        }
+    }
+
     /// Submits a request, and waits for its outcome.
     pub async fn submit(&self, submission: Submission<P, X::Read>) -> RequestOutcome<P> {
         let deadline = self.deadline();

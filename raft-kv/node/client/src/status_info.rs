@@ -117,8 +117,8 @@ pub struct ClusterInfo<Id> {
     pub nodes: BTreeMap<Id, NodeInfo<Id>>,
     /// The addresses at which no node has responded.
     pub unreachable: Vec<String>,
-    /// The reasons why the cluster does not serve requests, or why its members disagree. Empty if
-    /// the cluster serves requests and its members agree.
+    /// The failures that the statuses show: no leader, no quorum, an alarm, or members that
+    /// disagree. Even without any, only a write proves that the cluster commits.
     pub failures: Vec<String>,
     /// Warnings and notes for operators, which can also exist while the cluster works.
     pub notes: Vec<String>,

@@ -5,17 +5,17 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use raft_node_client::{Client, EndpointState, Health, Member, Options, Overview};
+use raft_node_client::{Cause, Client, EndpointState, Failure, Health, Member, Options, Overview};
 use raft_node_protocol::{
     Advisor, AppError, NodeStatus, Problem, ProblemKind, Protocol, RequestError,
 };
-use raft_node_replica::Freshness;
 use raft_node_runtime::dialable_address;
-use raft_node_runtime::monitoring::{NodeState, SendMonitorRequest};
+use raft_node_runtime::monitoring::NodeState;
 use tokio::time::Instant;
 
+use super::commit_check::WRITE_TIMEOUT;
 use super::handler::BoxFuture;
-use super::health;
+use super::health::CheckResult;
 
 /// How long the members may take to respond, as in `raft-cli status`.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
@@ -28,13 +28,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
 type ConnectFn = dyn Fn(Vec<String>, Options) -> Option<Box<dyn TypeErasedClient>> + Send + Sync;
 
 /// A client whose protocol type is erased. A member that does not respond must not hold up the
-/// page, so each call ends after [`REQUEST_TIMEOUT`].
+/// page, so each request for a status ends after [`REQUEST_TIMEOUT`].
 trait TypeErasedClient: Send + Sync {
     /// Fetches the status of all members. `own` is the address and the status of this node.
     fn fetch_member_statuses(&self, own: (String, NodeStatus)) -> BoxFuture<Overview>;
 
-    /// Tries a linearizable read at the leader.
-    fn try_read(&self) -> BoxFuture<Result<(), String>>;
+    /// Fetches the status of the node at `address`.
+    fn fetch_status(&self, address: String) -> BoxFuture<Option<NodeStatus>>;
+
+    /// Tries a test write, which ends after [`WRITE_TIMEOUT`].
+    fn try_write(&self) -> BoxFuture<CheckResult>;
 }
 
 impl<P: Protocol> TypeErasedClient for Client<P> {
@@ -46,13 +49,23 @@ impl<P: Protocol> TypeErasedClient for Client<P> {
         })
     }
 
-    fn try_read(&self) -> BoxFuture<Result<(), String>> {
+    fn fetch_status(&self, address: String) -> BoxFuture<Option<NodeStatus>> {
         let client = self.until(Instant::now() + REQUEST_TIMEOUT);
+        Box::pin(async move { client.status(&address).await.ok() })
+    }
+
+    fn try_write(&self) -> BoxFuture<CheckResult> {
+        let client = self.until(Instant::now() + WRITE_TIMEOUT);
         Box::pin(async move {
-            client
-                .confirm_quorum()
-                .await
-                .map_err(|error| error.to_string())
+            match client.confirm_commit().await {
+                Ok(_) => Ok(()),
+                // With authentication, a leader of release 0.3.0 denies a node its test write.
+                Err(Failure {
+                    cause: Cause::Rejected(error),
+                    ..
+                }) if error.is_denial() => Ok(()),
+                Err(failure) => Err(failure.to_string()),
+            }
         })
     }
 }
@@ -72,14 +85,14 @@ fn erase_error_type<E: AppError>(member: Member<E>) -> Member {
     )
 }
 
-/// Asks the members of the cluster for their status.
+/// Asks the members of the cluster for their status, and sends test writes.
 pub struct MemberPoller {
     /// The address on which this node listens.
     pub(super) local_addr: SocketAddr,
     /// The addresses of the nodes in `--cluster`, by node id.
     initial_members: BTreeMap<u64, String>,
     connect: Box<ConnectFn>,
-    /// The client, which is created for the first page. `None` if there is no address to ask.
+    /// The client, which is created on first use. `None` if there is no address to ask.
     client: OnceLock<Option<Box<dyn TypeErasedClient>>>,
     previous: Mutex<PreviousObservations>,
 }
@@ -137,13 +150,13 @@ impl MemberPoller {
         }
     }
 
-    /// Builds a report: asks every other member for its status, and tries a linearizable read.
-    /// `state` is the state of this node.
+    /// Builds a report from the statuses of all members. `state` is the state of this node. `write`
+    /// says whether the cluster commits, unless this node knows no leader.
     pub(super) async fn build_report(
         &self,
         state: NodeState,
+        write: Option<CheckResult>,
         app_settings: AppSettings,
-        send: &SendMonitorRequest,
     ) -> ClusterReport {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let own = (self.own_address(&state.node), state.node.clone());
@@ -153,12 +166,15 @@ impl MemberPoller {
         };
 
         let mut health = overview.health();
-        // Try a linearizable read only with a leader and a majority. Otherwise it would just time
-        // out.
-        if health.is_healthy()
-            && let Err(reason) = self.try_linearizable_read(&state, send).await
-        {
-            health.add_read_failure(reason);
+        if health.is_healthy() {
+            let write = match write {
+                Some(write) => write,
+                // This node is cut off from a cluster that seems to work.
+                None => self.try_write().await,
+            };
+            if let Err(reason) = write {
+                health = overview.health_after_failed_write(reason);
+            }
         }
 
         let (mut problems, silent_for) = self.compare_with_previous_report(&overview);
@@ -179,30 +195,25 @@ impl MemberPoller {
         }
     }
 
-    /// Tries a linearizable read. Prefers the local node loop, because a read through a client
-    /// would count in the request metrics.
-    async fn try_linearizable_read(
-        &self,
-        state: &NodeState,
-        send: &SendMonitorRequest,
-    ) -> Result<(), String> {
-        let local_read = health::try_local_read(send, Freshness::LinearizableHere);
-        if state.node.leader.is_some() && local_read.await.is_ok() {
-            return Ok(());
+    /// Tries a test write at the leader.
+    pub(super) fn try_write(&self) -> BoxFuture<CheckResult> {
+        match self.client() {
+            Some(client) => client.try_write(),
+            None => Box::pin(async { Err("there is no address to ask".into()) }),
         }
-        // Retry the read through a client, because this node may be cut off from a healthy cluster.
-        let client = self.client().ok_or("there is no address to ask")?;
-        client.try_read().await
+    }
+
+    /// Fetches the status of the node at `address`.
+    pub(super) async fn fetch_status(&self, address: &str) -> Option<NodeStatus> {
+        self.client()?.fetch_status(address.to_owned()).await
     }
 
     /// Returns the client, and creates it on first use. Must be called within a tokio runtime.
     fn client(&self) -> Option<&dyn TypeErasedClient> {
         let connect = || {
-            let mut endpoints: Vec<String> = self.initial_members.values().cloned().collect();
-            // Without initial members, ask this node itself, whose membership names the others.
-            if endpoints.is_empty() {
-                endpoints.push(dialable_address(self.local_addr).to_string());
-            }
+            // The initial members may have moved, but this node's membership names the others.
+            let mut endpoints = vec![dialable_address(self.local_addr).to_string()];
+            endpoints.extend(self.initial_members.values().cloned());
 
             let mut options = Options::default();
             options.connect_timeout = CONNECT_TIMEOUT;

@@ -2,8 +2,8 @@
 //!
 //! - `/livez`: does the node loop work? If not, restart the process.
 //! - `/readyz`: can this node serve requests?
-//! - `/health`: does a read succeed, can a write reach the leader, is no alarm raised, and does the
-//!   disk of this node work?
+//! - `/health`: does the cluster commit writes, does a read succeed, can a write reach the leader,
+//!   is no alarm raised, and does the disk of this node work?
 //!
 //! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
 //!
@@ -309,14 +309,6 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     {
         return Err(reason_with_status_advice(site, "replica divergence"));
     }
-    if !is_serializable
-        && state
-            .node
-            .problem(&ProblemKind::ReplicationStalled)
-            .is_some()
-    {
-        return Err(reason_with_status_advice(site, "replication has stalled"));
-    }
 
     // Skip the read while the node catches up, because a restart by the probe would not help.
     if is_serializable && state.readability == ReadAvailability::CatchingUp {
@@ -335,7 +327,16 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     if is_serializable {
         return Ok(());
     }
-    site.check_forwarding(&state).await
+    site.check_forwarding(&state).await?;
+
+    // The caller has excluded the alarm of this full disk, or the check would have failed above.
+    if state.node.has_full_disk() {
+        return Ok(());
+    }
+
+    // Leave out the reason, because it names addresses, and unauthenticated clients may ask.
+    let commit = site.check_commit(&state).await;
+    commit.map_err(|_| reason_with_status_advice(site, "a test write was not committed"))
 }
 
 fn health_response(result: CheckResult) -> HttpResponse {
@@ -392,6 +393,7 @@ mod tests {
             waits_for: None,
             recent_leaders: Vec::new(),
             same_leader_for: Duration::from_secs(1),
+            since_last_commit: Duration::ZERO,
             apply_lag: Some(APPLY_LAG_MAX),
             is_applying: false,
             is_apply_blocked: false,

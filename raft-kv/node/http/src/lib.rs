@@ -10,6 +10,7 @@
 
 mod allowed_hosts;
 mod cluster_report;
+mod commit_check;
 mod forwarding_check;
 mod handler;
 mod handler_threads;

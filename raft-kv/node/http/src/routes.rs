@@ -27,6 +27,7 @@ use tokio::time::timeout;
 
 use super::allowed_hosts::AllowedHosts;
 use super::cluster_report::{AppSettings, MemberPoller};
+use super::commit_check::{discount_awaited_voters, is_idle, wait_for_voters};
 use super::forwarding_check::CachedForwardingCheck;
 use super::handler::Handler;
 use super::health::{self, CheckResult, Probe};
@@ -40,7 +41,7 @@ const NODE_LOOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reply from the node loop is cached. So a flood of requests costs the loop as little
 /// as a few of them.
 const STATE_CACHE_TTL: Duration = Duration::from_millis(100);
-/// How long the metrics and the status page are cached, which are slower to build.
+/// How long the metrics, the status page and the result of a test write are cached, which cost more.
 const PAGE_CACHE_TTL: Duration = Duration::from_secs(1);
 pub(super) const NO_RESPONSE_MESSAGE: &str = "the node is stopping, or too busy to answer";
 
@@ -86,14 +87,15 @@ pub struct Site {
     pub(super) node_security: Arc<NodeSecurity>,
     hosts: AllowedHosts,
     disk_use: DiskUse,
-    member_poller: MemberPoller,
+    pub(super) member_poller: MemberPoller,
     pub(super) app_settings: AppSettings,
     /// The runtime that queries the node loop for health checks, also while other requests keep the
     /// HTTP thread busy.
-    health_runtime: Handle,
+    pub(super) health_runtime: Handle,
     cached_node_state: Cached<Option<Arc<NodeState>>>,
     linearizable_read: Cached<CheckResult>,
     stale_read: Cached<CheckResult>,
+    pub(super) test_write: Cached<CheckResult>,
     /// The check of the connection to the leader. `None` without a running node.
     forwarding: Option<CachedForwardingCheck>,
     metrics: Cached<Option<Bytes>>,
@@ -183,6 +185,7 @@ impl Site {
             cached_node_state: Cached::new(STATE_CACHE_TTL),
             linearizable_read: Cached::new(STATE_CACHE_TTL),
             stale_read: Cached::new(STATE_CACHE_TTL),
+            test_write: Cached::new(PAGE_CACHE_TTL),
             forwarding: None,
             metrics: Cached::new(PAGE_CACHE_TTL),
             status_page: Cached::new(PAGE_CACHE_TTL),
@@ -491,13 +494,30 @@ impl Site {
 
     async fn render_status_page(self: Arc<Self>) -> Option<StatusPage> {
         let disk_bytes = self.disk_use.used_bytes().await;
-        let mut state = NodeState::clone(&*self.node_state().await?);
+
+        // Without a leader, a write would only time out.
+        let before = self.node_state().await?;
+        let mut write = None;
+        let mut awaited_index = 0;
+        if let Some(leader) = &before.node.leader {
+            write = Some(self.check_commit(&before).await);
+            awaited_index =
+                wait_for_voters(|| self.member_poller.fetch_status(&leader.address)).await;
+        }
+
+        let mut state = self.ask_node_loop(MonitorRequest::State).await?;
         state.node.disk_bytes = disk_bytes;
 
-        let report = self
+        let mut report = self
             .member_poller
-            .build_report(state, self.app_settings, &self.send_request)
+            .build_report(state, write, self.app_settings)
             .await;
+        for member in &mut report.overview.members {
+            if let Ok(status) = &mut member.status {
+                discount_awaited_voters(status, awaited_index);
+            }
+        }
+
         let main = status_page::render_main(&report);
         Some(StatusPage {
             whole: status_page::render_page(&main, &report, self.tab_list()).into(),
@@ -552,7 +572,17 @@ impl Site {
 
     async fn render_metrics(self: Arc<Self>) -> Option<Bytes> {
         let disk = self.disk_use.space().await;
-        let node = self.ask_node_loop(MonitorRequest::Metrics).await?;
+
+        // Only a write shows an idle leader which voters count for its failure tolerance.
+        let state = self.node_state().await?;
+        if is_idle(&state) && state.node.spare_voters.is_some_and(|spare| spare > 0) {
+            let _ = self.check_commit(&state).await;
+        }
+        let own_status = || async { Some(self.ask_node_loop(MonitorRequest::State).await?.node) };
+        let awaited_index = wait_for_voters(own_status).await;
+
+        let mut node = self.ask_node_loop(MonitorRequest::Metrics).await?;
+        discount_awaited_voters(&mut node.node, awaited_index);
 
         // Render on a blocking thread, because reading `/proc` would stall other connections.
         let text = spawn_blocking(move || {

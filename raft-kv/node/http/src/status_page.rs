@@ -80,7 +80,9 @@ impl Headline {
         };
 
         if health.is_healthy() {
-            let subtitle = describe_failure_tolerance(health.voters, health.voters_reached);
+            let leader = report.overview.leader();
+            let tolerance = leader.and_then(NodeStatus::failure_tolerance).unwrap_or(0);
+            let subtitle = describe_failure_tolerance(health.voters, tolerance);
             let has_nothing_to_report = report.problems.is_empty()
                 && report
                     .overview
@@ -126,11 +128,10 @@ impl Headline {
     }
 }
 
-/// Describes how many more voters may fail before the cluster loses its quorum.
-fn describe_failure_tolerance(voters: usize, reached: usize) -> String {
-    let majority = voters / 2 + 1;
-    match reached.saturating_sub(majority) {
-        0 if reached < voters => "Tolerates no further failure.".into(),
+/// Says that `tolerance` more of the `voters` may fail while the cluster still commits.
+fn describe_failure_tolerance(voters: usize, tolerance: usize) -> String {
+    match tolerance {
+        0 if voters >= 3 => "Tolerates no further failure.".into(),
         0 => "Tolerates no failure.".into(),
         1 => "Tolerates one failure.".into(),
         more => format!("Tolerates {more} failures."),
@@ -486,6 +487,7 @@ mod tests {
                 waits_for: None,
                 recent_leaders: vec![seen(2, 7, 61, Some(212)), seen(1, 6, 3 * 86_400, None)],
                 same_leader_for: Duration::from_secs(61),
+                since_last_commit: Duration::ZERO,
                 apply_lag: Some(Duration::ZERO),
                 is_applying: false,
                 is_apply_blocked: false,
@@ -543,7 +545,7 @@ mod tests {
                 status.problems = vec![Problem::other(format!("{script} `{script}`"))];
             }
         }
-        report.health.add_read_failure(script);
+        report.health.failures.push(script.into());
         report.state.waits_for = Some(script.into());
         report.problems.push(Problem {
             kind: ProblemKind::MemberDown {
@@ -580,18 +582,13 @@ mod tests {
     #[test]
     fn status_page_says_how_many_voters_may_fail() {
         let cases = [
-            (1, 1, "Tolerates no failure."),
-            (3, 3, "Tolerates one failure."),
-            (3, 2, "Tolerates no further failure."),
-            (5, 5, "Tolerates 2 failures."),
-            (4, 4, "Tolerates one failure."),
+            (1, 0, "Tolerates no failure."),
+            (3, 1, "Tolerates one failure."),
+            (3, 0, "Tolerates no further failure."),
+            (5, 2, "Tolerates 2 failures."),
         ];
-        for (voters, reached, message) in cases {
-            assert_eq!(
-                describe_failure_tolerance(voters, reached),
-                message,
-                "{reached} of {voters}"
-            );
+        for (voters, tolerance, message) in cases {
+            assert_eq!(describe_failure_tolerance(voters, tolerance), message);
         }
     }
 

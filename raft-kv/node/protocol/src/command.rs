@@ -8,6 +8,9 @@ use crate::{LogOperation, RequestError};
 /// The id of a client session: the log index of the entry that registered it. 0 means no session.
 pub type SessionId = u64;
 
+/// A session id that no log reaches. See [`Command::without_effect`].
+pub const IMPOSSIBLE_SESSION: SessionId = SessionId::MAX;
+
 /// The sequence number that marks an application's command without a session. The node's own
 /// commands have the number 0, and a request to hash the state has 1.
 const SESSIONLESS_APP_SEQUENCE: u64 = 2;
@@ -71,6 +74,13 @@ impl<O: LogOperation> Command<O> {
             principal: Bytes::new(),
             operation: Some(operation),
         }
+    }
+
+    /// Creates a command that changes nothing, to test whether the cluster commits. It ends a
+    /// session that cannot exist, so the reply is [`SessionReply::Expired`], in all releases.
+    #[must_use]
+    pub fn without_effect() -> Self {
+        Self::end_session(IMPOSSIBLE_SESSION)
     }
 
     /// Creates the command that ends a session.

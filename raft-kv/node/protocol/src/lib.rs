@@ -37,7 +37,9 @@ pub mod wire_format;
 
 pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
 pub use alarm::{Alarm, AlarmKind};
-pub use command::{Command, SessionId, SessionReply, validate_sequence_numbers};
+pub use command::{
+    Command, IMPOSSIBLE_SESSION, SessionId, SessionReply, validate_sequence_numbers,
+};
 pub use error::{LeaderHint, RequestError, check_size_limit, undecodable_request_error};
 pub use problem::{Advisor, Problem, ProblemKind};
 pub use protocol_trait::{

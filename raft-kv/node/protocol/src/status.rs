@@ -170,6 +170,15 @@ pub struct NodeStatus {
     /// The members in the node's latest membership.
     #[serde(deserialize_with = "packed::list")]
     pub members: Vec<MemberStatus>,
+    /// On a voter: the other voters that have not responded to its recent pings.
+    #[serde(
+        deserialize_with = "packed::list",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub unreached_voters: Vec<u64>,
+    /// On the leader, since release 0.4.0: see [`failure_tolerance`](Self::failure_tolerance).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spare_voters: Option<usize>,
     /// The alarms that admins have raised.
     #[serde(deserialize_with = "crate::alarm::known_alarms")]
     pub alarms: Vec<Alarm>,
@@ -262,12 +271,15 @@ impl NodeStatus {
         self.members.iter().filter(|member| member.voter).count()
     }
 
-    /// On the leader: how many more voters may fail before the cluster loses its quorum.
+    /// On the leader: how many more voters may fail while the cluster still commits. Only voters
+    /// count that keep up with the log, and that reach each other.
     #[must_use]
     pub fn failure_tolerance(&self) -> Option<usize> {
+        // A leader of release 0.3.0 knows only which voters respond.
         let quorum = self.voter_count() / 2 + 1;
-        let spare = self.responsive_voters().count().saturating_sub(quorum);
-        self.is_leader().then_some(spare)
+        let responsive = self.responsive_voters().count().saturating_sub(quorum);
+        self.is_leader()
+            .then_some(self.spare_voters.unwrap_or(responsive))
     }
 
     /// All active alarms: those that admins have raised, and the [node's own](Self::space_alarm).
@@ -431,6 +443,10 @@ pub struct MemberStatus {
     pub standby: bool,
     /// On the leader: the last index that is known to be replicated to the member. 0 elsewhere.
     pub match_index: u64,
+    /// On the leader: whether the member does not keep up: it has not stored an entry that is two
+    /// election timeouts old. False elsewhere.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_behind: bool,
     /// On the leader: milliseconds since the member's last response. `None` on other nodes, and
     /// before the first response.
     pub silent_ms: Option<u64>,

@@ -67,6 +67,8 @@ pub enum Action<B: Backend, W, R> {
     /// The addresses of the other nodes have changed. This is the complete list, which may contain
     /// this node too.
     UpdatePeerAddresses(NodeAddresses),
+    /// Close the connections to this node, and open them again.
+    Reconnect(NodeId),
     /// The committed membership has changed: send the addresses of its members to the clients.
     AnnounceMembers(CommittedMembers),
     /// A command was applied.

@@ -14,12 +14,52 @@ use std::collections::BTreeMap;
 
 use raft_core::{
     ChangeStep, Incarnation, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId,
+    RoleName,
 };
 
-use crate::type_conversions;
+use crate::components::{LocalNode, Outbox};
+use crate::{Action, ContactedNode, type_conversions};
 
 /// The incarnation of a member whose node has not started yet.
 pub const UNSTARTED: Incarnation = Incarnation::ZERO;
+
+/// The leader's wait for the nodes of the unstarted members.
+#[derive(Debug, Default)]
+pub(crate) struct UnstartedMembers {
+    /// The unstarted members at the last tick, with their addresses.
+    addresses: BTreeMap<NodeId, String>,
+    /// Why the node at the address of an unstarted member cannot become that member.
+    pub(crate) rejection: Option<String>,
+}
+
+impl UnstartedMembers {
+    /// Returns the connected nodes that an unstarted member waits for, if this node leads. The
+    /// handshake has checked their ids, and that they belong to no other cluster.
+    pub(crate) fn find_started_nodes(
+        &mut self,
+        connections: &mut Vec<ContactedNode>,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) -> Vec<ContactedNode> {
+        // A follower's log may be stale, and a member that it lists as unstarted may already lead.
+        let addresses = match local.raft() {
+            Some(raft) if raft.role() == RoleName::Leader => unstarted_addresses(raft.membership()),
+            _ => BTreeMap::new(),
+        };
+
+        // An earlier connection may lead to a removed node with the same id.
+        for (&node, address) in &addresses {
+            if self.addresses.get(&node) != Some(address) {
+                connections.retain(|connected| connected.member.node != node);
+                out.push(Action::Reconnect(node));
+            }
+        }
+        self.addresses = addresses;
+
+        let is_awaited = |node: &&ContactedNode| self.addresses.contains_key(&node.member.node);
+        connections.iter().filter(is_awaited).cloned().collect()
+    }
+}
 
 /// Whether a node was added as a member before it started, so that its incarnation is not known
 /// yet.
@@ -29,7 +69,7 @@ pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
 }
 
 /// The members whose nodes have not started yet, with their addresses.
-pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
+fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
     membership
         .members()
         .filter(|(member, _)| member.incarnation == UNSTARTED)
@@ -47,7 +87,7 @@ pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId
 
 /// The membership change that binds an unstarted member to the incarnation of its started node.
 /// Returns `None` unless the member is unstarted.
-pub fn change_to_bind_incarnation(
+pub(crate) fn change_to_bind_incarnation(
     membership: &Membership,
     started: MemberId,
 ) -> Option<MembershipChange> {

@@ -379,14 +379,14 @@ fn start_loaded_node<S: Service>(
     let http_ended = bound_port.serve_http(config, &inbox, &liveness, &local, &draining);
     let (port, dialer) = bound_port.accept(http_ended, &inbox, &clients);
 
-    let (peers, address_writer) = start_peers(config, &replica, dialer.clone(), &files, &inbox);
+    let (peers, name_writer) = start_peers(config, &replica, dialer.clone(), &files, &inbox);
     let parts = NodeComponents {
         advisor: config.advisor,
         retirement_notifiers: spawn_notifiers(&predecessors, config, &dialer, &port.security),
         port,
         handshake: dialer.handshake,
         peers,
-        address_writer,
+        name_writer,
         removal_marker: open_removal_marker(config, &mut replica),
         replica,
         service,

@@ -18,7 +18,8 @@ use raft_node_runtime::StatusInputs;
 
 use super::{DatabaseWorkload, Input, Output};
 use crate::app::{
-    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, SimContext, concurrent,
+    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, SimContext,
+    TestWriteSender, concurrent,
 };
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -79,6 +80,12 @@ pub(super) struct Waiter {
     /// Whether the attempt followed a hint. Then it takes no further hint, because removed nodes
     /// may refer to each other.
     follows_hint: bool,
+}
+
+/// Where the result of a write goes.
+pub(super) enum WriteWaiter {
+    Client(Waiter),
+    Test(TestWriteSender),
 }
 
 pub(super) struct Clients<W: DatabaseWorkload> {
@@ -159,7 +166,9 @@ impl<W: DatabaseWorkload> Clients<W> {
         };
 
         let call = match client.command() {
-            Some(command) => LocalRequest::Write(encode_command(&command), waiter),
+            Some(command) => {
+                LocalRequest::Write(encode_command(&command), WriteWaiter::Client(waiter))
+            }
             None => LocalRequest::Read(ReadRequest {
                 freshness: Freshness::Linearizable,
                 min_applied: Index::ZERO,
@@ -267,7 +276,7 @@ impl<W: DatabaseWorkload> Client<W> {
 
 impl<W: DatabaseWorkload> App for Clients<W> {
     type Backend = DatabaseBackend;
-    type Write = Waiter;
+    type Write = WriteWaiter;
     type Read = Waiter;
     type Status = ();
 
@@ -320,21 +329,35 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     }
 
     fn call_failed(&mut self, call: LocalRequest<Self>) {
-        let (LocalRequest::Write(_, waiter) | LocalRequest::Read(ReadRequest { waiter, .. })) =
-            call;
+        let (LocalRequest::Write(_, WriteWaiter::Client(waiter))
+        | LocalRequest::Read(ReadRequest { waiter, .. })) = call
+        else {
+            return;
+        };
         // Do not retry at once, or each earlier timer would start an attempt, and that two further
         // timers.
         let client = &mut self.clients[waiter.client];
         client.due_at = client.sent_at + BACKOFF;
     }
 
+    fn test_write_waiter(sender: TestWriteSender) -> Option<WriteWaiter> {
+        Some(WriteWaiter::Test(sender))
+    }
+
     fn on_write_result(
         &mut self,
         _: &AppReplica<Self>,
-        waiter: Waiter,
+        waiter: WriteWaiter,
         result: Result<(LogId, EntryReply), WriteFailure>,
         sim: &mut SimContext<'_, Self>,
     ) {
+        let waiter = match waiter {
+            WriteWaiter::Client(waiter) => waiter,
+            WriteWaiter::Test(sender) => {
+                let _ = sender.send(result);
+                return;
+            }
+        };
         if self.request(waiter).is_none() {
             return;
         }
@@ -384,7 +407,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn report_status(
         &mut self,
-        _: &StatusInputs<'_, DatabaseBackend, Waiter, Waiter>,
+        _: &StatusInputs<'_, DatabaseBackend, WriteWaiter, Waiter>,
         (): (),
         _: &mut SimContext<'_, Self>,
     ) {

@@ -4,6 +4,7 @@ mod cluster_wide_corruption;
 pub(crate) mod corruption;
 pub(crate) mod divergence;
 mod forged_messages;
+mod health;
 mod last_write_corruption;
 mod nemesis;
 mod operator;
@@ -83,11 +84,19 @@ pub enum Fault {
     /// The connections that carry a node's entries lose all data after their handshake, as with a
     /// wrong MTU. Its heartbeats and votes still arrive.
     StalledEntries,
+    /// One follower cannot connect to another, although the opposite direction works. Sometimes only
+    /// its connection for entries is blocked.
+    OneWayLink,
+    /// A follower receives heartbeats, but no entries and no snapshot, so it cannot catch up.
+    StarvedFollower,
+    /// At the end, the faults stay as they are for a while. An operator asks whether the cluster is
+    /// healthy, and then writes, stops voters or removes one.
+    Freeze,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 29] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -114,6 +123,9 @@ impl Fault {
         Self::Standby,
         Self::Rollback,
         Self::StalledEntries,
+        Self::OneWayLink,
+        Self::StarvedFollower,
+        Self::Freeze,
     ];
 
     /// Returns the name for the command line.
@@ -146,6 +158,9 @@ impl Fault {
             Self::Standby => "standby",
             Self::Rollback => "rollback",
             Self::StalledEntries => "stalled-entries",
+            Self::OneWayLink => "one-way-link",
+            Self::StarvedFollower => "starved-follower",
+            Self::Freeze => "freeze",
         }
     }
 }
@@ -222,7 +237,8 @@ impl Faults {
     }
 
     /// Draws the set for a seed. Each class is in about half of the sets. One in sixteen is empty.
-    /// Only a quarter has standbys, because some checks need voters that stay the same.
+    /// Only a quarter has standbys, because some checks need voters that stay the same. Every
+    /// set that is not empty freezes its faults.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut rng = rng_stream(seed, Purpose::Faults, 63);
@@ -232,6 +248,7 @@ impl Faults {
 
         let is_drawn = |fault: &Fault| match fault {
             Fault::Standby => [rng.bool(), rng.bool()] == [true, true],
+            Fault::Freeze => true,
             _ => rng.bool(),
         };
         let drawn = Fault::ALL.into_iter().filter(is_drawn);
@@ -326,6 +343,7 @@ mod tests {
                 .count();
             let expected = match fault {
                 Fault::Standby => 190..280,
+                Fault::Freeze => 900..970,
                 _ => 400..550,
             };
             assert!(expected.contains(&with), "{fault:?}: {with}");

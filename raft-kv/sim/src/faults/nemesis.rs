@@ -12,7 +12,7 @@ use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::faults::corruption::DataState;
 use crate::faults::{Fault, Occurrence};
-use crate::network::{Endpoint, LinkId};
+use crate::network::{Channel, Endpoint, Link, LinkId};
 use crate::node::process::Process;
 use crate::random::{Purpose, random_delay, random_duration, rng_stream};
 use crate::world::{Checked, Event, Heal, World};
@@ -24,7 +24,7 @@ const fn ms(count: u64) -> Duration {
 /// Returns the mean time between faults of a class, or `None` if the class has no single faults.
 fn mean_interval(fault: Fault) -> Option<Duration> {
     Some(match fault {
-        Fault::Loss | Fault::Duplicate | Fault::Reorder => return None,
+        Fault::Loss | Fault::Duplicate | Fault::Reorder | Fault::Freeze => return None,
         Fault::Replay => ms(2000),
         Fault::Partition => ms(7000),
         Fault::Reset => ms(3000),
@@ -46,7 +46,7 @@ fn mean_interval(fault: Fault) -> Option<Duration> {
         Fault::Stop => ms(6000),
         Fault::Standby => ms(7000),
         Fault::Rollback => ms(4000),
-        Fault::StalledEntries => ms(20_000),
+        Fault::StalledEntries | Fault::OneWayLink | Fault::StarvedFollower => ms(20_000),
     })
 }
 
@@ -96,7 +96,11 @@ impl<A: App> World<A> {
         let part = (fault as u64) << 32 | u64::from(number);
         // Each fault has its own random numbers, so that leaving one out does not change the
         // others.
-        let mut rng = rng_stream(self.setup.seed, Purpose::Fault, part);
+        self.inject_now(fault, rng_stream(self.setup.seed, Purpose::Fault, part))
+    }
+
+    /// Injects one fault of a class, and schedules its end.
+    pub(super) fn inject_now(&mut self, fault: Fault, mut rng: Rng) -> Checked {
         let host = rng.usize(0..self.hosts.len());
         let amount = rng.u64(0..1000);
         let time = random_duration(&mut rng, ms(100), ms(4000));
@@ -144,6 +148,8 @@ impl<A: App> World<A> {
             Fault::Standby => self.provoke_replacement(host, amount),
             Fault::Rollback => self.plan_rollback(host, time, rng),
             Fault::StalledEntries => self.stall_entries(host, amount, time),
+            Fault::OneWayLink => self.block_link(amount, time, &mut rng)?,
+            Fault::StarvedFollower => self.starve_follower(time, &mut rng),
             _ => {}
         }
 
@@ -198,6 +204,10 @@ impl<A: App> World<A> {
             }
             Heal::StalledEntries { host } => {
                 self.net.stalled_entries.remove(&Endpoint::Host(host));
+            }
+            Heal::OneWayLinks => self.net.blocked_channels.clear(),
+            Heal::StarvedFollower { host } => {
+                self.net.starved_nodes.remove(&Endpoint::Host(host));
             }
             Heal::Scrub { host, epoch } => self.scrub(host, epoch),
             Heal::Process { host } => self.hosts[host].cpu_wait = Duration::ZERO,
@@ -338,6 +348,57 @@ impl<A: App> World<A> {
             .schedule_in(time, Event::Heal(Heal::StalledEntries { host }));
     }
 
+    /// Returns the machines that do not lead, in random order.
+    fn shuffled_followers(&self, rng: &mut Rng) -> Vec<usize> {
+        let mut hosts: Vec<usize> = (0..self.hosts.len()).collect();
+        let leader = self.leader(&hosts);
+        hosts.retain(|host| Some(*host) != leader);
+        rng.shuffle(&mut hosts);
+        hosts
+    }
+
+    /// Keeps one follower from connecting to another, as a firewall does.
+    fn block_link(&mut self, amount: u64, time: Duration, rng: &mut Rng) -> Checked {
+        let [from, to, ..] = self.shuffled_followers(rng)[..] else {
+            return Ok(());
+        };
+
+        let to = NodeId(to as u64 + 1);
+        let mut blocked = vec![(Endpoint::Host(from), Channel::bulk(to))];
+        if amount < 700 {
+            blocked.push((Endpoint::Host(from), Channel::messages(to)));
+        }
+        self.record_fault(format!(
+            "node {} cannot open {blocked:?} for {time:?}",
+            from + 1
+        ));
+        self.net.blocked_channels.extend(&blocked);
+        self.events
+            .schedule_in(time, Event::Heal(Heal::OneWayLinks));
+
+        let is_blocked = |link: &Link| link.channel().is_some_and(|key| blocked.contains(&key));
+        let open = self.net.links.iter().filter(|(_, link)| is_blocked(link));
+        for link in open.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.reset_connection(link)?;
+        }
+        Ok(())
+    }
+
+    fn starve_follower(&mut self, time: Duration, rng: &mut Rng) {
+        let Some(&host) = self.shuffled_followers(rng).first() else {
+            return;
+        };
+        let time = time + self.setup.tuning.election_timeout * 4;
+
+        self.record_fault(format!(
+            "node {} receives no entries for {time:?}",
+            host + 1
+        ));
+        self.net.starved_nodes.insert(Endpoint::Host(host));
+        self.events
+            .schedule_in(time, Event::Heal(Heal::StarvedFollower { host }));
+    }
+
     fn garble_random_connection(&mut self, amount: u64) {
         let Some(link) = self
             .pick_link(amount)
@@ -470,12 +531,22 @@ impl<A: App> World<A> {
         self.start_in(host, time / 2);
     }
 
-    /// Ends all faults. Lost data stays lost.
-    pub(crate) fn heal_all(&mut self) {
+    /// Injects no further faults, but does not end those that last.
+    pub(super) fn stop_new_faults(&mut self) {
         self.faults_active = false;
         self.loss_ppm = 0;
         self.duplicate_ppm = 0;
         self.reorder_ppm = 0;
+        for host in &self.hosts {
+            host.disk.cancel_faults();
+        }
+    }
+
+    /// Ends all faults. Lost data stays lost.
+    pub(crate) fn heal_all(&mut self) {
+        self.stop_new_faults();
+        self.net.starved_nodes.clear();
+        self.net.blocked_channels.clear();
         self.net.partitioned_pairs.clear();
         self.net.stalled_entries.clear();
 
@@ -485,7 +556,6 @@ impl<A: App> World<A> {
             self.hosts[host].cpu_wait = Duration::ZERO;
             self.hosts[host].stalled_until = Time::ZERO;
             self.hosts[host].disk.set_capacity(None);
-            self.hosts[host].disk.cancel_faults();
             self.hosts[host].clock.set_rate(now, 1000);
             self.clock_changed(host);
             if self.hosts[host].paused {

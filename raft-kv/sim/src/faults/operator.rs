@@ -1,14 +1,16 @@
 //! The simulated operator, who changes the membership and transfers leadership during the faults.
 
 use fastrand::Rng;
-use raft_core::{
-    Boot, ChangeStep, MemberId, MemberRole, Membership, MembershipChange, NodeId, Outcome,
+use raft_core::{ChangeStep, MemberId, MemberRole, Membership, MembershipChange, NodeId, Outcome};
+use raft_node_replica::unstarted_members::is_unstarted;
+use raft_node_replica::{
+    ContactedNode, MemberCommand, MemberCommandProgress, NewMemberRole, NodeProcess,
+    type_conversions,
 };
-use raft_node_protocol::release::Release;
 
 use crate::app::App;
 use crate::coverage::Mark;
-use crate::node::host::address;
+use crate::node::host::{address, second_address};
 use crate::world::World;
 
 impl<A: App> World<A> {
@@ -38,126 +40,153 @@ impl<A: App> World<A> {
             if process.replica.transfer_leadership(to).is_ok() {
                 self.hit_mark(Mark::Transfer);
             }
-        } else if let Some((what, change)) = self.draw_change(&status.membership, amount, rng) {
-            return self.request_membership_change(leader, &what, change);
+        } else if amount % 12 == 1 {
+            self.demote_voter(leader, rng);
+        } else if let Some(command) = self.draw_command(&status.membership, rng) {
+            self.run_member_command(leader, &command);
         }
 
         self.schedule_round(leader);
     }
 
-    /// Requests a membership change from the leader.
-    pub(super) fn request_membership_change(
+    /// Gives a member command to the leader. Returns `None` if it is rejected.
+    pub(super) fn run_member_command(
         &mut self,
         leader: usize,
-        what: &str,
-        change: MembershipChange,
-    ) {
-        let heard = self.releases_of_added_nodes(&change);
-        let Some(process) = &mut self.hosts[leader].process else {
-            return;
-        };
-        let Some(status) = process.replica.status() else {
-            return;
-        };
+        command: &MemberCommand,
+    ) -> Option<MemberCommandProgress> {
+        let own = self.contact(leader)?;
+        let process = self.hosts[leader].process.as_mut();
+        let replica = &mut process.expect("the node has responded").replica;
 
-        // The leader knows the release of a new node from their connection.
-        for (member, boot, release) in heard {
-            process.replica.record_peer_release(member, boot, release);
-        }
-
-        let taken = process
-            .replica
-            .change_membership(change, status.membership_at);
-
-        let outcome = match taken {
-            Ok(_) => "taken".to_owned(),
-            Err(why) => format!("{why:?}"),
-        };
+        let progress = replica.run_member_command(command, own.process);
         self.record_fault(format!(
-            "the operator asks node {} to {what}: {outcome}",
+            "the operator asks node {}: {command:?}: {progress:?}",
             leader + 1
         ));
         self.schedule_round(leader);
+
+        let is_proposed = matches!(progress, Ok(MemberCommandProgress::Proposed(_)));
+        if is_proposed && matches!(command, MemberCommand::Update { .. }) {
+            self.hit_mark(Mark::MemberMoved);
+        }
+        progress.ok()
     }
 
-    /// Returns the releases of the nodes that a change adds.
-    fn releases_of_added_nodes(&self, change: &MembershipChange) -> Vec<(MemberId, Boot, Release)> {
-        let added = change.steps.iter().filter_map(|step| match step {
-            ChangeStep::Add { member, .. } => Some((member.node.0 - 1) as usize),
-            _ => None,
-        });
+    /// Returns what a handshake with the node on this machine would show, if the node runs.
+    fn contact(&self, host: usize) -> Option<ContactedNode> {
+        let machine = &self.hosts[host];
+        let replica = &machine.process.as_ref()?.replica;
+        let identity = replica.identity();
+        Some(ContactedNode {
+            member: identity.member,
+            boot: identity.boot,
+            process: NodeProcess::new(identity.member, identity.boot, Some(machine.epoch)),
+            release: replica.release().clone(),
+            has_cluster: replica.raft().is_some(),
+        })
+    }
 
-        let says = |host: usize| {
-            let replica = &self.hosts[host].process.as_ref()?.replica;
-            let identity = replica.identity();
-            Some((identity.member, identity.boot, replica.release().clone()))
+    /// Makes a voter a learner. No command does that, but the core offers it to other drivers.
+    fn demote_voter(&mut self, leader: usize, rng: &mut Rng) {
+        let process = self.hosts[leader].process.as_ref();
+        let Some(status) = process.and_then(|process| process.replica.status()) else {
+            return;
         };
-        added.filter_map(says).collect()
+
+        let now = &status.membership;
+        let members = now.members().map(|(member, _)| member);
+        let voters: Vec<MemberId> = members.filter(|member| now.is_voter(*member)).collect();
+        if let Some(&voter) = rng.choice(&voters)
+            && self.may_leave(now, voter.node)
+            && let Some(process) = &mut self.hosts[leader].process
+        {
+            let change = MembershipChange::of(ChangeStep::Role(voter, MemberRole::Learner));
+            let result = process
+                .replica
+                .change_membership(change, status.membership_at);
+            self.record_fault(format!("the operator demotes {voter}: {result:?}"));
+        }
     }
 
-    /// Generates a change after which a majority of the voters still has its data.
-    fn draw_change(
+    /// Builds the command that adds the node on this machine. If the node does not run, it becomes
+    /// an unstarted member.
+    pub(super) fn add_command(
         &self,
+        host: usize,
         now: &Membership,
-        amount: u64,
-        rng: &mut Rng,
-    ) -> Option<(String, MembershipChange)> {
-        let hosts = self.hosts.len();
-        let picked = rng.usize(0..hosts);
-        let node = NodeId(picked as u64 + 1);
+        role: NewMemberRole,
+        force: bool,
+    ) -> MemberCommand {
+        let address = current_address(host, now);
+        match self.contact(host) {
+            Some(node) => MemberCommand::Add {
+                node,
+                has_explicit_id: true,
+                address,
+                role,
+                force,
+            },
+            None => add_unstarted_command(host, address, role),
+        }
+    }
 
-        // The operator reads the incarnation from the data directory.
-        let here = self.hosts[picked]
-            .process
-            .as_ref()?
-            .replica
-            .identity()
-            .member;
-
-        let add = |role| ChangeStep::add(here, address(picked).into(), role);
+    /// Generates a command after which a majority of the voters still has its data.
+    fn draw_command(&self, now: &Membership, rng: &mut Rng) -> Option<MemberCommand> {
+        let host = rng.usize(0..self.hosts.len());
+        let id = host as u64 + 1;
+        // A command without force may need a test write.
+        let force = rng.bool() || !A::HAS_SESSIONS;
         let role = if rng.u8(0..4) == 0 {
-            MemberRole::Learner
+            NewMemberRole::Learner
         } else {
-            MemberRole::Promotable
+            NewMemberRole::Voter
         };
 
-        let Some(known) = now.member(node) else {
-            return Some((format!("add {here}"), MembershipChange::of(add(role))));
+        let Some(known) = now.member(NodeId(id)) else {
+            // A node that the leader cannot reach at first is added as an unstarted member too.
+            if rng.u8(0..3) == 0 {
+                return Some(add_unstarted_command(host, address(host), role));
+            }
+            return Some(self.add_command(host, now, role, force));
         };
 
         let member = MemberId {
-            node,
+            node: NodeId(id),
             incarnation: known.incarnation,
         };
-        if member != here {
-            // The node lost its disk, so it replaces its former incarnation.
-            let steps = vec![ChangeStep::Remove(member), add(MemberRole::Promotable)];
-            return Some((
-                format!("replace {member} by {here}"),
-                MembershipChange { steps },
-            ));
+        let is_wiped = self.contact(host).is_some_and(|node| node.member != member);
+        if is_wiped && !is_unstarted(now, member.node) {
+            return Some(self.add_command(host, now, NewMemberRole::Voter, force));
         }
 
-        let may_go = !now.is_voter(member) || self.may_leave(now, node);
-        match amount % 3 {
-            0 if !now.is_voter(member) => Some((
-                format!("promote {member}"),
-                MembershipChange::of(ChangeStep::Role(member, MemberRole::Promotable)),
-            )),
-            1 if may_go && now.is_voter(member) => Some((
-                format!("demote {member}"),
-                MembershipChange::of(ChangeStep::Role(member, MemberRole::Learner)),
-            )),
-            _ if may_go => Some((
-                format!("remove {member}"),
-                MembershipChange::of(ChangeStep::Remove(member)),
-            )),
+        match rng.u8(0..5) {
+            0 => Some(self.update_command(host, now, force)),
+            1 | 2 if !now.is_voter(member) => Some(MemberCommand::Promote { id }),
+            _ if !now.is_voter(member) || self.may_leave(now, member.node) => {
+                Some(MemberCommand::Remove { id, force })
+            }
             _ => None,
+        }
+    }
+
+    /// Builds the command that moves a member to the other address of its machine.
+    fn update_command(&self, host: usize, now: &Membership, force: bool) -> MemberCommand {
+        let address = if current_address(host, now) == address(host) {
+            second_address(host)
+        } else {
+            address(host)
+        };
+        let node = if force { None } else { self.contact(host) };
+        MemberCommand::Update {
+            id: host as u64 + 1,
+            address,
+            node: node.map(Ok),
         }
     }
 
     /// Returns whether the remaining voters have a majority with data.
-    fn may_leave(&self, now: &Membership, node: NodeId) -> bool {
+    pub(super) fn may_leave(&self, now: &Membership, node: NodeId) -> bool {
         let voters: Vec<NodeId> = now
             .voters()
             .iter()
@@ -180,5 +209,21 @@ impl<A: App> World<A> {
         if matches!(outcome, Outcome::Committed(_)) {
             self.hit_mark(Mark::MembershipChanged);
         }
+    }
+}
+
+/// The address that the membership has for the node on this machine, or else its first address.
+fn current_address(host: usize, now: &Membership) -> String {
+    let member = now.member(NodeId(host as u64 + 1));
+    let known = member.and_then(|member| type_conversions::member_address(&member.context));
+    known.unwrap_or_else(|| address(host))
+}
+
+fn add_unstarted_command(host: usize, address: String, role: NewMemberRole) -> MemberCommand {
+    MemberCommand::AddUnstarted {
+        id: Some(NodeId(host as u64 + 1)),
+        address,
+        role,
+        unreachable_reason: "no response".into(),
     }
 }

@@ -2,9 +2,9 @@
 //! [`Setup::is_orchestrated`](crate::Setup::is_orchestrated), and their checks (L13, L14).
 
 use fastrand::Rng;
-use raft_core::{Boot, ChangeStep, MemberId, MembershipChange, NodeId};
+use raft_core::{Boot, MemberId, NodeId};
 use raft_net_tcp::Hello;
-use raft_node_replica::{standbys, type_conversions};
+use raft_node_replica::{MemberCommand, standbys, type_conversions};
 
 use super::standby::host_of;
 use crate::app::App;
@@ -18,7 +18,7 @@ const L13: &str = "L13 leadership returns to the preferred voter, and stays";
 impl<A: App> World<A> {
     /// Tells a node about a node that it has just connected to, as its node loop does.
     pub(crate) fn report_connection(&mut self, host: usize, hello: &Hello) {
-        self.report_connected(host);
+        self.report_connections(host);
         if !self.setup.is_orchestrated || hello.identity.has_cluster() {
             return;
         }
@@ -33,23 +33,6 @@ impl<A: App> World<A> {
         self.schedule_round(host);
     }
 
-    /// Tells a node which nodes it is connected to.
-    pub(crate) fn report_connected(&mut self, host: usize) {
-        let Some(process) = &mut self.hosts[host].process else {
-            return;
-        };
-
-        let open = process
-            .peers
-            .iter()
-            .filter(|(channel, peer)| peer.open && !channel.bulk);
-        let remotes = open.filter_map(|(_, peer)| self.net.links.get(&peer.link?)?.dialer.remote);
-        let connected = remotes
-            .map(|remote| type_conversions::member_from_handshake(&remote))
-            .collect();
-        process.replica.set_connected_peers(connected);
-    }
-
     /// Lets the operator give a random voter a random priority.
     pub(super) fn shuffle_priorities(&mut self, leader: usize, rng: &mut Rng) {
         let voters = self.voters_at(&[leader]);
@@ -59,9 +42,8 @@ impl<A: App> World<A> {
     }
 
     fn set_priority(&mut self, leader: usize, voter: MemberId, priority: u8) {
-        let change = MembershipChange::of(ChangeStep::Priority(voter, priority));
-        let what = format!("give {voter} the priority {priority}");
-        self.request_membership_change(leader, &what, change);
+        let id = voter.node.0;
+        self.run_member_command(leader, &MemberCommand::SetPriority { id, priority });
     }
 
     /// The voters, according to the leader among these machines.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange};
-use raft_node_replica::{Replica, standbys, type_conversions};
+use raft_core::{LogId, MemberId};
+use raft_node_replica::{NewMemberRole, Replica, standbys};
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -11,7 +11,6 @@ use crate::event_queue::Time;
 use crate::faults::Fault;
 use crate::invariants::check_invariant;
 use crate::network::Endpoint;
-use crate::node::host::address;
 use crate::world::{Checked, Event, Heal, World};
 
 /// How long a voter must be silent before a standby replaces it, in election timeouts.
@@ -87,25 +86,13 @@ impl<A: App> World<A> {
             return true;
         }
 
-        let mut running =
-            (0..self.hosts.len()).filter_map(|host| Some(replica(host)?.identity().member));
-        let Some(member) = running.find(|member| !now.is_voter(*member)) else {
-            return false;
+        let is_spare = |host: &usize| {
+            replica(*host).is_some_and(|replica| !now.is_voter(replica.identity().member))
         };
-
-        let known = now.member(member.node);
-        let mut context = known.map_or_else(Default::default, |member| {
-            type_conversions::member_context(&member.context)
-        });
-        context.address = address(host_of(member));
-        context.is_standby = true;
-
-        let steps = vec![
-            ChangeStep::add(member, context.encode(), MemberRole::Learner),
-            ChangeStep::Context(member, context.encode()),
-        ];
-        let change = MembershipChange { steps };
-        self.request_membership_change(leader, &format!("make {member} a standby"), change);
+        if let Some(host) = (0..self.hosts.len()).find(is_spare) {
+            let command = self.add_command(host, now, NewMemberRole::Standby, true);
+            self.run_member_command(leader, &command);
+        }
         false
     }
 
@@ -145,7 +132,8 @@ impl<A: App> World<A> {
         let after = self.replace_after();
         // The nodes measure the times below with their own clocks, which may be wrong until the
         // faults end.
-        if self.setup.faults.has(Fault::Clock) && now < self.setup.horizon + after * 4 {
+        let is_recent = |ended_at| now < ended_at + after * 4;
+        if self.setup.faults.has(Fault::Clock) && self.faults_ended_at.is_none_or(is_recent) {
             return Ok(());
         }
 

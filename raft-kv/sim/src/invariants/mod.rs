@@ -46,6 +46,10 @@
 //! | L12 | All voters report a member whose output or state diverges, and the entry. The report ends with its cause, and idle members compare nothing |
 //! | L13 | Leadership returns to the voter with the highest priority, and stays there |
 //! | L14 | A wiped voter is readmitted, if the nodes are told to do that |
+//! | L15 | While the faults are frozen, a write commits if `health` passes |
+//! | L16 | It also commits after as many voters have stopped as `health --all` or the failure tolerance allows |
+//! | L17 | It also commits after the leader has accepted a removal without force |
+//! | L18 | Without faults, `health --all` passes, and the failure tolerance counts all voters |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does

@@ -39,7 +39,7 @@ use raft_node_machine::{EntryReply, SessionSettings, Sessions};
 use raft_node_replica::{NotApplied, WriteFailure};
 use raft_node_runtime::{ReadWaiter, Responder, StatusInputs, WriteWaiter, status_of_node};
 
-use crate::app::{App, AppReplica, ClientRequest, HistoryResult, SimContext};
+use crate::app::{App, AppReplica, ClientRequest, HistoryResult, SimContext, TestWriteSender};
 use crate::clock::{Clock, ClockHistory};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -335,6 +335,10 @@ impl App for Kv {
 
     fn node_stopped(&mut self, host: usize) {
         self.servers[host].reset();
+    }
+
+    fn test_write_waiter(sender: TestWriteSender) -> Option<Self::Write> {
+        Some(WriteWaiter::Internal(sender))
     }
 
     fn on_write_result(

@@ -84,7 +84,8 @@ impl<A: App> World<A> {
         let is_stalled = link.role == Role::PeerBulk
             && from_side == Side::Dialer
             && link.dialer.remote.is_some()
-            && self.net.stalled_entries.contains(&link.dialer.endpoint);
+            && (self.net.stalled_entries.contains(&link.dialer.endpoint)
+                || self.net.starved_nodes.contains(&link.acceptor.endpoint));
         let pipe = link.pipe(from_side);
         // The connection does not recover, because TCP never skips lost bytes.
         pipe.black_hole |= is_stalled;
@@ -368,7 +369,7 @@ impl<A: App> World<A> {
 
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => {
-                self.peer_open(host, id);
+                self.peer_open(host, id, hello);
                 self.report_connection(host, hello);
                 if let Some(process) = &self.hosts[host].process
                     && hello.role == Role::Peer
@@ -512,7 +513,7 @@ impl<A: App> World<A> {
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => {
                 self.peer_lost(host, id);
-                self.report_connected(host);
+                self.report_connections(host);
                 Ok(())
             }
             (Side::Dialer, Endpoint::Client(client)) => {

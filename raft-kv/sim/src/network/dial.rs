@@ -52,7 +52,9 @@ impl<A: App> World<A> {
             expected,
             role,
         };
-        let is_cut = self.net.is_link_cut(&link, Side::Dialer);
+        let is_blocked = |channel| self.net.blocked_channels.contains(&channel);
+        let is_cut =
+            self.net.is_link_cut(&link, Side::Dialer) || link.channel().is_some_and(is_blocked);
         self.net.links.insert(id, link);
 
         // Across a partition, the request is lost, and only the deadline below ends the attempt.

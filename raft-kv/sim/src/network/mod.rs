@@ -165,6 +165,15 @@ impl Link {
         }
     }
 
+    /// Returns the dialer and its channel, if the connection leads from one node to another.
+    pub(crate) fn channel(&self) -> Option<(Endpoint, Channel)> {
+        let channel = Channel {
+            to: self.expected?,
+            bulk: self.role == Role::PeerBulk,
+        };
+        Some((self.dialer.endpoint, channel))
+    }
+
     /// Returns the sender and the receiver of packets that start at `from`.
     pub(crate) fn route(&self, from: Side) -> (Endpoint, Endpoint) {
         (
@@ -183,6 +192,10 @@ pub(crate) struct Net {
     pub(crate) partitioned_pairs: BTreeSet<(Endpoint, Endpoint)>,
     /// The nodes whose connections for bulk data lose all data after the handshake.
     pub(crate) stalled_entries: BTreeSet<Endpoint>,
+    /// The nodes that receive no bulk data, although their connections open.
+    pub(crate) starved_nodes: BTreeSet<Endpoint>,
+    /// The connections that a machine cannot open, although the opposite ones work.
+    pub(crate) blocked_channels: BTreeSet<(Endpoint, Channel)>,
 }
 
 impl Net {

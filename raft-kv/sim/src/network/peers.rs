@@ -3,13 +3,14 @@
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use raft_net_tcp::{Connection, Role};
-use raft_node_replica::PeerEvent;
+use raft_core::NodeId;
+use raft_net_tcp::{Connection, Hello, Role};
 use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::{ContactedNode, PeerEvent};
 
 use crate::app::App;
 use crate::network::{Channel, Endpoint, LinkId, Side};
-use crate::node::host::{address, host_at};
+use crate::node::host::host_at;
 use crate::random::random_duration;
 use crate::world::{Event, NodeFrame, World};
 
@@ -18,7 +19,8 @@ use crate::world::{Event, NodeFrame, World};
 pub(crate) struct PeerLink {
     pub(crate) address: String,
     pub(crate) link: Option<LinkId>,
-    pub(crate) open: bool,
+    /// The node at the other end, while the connection is open.
+    connected: Option<ContactedNode>,
     backoff: Duration,
     /// The frames that wait until a connection for bulk data is open.
     queued: Vec<NodeFrame>,
@@ -29,7 +31,7 @@ impl PeerLink {
         Self {
             address,
             link: None,
-            open: false,
+            connected: None,
             backoff,
             queued: Vec::new(),
         }
@@ -86,6 +88,31 @@ impl<A: App> World<A> {
         for channel in fresh {
             self.dial_peer(host, channel);
         }
+        self.report_connections(host);
+    }
+
+    /// Closes the connections to another node, and opens them again.
+    pub(crate) fn reconnect(&mut self, host: usize, to: NodeId) {
+        for channel in [Channel::messages(to), Channel::bulk(to)] {
+            let process = self.hosts[host].process.as_mut();
+            let link = process.and_then(|process| process.peers.get_mut(&channel)?.link.take());
+            if let Some(link) = link {
+                self.close_end(link, Side::Dialer);
+                self.dial_peer(host, channel);
+            }
+        }
+        self.report_connections(host);
+    }
+
+    /// Tells a node which nodes it is connected to.
+    pub(crate) fn report_connections(&mut self, host: usize) {
+        let Some(process) = &mut self.hosts[host].process else {
+            return;
+        };
+
+        let peers = process.peers.iter().filter(|(channel, _)| !channel.bulk);
+        let connected = peers.filter_map(|(_, peer)| peer.connected.clone());
+        process.replica.set_connections(connected.collect());
     }
 
     fn dial_peer(&mut self, host: usize, channel: Channel) {
@@ -101,9 +128,8 @@ impl<A: App> World<A> {
         };
 
         peer.link = Some(link);
-        peer.open = false;
+        peer.connected = None;
 
-        assert_eq!(address(to), peer.address);
         self.dial(
             link,
             Endpoint::Host(host),
@@ -140,9 +166,8 @@ impl<A: App> World<A> {
             return;
         };
 
-        let was_open = peer.open;
+        let was_open = peer.connected.take().is_some();
         peer.link = None;
-        peer.open = false;
         peer.queued.clear();
 
         let full = peer.backoff;
@@ -163,7 +188,10 @@ impl<A: App> World<A> {
             bulk: false,
             ..channel
         };
-        let is_main_open = process.peers.get(&main).is_some_and(|main| main.open);
+        let is_main_open = process
+            .peers
+            .get(&main)
+            .is_some_and(|main| main.connected.is_some());
         let peer = channel.to;
         if channel.bulk && (was_open || is_main_open) {
             self.queue_peer_event(host, PeerEvent::BulkConnectionLost { peer });
@@ -172,7 +200,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(crate) fn peer_open(&mut self, host: usize, link: LinkId) {
+    pub(crate) fn peer_open(&mut self, host: usize, link: LinkId, hello: &Hello) {
         let least = self.net_config().backoff.min;
         let Some(process) = &mut self.hosts[host].process else {
             return;
@@ -182,7 +210,7 @@ impl<A: App> World<A> {
             return;
         };
 
-        peer.open = true;
+        peer.connected = Some(ContactedNode::from_hello(hello));
         peer.backoff = least;
 
         for frame in std::mem::take(&mut peer.queued) {
@@ -197,7 +225,7 @@ impl<A: App> World<A> {
         let Some(peer) = process.and_then(|process| process.peers.get_mut(&channel)) else {
             return;
         };
-        let Some(link) = peer.link.filter(|_| peer.open) else {
+        let Some(link) = peer.link.filter(|_| peer.connected.is_some()) else {
             if channel.bulk {
                 peer.queued.push(frame);
             }

@@ -48,9 +48,14 @@ pub(crate) fn address(host: usize) -> String {
     format!("node{}:1", host + 1)
 }
 
+/// Returns another address of the same node, to which an operator can move its member.
+pub(crate) fn second_address(host: usize) -> String {
+    format!("node{}:2", host + 1)
+}
+
 /// Returns the node with this address.
 pub(crate) fn host_at(address: &str) -> Option<usize> {
-    let number = address.strip_prefix("node")?.strip_suffix(":1")?;
+    let (number, _port) = address.strip_prefix("node")?.split_once(':')?;
     number.parse::<usize>().ok()?.checked_sub(1)
 }
 
@@ -268,7 +273,8 @@ impl<A: App> World<A> {
 
         let before = self.hosts[host].data_state;
         self.update_claim_state(host);
-        self.rollbacks.on_start(host, self.faults_active);
+        self.rollbacks
+            .on_start(host, self.faults_ended_at.is_none());
         self.end_rollback_if_recovered(host);
         self.hosts[host].member = Some(member);
         if raft_state.is_some() {

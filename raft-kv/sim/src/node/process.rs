@@ -136,6 +136,20 @@ impl<A: App> Process<A> {
         self.writes_in_progress > 0
     }
 
+    /// Returns the inputs of the node's status. The problems that the real node loop adds are only
+    /// hints, so no check may need them.
+    pub(crate) fn status_inputs(&self) -> StatusInputs<'_, A::Backend, A::Write, A::Read> {
+        StatusInputs {
+            replica: &self.replica,
+            log_counters: self.reader.counters(),
+            problems: Vec::new(),
+            activity: Activity::default(),
+            certificate_days: None,
+            accepts_plaintext: true,
+            user_quota_percent: 0,
+        }
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.replica.view().role == RoleName::Leader
     }
@@ -318,16 +332,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let inspection = StatusInputs {
-            replica: &process.replica,
-            log_counters: process.reader.counters(),
-            problems: Vec::new(),
-            activity: Activity::default(),
-            certificate_days: None,
-            accepts_plaintext: true,
-            user_quota_percent: 0,
-        };
-
+        let inspection = process.status_inputs();
         let result = self.with_app(|app, sim| app.report_status(&inspection, waiter, sim));
         self.hosts[host].process = Some(process);
         result
@@ -492,6 +497,7 @@ impl<A: App> World<A> {
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::RetireSegments => return self.retire_segments(host),
             Action::UpdatePeerAddresses(nodes) => self.update_peers(host, nodes),
+            Action::Reconnect(node) => self.reconnect(host, node),
             Action::AnnounceMembers(members) => {
                 return self.with_app_and_replica(host, |app, replica, sim| {
                     app.members_changed(replica, members.for_clients(), sim);

@@ -538,6 +538,8 @@ impl World {
             Action::Send { to, message } => {
                 self.send_message(replica.identity().member, to, &message);
             }
+            // These nodes have no connections.
+            Action::Reconnect(_) => {}
             Action::UpdatePeerAddresses(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
             Action::AnnounceMembers(_)
             | Action::RunJob(WorkerJob::ReadBlocks { .. } | WorkerJob::RecordMembers { .. }) => {}

@@ -107,9 +107,9 @@ impl Admit for KvRules {
         }
 
         // Check a write as the user in its command, because the node's own client has no user on
-        // its connection.
+        // its connection. Its test write has no operation and no user, and counts as the node's.
         let user = match request {
-            Request::Write(command) => &command.principal,
+            Request::Write(command) if command.operation.is_some() => &command.principal,
             _ => &caller.user,
         };
         if is_authorized_at_admission(rules, observed, request) && !rules.has_no_access_control() {

@@ -23,6 +23,9 @@ pub enum Submission<P: Protocol, R = Never> {
     EndSession,
     /// Ask the leader to confirm that a majority still follows it.
     Confirm,
+    /// Ask the leader to commit a command that changes nothing. It needs no session, and is
+    /// repeated like a read.
+    TestWrite,
     /// Read the replicated state from any suitable node.
     Read {
         /// The protocol's read request.
@@ -77,7 +80,8 @@ impl<P: Protocol, R: Read<P>> Submission<P, R> {
             Submission::Write(_)
             | Submission::EndSession
             | Submission::Read { .. }
-            | Submission::Confirm => None,
+            | Submission::Confirm
+            | Submission::TestWrite => None,
         }
     }
 

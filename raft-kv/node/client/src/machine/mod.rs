@@ -308,7 +308,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Submission::Write(_)
             | Submission::EndSession
             | Submission::Read { .. }
-            | Submission::Confirm => {
+            | Submission::Confirm
+            | Submission::TestWrite => {
                 self.requests.insert(key, open);
                 match to_follower {
                     Some((attempt, request)) => {
@@ -644,7 +645,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Submission::Write(_) | Submission::EndSession => self.new_writes.insert(key),
             Submission::Read { stale: true, .. } => self.stale_reads.insert(key),
             Submission::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
-            Submission::Read { .. } | Submission::Confirm => self.reads.insert(key),
+            Submission::Read { .. } | Submission::Confirm | Submission::TestWrite => {
+                self.reads.insert(key)
+            }
             // `send_to_endpoint` sends the requests for one endpoint, so they have no queue.
             Submission::ReadNode { .. }
             | Submission::Status { .. }

@@ -147,7 +147,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 }
                 self.complete_with_reply(key, header, Reply::App(reply));
             }
-            (Submission::Confirm, reply @ Reply::Confirmed) => {
+            (Submission::Confirm, reply @ Reply::Confirmed)
+            | (Submission::TestWrite, reply @ Reply::Session(_)) => {
                 self.reset_leader_backoffs();
                 self.complete_with_reply(key, header, reply);
             }

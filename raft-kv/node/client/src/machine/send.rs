@@ -123,6 +123,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 stale: false,
                 min_applied: 0,
             },
+            Submission::TestWrite => Request::Write(Command {
+                principal: self.config.user.clone(),
+                ..Command::without_effect()
+            }),
             // `send_to_endpoint` sends the requests for one endpoint.
             Submission::ReadNode { .. }
             | Submission::Status { .. }

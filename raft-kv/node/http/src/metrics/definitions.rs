@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use raft_core::Slowness;
+use raft_core::{NodeId, Slowness};
 use raft_node_protocol::FileKind;
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
@@ -430,7 +430,7 @@ pub(super) const METRICS: &[Metric] = &[
     }),
     gauge(
         &["raft_kv_failure_tolerance"],
-        "On the leader: how many more voters may fail before the cluster loses its quorum",
+        "On the leader: how many more voters may fail while the cluster still commits; only voters count that keep up and reach each other",
         |inputs| {
             optional_sample(
                 inputs
@@ -440,6 +440,11 @@ pub(super) const METRICS: &[Metric] = &[
                     .map(|count| count as f64),
             )
         },
+    ),
+    gauge(
+        &["raft_kv_voter_link_broken"],
+        "On the leader, for each pair of voters: 1 if both respond to the leader, but cannot exchange messages with each other",
+        voter_link_samples,
     ),
     gauge(
         &["raft_kv_standbys_ready"],
@@ -530,6 +535,27 @@ fn slow_member_samples(inputs: &MetricInputs, id: u64) -> [Sample; 2] {
         Sample::from_micros(labels("disk"), sync_micros),
         Sample::from_percent(labels("processor"), time_percent),
     ]
+}
+
+/// On the leader: a sample for each pair of voters.
+fn voter_link_samples(inputs: &MetricInputs) -> Vec<Sample> {
+    let NodeMetrics {
+        node, broken_links, ..
+    } = &inputs.node;
+    if !node.is_leader() {
+        return Vec::new();
+    }
+
+    let voters = || node.members.iter().filter(|member| member.voter);
+    let mut samples = Vec::new();
+    for first in voters() {
+        for second in voters().filter(|other| first.id < other.id) {
+            let is_broken = broken_links.contains(&(NodeId(first.id), NodeId(second.id)));
+            let labels = format!("member=\"{}\",peer=\"{}\"", first.id, second.id);
+            samples.push(Sample::number(labels, is_broken.into()));
+        }
+    }
+    samples
 }
 
 fn to_peer_label(peer: &PeerMetrics) -> String {

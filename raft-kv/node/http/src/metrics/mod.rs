@@ -171,7 +171,12 @@ mod tests {
         status.version = "0.1.0 \"x\"\\".into();
         status.role = NodeRole::Leader;
         status.state_max = 1 << 50;
-        status.members = vec![MemberStatus::default(); 1 + peers as usize];
+        for id in 0..=peers {
+            let mut member = MemberStatus::default();
+            member.id = id;
+            member.voter = true;
+            status.members.push(member);
+        }
         MetricInputs {
             node: NodeMetrics {
                 node: status,
@@ -181,6 +186,7 @@ mod tests {
                 proposals_pending: 1 << 50,
                 voter_replacements: 1 << 50,
                 ready_standbys: Some(64),
+                broken_links: Vec::new(),
                 log: Counters::default(),
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],

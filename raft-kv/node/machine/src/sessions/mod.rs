@@ -20,6 +20,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
+use raft_node_protocol::IMPOSSIBLE_SESSION;
 use raft_node_protocol::release::{FormatVersions, Release, TOOLKIT_VERSION_MAX};
 use raft_node_protocol::wire::{self, CommandSender, Encoded};
 use raft_node_protocol::{SessionReply, StateKind};
@@ -249,10 +250,11 @@ impl<S: HostedMachine<Output = Encoded>> Sessions<S> {
     fn handle_session_command(&mut self, at: Index, sender: CommandSender<'_>) -> SessionReply {
         let is_hash_request = sender.numbers.session == 0 && sender.numbers.sequence > 0;
         // Authorize the user again when applying, because permissions may have changed since the
-        // leader's check.
-        if !self
-            .machine
-            .allows_session_command(sender.user, is_hash_request)
+        // leader's check. A node's test write has no user, and must not count as a denied request.
+        if sender.numbers.session == IMPOSSIBLE_SESSION
+            || !self
+                .machine
+                .allows_session_command(sender.user, is_hash_request)
         {
             self.table.skip(at);
             return SessionReply::Expired;

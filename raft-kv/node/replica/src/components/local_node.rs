@@ -153,10 +153,14 @@ impl LocalNode {
         self.raft().map_or(RoleName::Follower, Raft::role)
     }
 
-    /// Tells the Raft core whether this node is currently unable to serve clients.
+    /// Whether this node is currently unable to serve clients.
+    pub(crate) fn is_unusable(&self) -> bool {
+        self.is_client_port_unusable || self.is_backend_unusable || self.is_outvoted
+    }
+
+    /// Tells the Raft core whether this node [is unusable](Self::is_unusable).
     pub(crate) fn report_unusable(&mut self) {
-        let is_unusable =
-            self.is_client_port_unusable || self.is_backend_unusable || self.is_outvoted;
+        let is_unusable = self.is_unusable();
         if let Some(core) = self.raft_mut() {
             core.set_unusable(is_unusable);
         }

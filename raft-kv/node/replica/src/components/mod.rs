@@ -31,6 +31,7 @@ pub(crate) mod state_machine_clock;
 #[cfg(test)]
 mod testing;
 pub(crate) mod version_upgrade;
+pub(crate) mod voter_health;
 pub(crate) mod wiped_members;
 pub(crate) mod writes;
 

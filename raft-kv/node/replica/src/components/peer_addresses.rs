@@ -286,7 +286,8 @@ mod tests {
     use super::*;
     use crate::components::peer_filter::{accepts_unverified_announcement, listens_to};
     use crate::components::testing::{
-        Actions, Cluster, ELECTION_TIMEOUT_TICKS, member, node, take_action_summaries, voters,
+        Actions, Cluster, ELECTION_TIMEOUT_TICKS, advance_ticks, member, node,
+        take_action_summaries, voters,
     };
 
     fn initial_addresses(local: &LocalNode) -> PeerAddresses {
@@ -343,6 +344,48 @@ mod tests {
             ..grown
         };
         assert!(!accepts_unverified_announcement(member(4), &copied, &local));
+    }
+
+    /// An announcement in which node 4 is new, and the node `moved` has another address.
+    fn announcement_with_moved_node(moved: u64, local: &LocalNode) -> Formed {
+        let address = |id| {
+            if id == moved {
+                "new".into()
+            } else {
+                format!("n{id}")
+            }
+        };
+        let members = (1..=4).map(|id| (member(id), address(id).into()));
+        Formed {
+            current_membership: Membership::of_voters(members).unwrap(),
+            ..announcement_of(&[1], local)
+        }
+    }
+
+    #[test]
+    fn unverified_announcement_can_change_the_address_of_its_receiver() {
+        let mut local = node(1);
+        local.tick(5 * ELECTION_TIMEOUT_TICKS);
+
+        let moved = announcement_with_moved_node(1, &local);
+        assert!(accepts_unverified_announcement(member(4), &moved, &local));
+    }
+
+    #[test]
+    fn node_that_has_learned_of_its_removal_accepts_any_addresses() {
+        let mut cluster = Cluster::new();
+        cluster.dead_node = Some(NodeId(2));
+        cluster.change_membership(vec![ChangeStep::Remove(member(2))]);
+
+        // The voters respond to its campaign, but its log still lists it as a member.
+        cluster.dead_node = None;
+        advance_ticks(cluster.follower(), 3 * ELECTION_TIMEOUT_TICKS);
+        cluster.settle();
+        let local = cluster.follower();
+        assert!(local.core().membership().contains(member(2)));
+
+        let moved = announcement_with_moved_node(3, local);
+        assert!(accepts_unverified_announcement(member(4), &moved, local));
     }
 
     #[test]

@@ -89,16 +89,23 @@ pub(crate) fn accepts_unverified_announcement(
         return announced.current_membership.contains(local.me());
     }
 
+    // The voters may have told this node of a removal that its log does not show.
+    let was_removed = local.status().is_some_and(|status| {
+        status.membership.contains(local.me()) && status.member_role.is_none()
+    });
     let membership = match local.known_membership() {
-        Some(membership) if membership.contains(local.me()) => membership,
+        Some(membership) if membership.contains(local.me()) && !was_removed => membership,
         // A node that is being added accepts any announcement until it has a leader, because it
         // knows no addresses, or only outdated ones.
         _ => return local.raft().and_then(Raft::leader).is_none(),
     };
 
-    // Reject an announcement that gives a known member a new address. It may come from copies of
-    // nodes that have formed their own cluster.
-    let moves_known_member = membership.members().any(|(member, context)| {
+    // Reject an announcement that gives another known member a new address. It may come from copies
+    // of nodes that have formed their own cluster. This node's own address has evidently led here.
+    let mut others = membership
+        .members()
+        .filter(|(member, _)| *member != local.me());
+    let moves_known_member = others.any(|(member, context)| {
         announced
             .current_membership
             .members()

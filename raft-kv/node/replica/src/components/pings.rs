@@ -1,6 +1,6 @@
 //! Pings between members, which show which members each voter can reach. The results are used for
-//! [`standby`](super::standby) replacement, for leadership transfers, and for the survey after a
-//! restart.
+//! [`standby`](super::standby) replacement, for leadership transfers, for the survey after a
+//! restart, and for the [failure tolerance](super::voter_health).
 //!
 //! In Raft, followers talk only to the leader. So each voter pings the other voters, and the
 //! learners that may replace one. A pong says how long each of these members has been silent for
@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Incarnation, Index, MemberId, Membership, NodeId};
+use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, RoleName};
 
 use super::peer_addresses::PeerAddresses;
 use super::peer_filter::listens_to;
@@ -45,6 +45,17 @@ struct PingedPeer {
     silences: Vec<(u64, u64, u64)>,
 }
 
+impl PingedPeer {
+    /// How long `member` has been silent for this peer, according to the peer's newest pong.
+    fn reported_silence_ms(&self, member: MemberId) -> Option<u64> {
+        let id = (member.node.0, member.incarnation.0);
+        let mut silences = self.silences.iter();
+        let (.., silent_ms) =
+            silences.find(|(node, incarnation, _)| (*node, *incarnation) == id)?;
+        Some(*silent_ms)
+    }
+}
+
 impl Pings {
     /// Records that this node has received entries or snapshot data, so its repair makes progress.
     pub(crate) fn record_repair_progress(&mut self) {
@@ -67,6 +78,11 @@ impl Pings {
             self.next_ping_at_ms = self.awake_ms + ping_interval_ms(local);
         }
         is_due
+    }
+
+    /// Makes the next pings due now, so that a new member or connection is confirmed soon.
+    pub(crate) fn ping_soon(&mut self) {
+        self.next_ping_at_ms = self.awake_ms;
     }
 
     /// Pings `members`, and forgets all other members. `last_index` is the last index of the log.
@@ -92,7 +108,12 @@ impl Pings {
             let boot = local.identity.boot.0;
             let sent_ms = ticks_to_millis(local.now_ticks);
             let message = PingMessage::Ping { boot, sent_ms };
-            out.send(member.node, PeerMessage::Ping(message));
+            if local.role() == RoleName::Leader {
+                out.send(member.node, PeerMessage::Ping(message));
+            } else {
+                // Nothing else tests the connection that this node would need for its entries.
+                out.send(member.node, PeerMessage::BulkPing(message));
+            }
         }
     }
 
@@ -197,6 +218,21 @@ impl Pings {
         })
     }
 
+    /// Whether a recent pong of `reporter` says that `member` responds to its pings.
+    pub(crate) fn has_reached(
+        &self,
+        reporter: MemberId,
+        member: MemberId,
+        local: &LocalNode,
+    ) -> bool {
+        let timeout_ms = ticks_to_millis(local.timeouts_to_ticks(1));
+        let reported_ms = self
+            .peers
+            .get(&reporter)
+            .and_then(|peer| peer.reported_silence_ms(member));
+        self.is_responsive(reporter, local) && reported_ms.is_some_and(|ms| ms < timeout_ms)
+    }
+
     /// How long `member` has been silent in milliseconds, as seen by each responsive voter and by
     /// this node.
     pub(crate) fn silence_reports_ms(
@@ -209,12 +245,7 @@ impl Pings {
         let voters = peers.filter(|(voter, _)| {
             membership.is_voter(**voter) && self.is_responsive(**voter, local)
         });
-        let id = (member.node.0, member.incarnation.0);
-        let reported = voters.filter_map(move |(_, peer)| {
-            let mut silences = peer.silences.iter();
-            let report = silences.find(|(node, incarnation, _)| (*node, *incarnation) == id);
-            report.map(|(.., silent_ms)| *silent_ms)
-        });
+        let reported = voters.filter_map(move |(_, peer)| peer.reported_silence_ms(member));
         reported.chain(self.silent_ms(member))
     }
 }

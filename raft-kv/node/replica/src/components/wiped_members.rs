@@ -6,8 +6,8 @@ use raft_core::{Incarnation, MemberId, NodeId};
 
 use super::local_node::ClusterPhase;
 use super::{LocalNode, Outbox};
-use crate::Notice;
 use crate::unstarted_members::UNSTARTED;
+use crate::{ContactedNode, Notice};
 
 /// The members that have come back with a new data directory.
 #[derive(Debug, Default)]
@@ -18,24 +18,22 @@ pub(crate) struct WipedMembers {
     /// The wiped members whose old incarnation has responded since. Two processes then run with the
     /// same node id.
     duplicate_ids: BTreeSet<NodeId>,
-    /// The nodes that this node is connected to now.
-    connected: Vec<MemberId>,
 }
 
 impl WipedMembers {
-    pub(crate) fn set_connected_peers(&mut self, connected: Vec<MemberId>) {
-        self.connected = connected;
-    }
-
     /// The new incarnations that the leader may add in place of the members with their ids. If
     /// readmission is enabled, only connected nodes count, because a report may have been missed,
     /// or be outdated.
-    pub(crate) fn readmission_candidates(&self, local: &LocalNode) -> Vec<MemberId> {
+    pub(crate) fn readmission_candidates(
+        &self,
+        connections: &[ContactedNode],
+        local: &LocalNode,
+    ) -> Vec<MemberId> {
         if local.config.readmit_after_ticks.is_none() {
             return self.list(local).collect();
         }
 
-        let connected = self.connected.iter().copied();
+        let connected = connections.iter().map(|node| node.member);
         connected
             .filter(|peer| {
                 wiped_member(*peer, local).is_some_and(|old| old.incarnation != UNSTARTED)

@@ -16,7 +16,7 @@ use super::Replica;
 use crate::bootstrap::BootstrapMessage;
 use crate::components::{Outbox, peer_filter};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
-use crate::{Backend, Exit, Fatal, Notice, type_conversions};
+use crate::{Backend, ContactedNode, Exit, Fatal, Notice, type_conversions};
 
 /// An event from a connection with another node. `from` is the node that its handshake named.
 ///
@@ -349,6 +349,7 @@ impl PeerEvent {
             } => {
                 replica.upgrade.on_connected(from, boot);
                 replica.record_peer_release(from, boot, release);
+                replica.pings.ping_soon();
             }
             Self::Message { from, message } => replica.receive_message(from, message),
             Self::Disconnected { from } => replica.on_peer_disconnected(from),
@@ -383,10 +384,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Sets the nodes that this node is connected to. A leader that readmits members needs this at
-    /// least once a second.
-    pub fn set_connected_peers(&mut self, connected: Vec<MemberId>) {
-        self.wiped.set_connected_peers(connected);
+    /// Sets the nodes that this node has an open connection to, at their current addresses. Call it
+    /// before the next tick and before a member command, if the connections have changed.
+    pub fn set_connections(&mut self, connections: Vec<ContactedNode>) {
+        self.connections = connections;
     }
 
     /// Records that this node was removed from the cluster, now or before its start. Its log may
@@ -425,7 +426,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             PeerMessage::Bootstrap(message) => self.receive_bootstrap(from, message),
             PeerMessage::Fetch(message) => self.receive_fetch(from, message),
             PeerMessage::Snapshot(message) => self.receive_snapshot_message(from, message),
-            PeerMessage::Ping(message) => self.receive_ping(from, message),
+            PeerMessage::Ping(message) | PeerMessage::BulkPing(message) => {
+                self.receive_ping(from, message);
+            }
             PeerMessage::Hashes(report) => {
                 self.divergence_check
                     .receive(from, &report, &self.backend, &mut self.local);

@@ -1,7 +1,7 @@
 //! Changes the membership and transfers leadership: for an operator, or to replace a dead voter.
 
 use raft_core::{
-    ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status,
+    ChangeError, Index, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status,
     TransferError,
 };
 use raft_node_protocol::Problem;
@@ -11,10 +11,76 @@ use crate::components::Outbox;
 use crate::components::standby::{
     AutomaticChange, ReplacementContext, are_replacements_paused, members_to_ping,
 };
+use crate::components::version_upgrade::is_membership_settled;
 use crate::unstarted_members::change_to_bind_incarnation;
-use crate::{Action, Backend, NotApplied, Notice};
+use crate::{
+    Action, Backend, MemberCommand, MemberCommandProgress, NodeProcess, NotApplied, Notice,
+    VoterHealth,
+};
+
+/// After how many election timeouts of silence a member may be replaced without force.
+const UNREACHABLE_AFTER_TIMEOUTS: u64 = 2;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
+    /// Plans an operator's command on the current membership, and proposes the change.
+    /// `own_process` is the process that runs this replica. A command that is not forced may first
+    /// need a test write, so the state machine must have sessions.
+    ///
+    /// # Errors
+    /// Why the command was rejected. Then it never takes effect.
+    pub fn run_member_command(
+        &mut self,
+        command: &MemberCommand,
+        own_process: NodeProcess,
+    ) -> Result<MemberCommandProgress, NotApplied> {
+        // Record a new member's release, so that the cluster version is not upgraded beyond it.
+        if let MemberCommand::Add { node, .. } = command {
+            self.record_peer_release(node.member, node.boot, node.release.clone());
+        }
+
+        if let Some(reason) = self.request_rejection() {
+            return Err(reason);
+        }
+        let status = self.local.core().status();
+        let Some(health) = self.voter_health(&status) else {
+            return Err(self.not_leader_error());
+        };
+        // Every member must support a pending upgrade, so no member may be added meanwhile.
+        if !is_membership_settled(&status) || self.is_version_upgrade_pending() {
+            return Ok(MemberCommandProgress::Deferred(
+                "another membership change or version upgrade is in progress",
+            ));
+        }
+
+        let process_of = |node| {
+            if node == self.local.me().node {
+                return Some(own_process);
+            }
+            let mut connections = self.connections.iter();
+            Some(connections.find(|to| to.member.node == node)?.process)
+        };
+        let silence_ticks = self.local.timeouts_to_ticks(UNREACHABLE_AFTER_TIMEOUTS);
+        let plan = |health| command.plan(&status, silence_ticks, health, process_of);
+        let Some(change) = plan(&health)? else {
+            return Ok(MemberCommandProgress::Unchanged);
+        };
+
+        // Count only on the voters that have just stored an entry. Most commands count on none.
+        let test_write = self.log_ends.recent_test_write(&self.local);
+        let tested = self.judge_voters(&status, test_write.unwrap_or(Index(u64::MAX)));
+        if plan(&tested).is_err() {
+            if test_write.is_none() {
+                self.log_ends.propose_test_write(&mut self.local);
+            }
+            return Ok(MemberCommandProgress::Deferred(
+                "the remaining voters have not stored a test write yet",
+            ));
+        }
+
+        let id = self.change_membership(change, status.membership_at)?;
+        Ok(MemberCommandProgress::Proposed(id))
+    }
+
     /// Proposes a membership change, if the current membership is still that of the entry `expect`.
     /// The outcome comes as one [`Action::MembershipChangeEnded`] with the returned id.
     ///
@@ -57,15 +123,26 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Binds an unstarted member to the node that has responded with its id. Record the release of
-    /// that node first. Does nothing for any other node.
-    ///
-    /// # Errors
-    /// The errors of [`change_membership`](Self::change_membership).
-    pub fn bind_unstarted_member(&mut self, started: MemberId) -> Result<(), NotApplied> {
-        let Some(status) = self.local.status() else {
-            return Ok(());
-        };
+    /// On the leader: binds each unstarted member to the node that now responds at its address.
+    pub(super) fn bind_unstarted_members(&mut self) {
+        let started = self.unstarted.find_started_nodes(
+            &mut self.connections,
+            &self.local,
+            &mut self.actions,
+        );
+
+        self.unstarted.rejection = None;
+        for node in started {
+            self.record_peer_release(node.member, node.boot, node.release);
+            // Report only a rejection. All other errors are transient, and the next tick retries.
+            if let Err(NotApplied::Rejected(reason)) = self.bind_unstarted_member(node.member) {
+                self.unstarted.rejection = Some(reason);
+            }
+        }
+    }
+
+    fn bind_unstarted_member(&mut self, started: MemberId) -> Result<(), NotApplied> {
+        let status = self.local.core().status();
         let Some(change) = change_to_bind_incarnation(&status.membership, started) else {
             return Ok(());
         };
@@ -74,6 +151,42 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let notice = Notice::MemberStarted { member: started };
         self.actions.notify(notice);
         Ok(())
+    }
+
+    /// On the leader: why the node at the address of an unstarted member cannot become that member.
+    #[must_use]
+    pub fn join_rejection(&self) -> Option<&str> {
+        self.unstarted.rejection.as_deref()
+    }
+
+    /// Which voters this node can count on. `status` is its own. None unless it is the leader.
+    #[must_use]
+    pub fn voter_health(&self, status: &Status) -> Option<VoterHealth> {
+        if status.role != RoleName::Leader {
+            return None;
+        }
+        Some(self.judge_voters(status, self.log_ends.due_index(status.last.index)))
+    }
+
+    fn judge_voters(&self, status: &Status, due_index: Index) -> VoterHealth {
+        VoterHealth::new(
+            status,
+            due_index,
+            &self.connections,
+            &self.pings,
+            &self.local,
+        )
+    }
+
+    /// The other voters that have not responded to a recent ping, if this node is a voter. `status`
+    /// is its own.
+    #[must_use]
+    pub fn unreached_voters(&self, status: &Status) -> Vec<MemberId> {
+        let mut voters = members_to_ping(&self.local, status);
+        voters.retain(|&member| {
+            status.membership.is_voter(member) && !self.pings.is_responsive(member, &self.local)
+        });
+        voters
     }
 
     /// Begins to transfer leadership to `to`, or else to the most suitable voter. Returns the
@@ -102,6 +215,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return;
         }
         let Some(status) = self.status() else { return };
+        self.log_ends.record(status.last.index, &self.local);
 
         // Track preferred leaders on followers too, so that a new leader does not count the time
         // before its election.
@@ -128,7 +242,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             upgrade: &self.upgrade,
             is_upgrade_pending: self.is_version_upgrade_pending(),
         };
-        let wiped = self.wiped.readmission_candidates(&self.local);
+        let wiped = self
+            .wiped
+            .readmission_candidates(&self.connections, &self.local);
         let due =
             self.standbys
                 .due_membership_changes(&pinged, &wiped, &situation, &mut self.actions);

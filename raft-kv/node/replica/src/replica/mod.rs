@@ -54,11 +54,13 @@ use crate::components::stale_reads::CatchUpState;
 use crate::components::standby::VoterReplacer;
 use crate::components::state_machine_clock::StateMachineClock;
 use crate::components::version_upgrade::VersionUpgrade;
+use crate::components::voter_health::RecentLogEnds;
 use crate::components::wiped_members::WipedMembers;
 use crate::components::writes::PendingWrites;
 use crate::components::{LocalNode, Outbox};
 use crate::fetch::Requester;
-use crate::{Action, Backend, Defragmentation, Fatal, Notice};
+use crate::unstarted_members::UnstartedMembers;
+use crate::{Action, Backend, ContactedNode, Defragmentation, Fatal, Notice};
 
 /// The logic of one node, without I/O. `W` and `R` are the waiters of writes and reads.
 pub struct Replica<B: Backend, W, R> {
@@ -87,10 +89,14 @@ pub struct Replica<B: Backend, W, R> {
 
     // The components that track the other members.
     addresses: PeerAddresses,
+    /// The nodes that this node has an open connection to.
+    connections: Vec<ContactedNode>,
+    unstarted: UnstartedMembers,
     membership_announcer: MembershipAnnouncer,
     wiped: WipedMembers,
     upgrade: VersionUpgrade,
     pings: Pings,
+    log_ends: RecentLogEnds,
     standbys: VoterReplacer,
     preferred_leader: PreferredLeader,
     divergence_check: DivergenceCheck,
@@ -222,6 +228,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 .writes
                 .fail_committed_as_unknown(Index(u64::MAX), &mut self.actions),
             Event::Removed { .. } => self.catch_up.record_removal(),
+            Event::MembershipCommitted { .. } => self.pings.ping_soon(),
             // From now on, only the membership says where the other nodes are.
             Event::ClaimEnded { .. } => self.addresses.refresh(&self.local, &mut self.actions),
             _ => {}

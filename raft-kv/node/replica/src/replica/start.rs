@@ -20,8 +20,10 @@ use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::components::divergence_check::replay::ReplayCheck;
 use crate::components::local_node::{ClusterPhase, LocalNode, MemberState};
 use crate::components::membership_announcer::publish_committed_membership;
+use crate::components::voter_health::RecentLogEnds;
 use crate::fetch::{FetchConfig, Requester};
 use crate::ticks::ticks_in;
+use crate::unstarted_members::UnstartedMembers;
 use crate::wire::RecordedOutputHashes;
 use crate::{Backend, Defragmentation};
 
@@ -322,10 +324,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             unapplied: ApplyQueue::default(),
             machine_clock: StateMachineClock::default(),
             addresses: PeerAddresses::default(),
+            connections: Vec::new(),
+            unstarted: UnstartedMembers::default(),
             membership_announcer: MembershipAnnouncer::default(),
             wiped: WipedMembers::default(),
             upgrade: VersionUpgrade::new(backend.release()),
             pings: Pings::default(),
+            log_ends: RecentLogEnds::default(),
             standbys: VoterReplacer::default(),
             preferred_leader: PreferredLeader::default(),
             divergence_check: DivergenceCheck::default(),

@@ -44,6 +44,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.upgrade.tick(elapsed_ticks);
         self.compact_after_upgrade();
         self.tick_membership(elapsed_ticks);
+        self.bind_unstarted_members();
 
         let Self { local, actions, .. } = self;
         self.snapshot_announcements.tick(local, actions);

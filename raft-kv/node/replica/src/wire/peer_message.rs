@@ -25,6 +25,8 @@ pub enum PeerMessage {
     Snapshot(SnapshotMessage),
     /// A ping, or its response.
     Ping(PingMessage),
+    /// A ping that travels on the connection for bulk data. It is decoded as [`Ping`](Self::Ping).
+    BulkPing(PingMessage),
     /// A member's hashes for the divergence check.
     Hashes(Box<HashReport>),
 }
@@ -42,7 +44,9 @@ impl PeerMessage {
             Self::Bootstrap(message) => (kind::BOOTSTRAP, vec![encode_bootstrap(message)]),
             Self::Fetch(message) => (kind::FETCH, encode_fetch(message)),
             Self::Snapshot(message) => (kind::SNAPSHOT, vec![encode_snapshot_message(message)]),
-            Self::Ping(message) => (kind::PING, vec![encode_ping(message)]),
+            Self::Ping(message) | Self::BulkPing(message) => {
+                (kind::PING, vec![encode_ping(message)])
+            }
             Self::Hashes(report) => (kind::HASHES, vec![encode_hash_report(report)]),
         }
     }
@@ -73,6 +77,7 @@ impl PeerMessage {
         match self {
             Self::Raft(envelope) => envelope.message.is_bulk(),
             Self::Fetch(message) => matches!(message, FetchMessage::Response(_)),
+            Self::BulkPing(_) => true,
             Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) | Self::Hashes(_) => false,
         }
     }

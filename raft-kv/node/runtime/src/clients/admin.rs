@@ -2,9 +2,8 @@
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
 //! purpose, so an operator cannot enter a wrong one. If no node responds, the member is unstarted
-//! until one does (`unstarted` in `raft-node-replica`). Each change is computed from the membership
-//! in force when it is proposed. A removal that would leave no reachable majority of the voters is
-//! rejected, unless it is forced.
+//! until one does. This module only makes those connections. The replica decides about each
+//! [`MemberCommand`].
 
 use std::time::Duration;
 
@@ -12,23 +11,23 @@ use raft_core::{ClusterId, Index, NodeId};
 use raft_net_tcp::{CloseReason, ConnectError, Refusal, Role};
 use raft_node_protocol::access::{AUDIT_TARGET, Caller};
 use raft_node_protocol::{Admin, AdminReply, Command, ProblemKind, Protocol, RequestError, wire};
-use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
+use raft_node_replica::{
+    ContactedNode, Freshness, MemberCommand, NewMemberRole, NotApplied, ReadRequest, WriteFailure,
+};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::Clients;
-use super::membership_change::{MemberCommand, NewMemberRole};
 use super::node_loop_requests::{
     ChangeOutcome, LoopRequest, ReadWaiter, RequestQueue, WriteWaiter,
 };
 use super::response::not_applied_error;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
-use crate::peers::ContactedNode;
 use crate::service::{BackendOf, ErrorOf, NodePermission, ProtocolOf, Service};
 
-/// How long a membership change waits for an earlier change to finish. Then the client must retry.
+/// How long a membership change may be deferred, as for an earlier one. Then the client must retry.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The timeout for connecting to a node that is being added. `etcdctl` waits 5 s for the whole
@@ -304,16 +303,13 @@ async fn change_members<S: Service>(
                     members: member_statuses(&status),
                 });
             }
-            // An earlier change is still in progress. Retry here, because most changes end within
-            // moments.
-            ChangeOutcome::InProgress if Instant::now() < deadline => {
+            // Retry here, because most waits end within moments.
+            ChangeOutcome::Deferred(_) if Instant::now() < deadline => {
                 sleep(Duration::from_millis(20)).await;
             }
-            ChangeOutcome::InProgress => {
-                let problem = ProblemKind::DetailsInStatus.with_text(
-                    "another membership change or version upgrade is in progress; \
-                     try again when it has finished",
-                );
+            ChangeOutcome::Deferred(reason) => {
+                let problem =
+                    ProblemKind::DetailsInStatus.with_text(format!("{reason}; try again soon"));
                 return Err(RequestError::NotNow(problem.into()));
             }
             ChangeOutcome::Rejected(reason) => return Err(not_applied_error(reason)),

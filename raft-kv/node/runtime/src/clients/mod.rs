@@ -15,7 +15,6 @@ mod connection;
 pub(crate) mod forwarding;
 pub(crate) mod in_process;
 mod member_announcements;
-pub(crate) mod membership_change;
 pub(crate) mod metrics;
 pub(crate) mod node_loop_requests;
 pub(crate) mod quota;
@@ -34,7 +33,6 @@ use std::time::Duration;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::budget::Budgets;
 use raft_node_protocol::{Header, Protocol, ReadAvailability};
-use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -84,8 +82,6 @@ pub(crate) struct Clients<S: Service> {
     pub(crate) budgets: Arc<Budgets>,
     quota: Arc<NodeQuota>,
     disk_use: DiskUse,
-    /// The number of ticks without a message after which a member counts as unreachable.
-    pub(crate) unreachable_after_ticks: u64,
     /// Connects to other nodes. Set at the start, before the first request.
     pub(crate) dialer: OnceLock<Dialer>,
     /// Whether the addresses of members are `host:port`, and not those of a custom transport.
@@ -135,7 +131,6 @@ impl<S: Service> Clients<S> {
             quota: Arc::new(NodeQuota::new(&budgets, connections_max)),
             budgets,
             disk_use: DiskUse::new(config.data_dir.clone()),
-            unreachable_after_ticks: ticks_in(config.election_timeout * 2),
             dialer: OnceLock::new(),
             uses_tcp: config.transport.is_none(),
             backups: Arc::default(),

@@ -9,10 +9,9 @@ use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, ScrubReport};
-use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, MemberCommand, NotApplied, ReadRequest, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
-use super::membership_change::MemberCommand;
 use super::responder::Responder;
 use super::response::{command_response, not_applied_error};
 use crate::service::{Admit, BackendOf, Context, ErrorOf, NodePermission, ProtocolOf, Service};
@@ -89,8 +88,8 @@ pub(crate) struct StatusRequest<S: Service> {
 pub(crate) enum ChangeOutcome {
     /// The change is committed, or was not needed. `status` is the leader's status afterwards.
     Done { changed: bool, status: Box<Status> },
-    /// An earlier change is still in progress.
-    InProgress,
+    /// The change has to wait for this reason, which should end soon.
+    Deferred(&'static str),
     /// The change was certainly not made.
     Rejected(NotApplied),
     /// The change may have been made, or may be made later.

@@ -60,6 +60,8 @@ pub struct NodeState {
     pub recent_leaders: Vec<SeenLeader>,
     /// How long the node has known the same leader, or has known none.
     pub same_leader_for: Duration,
+    /// How long ago the node last learned that the cluster has committed an entry.
+    pub since_last_commit: Duration,
     /// How long ago the node learned of its oldest committed but unapplied entry. `None` until the
     /// node has applied all entries that were committed before its start.
     pub apply_lag: Option<Duration>,
@@ -101,6 +103,8 @@ pub struct NodeMetrics {
     pub voter_replacements: u64,
     /// The number of standbys that are ready to replace a voter. `None` unless this node leads.
     pub ready_standbys: Option<usize>,
+    /// On a leader: the pairs of running voters that cannot exchange messages.
+    pub broken_links: Vec<(NodeId, NodeId)>,
     pub log: Counters,
     pub peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.

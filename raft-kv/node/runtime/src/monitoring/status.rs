@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{NodeId, PeerStatus, RoleName, Status, Term};
+use raft_core::{Index, NodeId, PeerStatus, RoleName, Status, Term};
 use raft_log::Counters;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
 use raft_node_replica::ticks::ticks_to_millis;
@@ -95,6 +95,15 @@ pub fn status_of_node<S: Backend, W, R>(inputs: &StatusInputs<'_, S, W, R>) -> N
             node.last = status.last.index.0;
             node.members = member_statuses(&status);
             node.replacements = replica.replacement_problems(&status);
+
+            let unreached = replica.unreached_voters(&status).into_iter();
+            node.unreached_voters = unreached.map(|voter| voter.node.0).collect();
+            if let Some(health) = replica.voter_health(&status) {
+                node.spare_voters = Some(health.failure_tolerance(&status.membership));
+                for member in &mut node.members {
+                    member.is_behind = !health.keeps_up(Index(member.match_index));
+                }
+            }
         }
         None => {
             node.role = NodeRole::Forming;

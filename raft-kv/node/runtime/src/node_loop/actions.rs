@@ -30,6 +30,12 @@ impl<S: Service> NodeLoop<S> {
             }
             Action::RetireSegments => self.node.threads.writer.retire_segments(),
             Action::UpdatePeerAddresses(nodes) => self.set_peers(&nodes),
+            Action::Reconnect(node) => {
+                // Only log an error here: it needs invalid settings, which the start has ruled out.
+                if let Err(error) = self.node.peers.reconnect(node) {
+                    tracing::error!(%error, "cannot connect to peers");
+                }
+            }
             Action::AnnounceMembers(members) => self.on_members_committed(members),
             Action::WriteApplied { waiter, at, output } => {
                 waiter.complete(self.response_header(), Ok((at, output)));

@@ -1,4 +1,4 @@
-//! Tracks the recent leaders and the apply lag, for health checks and the status page.
+//! Tracks the recent leaders, commits and the apply lag, for health checks and the status page.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(super) struct HealthTracker {
     recent_leaders: VecDeque<LeaderRecord>,
     /// The highest commit index that the node has heard of.
     committed: Index,
+    /// The commit index at the end of the last round, and when it was reached.
+    last_commit: (Index, u64),
     /// The last applied index, and when it was reached.
     applied: Index,
     applied_at: u64,
@@ -87,6 +89,9 @@ impl HealthTracker {
         }
 
         self.committed = self.committed.max(committed);
+        if self.committed > self.last_commit.0 {
+            self.last_commit = (self.committed, now);
+        }
         self.record_applied(applied, now);
     }
 
@@ -126,6 +131,12 @@ impl HealthTracker {
     /// How long the node has known the same leader, or has known none.
     pub(super) fn time_since_leader_change(&self, now: u64) -> Duration {
         ticks_to_duration(now.saturating_sub(self.leader_since))
+    }
+
+    /// How long ago the node last learned that the cluster has committed an entry.
+    pub(super) fn time_since_last_commit(&self, now: u64) -> Duration {
+        let (_, learned_at) = self.last_commit;
+        ticks_to_duration(now.saturating_sub(learned_at))
     }
 
     /// Returns how long ago the node learned of its oldest committed but unapplied entry, or zero

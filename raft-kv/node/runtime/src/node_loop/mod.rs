@@ -36,7 +36,7 @@ use raft_core::{ProposalId, RoleName};
 use raft_log::Reader;
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Advisor, Header, ReadAvailability};
-use raft_node_replica::ticks::ticks_to_duration;
+use raft_node_replica::ticks::{ticks_in, ticks_to_duration};
 use raft_node_replica::{
     Action, Corruption, DiskEvent, Exit, PeerEvent, PeerMessage, SessionBackend, WriteFailure,
 };
@@ -92,7 +92,7 @@ pub(crate) struct NodeComponents<S: Service> {
     pub(crate) clients: Arc<Clients<S>>,
     pub(crate) peers: Peers,
     /// The task that writes the file `resolved-names`. It ends after `peers` was dropped.
-    pub(crate) address_writer: JoinHandle<()>,
+    pub(crate) name_writer: JoinHandle<()>,
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) files: WatchedFiles,
     pub(crate) log_reader: Reader<WatchedFiles>,
@@ -296,15 +296,46 @@ impl<S: Service> NodeLoop<S> {
         // does.
         let now = self.started.elapsed();
         self.node.liveness.record_loop_round(self.started + now);
-        let elapsed = self.node.replica.advance(now);
-        if elapsed > 0 {
-            self.check_for_successor()?;
-            self.node
-                .retirement_notifiers
-                .skip_connected_members(&self.node.peers);
-            self.on_tick(elapsed);
+        if ticks_in(now) > self.node.replica.ticks() {
+            self.on_tick(now)?;
         }
         Ok(())
+    }
+
+    /// Advances the replica's clock to `now`, and runs the periodic monitoring and maintenance.
+    fn on_tick(&mut self, now: Duration) -> Result<(), Exit> {
+        self.report_connections_to_replica();
+        self.node
+            .replica
+            .set_cpu_wait(self.node.cpu_monitor.cpu_wait());
+        let elapsed = self.node.replica.advance(now);
+
+        self.check_for_successor()?;
+        self.node
+            .retirement_notifiers
+            .skip_connected_members(&self.node.peers);
+
+        self.watch_disk(elapsed);
+        self.poll_corruption();
+        self.start_scrub_if_due();
+
+        self.update_problems(elapsed);
+        self.sample_once_per_second();
+        Ok(())
+    }
+
+    /// Tells the replica what has become of this node's attempts to connect to its peers.
+    fn report_connections_to_replica(&mut self) {
+        let NodeComponents { replica, peers, .. } = &mut self.node;
+        if let Some(connections) = peers.changed_connections() {
+            replica.set_connections(connections);
+        }
+        for node in peers.new_peers_without_cluster() {
+            replica.on_node_without_cluster(node.member, node.boot, node.release);
+        }
+        if replica.is_bootstrapping() && peers.is_refused_by_cluster() {
+            replica.on_refused_by_cluster();
+        }
     }
 
     /// Processes client requests within the round's time budget. The replica gets all writes as one

@@ -75,7 +75,7 @@ impl<S: Service> NodeLoop<S> {
             .shutdown_deadline
             .unwrap_or_else(|| Instant::now() + LOG_CLOSE_TIMEOUT);
         drop(self.node.peers);
-        let _ = timeout_at(deadline, self.node.address_writer).await;
+        let _ = timeout_at(deadline, self.node.name_writer).await;
 
         let time_left = deadline.saturating_duration_since(Instant::now());
         let exit = close_log_within(time_left, move || writer.close()).await;

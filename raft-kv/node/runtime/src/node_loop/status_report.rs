@@ -5,7 +5,7 @@ use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Rep
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
 use raft_node_replica::{
-    Backend, Defragmentation, ReadRequest, SessionBackend, standbys, type_conversions,
+    Backend, Defragmentation, ReadRequest, SessionBackend, VoterHealth, standbys, type_conversions,
 };
 
 use super::NodeLoop;
@@ -25,9 +25,8 @@ const UNREACHABLE_AFTER_TIMEOUTS: u64 = 3;
 const RECENT_ENTRIES_IN_STATUS: u64 = 32;
 
 impl<S: Service> NodeLoop<S> {
-    /// Runs the periodic monitoring and maintenance, after the clock has advanced by `elapsed`
-    /// ticks.
-    pub(super) fn on_tick(&mut self, elapsed: u32) {
+    /// Records and logs the current problems, after the clock has advanced by `elapsed` ticks.
+    pub(super) fn update_problems(&mut self, elapsed: u32) {
         let ticks = self.node.replica.ticks();
         self.silent_ticks = match self.member_expected_to_respond() {
             // Add the elapsed ticks, but not the time in which the process was paused.
@@ -37,10 +36,6 @@ impl<S: Service> NodeLoop<S> {
             }
             None => 0,
         };
-
-        if self.node.replica.is_bootstrapping() && self.node.peers.is_refused_by_cluster() {
-            self.node.replica.on_refused_by_cluster();
-        }
 
         let waits_for = self
             .node
@@ -63,22 +58,12 @@ impl<S: Service> NodeLoop<S> {
             .record_lost_entries(replica.raft(), replica.missing_repair_data(), ticks);
         let backend_problems = self.node.replica.state_problems();
         self.problems.record_backend_problems(backend_problems);
-
-        self.watch_disk(elapsed);
-        self.poll_corruption();
-        self.start_scrub_if_due();
-        self.update_task_failures();
-        self.sample_once_per_second();
-
-        let wait = self.node.cpu_monitor.cpu_wait();
-        self.node.replica.set_cpu_wait(wait);
+        let rejection = self.node.replica.join_rejection();
+        self.problems
+            .record_join_rejection(rejection.map(str::to_owned));
 
         self.poll_inbound_peers();
-        for node in self.node.peers.new_peers_without_cluster() {
-            let replica = &mut self.node.replica;
-            replica.on_node_without_cluster(node.member, node.boot, node.release);
-        }
-        self.bind_unstarted_members();
+        self.update_task_failures();
     }
 
     /// Formats a problem together with the application's hint on how to fix it.
@@ -99,14 +84,10 @@ impl<S: Service> NodeLoop<S> {
 
     /// Once a second, samples the values that are too expensive to compute on each tick or for each
     /// status request.
-    fn sample_once_per_second(&mut self) {
+    pub(super) fn sample_once_per_second(&mut self) {
         let now = self.node.replica.ticks();
         if self.client_load.is_sample_due(now) {
             self.node.cpu_monitor.watch_this_thread();
-            self.node
-                .replica
-                .set_connected_peers(self.node.peers.connected().collect());
-
             self.node.peers.save_resolved_names();
 
             let clients = &self.node.clients;
@@ -262,6 +243,7 @@ impl<S: Service> NodeLoop<S> {
                 .cluster_wait_reason()
                 .map(|problem| self.format_with_advice(problem)),
             recent_leaders: self.health.recent_leaders(replica.ticks()),
+            since_last_commit: self.health.time_since_last_commit(replica.ticks()),
             same_leader_for: self.health.time_since_leader_change(replica.ticks()),
             apply_lag: replica.has_caught_up().then_some(apply_lag),
             is_applying: replica.backend().status().is_applying
@@ -296,12 +278,20 @@ impl<S: Service> NodeLoop<S> {
             }
         });
 
+        let voter_health = status
+            .as_ref()
+            .and_then(|status| replica.voter_health(status));
+
         NodeMetrics {
             node: self.status(),
             cluster: replica.identity().cluster,
             leader_changes: self.loop_metrics.leader_changes,
             proposals_failed: self.loop_metrics.proposals_failed,
             voter_replacements: self.loop_metrics.voter_replacements,
+            broken_links: voter_health
+                .iter()
+                .flat_map(VoterHealth::broken_links)
+                .collect(),
             ready_standbys: replica.ready_standby_count(),
             proposals_pending: status.as_ref().map_or(0, |status| status.open_proposals),
             log: self.node.log_reader.counters(),

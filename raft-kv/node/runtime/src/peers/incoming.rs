@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Refusal};
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
+use raft_node_replica::{NodeProcess, PeerEvent, PeerMessage, type_conversions};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::warn;
 
-use super::process_verification::{NodeProcess, UnverifiedConnection, VerifiedPeers};
+use super::process_verification::{UnverifiedConnection, VerifiedPeers};
 use crate::config::check_address;
 use crate::node_loop::inbox::QueuedPeerEvent;
 

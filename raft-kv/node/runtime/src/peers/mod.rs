@@ -11,22 +11,21 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raft_core::{Boot, Incarnation, MemberId, NodeId};
+use raft_core::{Incarnation, MemberId, NodeId};
 use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, PeerStatus, Refusal,
     Role, Transport,
 };
-use raft_node_protocol::release::{ProtocolVersion, Release};
+use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
-use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
+use raft_node_replica::{ContactedNode, PeerEvent, PeerMessage, type_conversions};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tracing::trace;
 
 use self::forwarding_routes::{Destination, Routes};
 use self::name_cache::NameCache;
-use self::process_verification::NodeProcess;
 use crate::node_loop::inbox::QueuedPeerEvent;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_non_member_refusal};
 
@@ -60,30 +59,6 @@ impl Dialer {
     }
 }
 
-/// The identity and release that another node has reported in its handshake.
-#[derive(Clone, Debug)]
-pub(crate) struct ContactedNode {
-    pub(crate) member: MemberId,
-    pub(crate) boot: Boot,
-    pub(crate) process: NodeProcess,
-    pub(crate) release: Release,
-    /// Whether the node's data directory already belongs to a cluster.
-    pub(crate) has_cluster: bool,
-}
-
-impl ContactedNode {
-    /// Reads a node's identity and release from its handshake.
-    pub(crate) fn from_hello(hello: &raft_net_tcp::Hello) -> Self {
-        Self {
-            member: type_conversions::member_from_handshake(&hello.identity),
-            boot: Boot(hello.identity.boot),
-            process: NodeProcess::from_hello(hello),
-            release: type_conversions::node_info(hello).release,
-            has_cluster: hello.identity.has_cluster(),
-        }
-    }
-}
-
 /// The connections to all other nodes.
 pub(crate) struct Peers {
     me: NodeId,
@@ -95,8 +70,8 @@ pub(crate) struct Peers {
     /// The address of each node, as recorded in the membership.
     addresses: NodeAddresses,
     name_cache: NameCache,
-    /// On the leader: the members that are not bound to a data directory yet.
-    unstarted: BTreeSet<NodeId>,
+    /// The connections that [`changed_connections`](Self::changed_connections) has last returned.
+    reported_connections: Vec<Arc<PeerInfo>>,
     /// The traffic totals of the connections that this node has closed.
     closed_traffic: BTreeMap<NodeId, SentTraffic>,
     /// The last connection to each peer that
@@ -138,7 +113,7 @@ impl Peers {
             peers: BTreeMap::new(),
             addresses: NodeAddresses::new(),
             name_cache,
-            unstarted: BTreeSet::new(),
+            reported_connections: Vec::new(),
             closed_traffic: BTreeMap::new(),
             seen_connections: BTreeMap::new(),
             events,
@@ -176,23 +151,14 @@ impl Peers {
         Ok(())
     }
 
-    /// Sets the members that are unstarted. Reconnects to each newly unstarted member, because the
-    /// existing connection may lead to a removed node with the same id.
-    pub(crate) fn set_unstarted_members(
+    /// Closes the connections to a peer, and opens them again.
+    pub(crate) fn reconnect(
         &mut self,
-        nodes: BTreeSet<NodeId>,
+        node: NodeId,
     ) -> Result<(), raft_net_tcp::NetworkConfigError> {
-        if nodes == self.unstarted {
-            return Ok(());
+        if let Some(peer) = self.peers.remove(&node) {
+            self.closed_traffic.entry(node).or_default().add(&peer);
         }
-
-        for node in nodes.difference(&self.unstarted) {
-            if let Some(peer) = self.peers.remove(node) {
-                self.closed_traffic.entry(*node).or_default().add(&peer);
-            }
-        }
-
-        self.unstarted = nodes;
         self.set_nodes(&self.addresses.clone())
     }
 
@@ -368,34 +334,36 @@ impl Peers {
         problems
     }
 
-    /// The nodes that are connected, with the incarnations that they have now.
-    pub(crate) fn connected(&self) -> impl Iterator<Item = MemberId> {
-        self.peers.values().filter_map(connected_identity)
-    }
-
     /// Returns a connected member that satisfies `predicate`.
     pub(crate) fn find_connected_member(
         &self,
         predicate: impl Fn(MemberId) -> bool,
     ) -> Option<MemberId> {
-        self.connected().find(|member| predicate(*member))
+        let mut connected = self.peers.values().filter_map(connected_identity);
+        connected.find(|member| predicate(*member))
     }
 
-    /// Returns the identity and release from a peer's handshake, if the peer is connected.
-    pub(crate) fn connected_node(&self, node: NodeId) -> Option<ContactedNode> {
-        let receiver = self.peers.get(&node)?.status();
-        let status = receiver.borrow();
-        Some(ContactedNode::from_hello(&status.connected.as_ref()?.hello))
-    }
+    /// Returns the nodes that are connected at their current addresses, or `None` if these are the
+    /// same connections as at the last call.
+    pub(crate) fn changed_connections(&mut self) -> Option<Vec<ContactedNode>> {
+        let connections: Vec<Arc<PeerInfo>> = self
+            .peers
+            .iter()
+            .filter_map(|(node, peer)| {
+                let connected = peer.status().borrow().connected.clone();
+                connected.filter(|to| self.address(*node) == Some(&to.address))
+            })
+            .collect();
 
-    /// Like [`connected_node`](Self::connected_node), but only if the connection leads to
-    /// `address`, or to the node's entry in `dial_override`.
-    pub(crate) fn connected_node_at(&self, node: NodeId, address: &str) -> Option<ContactedNode> {
-        let address = self.dialer.routes.dial_override_of(node).unwrap_or(address);
-        let receiver = self.peers.get(&node)?.status();
-        let status = receiver.borrow();
-        let connected = status.connected.as_ref()?;
-        (connected.address == address).then(|| ContactedNode::from_hello(&connected.hello))
+        // Compare by pointer, because each connection has its own object.
+        let reported = self.reported_connections.iter().map(Arc::as_ptr);
+        if reported.eq(connections.iter().map(Arc::as_ptr)) {
+            return None;
+        }
+
+        self.reported_connections = connections;
+        let hellos = self.reported_connections.iter().map(|to| &to.hello);
+        Some(hellos.map(ContactedNode::from_hello).collect())
     }
 
     /// Whether a peer has refused this node's connection, because its cluster does not contain this

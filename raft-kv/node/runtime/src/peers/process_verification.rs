@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raft_core::{Boot, MemberId, NodeId};
+use raft_core::{Boot, NodeId};
 use raft_net_tcp::{Frame, Hello};
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::{PeerEvent, PeerMessage, type_conversions};
+use raft_node_replica::{NodeProcess, PeerEvent, PeerMessage, type_conversions};
 use tokio::sync::watch;
 
 use super::incoming::decode_frame;
@@ -18,31 +18,6 @@ use super::incoming::decode_frame;
 const BUFFERED_MESSAGES_MAX: usize = 32;
 /// The size of the largest message that an unverified connection buffers.
 const BUFFERED_MESSAGE_BYTES_MAX: usize = 64 << 10;
-
-/// Identifies one run of a node's process, from its start to its exit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeProcess {
-    member: MemberId,
-    /// The boot number, which distinguishes the runs of releases up to 0.2.0, because they send no
-    /// `id`.
-    boot: Boot,
-    id: Option<u64>,
-}
-
-impl NodeProcess {
-    pub(crate) fn new(member: MemberId, boot: Boot, id: Option<u64>) -> Self {
-        Self { member, boot, id }
-    }
-
-    /// Identifies the process that sent a handshake.
-    pub(crate) fn from_hello(hello: &Hello) -> Self {
-        Self {
-            member: type_conversions::member_from_handshake(&hello.identity),
-            boot: Boot(hello.identity.boot),
-            id: type_conversions::node_info(hello).process_id,
-        }
-    }
-}
 
 /// The verified process of each peer: the last one that this node has reached at the peer's
 /// address.

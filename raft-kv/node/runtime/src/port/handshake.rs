@@ -13,11 +13,11 @@ use raft_node_protocol::forwarding::ForwardRequest;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
-use raft_node_replica::type_conversions;
 use raft_node_replica::wire::{NodeInfo, encode_node_info};
+use raft_node_replica::{NodeProcess, type_conversions};
 
 use crate::cluster_retirement;
-use crate::peers::process_verification::{NodeProcess, VerifiedPeers};
+use crate::peers::process_verification::VerifiedPeers;
 
 /// Refusal code: the node is not a member.
 const NOT_A_MEMBER: u16 = 1;

@@ -1,19 +1,23 @@
 //! Validates an operator's member commands, and translates them into Raft membership changes.
+//!
+//! Unless it is forced, no command leaves a cluster that cannot commit, as far as the leader knows.
+//! [`VoterHealth`] says which voters count for that.
 
 use raft_core::{
-    ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
+    ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, ProposalId,
+    Status,
 };
 use raft_node_protocol::{PAUSE_MS_MAX, ProblemKind};
-use raft_node_replica::unstarted_members::{UNSTARTED, is_unstarted};
-use raft_node_replica::wire::MemberContext;
-use raft_node_replica::{NotApplied, pause_replacements, type_conversions};
 
-use crate::peers::ContactedNode;
-use crate::peers::process_verification::NodeProcess;
+use crate::unstarted_members::{UNSTARTED, is_unstarted};
+use crate::wire::MemberContext;
+use crate::{
+    ContactedNode, NodeProcess, NotApplied, VoterHealth, pause_replacements, type_conversions,
+};
 
 /// A membership change as an operator requests it.
 #[derive(Clone, Debug)]
-pub(crate) enum MemberCommand {
+pub enum MemberCommand {
     Add {
         /// The node that responded at `address`.
         node: ContactedNode,
@@ -44,7 +48,7 @@ pub(crate) enum MemberCommand {
     },
     Remove {
         id: u64,
-        /// Whether to remove the member even if no quorum of the remaining voters is reachable.
+        /// Whether to remove the member even if the remaining voters could not commit.
         force: bool,
     },
     SetStandby {
@@ -62,11 +66,22 @@ pub(crate) enum MemberCommand {
 
 /// The role that an operator asks for when adding a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NewMemberRole {
+pub enum NewMemberRole {
     Voter,
     Standby,
     /// A learner. A node that is or was a member keeps its role instead.
     Learner,
+}
+
+/// What a leader has done with a [`MemberCommand`] that it has not rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberCommandProgress {
+    /// The change is in the log. [`Action::MembershipChangeEnded`](crate::Action) follows.
+    Proposed(ProposalId),
+    /// The membership is already as requested.
+    Unchanged,
+    /// The command has to wait for this reason, which should end soon. Repeat it.
+    Deferred(&'static str),
 }
 
 /// The membership change to propose, or `None` if the membership is already as requested.
@@ -80,6 +95,7 @@ impl MemberCommand {
         &self,
         status: &Status,
         unreachable_after_ticks: u64,
+        health: &VoterHealth,
         process_of: impl Fn(NodeId) -> Option<NodeProcess>,
     ) -> PlannedChange {
         let current = &status.membership;
@@ -135,10 +151,11 @@ impl MemberCommand {
                     let found = node.clone()?;
                     check_same_incarnation(current, found.member, address)?;
                     check_not_copied_directory(&found, process_of(found.member.node), address)?;
+                    check_leader_may_move(current, found.member.node, health)?;
                 }
                 Ok(change)
             }
-            Self::Remove { id, force } => plan_remove(current, *id, *force, is_running),
+            Self::Remove { id, force } => plan_remove(current, *id, *force, health),
             Self::SetStandby { id, standby } => plan_set_standby(current, *id, *standby),
             Self::SetPriority { id, priority } => {
                 let (member, existing) = find_member(current, *id)?;
@@ -204,6 +221,27 @@ fn check_not_copied_directory(
         ProblemKind::NeedsForce,
         &format!(
             "node {node} still runs at its old address, so the process at {address} is a copy; stop one of them"
+        ),
+    )
+}
+
+/// Rejects a new address for the leader if the other voters cannot commit without it. The leader
+/// has only reached itself at that address, and the others may not, as with a loopback address.
+fn check_leader_may_move(
+    current: &Membership,
+    node: NodeId,
+    health: &VoterHealth,
+) -> Result<(), NotApplied> {
+    let voters = current.voters();
+    if node != health.leader() || voters.len() == 1 || health.can_commit_without_leader(voters) {
+        return Ok(());
+    }
+
+    // The error is retryable, because a new leader has not heard from all members yet.
+    retry_later_error(
+        ProblemKind::NeedsForce,
+        &format!(
+            "node {node} leads, so no other node has tried its new address, and the other voters could not commit without it; move the leadership to another voter first"
         ),
     )
 }
@@ -401,14 +439,9 @@ fn check_not_voter(current: &Membership, member: MemberId) -> Result<(), NotAppl
     }
 }
 
-/// Plans the removal of a member. Unless `force` is set, a quorum of the remaining voters must be
-/// reachable.
-fn plan_remove(
-    current: &Membership,
-    id: u64,
-    force: bool,
-    is_reachable: impl Fn(NodeId) -> bool,
-) -> PlannedChange {
+/// Plans the removal of a member. Unless `force` is set, the remaining voters must be able to
+/// commit.
+fn plan_remove(current: &Membership, id: u64, force: bool, health: &VoterHealth) -> PlannedChange {
     if current.removed().contains(&NodeId(id)) {
         return Ok(None);
     }
@@ -428,23 +461,37 @@ fn plan_remove(
         ));
     }
 
-    let reachable_count = remaining_voters
-        .iter()
-        .filter(|voter| is_reachable(**voter))
-        .count();
-    if current.is_voter(member) && reachable_count * 2 <= remaining_voters.len() && !force {
-        // The error is retryable, because a new leader has not heard from any member yet.
-        return retry_later_error(
-            ProblemKind::NeedsForce,
-            &format!(
-                "only {reachable_count} of the {} remaining voters can be reached, which is not a quorum, so the cluster would be unavailable; \
-             start the others first",
-                remaining_voters.len()
-            ),
-        );
+    if current.is_voter(member) && !force {
+        check_commits_after_removal(id, current.voters(), &remaining_voters, health)?;
     }
-
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
+}
+
+/// Checks both quorums of the joint configuration that removes the voter `id`. The errors are
+/// retryable, because a new leader has not heard from any member yet.
+fn check_commits_after_removal(
+    id: u64,
+    voters: &[NodeId],
+    remaining_voters: &[NodeId],
+    health: &VoterHealth,
+) -> Result<(), NotApplied> {
+    let reason = if !health.can_commit(remaining_voters) {
+        format!(
+            "without node {id}, the remaining voters would have no quorum, so the cluster would be unavailable: {}",
+            health.describe_faults(remaining_voters)
+        )
+    } else if !health.can_store_membership(voters) {
+        format!(
+            "the removal of node {id} needs a quorum of the present voters: {}",
+            health.describe_faults(voters)
+        )
+    } else {
+        return Ok(());
+    };
+    retry_later_error(
+        ProblemKind::NeedsForce,
+        &format!("{reason}; solve that first"),
+    )
 }
 
 fn conflict_error<T>(kind: ProblemKind, reason: &str) -> Result<T, NotApplied> {
@@ -505,245 +552,4 @@ fn check_address_unused(
 }
 
 #[cfg(test)]
-mod tests {
-    use raft_core::{Incarnation, MembershipParts};
-
-    use super::NewMemberRole::{Learner, Standby, Voter};
-    use super::*;
-
-    const NODE_3_ADDRESS: &str = "127.0.0.1:7103";
-
-    fn id(node: u64, incarnation: u64) -> MemberId {
-        MemberId {
-            node: NodeId(node),
-            incarnation: Incarnation(incarnation),
-        }
-    }
-
-    /// Nodes 1 and 2 are voters, and node 3 has the given role. The incarnation of each is its id,
-    /// and the ports are 7101 to 7103.
-    fn membership(third_role: MemberRole, priority: u8) -> Membership {
-        let member = |node: u64| {
-            let context = format!("127.0.0.1:{}", 7100 + node).into();
-            (NodeId(node), Member::new(Incarnation(node), context))
-        };
-        let mut members: Vec<(NodeId, Member)> = (1..=3).map(member).collect();
-        members[2].1.promote = third_role == MemberRole::Promotable;
-        members[2].1.priority = priority;
-        let votes = |node: &NodeId| node.0 < 3 || third_role == MemberRole::Voter;
-        Membership::from_parts(MembershipParts {
-            voters: (1..=3).map(NodeId).filter(votes).collect(),
-            members,
-            ..MembershipParts::default()
-        })
-        .unwrap()
-    }
-
-    #[test]
-    fn a_wiped_member_gets_its_former_role_back() {
-        for (old_role, role, expected_role) in [
-            (MemberRole::Voter, Learner, MemberRole::Promotable),
-            (MemberRole::Promotable, Learner, MemberRole::Promotable),
-            (MemberRole::Learner, Learner, MemberRole::Learner),
-            (MemberRole::Learner, Voter, MemberRole::Promotable),
-        ] {
-            let planned = plan_add(
-                &membership(old_role, 7),
-                id(3, 0x3e3),
-                NODE_3_ADDRESS,
-                role,
-                |_| false,
-            );
-            let add_again = ChangeStep::Add {
-                member: id(3, 0x3e3),
-                context: NODE_3_ADDRESS.into(),
-                role: expected_role,
-                priority: 7,
-            };
-            let steps = vec![ChangeStep::Remove(id(3, 3)), add_again];
-            assert_eq!(
-                planned,
-                Ok(Some(MembershipChange { steps })),
-                "{old_role:?}, {role:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn membership_change_without_effect_is_not_proposed() {
-        let current = membership(MemberRole::Voter, 0);
-        assert_eq!(
-            plan_add(&current, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
-            Ok(None)
-        );
-        assert_eq!(plan_promote(&current, 3), Ok(None));
-        assert_eq!(plan_address_update(&current, 3, NODE_3_ADDRESS), Ok(None));
-        let waiting = membership(MemberRole::Promotable, 0);
-        assert_eq!(
-            plan_add(&waiting, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
-            Ok(None)
-        );
-        assert_eq!(plan_promote(&waiting, 3), Ok(None));
-        let learner = membership(MemberRole::Learner, 0);
-        assert_eq!(
-            plan_add(&learner, id(3, 3), NODE_3_ADDRESS, Learner, |_| false),
-            Ok(None)
-        );
-        let promote_change =
-            MembershipChange::of(ChangeStep::Role(id(3, 3), MemberRole::Promotable));
-        assert_eq!(
-            plan_add(&learner, id(3, 3), NODE_3_ADDRESS, Voter, |_| false),
-            Ok(Some(promote_change))
-        );
-    }
-
-    #[test]
-    fn standby_flag_survives_address_change_and_disk_replacement() {
-        let context = |address: &str| {
-            let address = address.to_owned();
-            let is_standby = true;
-            let context = MemberContext {
-                address,
-                is_standby,
-                ..MemberContext::default()
-            };
-            context.encode()
-        };
-        let steps = |planned: PlannedChange| planned.unwrap().unwrap().steps;
-        let learner = membership(MemberRole::Learner, 0);
-        let marked = [ChangeStep::Context(id(3, 3), context(NODE_3_ADDRESS))];
-        assert_eq!(steps(plan_set_standby(&learner, 3, true)), marked);
-        assert_eq!(
-            steps(plan_add(
-                &learner,
-                id(3, 3),
-                NODE_3_ADDRESS,
-                Standby,
-                |_| false
-            )),
-            marked
-        );
-        assert_eq!(plan_set_standby(&learner, 3, false), Ok(None));
-
-        let current = Membership::from_parts(MembershipParts {
-            members: vec![
-                (NodeId(1), Member::new(Incarnation(1), "h:1".into())),
-                (
-                    NodeId(3),
-                    Member::new(Incarnation(3), context(NODE_3_ADDRESS)),
-                ),
-            ],
-            voters: vec![NodeId(1)],
-            ..MembershipParts::default()
-        })
-        .unwrap();
-        let moved = [ChangeStep::Context(id(3, 3), context("h:3"))];
-        assert_eq!(steps(plan_address_update(&current, 3, "h:3")), moved);
-        let add_again = ChangeStep::add(id(3, 9), context(NODE_3_ADDRESS), MemberRole::Learner);
-        assert_eq!(
-            steps(plan_add(
-                &current,
-                id(3, 9),
-                NODE_3_ADDRESS,
-                Learner,
-                |_| false
-            ))[1],
-            add_again
-        );
-        let plain = [ChangeStep::Context(id(3, 3), NODE_3_ADDRESS.into())];
-        assert_eq!(steps(plan_set_standby(&current, 3, false)), plain);
-    }
-
-    #[test]
-    fn invalid_membership_changes_are_rejected() {
-        let current = membership(MemberRole::Voter, 0);
-        let rejected = |planned: PlannedChange, reason: &str| {
-            let message = match planned {
-                Err(NotApplied::Rejected(message)) => message,
-                Err(NotApplied::Conflict(problem)) => problem.text,
-                other => panic!("{other:?}"),
-            };
-            assert!(message.contains(reason), "{message}");
-        };
-        rejected(
-            plan_add(&current, id(4, 4), NODE_3_ADDRESS, Voter, |_| false),
-            "is the address of node 3",
-        );
-        rejected(
-            plan_address_update(&current, 1, NODE_3_ADDRESS),
-            "is the address of node 3",
-        );
-        rejected(
-            plan_add(&current, id(3, 3), "h:1", Voter, |_| false),
-            "is already a member",
-        );
-        rejected(plan_set_standby(&current, 3, true), "is a voter");
-        rejected(
-            plan_add(&current, id(3, 9), NODE_3_ADDRESS, Standby, |_| false),
-            "is a voter",
-        );
-        rejected(plan_promote(&current, 4), "the members are 1, 2, 3");
-    }
-
-    #[test]
-    fn unstarted_node_gets_a_new_id_and_cannot_replace_a_member() {
-        let current = Membership::from_parts(MembershipParts {
-            members: vec![(
-                NodeId(1),
-                Member::new(Incarnation(1), NODE_3_ADDRESS.into()),
-            )],
-            voters: vec![NodeId(1)],
-            removed: vec![NodeId(5), NodeId(2)],
-            ..MembershipParts::default()
-        })
-        .unwrap();
-        assert_eq!(choose_node_id(&current, "h:1"), Ok(NodeId(6)));
-
-        for address in [NODE_3_ADDRESS, "h:1"] {
-            let rejected = plan_add_unstarted(&current, NodeId(1), address, Voter, "no answer");
-            assert!(
-                matches!(rejected, Err(NotApplied::NotNow(_))),
-                "{rejected:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn adding_a_node_does_not_replace_a_reachable_member() {
-        let current = membership(MemberRole::Voter, 0);
-        let is_reachable = |node: NodeId| node.0 == 3;
-        let rejected = plan_add(&current, id(3, 9), "h:1", Voter, is_reachable);
-        assert!(matches!(
-            rejected,
-            Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce
-        ));
-        // The reachable member's role may still change, and other nodes can be added.
-        assert_eq!(
-            plan_add(&current, id(3, 3), NODE_3_ADDRESS, Voter, is_reachable),
-            Ok(None)
-        );
-        assert!(matches!(
-            plan_add(&current, id(4, 4), "h:1", Voter, is_reachable),
-            Ok(Some(_))
-        ));
-    }
-
-    #[test]
-    fn a_removal_that_leaves_no_reachable_majority_needs_force() {
-        let current = membership(MemberRole::Voter, 0);
-        let removal = Ok(Some(MembershipChange::of(ChangeStep::Remove(id(3, 3)))));
-        assert_eq!(plan_remove(&current, 3, false, |_| true), removal);
-        let only_node_1 = |voter: NodeId| voter.0 == 1;
-        let rejected = plan_remove(&current, 3, false, only_node_1);
-        assert!(matches!(
-            rejected,
-            Err(NotApplied::NotNow(reason)) if reason.kind == ProblemKind::NeedsForce
-        ));
-        assert_eq!(plan_remove(&current, 3, true, only_node_1), removal);
-        // The removal of a learner leaves all voters.
-        let learner = membership(MemberRole::Learner, 0);
-        assert_eq!(plan_remove(&learner, 3, false, only_node_1), removal);
-        let alone = Membership::of_voters([(id(1, 1), "h:1".into())]).unwrap();
-        assert!(plan_remove(&alone, 1, true, |_| true).is_err());
-    }
-}
+mod tests;

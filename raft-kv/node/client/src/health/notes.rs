@@ -1,0 +1,221 @@
+//! The problems and notes that `raft-cli status` and the web UI show below their table of members.
+
+use std::collections::BTreeMap;
+
+use raft_node_protocol::{AccessMode, Advisor, AppError, Problem, ProblemKind};
+
+use crate::overview::{Member, Overview};
+use crate::status_info::member_info;
+
+impl<E: AppError> Overview<E> {
+    /// Lists the problems of a member: first those that the leader and this client observe, then
+    /// those that the member reports itself.
+    pub fn problems(&self, member: &Member<E>) -> Vec<Problem> {
+        if let Some(seen) = member
+            .membership_entry
+            .as_ref()
+            .filter(|seen| seen.is_unstarted())
+        {
+            return vec![self.unstarted_problem(&member_info(seen))];
+        }
+
+        let leader_view = self.leader().and_then(|leader| {
+            let listed = leader
+                .members
+                .iter()
+                .find(|listed| Some(listed.id) == member.id)?;
+            Some((leader.is_responsive(listed), listed.last_contact_text()))
+        });
+        let status = match &member.status {
+            // Without a response, report whether the leader hears the member. That distinguishes a
+            // broken member from a broken network at the client.
+            Err(state) => {
+                return vec![Problem::other(match leader_view {
+                    Some((true, _)) => format!("{state}; but it answers the leader"),
+                    Some((false, silence)) => format!("{state}; {silence}"),
+                    None => state.to_string(),
+                })];
+            }
+            // Ignore the node's own report, because it wrongly believes that it is the member.
+            Ok(status) if member.id.is_none() => {
+                return vec![Problem::other(format!(
+                    "it has the id of member {}, but is not a member; stop this node",
+                    status.id
+                ))];
+            }
+            Ok(status) => status,
+        };
+        let mut problems = status.problems.clone();
+        match (self.is_member(member), leader_view) {
+            // If a non-member reports problems itself, those are more precise.
+            (Some(false), _) if problems.is_empty() => {
+                let text = "not a member of the cluster; stop this node, or add it";
+                problems.push(ProblemKind::NotAMember.with_text(text));
+            }
+            (Some(true), Some((false, silence))) => {
+                // List the silence first, because it can be the cause of the other problems.
+                problems.insert(
+                    0,
+                    Problem::other(format!("it answers clients, but {silence}")),
+                );
+            }
+            _ => {}
+        }
+        problems
+    }
+
+    /// The [problems](Self::problems) of a member on one line, with advice.
+    pub fn problems_text(&self, member: &Member<E>, advisor: Advisor) -> String {
+        let problems: Vec<Problem> = self
+            .problems(member)
+            .into_iter()
+            .map(|problem| advisor.advise(problem))
+            .collect();
+        Problem::join(&problems)
+    }
+
+    /// Lists all problems and notes for operators, one per line. Each problem appears once, with
+    /// the nodes that have it.
+    pub fn notes(&self, advisor: Advisor) -> Vec<String> {
+        // A list and not a map, to keep the order of the members.
+        let mut problems: Vec<(Vec<&Member<E>>, String)> = Vec::new();
+        for member in &self.members {
+            for problem in self.problems(member) {
+                let problem = advisor.advise(problem).to_string();
+                match problems.iter_mut().find(|(_, listed)| *listed == problem) {
+                    Some((members, _)) => members.push(member),
+                    None => problems.push((vec![member], problem)),
+                }
+            }
+        }
+
+        let lines = problems
+            .iter()
+            .map(|(members, problem)| format!("{}: {problem}", format_node_names(members)));
+
+        let active_version = self.leader().map_or(0, |leader| leader.cluster_version);
+        let held_back = self.blocked_upgrade().map(|(newest, reason)| {
+            if newest > active_version {
+                format!("cluster version {active_version} is in force, and not {newest}: {reason}")
+            } else {
+                format!("the newest toolkit version is not in force: {reason}")
+            }
+        });
+
+        let access = match self.leader().and_then(|leader| leader.access) {
+            Some(AccessMode::AuthDisabled) => Some(
+                "authentication is disabled (access is open): any certificate or token has full access",
+            ),
+            Some(AccessMode::AuthEnabled) => {
+                Some("authentication is enabled (access is closed): permissions are enforced")
+            }
+            _ => None,
+        };
+
+        let replacement_problems = self.standby_replacement_problems();
+        lines
+            .chain(self.split_brain())
+            .chain(replacement_problems.map(|problem| advisor.advise(problem).to_string()))
+            .chain(held_back)
+            .chain(self.mixed_releases_note())
+            .chain(access.map(str::to_owned))
+            .collect()
+    }
+
+    /// Names the release of each member, if they differ. The store is exempt: its releases compute
+    /// the same results in each cluster version, while an application's releases may have different
+    /// engines.
+    fn mixed_releases_note(&self) -> Option<String> {
+        let mut releases: BTreeMap<&str, Vec<&Member<E>>> = BTreeMap::new();
+        for member in &self.members {
+            if let Ok(status) = &member.status
+                && self.is_member(member) != Some(false)
+            {
+                releases.entry(&status.version).or_default().push(member);
+            }
+        }
+        if releases.len() < 2 || self.is_store() {
+            return None;
+        }
+
+        let listing = releases
+            .iter()
+            .map(|(release, members)| format!("{release} on {}", format_node_names(members)))
+            .collect::<Vec<_>>()
+            .join("; ");
+        Some(format!("the members run different releases: {listing}"))
+    }
+
+    /// Reports whether replacements by standbys are paused, and why silent voters are not replaced
+    /// yet, a line each.
+    pub fn standby_replacement_problems(&self) -> impl Iterator<Item = Problem> {
+        let leader = self.leader().into_iter();
+        leader.flat_map(|leader| leader.replacements.clone())
+    }
+
+    /// The newest cluster version that the members could use, and why the cluster has not upgraded
+    /// to it, or to the newest toolkit version.
+    pub fn blocked_upgrade(&self) -> Option<(u16, String)> {
+        let leader = self.leader()?;
+        if !leader.held_back.is_empty() {
+            return Some((leader.cluster_version_max, leader.held_back.clone()));
+        }
+
+        // Ask all members for their newest version: a leader with an old release does not know it.
+        let members = || {
+            self.members
+                .iter()
+                .filter(|m| self.is_member(m) == Some(true))
+        };
+        // A member that does not respond may have any release.
+        let supported = |member: &Member<E>| Some(member.status.as_ref().ok()?.cluster_version_max);
+        let newest = members().filter_map(supported).max()?;
+
+        let is_older = |member: &&Member<E>| supported(member).is_some_and(|max| max < newest);
+        let older: Vec<&Member<E>> = members().filter(is_older).collect();
+        let is_old = leader.cluster_version_max < newest;
+        is_old.then(|| (newest, format!("upgrade {}", format_node_names(&older))))
+    }
+}
+
+fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
+    let name = |member: &&Member<E>| match member.id {
+        Some(id) => id.to_string(),
+        None => member.address.clone(),
+    };
+    let names: Vec<String> = members.iter().map(name).collect();
+    match members {
+        [member] if member.id.is_none() => names.concat(),
+        [_] => format!("node {}", names.concat()),
+        _ => format!("nodes {}", names.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::EndpointState;
+    use crate::health::testing::{healthy_overview, status_mut};
+
+    #[test]
+    fn notes_name_the_nodes_that_block_a_version_upgrade() {
+        let mut overview = healthy_overview();
+        for (id, newest) in [(1, 1), (2, 2), (3, 1)] {
+            let status = status_mut(&mut overview, id);
+            status.cluster_version = 1;
+            status.cluster_version_max = newest;
+        }
+        let note = "cluster version 1 is in force, and not 2: upgrade nodes 1, 3";
+        assert_eq!(overview.notes(Advisor::default()), [note]);
+
+        let mut one_is_down = overview.clone();
+        one_is_down.members[2].status = Err(EndpointState::Silent);
+        let note = "cluster version 1 is in force, and not 2: upgrade node 1";
+        assert_eq!(one_is_down.notes(Advisor::default()).last().unwrap(), note);
+
+        status_mut(&mut overview, 1).cluster_version_max = 2;
+        status_mut(&mut overview, 1).held_back = "node 3 runs release 1".into();
+        let note = "cluster version 1 is in force, and not 2: node 3 runs release 1";
+        assert_eq!(overview.notes(Advisor::default()), [note]);
+    }
+}
