@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::status::{SPLIT_BRAIN_HINT, fetch_overview_until, no_response_failure};
 use crate::arg_parsers::parse_nonzero_duration;
 use crate::context::{Context, RETRY_INTERVAL};
-use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
+use crate::failure::{BOOTSTRAP_HINT, Exit, FULL_DISK_HINT, Failure, Outcome};
 use crate::output::with_waiting_note;
 
 /// How long `--all` waits without `--wait`, after its first test write. Even a healthy member may
@@ -27,7 +27,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The cluster is healthy if it commits a test write, which changes no data and needs no
 /// permission. No alarm may be raised, no replica may have diverged, and no node's certificate may
 /// be about to expire. There must be no split brain: all endpoints belong to one cluster, and no
-/// two nodes lead independently. Exit with status 10 if the cluster is unhealthy.
+/// two nodes lead independently. Exit with status 10 if the cluster is unhealthy. A new fault may
+/// take two election timeouts to show.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -37,8 +38,8 @@ pub(crate) struct HealthArgs {
     /// Wait up to this long for the cluster to become healthy, such as 30s or 5m
     #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     wait: Option<Duration>,
-    /// Check that any one node may be stopped: every member, including learners, must store the
-    /// test write and have no disk fault, and all voters must reach each other
+    /// Every member, including learners, must store the test write and have no disk fault, and all
+    /// voters must reach each other. With three or more voters, any one node may then be stopped
     #[arg(long)]
     all: bool,
 }
@@ -110,21 +111,22 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
     // some for finding out why it has failed.
     let remaining = context.deadline.saturating_duration_since(Instant::now());
     let step_time = context.status_timeout().min(remaining / 3);
-    let overview = fetch_overview_until(context, context.deadline - 2 * step_time).await;
+    let mut overview = fetch_overview_until(context, context.deadline - 2 * step_time).await;
     let mut health = overview.health();
-    let hint = match health.voters {
-        0 if overview.forming_nodes().next().is_some() => BOOTSTRAP_HINT.into(),
-        0 => no_response_failure(&overview).hint.unwrap_or_default(),
-        _ if overview.split_brain().is_some() => SPLIT_BRAIN_HINT.into(),
-        _ => "`raft-cli status` shows every member".into(),
-    };
 
     // Try the write only with a leader and a quorum. Otherwise it would just time out.
     let mut written = None;
+    let mut has_write_failed = false;
     if health.is_healthy() {
-        match try_write(context, context.deadline - step_time).await {
+        let client = context.client().until(context.deadline - step_time);
+        match client.confirm_commit().await {
             Ok(index) => written = Some(index),
-            Err(unhealthy) => health = unhealthy,
+            // Ask the nodes again, because an idle cluster may have noticed the cause only now.
+            Err(error) => {
+                has_write_failed = true;
+                overview = fetch_overview_until(context, context.deadline).await;
+                health = overview.health_after_failed_write(error);
+            }
         }
     }
 
@@ -161,21 +163,27 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
         health,
         problems,
         warnings,
-        hint,
+        hint: choose_hint(&overview, has_write_failed),
         has_other_cluster: statuses
             .any(|status| matches!(status, Err(EndpointState::OtherCluster))),
     }
 }
 
-/// Tries a test write until `deadline`. Returns its log index, or the failure with its causes.
-async fn try_write(context: &Context, deadline: Instant) -> Result<u64, Health> {
-    match context.client().until(deadline).confirm_commit().await {
-        Ok(index) => Ok(index),
-        // Ask the nodes again, because an idle cluster may have noticed the cause only now.
-        Err(error) => {
-            let overview = fetch_overview_until(context, context.deadline).await;
-            Err(overview.health_after_failed_write(error))
-        }
+/// Chooses what to advise if the cluster is unhealthy.
+fn choose_hint(overview: &Overview, has_write_failed: bool) -> Cow<'static, str> {
+    let has_membership = overview.voter_counts().is_some();
+    let mut statuses = overview.members.iter().flat_map(|member| &member.status);
+
+    if !has_membership && overview.forming_nodes().next().is_some() {
+        BOOTSTRAP_HINT.into()
+    } else if !has_membership {
+        no_response_failure(overview).hint.unwrap_or_default()
+    } else if overview.split_brain().is_some() {
+        SPLIT_BRAIN_HINT.into()
+    } else if has_write_failed && statuses.any(NodeStatus::has_full_disk) {
+        FULL_DISK_HINT.into()
+    } else {
+        "`raft-cli status` shows every member".into()
     }
 }
 

@@ -118,8 +118,8 @@ pub(crate) enum MemberCommand {
         id: u64,
         /// New address at which the other members reach the node, HOST:PORT
         address: String,
-        /// Change the address even if the member does not respond there, or still runs at the old
-        /// one
+        /// Change the address even if the member does not respond there, still runs at the old
+        /// one, or is a leader that the others could not replace
         #[arg(long)]
         force: bool,
     },
@@ -128,7 +128,8 @@ pub(crate) enum MemberCommand {
     Remove {
         /// Node id
         id: u64,
-        /// Remove the member even if no quorum of the remaining voters is reachable
+        /// Remove the member even if the remaining voters could not commit; without this flag, the
+        /// command waits for them until --timeout
         #[arg(long)]
         force: bool,
     },

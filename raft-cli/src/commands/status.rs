@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{Advisor, KvStatus, Problem, bytes_text, counted};
+use raft_kv_client::EndpointState;
 use raft_kv_client::raw::{self, Member, Overview};
 use raft_kv_command_line::advice;
 use raft_node_client::{Column, member_cell, member_row};
@@ -142,6 +143,15 @@ pub(super) fn voter_replacement_notes(overview: &Overview) -> impl Iterator<Item
 pub(super) fn no_response_failure(overview: &Overview) -> Failure {
     let members = overview.members.iter();
     let errors = members.filter_map(|member| member.status.as_ref().err());
+    // The nodes work, but do not know this user.
+    for state in errors.clone().filter(|state| !rejects_credentials(state)) {
+        if let EndpointState::Error(error) = state
+            && error.is_authentication_failure()
+        {
+            return Failure::rejected(error);
+        }
+    }
+
     let exit = if errors.clone().any(rejects_credentials) {
         Exit::Rejected
     } else {
@@ -292,10 +302,9 @@ fn wrap_line(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_api::NodeRole;
-
-    use raft_kv_api::{MemberStatus, NodeStatus};
-    use raft_kv_client::EndpointState;
+    use raft_kv_api::{
+        Denied, DeniedAction, KvError, MemberStatus, NodeRole, NodeStatus, RequestError,
+    };
 
     use super::*;
 
@@ -494,5 +503,20 @@ mod tests {
             !render_status(&overview, false, &ClusterOptions::default())
                 .contains(|c: char| c.is_control() && c != '\n')
         );
+    }
+
+    #[test]
+    fn an_unknown_user_is_not_told_that_the_cluster_is_down() {
+        let denied = KvError::Forbidden(Denied {
+            user: "monitor".into(),
+            action: DeniedAction::Anything,
+        });
+        let state = EndpointState::Error(RequestError::App(denied));
+        let member = Member::new("n1:1".into(), None, None, Err(state));
+
+        let failure = no_response_failure(&[member].into_iter().collect());
+        assert_eq!(failure.exit, Exit::Rejected);
+        let hint = failure.hint.unwrap();
+        assert!(hint.contains("raft-cli user add monitor"), "{hint}");
     }
 }

@@ -12,6 +12,9 @@ use super::{Exit, Failure};
 /// The hint for a cluster that has not finished its bootstrap.
 pub(crate) const BOOTSTRAP_HINT: &str = "start all nodes in the --cluster list, with the same list on each; if the cluster already runs, name one of its members with --endpoints";
 
+/// The hint for nodes whose disks are full.
+pub(crate) const FULL_DISK_HINT: &str = "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself";
+
 /// The hint for endpoints that now belong to a different cluster.
 const OTHER_CLUSTER_HINT: &str =
     "if the cluster was restored from a backup, start raft-cli again to use the new one";
@@ -41,9 +44,7 @@ impl Failure {
             None
         } else if any_endpoint(is_disk_full) {
             // Report a full disk before other problems, because waiting does not help against it.
-            Some(
-                "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
-            )
+            Some(FULL_DISK_HINT)
         } else if advice.is_some() {
             advice.as_deref()
         } else if any_endpoint(is_bootstrapping) && !any_endpoint(knows_leader) {

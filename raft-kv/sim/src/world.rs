@@ -90,6 +90,8 @@ pub(crate) enum Event {
     Fault(Fault),
     /// Roll back a node's disk, or corrupt its last write.
     Rollback(PlannedRollback),
+    /// Ask again for a removal that the leader has deferred.
+    RepeatRemoval { leader: usize, id: u64 },
     /// End a fault.
     Heal(Heal),
 }
@@ -306,6 +308,10 @@ impl<A: App> World<A> {
             Event::WakeClient { client } => self.with_app(|app, sim| app.wake_client(client, sim)),
             Event::Fault(fault) => self.inject(fault),
             Event::Rollback(plan) => self.roll_back(plan),
+            Event::RepeatRemoval { leader, id } => {
+                self.repeat_removal(leader, id);
+                Ok(())
+            }
             Event::Heal(heal) => self.heal(heal),
         }
     }

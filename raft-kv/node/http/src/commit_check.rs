@@ -16,7 +16,8 @@ use super::routes::Site;
 
 /// How long a test write may take. It must be well below the timeout of a scrape of the metrics.
 pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the metrics and the web UI wait until the leader has judged all voters.
+/// How long the metrics and the web UI wait until the leader has judged all voters, including the
+/// time of the test write.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// For how many election timeouts a commit shows that the cluster works.
@@ -69,12 +70,13 @@ impl Site {
 }
 
 /// Polls the leader's status until each voter has stored the leader's present log, or has fallen
-/// behind. Returns the last index of that log, for [`discount_awaited_voters`].
-pub(super) async fn wait_for_voters<F>(fetch_leader_status: impl Fn() -> F) -> u64
+/// behind. The check began at `start`. Returns the last index of that log, for
+/// [`discount_awaited_voters`].
+pub(super) async fn wait_for_voters<F>(start: Instant, fetch_leader_status: impl Fn() -> F) -> u64
 where
     F: Future<Output = Option<NodeStatus>>,
 {
-    let deadline = Instant::now() + VOTERS_TIMEOUT;
+    let deadline = start + VOTERS_TIMEOUT;
     let mut first_end = None;
     while let Some(leader) = fetch_leader_status().await {
         let index = *first_end.get_or_insert(leader.last);
@@ -130,7 +132,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn voter_that_does_not_store_the_test_write_in_time_is_discounted() {
         let mut leader = leader_that_awaits_a_voter();
-        let index = wait_for_voters(|| async { Some(leader_that_awaits_a_voter()) }).await;
+        let index = wait_for_voters(Instant::now(), || async {
+            Some(leader_that_awaits_a_voter())
+        })
+        .await;
 
         discount_awaited_voters(&mut leader, index - 1);
         assert_eq!(leader.spare_voters, Some(1), "newer entries do not count");

@@ -23,7 +23,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::allowed_hosts::AllowedHosts;
 use super::cluster_report::{AppSettings, MemberPoller};
@@ -500,9 +500,10 @@ impl Site {
         let mut write = None;
         let mut awaited_index = 0;
         if let Some(leader) = &before.node.leader {
+            let start = Instant::now();
             write = Some(self.check_commit(&before).await);
-            awaited_index =
-                wait_for_voters(|| self.member_poller.fetch_status(&leader.address)).await;
+            let leader_status = || self.member_poller.fetch_status(&leader.address);
+            awaited_index = wait_for_voters(start, leader_status).await;
         }
 
         let mut state = self.ask_node_loop(MonitorRequest::State).await?;
@@ -574,12 +575,13 @@ impl Site {
         let disk = self.disk_use.space().await;
 
         // Only a write shows an idle leader which voters count for its failure tolerance.
+        let start = Instant::now();
         let state = self.node_state().await?;
         if is_idle(&state) && state.node.spare_voters.is_some_and(|spare| spare > 0) {
             let _ = self.check_commit(&state).await;
         }
         let own_status = || async { Some(self.ask_node_loop(MonitorRequest::State).await?.node) };
-        let awaited_index = wait_for_voters(own_status).await;
+        let awaited_index = wait_for_voters(start, own_status).await;
 
         let mut node = self.ask_node_loop(MonitorRequest::Metrics).await?;
         discount_awaited_voters(&mut node.node, awaited_index);

@@ -170,12 +170,13 @@ pub struct NodeStatus {
     /// The members in the node's latest membership.
     #[serde(deserialize_with = "packed::list")]
     pub members: Vec<MemberStatus>,
-    /// On a voter: the other voters that have not responded to its recent pings.
+    /// The pairs of voters that cannot exchange messages, with the lower id first. The leader lists
+    /// all pairs that respond to it. Any other voter lists the voters that its own pings miss.
     #[serde(
         deserialize_with = "packed::list",
         skip_serializing_if = "Vec::is_empty"
     )]
-    pub unreached_voters: Vec<u64>,
+    pub broken_links: Vec<(u64, u64)>,
     /// On the leader, since release 0.4.0: see [`failure_tolerance`](Self::failure_tolerance).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spare_voters: Option<usize>,

@@ -50,6 +50,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bound of the promises, in election timeouts. It allows for a few elections in which an
 /// unfit voter wins and steps down again.
 const WRITE_BOUND_TIMEOUTS: u32 = 40;
+/// How long a leader may take to accept or reject a removal, in election timeouts.
+const REMOVAL_BOUND_TIMEOUTS: u32 = 10;
 
 /// What the operator has learned about a cluster in which `health` passes.
 #[derive(Debug)]
@@ -120,16 +122,7 @@ impl<A: App> World<A> {
     /// take. Returns until when any disk hangs.
     fn add_lasting_faults(&mut self, rng: &mut Rng) -> Checked<Duration> {
         self.record_fault("the faults are frozen");
-        // A disk that fills up later would be a new fault, so only the full ones stay small.
-        for host in &self.hosts {
-            if !host
-                .process
-                .as_ref()
-                .is_some_and(|process| process.reported_full)
-            {
-                host.disk.set_capacity(None);
-            }
-        }
+        self.keep_disks_from_filling_up();
 
         let mut classes = LASTING_FAULTS.to_vec();
         classes.retain(|fault| self.setup.faults.has(*fault));
@@ -155,12 +148,24 @@ impl<A: App> World<A> {
         Ok(hangs_until)
     }
 
+    /// Gives unlimited space to the disks that are not full now. A disk that fills up later would be
+    /// a new fault, even if it was full before.
+    fn keep_disks_from_filling_up(&self) {
+        for host in &self.hosts {
+            let process = host.process.as_ref();
+            if !process.is_some_and(|process| process.reported_full) {
+                host.disk.set_capacity(None);
+            }
+        }
+    }
+
     /// Asks for the health, or removes a voter without asking. Then a write has to commit.
     fn check_promises(&mut self, rng: &mut Rng) -> Checked {
         self.run_until(self.now() + self.setup.tuning.election_timeout * FAULT_AGE_TIMEOUTS)?;
 
         if self.setup.faults.has(Fault::Membership) && rng.u8(0..3) == 0 {
             if self.remove_voter(rng)? {
+                self.keep_disks_from_filling_up();
                 self.check_write_commits(SURVIVES_A_REMOVAL)?;
                 self.hit_mark(Mark::SafeRemoval);
             }
@@ -207,6 +212,7 @@ impl<A: App> World<A> {
             return Ok(None);
         }
 
+        self.keep_disks_from_filling_up();
         let written_at = self.now();
         let is_all_healthy = loop {
             let overview = self.overview();
@@ -247,7 +253,7 @@ impl<A: App> World<A> {
         (!machine.paused && !process.is_closing).then_some(process)
     }
 
-    fn membership_at(&self, host: usize) -> Option<Membership> {
+    pub(super) fn membership_at(&self, host: usize) -> Option<Membership> {
         let raft = self.responding_process(host)?.replica.raft();
         raft.map(Raft::membership).cloned()
     }
@@ -299,11 +305,16 @@ impl<A: App> World<A> {
             id: voter.0,
             force: false,
         };
-        let end = self.now() + TEST_WRITE_TIMEOUT;
+        let bound = self.setup.tuning.election_timeout * REMOVAL_BOUND_TIMEOUTS;
+        let end = self.now() + bound;
         loop {
             match self.run_member_command(leader, &command) {
                 Some(MemberCommandProgress::Proposed(_)) => return Ok(true),
                 Some(MemberCommandProgress::Deferred(_)) if self.now() < end => {}
+                // Another change may be stuck, but the test write must end in a decision.
+                Some(MemberCommandProgress::Deferred(reason)) if reason.contains("test write") => {
+                    return Err(self.timed_out(SURVIVES_A_REMOVAL, bound));
+                }
                 _ => return Ok(false),
             }
             self.run_until(self.now() + POLL_INTERVAL)?;

@@ -363,15 +363,15 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let to = NodeId(to as u64 + 1);
-        let mut blocked = vec![(Endpoint::Host(from), Channel::bulk(to))];
-        if amount < 700 {
-            blocked.push((Endpoint::Host(from), Channel::messages(to)));
+        let node = |host: usize| NodeId(host as u64 + 1);
+        let mut blocked = vec![(Endpoint::Host(from), Channel::bulk(node(to)))];
+        if amount < 600 {
+            blocked.push((Endpoint::Host(from), Channel::messages(node(to))));
+        } else if amount < 900 {
+            // Either follower can win an election, but neither can then send its entries.
+            blocked.push((Endpoint::Host(to), Channel::bulk(node(from))));
         }
-        self.record_fault(format!(
-            "node {} cannot open {blocked:?} for {time:?}",
-            from + 1
-        ));
+        self.record_fault(format!("for {time:?}, these cannot connect: {blocked:?}"));
         self.net.blocked_channels.extend(&blocked);
         self.events
             .schedule_in(time, Event::Heal(Heal::OneWayLinks));

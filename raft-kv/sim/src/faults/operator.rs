@@ -11,7 +11,7 @@ use raft_node_replica::{
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::node::host::{address, second_address};
-use crate::world::World;
+use crate::world::{Event, World};
 
 impl<A: App> World<A> {
     /// Requests a membership change or a leadership transfer from the leader.
@@ -43,10 +43,25 @@ impl<A: App> World<A> {
         } else if amount % 12 == 1 {
             self.demote_voter(leader, rng);
         } else if let Some(command) = self.draw_command(&status.membership, rng) {
-            self.run_member_command(leader, &command);
+            let progress = self.run_member_command(leader, &command);
+            if let MemberCommand::Remove { id, force: false } = command
+                && let Some(MemberCommandProgress::Deferred(_)) = progress
+            {
+                let delay = self.setup.tuning.election_timeout / 2;
+                self.events
+                    .schedule_in(delay, Event::RepeatRemoval { leader, id });
+            }
         }
 
         self.schedule_round(leader);
+    }
+
+    /// Asks for a removal once more, because the first request only starts a test write.
+    pub(crate) fn repeat_removal(&mut self, leader: usize, id: u64) {
+        let membership = self.membership_at(leader);
+        if self.faults_active && membership.is_some_and(|now| self.may_leave(&now, NodeId(id))) {
+            self.run_member_command(leader, &MemberCommand::Remove { id, force: false });
+        }
     }
 
     /// Gives a member command to the leader. Returns `None` if it is rejected.

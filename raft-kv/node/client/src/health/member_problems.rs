@@ -39,12 +39,15 @@ impl<E: AppError> Overview<E> {
     /// Describes the link between two voters, if it is broken. Raft needs the link between two
     /// followers only after the leader has stopped, so nothing else shows that fault.
     fn link_problem(&self, first: &MemberStatus, second: &MemberStatus) -> Option<Problem> {
-        let misses = |from: &MemberStatus, to: &MemberStatus| {
-            self.statuses().any(|status| {
-                is_same_incarnation(from, status) && status.unreached_voters.contains(&to.id)
-            })
+        let link = (first.id.min(second.id), first.id.max(second.id));
+        // Ask both ends and the leader, because a node of release 0.3.0 reports no links.
+        let is_witness = |status: &&NodeStatus| {
+            is_same_incarnation(first, status)
+                || is_same_incarnation(second, status)
+                || self.leader().is_some_and(|leader| leader.id == status.id)
         };
-        if !misses(first, second) && !misses(second, first) {
+        let mut witnesses = self.statuses().filter(is_witness);
+        if !witnesses.any(|status| status.broken_links.contains(&link)) {
             return None;
         }
 
@@ -75,12 +78,14 @@ impl<E: AppError> Overview<E> {
         if statuses.is_empty() || (own_status.is_none() && is_running) {
             let row = self.members.iter().find(|row| row.id == Some(id));
             let kind = match row.map(|row| &row.status) {
-                Some(Err(EndpointState::Unreachable(_))) => ProblemKind::MemberDown {
-                    node: id,
-                    address: address(),
-                    tls: self.uses_tls(),
-                },
-                // The connection did not fail outright, so the process is probably running.
+                Some(Err(EndpointState::Unreachable(_))) if !is_running => {
+                    ProblemKind::MemberDown {
+                        node: id,
+                        address: address(),
+                        tls: self.uses_tls(),
+                    }
+                }
+                // The leader hears the process, or the connection did not fail outright.
                 _ => ProblemKind::MemberUnhealthy { address: address() },
             };
             return Some(kind.with_text(format!("node {id} does not answer")));
@@ -210,6 +215,7 @@ mod tests {
         };
         let mut stopped = healthy_overview();
         stopped.members[2].status = refused();
+        status_mut(&mut stopped, 1).members[2].silent_ms = Some(5_000);
         assert_eq!(
             member_problem_pairs(&stopped),
             [("node 3 does not answer".to_owned(), down(false))]
@@ -221,6 +227,12 @@ mod tests {
         };
         assert_problem(
             |cluster| cluster.members[2].status = Err(EndpointState::Silent),
+            "node 3 does not answer",
+            unwell,
+        );
+        // The leader hears the node, so it must not be started again.
+        assert_problem(
+            |cluster| cluster.members[2].status = Err(EndpointState::Unreachable("refused".into())),
             "node 3 does not answer",
             unwell,
         );
@@ -343,14 +355,20 @@ mod tests {
     #[test]
     fn broken_link_is_reported_once_and_only_between_healthy_members() {
         let mut overview = healthy_overview();
-        status_mut(&mut overview, 3).unreached_voters = vec![2];
+        status_mut(&mut overview, 3).broken_links = vec![(2, 3)];
         let one_sided = member_problem_pairs(&overview);
         assert_eq!(one_sided.len(), 1);
         let (text, _) = &one_sided[0];
         assert!(text.contains("node 2 at n2:1 and node 3 at n3:1"), "{text}");
 
-        status_mut(&mut overview, 2).unreached_voters = vec![3];
+        status_mut(&mut overview, 1).broken_links = vec![(2, 3)];
         assert_eq!(member_problem_pairs(&overview), one_sided);
+        status_mut(&mut overview, 3).broken_links.clear();
+        assert_eq!(
+            member_problem_pairs(&overview),
+            one_sided,
+            "only the leader"
+        );
 
         overview.members[2].status = Err(EndpointState::Silent);
         let problems = member_problem_pairs(&overview);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use raft_core::{NodeId, Slowness};
+use raft_core::Slowness;
 use raft_node_protocol::FileKind;
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
@@ -539,9 +539,7 @@ fn slow_member_samples(inputs: &MetricInputs, id: u64) -> [Sample; 2] {
 
 /// On the leader: a sample for each pair of voters.
 fn voter_link_samples(inputs: &MetricInputs) -> Vec<Sample> {
-    let NodeMetrics {
-        node, broken_links, ..
-    } = &inputs.node;
+    let node = &inputs.node.node;
     if !node.is_leader() {
         return Vec::new();
     }
@@ -550,7 +548,7 @@ fn voter_link_samples(inputs: &MetricInputs) -> Vec<Sample> {
     let mut samples = Vec::new();
     for first in voters() {
         for second in voters().filter(|other| first.id < other.id) {
-            let is_broken = broken_links.contains(&(NodeId(first.id), NodeId(second.id)));
+            let is_broken = node.broken_links.contains(&(first.id, second.id));
             let labels = format!("member=\"{}\",peer=\"{}\"", first.id, second.id);
             samples.push(Sample::number(labels, is_broken.into()));
         }

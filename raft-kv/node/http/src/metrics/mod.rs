@@ -186,7 +186,6 @@ mod tests {
                 proposals_pending: 1 << 50,
                 voter_replacements: 1 << 50,
                 ready_standbys: Some(64),
-                broken_links: Vec::new(),
                 log: Counters::default(),
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],

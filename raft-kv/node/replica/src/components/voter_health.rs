@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use raft_core::{Index, MemberId, Membership, NodeId, Status};
+use raft_core::{Index, MemberId, Membership, NodeId, ProposeError, Status, Term};
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, OpaqueCommand};
 
@@ -25,8 +25,8 @@ pub(crate) struct RecentLogEnds {
     /// The tick and the last index of each sample, oldest first. Only the first sample is old
     /// enough that its entries are due.
     samples: VecDeque<(u64, Index)>,
-    /// The tick and the index of the last test write for a member command.
-    test_write: Option<(u64, Index)>,
+    /// The tick, the term and the index of the last test write for a member command.
+    test_write: Option<(u64, Term, Index)>,
 }
 
 impl RecentLogEnds {
@@ -50,16 +50,22 @@ impl RecentLogEnds {
     /// The index of a recent test write, or `None` if there is none. A voter that has not stored
     /// the write falls behind before this time is over.
     pub(crate) fn recent_test_write(&self, local: &LocalNode) -> Option<Index> {
-        let (at, index) = self.test_write?;
-        (local.now_ticks - at < local.timeouts_to_ticks(KEEP_UP_TIMEOUTS + 1)).then_some(index)
+        let (at, term, index) = self.test_write?;
+        let is_recent = local.now_ticks - at < local.timeouts_to_ticks(KEEP_UP_TIMEOUTS + 1);
+        (is_recent && term == local.core().term()).then_some(index)
     }
 
     /// Proposes a test write, because an idle leader does not know which voters can store entries.
     pub(crate) fn propose_test_write(&mut self, local: &mut LocalNode) {
         let command = encode_command(&Command::<OpaqueCommand>::without_effect());
-        // If the core rejects it, other entries are pending, or the voters have reported full disks.
-        let _ = local.core_mut().propose(vec![command]);
-        self.test_write = Some((local.now_ticks, local.core().last().index));
+        let core = local.core_mut();
+        // Other rejections tell enough: entries are pending already, or disks are known to be full.
+        if core.propose(vec![command]) == Err(ProposeError::Transferring) {
+            return;
+        }
+
+        let (term, index) = (core.term(), core.last().index);
+        self.test_write = Some((local.now_ticks, term, index));
     }
 }
 
@@ -69,7 +75,7 @@ pub(crate) enum VoterFault {
     #[error("cannot be reached")]
     Silent,
     #[error("has a full disk")]
-    DiskFull,
+    DiskFull { keeps_up: bool },
     #[error("does not keep up with the log")]
     Behind,
     #[error("cannot serve clients")]
@@ -100,7 +106,9 @@ impl VoterHealth {
         let leader = local.me();
         let fault = |is_full, stored, is_unusable| {
             if is_full {
-                Some(VoterFault::DiskFull)
+                Some(VoterFault::DiskFull {
+                    keeps_up: stored >= due_index,
+                })
             } else if stored < due_index {
                 Some(VoterFault::Behind)
             } else if is_unusable {
@@ -163,7 +171,7 @@ impl VoterHealth {
 
     /// The pairs of voters that respond to the leader, but cannot exchange messages with each other
     /// in both directions. The lower id comes first.
-    pub fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+    pub(crate) fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         self.broken_links.iter().copied()
     }
 
@@ -194,12 +202,16 @@ impl VoterHealth {
     }
 
     /// Whether a quorum of these voters would store a new membership. Even a full disk has space for
-    /// that.
+    /// that, but not for many entries before it.
     pub(crate) fn can_store_membership(&self, voters: &[NodeId]) -> bool {
         let stores = |voter: &&NodeId| {
             !matches!(
                 self.faults.get(voter),
-                Some(VoterFault::Silent | VoterFault::Behind)
+                Some(
+                    VoterFault::Silent
+                        | VoterFault::Behind
+                        | VoterFault::DiskFull { keeps_up: false }
+                )
             )
         };
         voters.iter().filter(stores).count() >= quorum(voters.len())

@@ -258,7 +258,9 @@ fn one_of_two_voters_must_store_its_own_removal() {
     let remove_second = |fault| plan_remove(&two_voters, 2, false, &health(&[(2, fault)], &[]));
 
     assert_needs_force(remove_second(VoterFault::Behind), "the present voters");
-    assert!(remove_second(VoterFault::DiskFull).is_ok());
+    let full = |keeps_up| remove_second(VoterFault::DiskFull { keeps_up });
+    assert_needs_force(full(false), "the present voters");
+    assert!(full(true).is_ok());
 }
 
 #[test]

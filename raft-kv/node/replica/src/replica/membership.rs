@@ -178,15 +178,21 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         )
     }
 
-    /// The other voters that have not responded to a recent ping, if this node is a voter. `status`
-    /// is its own.
+    /// The pairs of voters that cannot exchange messages, with the lower id first. A follower knows
+    /// only of its own links. `status` is this node's.
     #[must_use]
-    pub fn unreached_voters(&self, status: &Status) -> Vec<MemberId> {
+    pub fn broken_links(&self, status: &Status) -> Vec<(NodeId, NodeId)> {
+        if let Some(health) = self.voter_health(status) {
+            return health.broken_links().collect();
+        }
+
         let mut voters = members_to_ping(&self.local, status);
         voters.retain(|&member| {
             status.membership.is_voter(member) && !self.pings.is_responsive(member, &self.local)
         });
-        voters
+        let me = self.local.me().node;
+        let link = |voter: &MemberId| (me.min(voter.node), me.max(voter.node));
+        voters.iter().map(link).collect()
     }
 
     /// Begins to transfer leadership to `to`, or else to the most suitable voter. Returns the

@@ -103,8 +103,6 @@ pub struct NodeMetrics {
     pub voter_replacements: u64,
     /// The number of standbys that are ready to replace a voter. `None` unless this node leads.
     pub ready_standbys: Option<usize>,
-    /// On a leader: the pairs of running voters that cannot exchange messages.
-    pub broken_links: Vec<(NodeId, NodeId)>,
     pub log: Counters,
     pub peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.

@@ -96,8 +96,8 @@ pub fn status_of_node<S: Backend, W, R>(inputs: &StatusInputs<'_, S, W, R>) -> N
             node.members = member_statuses(&status);
             node.replacements = replica.replacement_problems(&status);
 
-            let unreached = replica.unreached_voters(&status).into_iter();
-            node.unreached_voters = unreached.map(|voter| voter.node.0).collect();
+            let links = replica.broken_links(&status).into_iter();
+            node.broken_links = links.map(|(first, second)| (first.0, second.0)).collect();
             if let Some(health) = replica.voter_health(&status) {
                 node.spare_voters = Some(health.failure_tolerance(&status.membership));
                 for member in &mut node.members {

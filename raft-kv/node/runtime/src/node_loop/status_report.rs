@@ -5,7 +5,7 @@ use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Rep
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
 use raft_node_replica::{
-    Backend, Defragmentation, ReadRequest, SessionBackend, VoterHealth, standbys, type_conversions,
+    Backend, Defragmentation, ReadRequest, SessionBackend, standbys, type_conversions,
 };
 
 use super::NodeLoop;
@@ -278,20 +278,12 @@ impl<S: Service> NodeLoop<S> {
             }
         });
 
-        let voter_health = status
-            .as_ref()
-            .and_then(|status| replica.voter_health(status));
-
         NodeMetrics {
             node: self.status(),
             cluster: replica.identity().cluster,
             leader_changes: self.loop_metrics.leader_changes,
             proposals_failed: self.loop_metrics.proposals_failed,
             voter_replacements: self.loop_metrics.voter_replacements,
-            broken_links: voter_health
-                .iter()
-                .flat_map(VoterHealth::broken_links)
-                .collect(),
             ready_standbys: replica.ready_standby_count(),
             proposals_pending: status.as_ref().map_or(0, |status| status.open_proposals),
             log: self.node.log_reader.counters(),
