@@ -440,6 +440,10 @@ async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
     let mut config = nodes.config(1);
     config.node.dial_override = nodes.cluster.clone();
     nodes.start_node_with(config).await;
+    // A leader of two voters may not give itself an address that nobody else has tried.
+    raw::admin(&client, Admin::TransferLeadership { to: 1 })
+        .await
+        .unwrap();
     raw::admin(&client, update(2, &nodes.cluster[&2]))
         .await
         .unwrap();

@@ -6,9 +6,10 @@ use std::process::Stdio;
 use anyhow::ensure;
 use xtask::local::wait_for;
 use xtask_process::{Process, hermetic_command};
+use xtask_testing::http::Http;
 
 use crate::cluster_inspection::{LargeValue, put};
-use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, started_with};
+use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, started_with, wait_for_text};
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
 fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Process {
@@ -67,15 +68,13 @@ fn idle_watches_queued_locks_and_mirrors_continue_after_a_snapshot_install() {
             &["watch", "copy", "--rev", &first],
         ),
     ];
-    let _queue = etcdctl(
-        &cluster,
-        leader,
-        "queue",
-        &["watch", "--prefix", "job/", "--rev=1"],
-    );
     wait_for_output(&cluster, "watch", "first");
     wait_for_output(&cluster, "copy", "first");
-    wait_for_output(&cluster, "queue", "\n\nPUT\njob/");
+    // etcdctl resumes its watches, but gives up if its node dies during another request.
+    let metrics = Http::plain(&cluster.endpoint(away));
+    wait_for_text("\nraft_kv_watches 3\n", || {
+        Ok(metrics.get("/metrics")?.text())
+    });
 
     cluster.node(away).unwrap().kill().unwrap();
     let next = cluster.commit_index() + 1;

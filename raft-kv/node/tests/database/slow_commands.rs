@@ -26,6 +26,8 @@ async fn a_command_that_blocks_all_nodes_does_not_delay_commits_local_reads_or_h
     for node in 0..3 {
         with_timeout(async { while cluster.http_get(node, "/readyz").await.0 != 200 {} }).await;
     }
+    // `/health` takes a commit as proof only once the leader has led for an election timeout.
+    sleep(ELECTION_TIMEOUT).await;
 
     let gates: Vec<_> = cluster
         .faults
