@@ -274,6 +274,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     browser.wait_until(
         "document.querySelector('#lesson-learned').textContent.startsWith('It is gone')",
     );
-    wait_for_story("which was never committed");
+    // The isolated leader may also have appended the test write of a health check.
+    wait_for_story("never committed: the leader has another log");
     assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
