@@ -38,6 +38,13 @@ fn has_recent_write(state: &NodeState) -> bool {
     !is_idle(state) && state.same_leader_for >= state.since_last_commit + recent_time(state) / 2
 }
 
+/// Whether an entry has been committed that the same leader appended after a check began, `elapsed`
+/// ago. The log then ended at `last`.
+fn has_committed_since(state: &NodeState, last: u64, elapsed: Duration) -> bool {
+    // A follower that catches up commits old entries, but hears of no new commit.
+    state.node.commit > last && state.since_last_commit < elapsed && state.same_leader_for > elapsed
+}
+
 impl Site {
     /// Checks that the cluster commits writes. Concurrent checks share one test write.
     pub(super) async fn check_commit(self: &Arc<Self>, state: &NodeState) -> CheckResult {
@@ -51,17 +58,17 @@ impl Site {
                 result.unwrap_or_else(|| Err(STOPPING_REASON.into()))
             }
             // The reply may wait for a slow command, or for clients that have just begun to write.
-            () = self.wait_for_any_write() => Ok(()),
+            () = self.wait_for_any_write(state.node.last) => Ok(()),
         }
     }
 
-    async fn wait_for_any_write(self: &Arc<Self>) {
+    /// Waits until a write is committed. The node's log ends at `last` now.
+    async fn wait_for_any_write(self: &Arc<Self>, last: u64) {
+        let start = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            if self
-                .node_state()
-                .await
-                .is_some_and(|state| has_recent_write(&state))
+            if let Some(state) = self.node_state().await
+                && (has_recent_write(&state) || has_committed_since(&state, last, start.elapsed()))
             {
                 return;
             }

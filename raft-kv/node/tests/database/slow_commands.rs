@@ -26,7 +26,7 @@ async fn a_command_that_blocks_all_nodes_does_not_delay_commits_local_reads_or_h
     for node in 0..3 {
         with_timeout(async { while cluster.http_get(node, "/readyz").await.0 != 200 {} }).await;
     }
-    // `/health` takes a commit as proof only once the leader has led for an election timeout.
+    // This test counts entries, and `/health` adds its test write to the log of a new leader.
     sleep(ELECTION_TIMEOUT).await;
 
     let gates: Vec<_> = cluster
@@ -61,6 +61,27 @@ async fn a_command_that_blocks_all_nodes_does_not_delay_commits_local_reads_or_h
         assert_eq!(output, cluster.expected_count.to_string());
     }
     cluster.assert_replicas_equal().await;
+}
+
+#[cfg(feature = "http")]
+#[tokio::test]
+async fn a_slow_command_does_not_fail_the_health_check_of_a_new_leader() {
+    let mut cluster = Cluster::new(1).with_ports();
+    // A single voter leads at once, and counts as a new leader for an election timeout.
+    cluster
+        .nodes
+        .configure(|config| config.election_timeout = 30 * ELECTION_TIMEOUT);
+    let mut cluster = cluster.started().await;
+    cluster.increment(0).await;
+    let last = cluster.status(0).await.last;
+
+    let _gate = cluster.faults[0].block_batches();
+    let node = cluster.node(0).clone();
+    tokio::spawn(async move { node.propose("n").await });
+    cluster.wait_until(0, |status| status.commit > last).await;
+
+    let (code, body) = cluster.http_get(0, "/health").await;
+    assert_eq!(code, 200, "{body}");
 }
 
 async fn assert_serves_local_reads(cluster: &Cluster, node: usize) {
