@@ -68,6 +68,20 @@ await() {
   done
 }
 
+has_no_pod_of() {
+  local uids
+  uids=$(kubectl get pods -o jsonpath='{.items[*].metadata.uid}') && ! grep -F "$1" <<< "$uids"
+}
+
+# Deletes pods, and waits until they are gone. kubectl's own wait may miss that a StatefulSet has
+# replaced a pod, and then never ends.
+delete_pods() {
+  local uids
+  uids=$(kubectl get pod "$@" --no-headers -o custom-columns=:metadata.uid)
+  kubectl delete pod "$@" --wait=false > /dev/null
+  await has_no_pod_of "$uids"
+}
+
 # Runs the first block of commands after a heading of the guide, without the text $2.
 follow_guide() {
   local commands
@@ -172,7 +186,7 @@ install() {
 delete_pod_of_leader() {
   local leader
   leader=$(client --endpoints $SERVICE leader | grep -o 'raft-kv-[0-9]' | head -n 1)
-  kubectl delete pod "$leader" > /dev/null
+  delete_pods "$leader"
   await has_voters 3
 }
 
@@ -180,7 +194,7 @@ delete_volumes() {
   for id in "$@"; do
     kubectl delete pvc "data-raft-kv-$id" --wait=false > /dev/null
   done
-  kubectl delete pod "${@/#/raft-kv-}" > /dev/null
+  delete_pods "${@/#/raft-kv-}"
 }
 
 finish_rollout() {
@@ -520,7 +534,7 @@ correct_broken_pod() {
   sleep 10
   [ "$(count_updated_pods)" = 0 ] || fail "the upgrade has restarted a pod"
 
-  kubectl delete pod raft-kv-1 > /dev/null
+  delete_pods raft-kv-1
   await has_voters 3
   [ "$(count_updated_pods)" = 1 ] || fail "pod 1 lacks the new settings"
   upgrade
@@ -531,7 +545,7 @@ correct_broken_pod() {
 correct_missing_pod() {
   kubectl create quota no-pods --hard pods=0 > /dev/null
   await kubectl wait quota/no-pods --for 'jsonpath={.status.hard.pods}=0'
-  kubectl delete pod raft-kv-1 > /dev/null
+  delete_pods raft-kv-1
 
   local attempt=(upgrade --set-string "podAnnotations.rollout=$RANDOM" --timeout 20s)
   ! "${attempt[@]}" 2> /dev/null || fail "the upgrade has not waited for pod 1"
@@ -545,7 +559,7 @@ correct_missing_pod() {
 correct_cluster_without_quorum() {
   echo "── correct the settings of a cluster without a quorum"
   break_rollout
-  kubectl delete pod raft-kv-{1,2} > /dev/null
+  delete_pods raft-kv-{1,2}
 
   upgrade --set-json 'extraArgs=[]'
   # Crashed pods are replaced so quickly that kubectl may miss their deletion, and wait forever.
@@ -668,7 +682,7 @@ test_rendered() {
 
   echo "── helm template --no-hooks | kubectl apply"
   render_and_apply --set bootstrap=true --no-hooks
-  kubectl delete pod --selector app=raft-kv > /dev/null
+  delete_pods --selector app=raft-kv
   await has_voters 3
 }
 
