@@ -1,5 +1,6 @@
 //! `export` and `import` against fake clusters.
 
+use raft_kv_client::api::IntoValue;
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
 
@@ -34,9 +35,9 @@ fn numbered_lines(count: u32, value: &str) -> String {
     (0..count).map(line).collect()
 }
 
-fn put(env: &TestEnv, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+fn put(env: &TestEnv, key: impl AsRef<[u8]>, value: impl IntoValue) {
     let client = env.client();
-    let put = async { client.put(key, value.into()).await };
+    let put = async { client.put(key, value.into_value()).await };
     env.runtime.block_on(put).unwrap();
 }
 

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_kv_api::wire::{self, CLIENT_FRAME_BYTES_MAX, REQUEST_LIST_MAX, kind};
 use raft_kv_api::{
     BackupChunk, CONDITIONS_MAX, Command, CommandReply, Condition, DELETED_MAX, DEPTH_MAX, Delete,
-    Freshness, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query, QueryReply,
-    Rejection, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step, Transaction,
+    Freshness, IntoValue, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query,
+    QueryReply, Rejection, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step,
+    Transaction,
 };
 use raft_kv_client::raw;
 use raft_net_tcp::{CloseReason, Link, Local, ProcessIdentity, Role};
@@ -204,7 +204,7 @@ fn write(operation: Operation) -> Request {
     })
 }
 
-fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Request {
+fn put(key: impl AsRef<[u8]>, value: impl IntoValue) -> Request {
     write(Operation::Put(Put::new(key, value), vec![]))
 }
 

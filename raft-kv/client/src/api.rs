@@ -2,7 +2,8 @@
 
 // Keys and reads.
 pub use raft_kv_api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Revision, SortBy, VALUE_BYTES_MAX,
+    Header, IntoValue, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Revision, SortBy,
+    VALUE_BYTES_MAX,
 };
 
 // Writes and transactions.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_kv_api::Kv;
 use tokio::time::{Instant, timeout_at};
 
+use crate::lease::ScopedLeases;
 use crate::pending_releases::PendingReleases;
 use crate::request_machine::{ReadsAndWatches, RequestOutcome, Submission};
 use crate::{Cause, ConnectError, Options};
@@ -39,6 +40,7 @@ use crate::{Cause, ConnectError, Options};
 pub struct Client {
     pub(crate) inner: raft_node_client::Client<Kv, ReadsAndWatches>,
     pub(crate) pending_releases: PendingReleases,
+    pub(crate) scoped_leases: ScopedLeases,
 }
 
 impl Client {
@@ -65,25 +67,28 @@ impl Client {
         Client {
             inner,
             pending_releases: PendingReleases::default(),
+            scoped_leases: ScopedLeases::default(),
+        }
+    }
+
+    fn with_inner(&self, inner: raft_node_client::Client<Kv, ReadsAndWatches>) -> Client {
+        Client {
+            inner,
+            pending_releases: self.pending_releases.clone(),
+            scoped_leases: self.scoped_leases.clone(),
         }
     }
 
     /// Returns a client with a different timeout for each request. It shares the connections.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Client {
-        Client {
-            inner: self.inner.timeout(timeout),
-            pending_releases: self.pending_releases.clone(),
-        }
+        self.with_inner(self.inner.timeout(timeout))
     }
 
     /// Returns a client whose requests all have this deadline. It shares the connections.
     #[must_use]
     pub fn until(&self, deadline: Instant) -> Client {
-        Client {
-            inner: self.inner.until(deadline),
-            pending_releases: self.pending_releases.clone(),
-        }
+        self.with_inner(self.inner.until(deadline))
     }
 
     /// The endpoints that were given to the client.
@@ -132,10 +137,7 @@ impl Client {
     /// Returns a client without this client's deadline, for tasks that continue after it. Each
     /// request still has a timeout.
     pub(crate) fn without_deadline(&self) -> Client {
-        Client {
-            inner: self.inner.without_deadline(),
-            pending_releases: self.pending_releases.clone(),
-        }
+        self.with_inner(self.inner.without_deadline())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Elections: a lock whose holder publishes a value, and clients that observe the holder.
 
+use raft_kv_api::IntoValue;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -131,7 +132,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn campaign(&self, name: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Acquire {
+    pub fn campaign(&self, name: impl AsRef<[u8]>, value: impl IntoValue) -> Acquire {
         self.lock(name).value(value)
     }
 

@@ -7,7 +7,8 @@
 //! The client counts the time to live from its *request*, and subtracts 2 % for the difference
 //! between the clocks. So the lease ends here before it ends in the cluster.
 
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -60,6 +61,21 @@ pub struct Revoked {
     pub revision: Revision,
 }
 
+/// The ids of the leases that end when their [`Lease`] is dropped. Clones share the set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ScopedLeases(Arc<Mutex<HashSet<LeaseId>>>);
+
+impl ScopedLeases {
+    /// Lets a lease outlive its [`Lease`]. Returns whether it would have ended with it.
+    pub(crate) fn remove(&self, lease: LeaseId) -> bool {
+        self.ids().remove(&lease)
+    }
+
+    fn ids(&self) -> MutexGuard<'_, HashSet<LeaseId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// A lease that the client keeps alive, with three renewals per time to live (TTL). Dropping it
 /// revokes the lease in the background, and [`Client::close`] waits for that.
 ///
@@ -85,11 +101,16 @@ pub struct Lease {
     /// Tells the renewal task to revoke the lease. Dropping the sender only stops the renewals.
     /// `None` in a [non-owning handle](Lease::non_owning_handle).
     revoke: Option<oneshot::Sender<ReleaseGuard>>,
+    /// Whether a [`Lock`](crate::Lock) owns the lease. It then ends with the lock, even if the caller
+    /// has passed on its id.
+    pub(super) belongs_to_lock: bool,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(revoke) = self.revoke.take() {
+        if let Some(revoke) = self.revoke.take()
+            && (self.client.scoped_leases.remove(self.id) || self.belongs_to_lock)
+        {
             // Ignore a send error: the renewal task has already ended if the lease was lost.
             let _ = revoke.send(self.client.pending_releases.begin());
         }
@@ -97,8 +118,14 @@ impl Drop for Lease {
 }
 
 impl Lease {
-    /// The id of the lease. The id is valid only until this `Lease` is dropped. To keep the lease
-    /// without the `Lease`, call [`into_id`](Lease::into_id).
+    /// The id of the lease. To keep the lease without the `Lease`, call
+    /// [`into_id`](Lease::into_id) instead.
+    ///
+    /// If you pass the id to [`lease_id`](crate::Put::lease_id),
+    /// [`then_put_with_lease_id`](crate::Transaction::then_put_with_lease_id) or
+    /// [`detached_id`](crate::Acquire::detached_id) of the client that has granted the lease, it
+    /// outlives the `Lease` too. Dropping the `Lease` then only stops the renewals. The lease
+    /// that a [`Lock`](crate::Lock) has granted for itself still ends with that lock.
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.id
@@ -173,6 +200,7 @@ impl Lease {
 
     fn stop_renewing(&mut self) {
         self.revoke = None;
+        self.client.scoped_leases.remove(self.id);
     }
 
     /// Returns a handle that observes the lease, but neither keeps it alive nor revokes it when
@@ -184,6 +212,7 @@ impl Lease {
             client: self.client.clone(),
             clock: self.clock.clone(),
             revoke: None,
+            belongs_to_lock: false,
         }
     }
 
@@ -399,6 +428,7 @@ impl Client {
 
         let clock = Arc::new(LeaseClock::new(requested_at + ttl_minus_drift_margin(ttl)));
         let (revoke, revoke_receiver) = oneshot::channel();
+        self.scoped_leases.ids().insert(id);
         // Remove the caller's deadline, because the renewal task outlives it.
         let client = self.without_deadline();
         tokio::spawn(renew_until_dropped(
@@ -416,6 +446,7 @@ impl Client {
             client,
             clock,
             revoke: Some(revoke),
+            belongs_to_lock: false,
         })
     }
 

@@ -1,8 +1,8 @@
 //! `Client::put`, which sets a key, and the options of a put.
 
-use bytes::Bytes;
 use raft_kv_api::{
-    self as api, CommandReply, Condition, Header, KeyValue, LeaseId, Operation, PutReply, Revision,
+    self as api, CommandReply, Condition, Header, IntoValue, KeyValue, LeaseId, Operation,
+    PutReply, Revision,
 };
 
 use super::lock::Lock;
@@ -50,7 +50,7 @@ impl Put {
     }
 
     /// Requires that the key has this value.
-    pub fn if_value(self, value: impl Into<Bytes>) -> Put {
+    pub fn if_value(self, value: impl IntoValue) -> Put {
         let condition = Condition::value(self.put.key.clone(), value);
         self.only_if(condition)
     }
@@ -69,13 +69,16 @@ impl Put {
 
     /// Binds the key to a lease. The key is deleted when the lease expires, is revoked or is
     /// dropped.
-    pub fn lease(self, lease: &Lease) -> Put {
-        self.lease_id(lease.id())
+    pub fn lease(mut self, lease: &Lease) -> Put {
+        self.put.lease = lease.id();
+        self
     }
 
-    /// Like [`lease`](Put::lease), but for a lease without a [`Lease`] in this process, such as a
-    /// lease that another process renews.
+    /// Like [`lease`](Put::lease), but for a lease that another process renews, or that should
+    /// simply expire. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id)
+    /// it.
     pub fn lease_id(mut self, lease: LeaseId) -> Put {
+        self.client.scoped_leases.remove(lease);
         self.put.lease = lease;
         self
     }
@@ -115,9 +118,9 @@ impl Client {
     /// Sets a key. Without [`Put::lease`] or [`Put::keep_lease`], this removes the key's lease, so
     /// the key no longer expires.
     ///
-    /// The key can be borrowed. The value is taken over without a copy, so pass a `String`, a
-    /// `Vec<u8>`, a [`Bytes`] or a literal.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
+    /// The key and the value can be borrowed. An owned value is [taken over](IntoValue) without a
+    /// copy.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Put {
         Put {
             client: self.clone(),
             put: api::Put::new(key, value),
@@ -131,8 +134,8 @@ impl Client {
     pub fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,
-        old: impl Into<Bytes>,
-        new: impl Into<Bytes>,
+        old: impl IntoValue,
+        new: impl IntoValue,
     ) -> Put {
         self.put(key, new).if_value(old)
     }

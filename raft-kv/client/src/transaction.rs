@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use raft_kv_api::{
-    self as api, CommandReply, Condition, Delete, Field, Header, KeyRange, LeaseId, Operation, Put,
-    Query, Relation, Revision, Step, StepReply, TransactionReply,
+    self as api, CommandReply, Condition, Delete, Field, Header, IntoValue, KeyRange, LeaseId,
+    Operation, Put, Query, Relation, Revision, Step, StepReply, TransactionReply,
 };
 
 use super::lock::Lock;
@@ -86,7 +86,7 @@ impl Transaction {
     }
 
     /// Requires that a key has this value.
-    pub fn if_value(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
+    pub fn if_value(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Transaction {
         self.only_if(Condition::value(key, value))
     }
 
@@ -109,29 +109,31 @@ impl Transaction {
     }
 
     /// Sets a key if all conditions are true.
-    pub fn then_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
-        self.then(put_step(key.as_ref(), value.into(), 0))
+    pub fn then_put(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Transaction {
+        self.then(put_step(key.as_ref(), value.into_value(), 0))
     }
 
     /// Sets a key that is bound to a lease, if all conditions are true.
     pub fn then_put_with_lease(
         self,
         key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
+        value: impl IntoValue,
         lease: &Lease,
     ) -> Transaction {
-        self.then_put_with_lease_id(key, value, lease.id())
+        self.then(put_step(key.as_ref(), value.into_value(), lease.id()))
     }
 
-    /// Like [`then_put_with_lease`](Transaction::then_put_with_lease), but for a lease without a
-    /// [`Lease`] in this process.
+    /// Like [`then_put_with_lease`](Transaction::then_put_with_lease), but for a lease that another
+    /// process renews, or that should simply expire. If this client has its [`Lease`], dropping that
+    /// [no longer revokes](Lease::id) it.
     pub fn then_put_with_lease_id(
         self,
         key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
+        value: impl IntoValue,
         lease: LeaseId,
     ) -> Transaction {
-        self.then(put_step(key.as_ref(), value.into(), lease))
+        self.client.scoped_leases.remove(lease);
+        self.then(put_step(key.as_ref(), value.into_value(), lease))
     }
 
     /// Deletes keys if all conditions are true.
@@ -151,8 +153,8 @@ impl Transaction {
     }
 
     /// Sets a key if a condition is false.
-    pub fn otherwise_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
-        self.otherwise(put_step(key.as_ref(), value.into(), 0))
+    pub fn otherwise_put(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Transaction {
+        self.otherwise(put_step(key.as_ref(), value.into_value(), 0))
     }
 
     /// Deletes keys if a condition is false.

@@ -1,5 +1,8 @@
 //! Locks that outlive their process, with a fake cluster.
 
+use std::future::poll_fn;
+use std::task::Poll;
+
 use raft_kv::api::LeaseId;
 use raft_kv::client::LockError;
 use raft_kv::client::raw::lock_queue as queue;
@@ -105,4 +108,88 @@ async fn a_detached_lock_keeps_the_lease_that_it_was_given() {
     with_timeout(client.close()).await;
 
     assert!(client.release_detached("l", id).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_lease_that_is_passed_by_its_id_outlives_its_handle() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let grant = || client.grant(Duration::from_secs(3600));
+
+    let lease = grant().await.unwrap();
+    let held = client.lock("l").detached_id(lease.id()).await.unwrap();
+    assert_eq!(held.lease, lease.id());
+    drop(lease);
+
+    let lease = grant().await.unwrap();
+    client.put("put", "").lease_id(lease.id()).await.unwrap();
+    drop(lease);
+
+    let lease = grant().await.unwrap();
+    let transaction = client
+        .transaction()
+        .then_put_with_lease_id("transaction", "", lease.id());
+    transaction.await.unwrap();
+    drop(lease);
+
+    let lease = grant().await.unwrap();
+    client.put("scoped", "").lease(&lease).await.unwrap();
+    drop(lease);
+
+    let lock = client
+        .lock("own")
+        .ttl(Duration::from_secs(3600))
+        .await
+        .unwrap();
+    let put = client.put("ends with the lock", "");
+    put.lease_id(lock.lease().id()).await.unwrap();
+    drop(lock);
+
+    with_timeout(client.close()).await;
+    let all = client.range(KeyRange::Prefix(Bytes::new())).await.unwrap();
+    let keys: Vec<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();
+    assert_eq!(keys, [&held.key[..], b"put", b"transaction"]);
+}
+
+/// The holder leaves, so the acquisition has all its phases. It is dropped at each of its waits.
+#[tokio::test]
+async fn a_detached_contender_leaves_the_queue_whenever_it_is_dropped() {
+    let cluster = FakeCluster::start(1).await;
+    let other = client(&cluster);
+    for polls_max in 1.. {
+        let client = client(&cluster);
+        let lease = grant(&client).await;
+        let holder = other.lock("l").await.unwrap();
+        let release = async {
+            wait_until(&cluster, |store| queue_keys(store, "l").len() == 2).await;
+            holder.release().await.unwrap();
+            std::future::pending::<()>().await;
+        };
+
+        // A task of its own is polled only when the acquisition can continue.
+        let mut acquire = Box::pin(client.lock("l").detached_id(lease).acquire());
+        let mut polls = 0;
+        let contender = tokio::spawn(poll_fn(move |context| {
+            polls += 1;
+            match acquire.as_mut().poll(context) {
+                Poll::Pending if polls < polls_max => Poll::Pending,
+                Poll::Pending => Poll::Ready(None),
+                Poll::Ready(held) => Poll::Ready(Some(held.unwrap())),
+            }
+        }));
+        let held = tokio::select! {
+            held = with_timeout(contender) => held.unwrap(),
+            () = release => unreachable!(),
+        };
+        if held.is_some() {
+            assert!(polls_max > 4, "it has acquired after {polls_max} polls");
+            return;
+        }
+
+        with_timeout(client.close()).await;
+        let keys = cluster.store(|store| queue_keys(store, "l"));
+        let has_left = keys.iter().all(|kv| kv.lease != lease);
+        assert!(has_left, "dropped after {polls_max} polls");
+        wait_until(&cluster, |store| queue_keys(store, "l").is_empty()).await;
+    }
 }

@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{CommandReply, KeyValue, LeaseId, Operation, Transaction};
+use raft_kv_api::{CommandReply, IntoValue, KeyValue, LeaseId, Operation, Transaction};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::contender::Contender;
@@ -63,9 +63,9 @@ impl Acquire {
     /// many locks need only one renewal. The lease's time to live replaces [`ttl`](Self::ttl).
     ///
     /// Releasing the lock leaves the lease alive. If the lease is lost, revoked or dropped, all its
-    /// locks are lost. After [`Lease::into_id`], they are lost within the time to live, even if the
-    /// caller renews the lease. Two acquisitions of one lock exclude each other, even with the same
-    /// lease.
+    /// locks are lost. If the lease [outlives its `Lease`](Lease::id), they are lost within the time
+    /// to live, even if the caller renews the lease. Two acquisitions of one lock exclude each other,
+    /// even with the same lease.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -127,12 +127,11 @@ impl Acquire {
     ///
     /// # async fn example(client: raft_kv_client::Client) -> Result<(), raft_kv_client::Error> {
     /// let lease = client.grant(Duration::from_secs(1800)).await?;
-    /// let id = lease.id();
     /// let held = client.lock("reboot").limit(2).detached(lease).await?;
-    /// println!("save the lease {id}; the token is {}", held.token);
+    /// println!("save the lease {}; the token is {}", held.lease, held.token);
     ///
     /// // Later, in any process:
-    /// client.release_detached("reboot", id).await?;
+    /// client.release_detached("reboot", held.lease).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -140,15 +139,16 @@ impl Acquire {
         self.detached_id(lease.into_id())
     }
 
-    /// Like [`detached`](Self::detached), but for a lease without a [`Lease`] in this process, as
-    /// when an earlier process has granted it.
+    /// Like [`detached`](Self::detached), but takes the id, as when an earlier process has granted
+    /// the lease. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id) it.
     pub fn detached_id(self, lease: LeaseId) -> AcquireDetached {
+        self.client.scoped_leases.remove(lease);
         AcquireDetached::new(self, lease)
     }
 
     /// Sets the value of the client's key, for others to read. Default empty.
-    pub fn value(mut self, value: impl Into<Bytes>) -> Acquire {
-        self.value = value.into();
+    pub fn value(mut self, value: impl IntoValue) -> Acquire {
+        self.value = value.into_value();
         self
     }
 

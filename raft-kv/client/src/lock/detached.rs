@@ -2,25 +2,29 @@
 //!
 //! A caller may repeat a call, also while the requests of a killed process are still on their way.
 //! A delayed deletion must not remove a key that a later call has returned as acquired. The rules
-//! are those of the etcd API's lock service, whose module `recipes` has the proof:
+//! are those of the etcd API's lock service, whose module `locks_and_elections` has the proof:
 //!
 //! 1. Each call writes the key when it enters the queue. A deletion spares all later writes.
 //! 2. A call that finds the key holding the lock never deletes it.
-//! 3. A call that has waited writes the key again before it returns.
+//! 3. A call that has waited writes the key again before it returns. It may undo that write only if
+//!    no other call has written the key meanwhile, because that call may have returned it.
 
 use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Condition, LeaseId, Operation, Token};
-use tokio::time::sleep;
+use raft_kv_api::{CommandReply, Condition, LeaseId, Operation, Revision, Token};
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout_at};
 
 use super::acquire::{position_if_key_created, send_enqueue_transaction, sleep_until_deadline};
 use super::contender::{Contender, RETRY_PAUSE};
 use super::{Acquire, LockError};
+use crate::boot_clock::boottime;
+use crate::lease::ttl_minus_drift_margin;
 use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest, Position};
-use crate::write::{WriteError, into_future, write};
+use crate::write::{WriteError, into_future, unexpected_reply, write};
 use crate::{Cause, Client, LeaseError};
 
 /// A lock that stays held until it is [released](Client::release_detached), or until its lease
@@ -32,6 +36,8 @@ pub struct DetachedLock {
     pub key: Bytes,
     /// The fencing token: the create revision of the key.
     pub token: Token,
+    /// The lease, with which any process can renew or release the lock.
+    pub lease: LeaseId,
 }
 
 impl DetachedLock {
@@ -45,6 +51,7 @@ impl DetachedLock {
         DetachedLock {
             key: position.own_kv().key.clone(),
             token: position.own_kv().create_revision,
+            lease: position.own_kv().lease,
         }
     }
 }
@@ -62,9 +69,9 @@ impl AcquireDetached {
         AcquireDetached { options, lease }
     }
 
-    /// Acquires the lock. Dropping the future does not leave the queue, so use
-    /// [`acquire_unless`](Self::acquire_unless) or [`Acquire::wait`] to stop waiting. Entering and
-    /// leaving the queue may each take the client's timeout in addition.
+    /// Acquires the lock. Entering and leaving the queue may each take the client's timeout in
+    /// addition to [`Acquire::wait`]. Dropping the future leaves the queue in the background, and
+    /// [`Client::close`] waits for that.
     ///
     /// # Errors
     /// See [`LockError`]. No error revokes the lease.
@@ -86,6 +93,7 @@ impl AcquireDetached {
         let client = &self.options.client;
         let mut given_up = pin!(given_up);
 
+        let mut renewed_at = boottime();
         let ttl = tokio::select! {
             renewed = client.keep_alive(self.lease) => renewed?,
             // Report `Unavailable`, not `TimedOut`: without a response, the lock may well be free.
@@ -94,63 +102,71 @@ impl AcquireDetached {
             }
             () = &mut given_up => return Err(LockError::GivenUp),
         };
-        // Do not interrupt entering the queue, because only its reply tells which write to undo.
-        let position = match self.enter_lock_queue().await? {
-            // An earlier call has acquired the lock (rule 2).
-            EnqueueOutcome::AlreadyQueued { position, .. } if position.holds_lock() => {
-                return Ok(DetachedLock::from_position(&position));
-            }
-            EnqueueOutcome::AlreadyQueued { position, .. } => position,
-            entered => position_if_key_created(entered)?,
-        };
+        let (mut key, position) = complete_write(client, self.enter_lock_queue(ttl)).await??;
 
         let client = client.without_deadline();
-        let leave = lock_queue::delete_unless_rewritten(position.own_kv());
         let has_waited = !position.holds_lock();
-        let wait_for_lock = async {
-            let held = self.wait_until_holder(&client, position).await?;
-            // Renew the lease, so that the new holder gets the whole time to live.
-            if has_waited {
-                client.keep_alive(self.lease).await?;
-            }
-            Ok(held)
-        };
-        let wait_result = tokio::select! {
+        let mod_revision = position.own_kv().mod_revision;
+        let mut acquired = tokio::select! {
             biased;
-            () = given_up => Err(LockError::GivenUp),
-            wait_result = wait_for_lock => wait_result,
+            () = given_up, if key.deletion.is_some() => Err(LockError::GivenUp),
+            acquired = self.wait_until_holder(&client, position) => acquired,
             error = renew_until_error(&client, self.lease, ttl) => Err(error),
             () = sleep_until_deadline(deadline) => Err(LockError::TimedOut),
         };
-        let acquired = match wait_result {
-            Ok(held) if has_waited => self.rewrite_key(&client, held).await,
-            wait_result => wait_result,
-        };
-        let Err(error) = acquired else {
-            return acquired;
-        };
 
-        // Leave the queue, and report if that fails, because the key could then stay for hours.
-        match (write(&client, leave).await, error) {
-            (Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)), _)
-            | (Err(_), LockError::Unavailable(failure)) => Err(LockError::Unknown(failure)),
-            (Err(WriteError::Rejected(rejection)), _) => Err(LockError::Rejected(rejection)),
-            (Ok(_) | Err(WriteError::ConditionFailed { .. }), error) => Err(error),
+        if has_waited && let Ok(held) = acquired {
+            let rewrite = key.rewrite(held, mod_revision);
+            (key, acquired) = complete_write(&client, rewrite).await?;
         }
+        // Renew the lease, so that a new holder gets the whole time to live. After a slow reply,
+        // that also tells whether the lease still exists.
+        let mut needs_renewal = has_waited;
+        while acquired.is_ok()
+            && (needs_renewal || boottime() >= renewed_at + ttl_minus_drift_margin(ttl))
+        {
+            (needs_renewal, renewed_at) = (false, boottime());
+            if let Err(error) = client.keep_alive(self.lease).await {
+                acquired = Err(error.into());
+            }
+        }
+
+        if let Err(error) = acquired {
+            acquired = Err(key.leave_queue(&client, error).await);
+        }
+        key.deletion = None;
+        acquired
     }
 
     /// Puts the key into the lock's queue, or writes it again if it is already there (rule 1).
-    async fn enter_lock_queue(&self) -> Result<EnqueueOutcome, LockError> {
+    fn enter_lock_queue(
+        &self,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<(QueuedKey, Position), LockError>> + use<> {
         let options = &self.options;
+        let client = options.client.timeout(ttl);
         let key = lock_queue::key(&options.name, options.limit, self.lease);
         let entry = EnqueueRequest {
             only_if_free: false,
             ..options.enqueue_request(key, self.lease)
         };
 
-        let entered =
-            send_enqueue_transaction(&options.client, &entry, entry.rewriting_transaction()).await;
-        entered.map_err(detached_write_error)
+        async move {
+            let entered = send_enqueue_transaction(&client, &entry, entry.rewriting_transaction());
+            let (is_held, position) = match entered.await.map_err(detached_write_error)? {
+                EnqueueOutcome::AlreadyQueued { position, .. } => (position.holds_lock(), position),
+                entered => (false, position_if_key_created(entered)?),
+            };
+
+            let deletion = lock_queue::delete_unless_rewritten(position.own_kv());
+            let key = QueuedKey {
+                client: client.clone(),
+                runtime: Handle::current(),
+                // Keep the key if an earlier call has acquired the lock (rule 2).
+                deletion: (!is_held).then_some(deletion),
+            };
+            Ok((key, position))
+        }
     }
 
     async fn wait_until_holder(
@@ -172,21 +188,93 @@ impl AcquireDetached {
             contender.advance().await?;
         }
     }
-
-    /// Writes a new holder's key again, so that a delayed deletion of an earlier call fails (rule
-    /// 3).
-    async fn rewrite_key(
-        &self,
-        client: &Client,
-        held: DetachedLock,
-    ) -> Result<DetachedLock, LockError> {
-        let rewrite = lock_queue::rewrite_put(&held.key, self.lease);
-        write(client, Operation::Put(rewrite, vec![held.condition()])).await?;
-        Ok(held)
-    }
 }
 
 into_future!(AcquireDetached::acquire -> DetachedLock, LockError);
+
+/// The key of a call that has not returned yet. Dropping it leaves the queue in the background.
+struct QueuedKey {
+    /// The client for the writes of the key. It keeps trying until the lease would have expired.
+    client: Client,
+    runtime: Handle,
+    /// Undoes the call's last write. None if the key must stay.
+    deletion: Option<Operation>,
+}
+
+impl Drop for QueuedKey {
+    fn drop(&mut self) {
+        if let Some(deletion) = self.deletion.take() {
+            let client = self.client.clone();
+            let release = client.pending_releases.begin();
+            self.runtime.spawn(async move {
+                let _ = write(&client, deletion).await;
+                drop(release);
+            });
+        }
+    }
+}
+
+impl QueuedKey {
+    /// Writes a new holder's key again, so that a delayed deletion of an earlier call fails (rule
+    /// 3). `mod_revision` is the revision of this call's first write.
+    async fn rewrite(
+        mut self,
+        held: DetachedLock,
+        mod_revision: Revision,
+    ) -> (Self, Result<DetachedLock, LockError>) {
+        let client = self.client.clone();
+        let rewrite_if = |condition| {
+            let put = lock_queue::rewrite_put(&held.key, held.lease);
+            write(&client, Operation::Put(put, vec![condition]))
+        };
+        let written_at = |revision| Condition::mod_revision(held.key.clone(), revision);
+
+        let rewritten = match rewrite_if(written_at(mod_revision)).await {
+            Ok((_, CommandReply::Put(put))) => {
+                let conditions = vec![written_at(put.revision)];
+                self.deletion = Some(lock_queue::delete_if(&held.key, conditions));
+                Ok(())
+            }
+            Ok(_) => Err(unexpected_reply()),
+            // Another call has written the key, so this call can no longer undo anything.
+            Err(WriteError::ConditionFailed { .. }) => rewrite_if(held.condition()).await.map(drop),
+            Err(error) => Err(error),
+        };
+        (self, rewritten.map(|()| held).map_err(LockError::from))
+    }
+
+    /// Leaves the queue after `error`, and returns the error to report. It says so if the key may
+    /// remain, because that could be for hours.
+    async fn leave_queue(&self, client: &Client, error: LockError) -> LockError {
+        let deleted = match self.deletion.clone() {
+            Some(deletion) => Some(write(client, deletion).await),
+            None => None,
+        };
+        match (deleted, error) {
+            (Some(Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure))), _)
+            | (Some(Err(_)) | None, LockError::Unavailable(failure)) => LockError::Unknown(failure),
+            (Some(Err(WriteError::Rejected(rejection))), _) => LockError::Rejected(rejection),
+            (_, error) => error,
+        }
+    }
+}
+
+/// Runs a write of the key in a task, because only its reply tells what to undo. If the caller is
+/// dropped meanwhile, or the deadline of `client` passes, the task drops the [`QueuedKey`] in its
+/// result.
+async fn complete_write<T: Send + 'static>(
+    client: &Client,
+    write: impl Future<Output = T> + Send + 'static,
+) -> Result<T, LockError> {
+    let release = client.pending_releases.begin();
+    let task = tokio::spawn(async move { (write.await, release) });
+    match timeout_at(client.deadline(), task).await {
+        Ok(Ok((result, _release))) => Ok(result),
+        // The task fails only if the runtime shuts down.
+        Ok(Err(_)) => Err(LockError::Unknown(Cause::Closed.into())),
+        Err(_) => Err(LockError::Unknown(client.inner.deadline_failure())),
+    }
+}
 
 /// Converts a write error, but preserves an unknown outcome: with a detached lock, the caller has
 /// to clean up after it.

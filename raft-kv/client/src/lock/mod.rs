@@ -10,7 +10,7 @@ mod shared_lease_key;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Condition, Rejection, Token};
+use raft_kv_api::{Condition, IntoValue, Rejection, Token};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -135,9 +135,10 @@ impl Lock {
         client: Client,
         name: Bytes,
         holder: Contender,
-        lease: Lease,
+        mut lease: Lease,
         shared_key: Option<SharedLeaseKey>,
     ) -> Lock {
+        lease.belongs_to_lock = true;
         let own = holder.position().own_kv();
         let key = own.key.clone();
         let token = own.create_revision;
@@ -264,7 +265,7 @@ impl Lock {
     ///
     /// # Errors
     /// See [`LockError`]. After [`LockError::Lost`], another client may hold the lock.
-    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), LockError> {
+    pub async fn proclaim(&self, value: impl IntoValue) -> Result<(), LockError> {
         let put = self.client.put(self.key(), value).lease(&self.lease);
         let changed = put.if_lock(self).await.map_err(LockError::from);
         if matches!(changed, Err(LockError::Lost)) {

@@ -20,6 +20,7 @@ mod query;
 pub mod range_ends;
 mod range_set;
 mod status;
+mod value;
 pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
@@ -55,6 +56,7 @@ pub use raft_node_protocol::{
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;
+pub use value::IntoValue;
 
 /// A revision: the sequence number of a change to the store. An empty store has revision 1. Each
 /// command that changes something increments it.

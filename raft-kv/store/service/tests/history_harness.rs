@@ -7,8 +7,8 @@ use bytes::Bytes;
 use raft_core::{Boot, ClusterId, Incarnation, Index, MemberId, NodeId};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
-    Change, Delete, Event, KeyRange, Operation, Put, Query, QueryReply, RequestError, Revision,
-    RevisionError, Watch, WatchReply,
+    Change, Delete, Event, IntoValue, KeyRange, Operation, Put, Query, QueryReply, RequestError,
+    Revision, RevisionError, Watch, WatchReply,
 };
 use raft_kv_files::fetch_objects::StoreObject;
 use raft_kv_files::history::{
@@ -51,7 +51,7 @@ pub(crate) fn all_keys() -> KeyRange {
     KeyRange::Prefix(Bytes::new())
 }
 
-pub(crate) fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation {
+pub(crate) fn put(key: impl AsRef<[u8]>, value: impl IntoValue) -> Operation {
     Operation::Put(Put::new(key, value), vec![])
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{VALUE_BYTES_MAX, validate_count, validate_range, validate_size};
 use crate::wire::packed;
-use crate::{KeyRange, LeaseId, RedactedValue, RequestError, Revision};
+use crate::{IntoValue, KeyRange, LeaseId, RedactedValue, RequestError, Revision};
 
 /// The maximum number of conditions in a command. Each nested transaction has the same limit.
 pub const CONDITIONS_MAX: usize = 256;
@@ -85,8 +85,8 @@ impl Condition {
 
     /// Requires that the key exists and has this value.
     #[must_use]
-    pub fn value(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        Self::new(key, Relation::Equal, Field::Value(value.into()))
+    pub fn value(key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
+        Self::new(key, Relation::Equal, Field::Value(value.into_value()))
     }
 
     /// Requires that the key was last changed at this revision; 0 requires that it does not exist.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::DescribeCommand;
 use crate::limits::{VALUE_BYTES_MAX, validate_key, validate_size};
 use crate::wire::packed;
-use crate::{KeyRange, KeyValue, LeaseId, RedactedValue, RequestError, Revision};
+use crate::{IntoValue, KeyRange, KeyValue, LeaseId, RedactedValue, RequestError, Revision};
 
 /// A command or transaction step that sets a key.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -55,10 +55,10 @@ impl fmt::Debug for Put {
 impl Put {
     /// Creates a put that sets a key without a lease.
     #[must_use]
-    pub fn new(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn new(key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         Self {
             key: Bytes::copy_from_slice(key.as_ref()),
-            value: value.into(),
+            value: value.into_value(),
             ..Self::default()
         }
     }
