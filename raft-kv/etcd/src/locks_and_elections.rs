@@ -3,6 +3,9 @@
 //!
 //! As in etcd, two calls with the same name and lease share a key, so both hold the lock.
 //!
+//! Only the client renews its lease. Otherwise, a waiting call would keep all keys of a frozen
+//! client alive. The call only asks how long the lease lasts, so that it returns no expired lock.
+//!
 //! # Cleanup
 //!
 //! A call that ends without the lock deletes its key. That deletion may arrive at any later time,
@@ -66,7 +69,11 @@ use crate::{Call, RequestReader, ResponseSender};
 
 /// The time to live of the lease that is granted to a client that brings none.
 const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;
-/// The pause after a failed renewal or read.
+/// The shortest pause between two checks of a lease.
+const LEASE_CHECK_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// If entering the queue takes this long, the lease may have expired while the reply was on its way.
+const SLOW_ENTRY: Duration = Duration::from_millis(250);
+/// The pause after a failed read.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A client's key in the queue of a lock or an election.
@@ -110,13 +117,13 @@ impl QueuedKey {
     /// Waits until this call may return the key as acquired.
     async fn wait_until_acquired(
         &mut self,
-        renewals: watch::Receiver<LeaseRenewal>,
+        validities: watch::Receiver<LeaseValidity>,
     ) -> Result<(), Status> {
-        self.wait_until_first_in_queue(renewals.clone()).await?;
+        self.wait_until_first_in_queue(validities.clone()).await?;
         if self.contender.position().is_rewritten() {
             self.rewrite_key().await?;
             // Check again, because the lease may have expired while the reply was on its way.
-            self.wait_until_first_in_queue(renewals).await?;
+            self.wait_until_first_in_queue(validities).await?;
         }
         Ok(())
     }
@@ -142,25 +149,24 @@ impl QueuedKey {
     /// Waits until all keys before this key are deleted.
     async fn wait_until_first_in_queue(
         &mut self,
-        mut renewals: watch::Receiver<LeaseRenewal>,
+        mut validities: watch::Receiver<LeaseValidity>,
     ) -> Result<(), Status> {
         loop {
-            let renewal = *renewals.borrow_and_update();
+            let validity = *validities.borrow_and_update();
             let position = self.contender.position();
-            match position.lock_status(renewal.remaining_ttl()) {
-                LockStatus::Acquired if position.seen_revision() >= renewal.revision => {
+            match position.lock_status(validity.remaining_ttl()) {
+                LockStatus::Acquired if position.seen_revision() >= validity.revision => {
                     return Ok(());
                 }
-                // Read the position again, because the key was last seen before the renewal.
-                // Meanwhile, the lease may have expired with the key, and been granted again with
-                // the same id.
+                // Read the position again, because the key was last seen before the lease was
+                // checked. Meanwhile, the lease may have expired with the key, and been granted
+                // again with the same id.
                 LockStatus::Acquired => self.contender.invalidate_position(),
                 LockStatus::Lost if position.is_gone() && position.is_rewritten() => {
                     return Err(SHARED_LOCK_KEY_DELETED);
                 }
                 LockStatus::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
-                // Keep waiting. If the lease may have expired, its next renewal tells whether it
-                // has.
+                // Keep waiting. If the lease may have expired, its next check tells whether it has.
                 LockStatus::Lost | LockStatus::Waiting => {}
             }
 
@@ -174,45 +180,64 @@ impl QueuedKey {
                     Err(WatchError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
                     Err(error) => return Err(error.into()),
                 },
-                Ok(()) = renewals.changed(), if has_turn => {}
+                Ok(()) = validities.changed(), if has_turn => {}
             }
         }
     }
 }
 
-/// The guarantees from the last successful renewal of a lease.
+/// The guarantees from the last check of a lease.
 #[derive(Clone, Copy, Default)]
-struct LeaseRenewal {
-    /// Until when the lease certainly exists. None before the first renewal.
+struct LeaseValidity {
+    /// Until when the lease certainly exists. None before the first check.
     valid_until: Option<Instant>,
-    /// The revision of the store at which the lease was renewed.
+    /// The revision of the store at which the lease was checked.
     revision: Revision,
 }
 
-impl LeaseRenewal {
+impl LeaseValidity {
     fn remaining_ttl(self) -> Duration {
         self.valid_until
             .map_or(Duration::ZERO, |end| end - Instant::now())
     }
 }
 
-/// Renews a lease periodically. Returns when the lease has expired or is revoked.
-async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<LeaseRenewal>) {
+/// Asks periodically how long a lease lasts. Returns when it has expired or is revoked. Renews it
+/// only if the call has granted it, because the client does not know such a lease.
+async fn follow_lease(
+    client: &Client,
+    lease: LeaseId,
+    is_own: bool,
+    validities: watch::Sender<LeaseValidity>,
+) {
     loop {
+        let request = if is_own {
+            LeaseRequest::KeepAlive { lease }
+        } else {
+            // Skip the list of the lease's keys.
+            let after = Bytes::from_static(&[0xff]);
+            LeaseRequest::Info { lease, after }
+        };
+
         let requested_at = Instant::now();
-        match lease_request(client, LeaseRequest::KeepAlive { lease }).await {
-            Ok((header, LeaseReply::KeptAlive { ttl_ms })) => {
-                let ttl = Duration::from_millis(ttl_ms);
-                renewals.send_replace(LeaseRenewal {
-                    valid_until: Some(requested_at + ttl_minus_drift_margin(ttl)),
-                    revision: header.revision,
-                });
-                // Renew early enough to try again if a renewal fails.
-                sleep_until(requested_at + ttl / 3).await;
+        let (header, remaining_ms) = match lease_request(client, request).await {
+            Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms),
+            Ok((header, LeaseReply::Info(Some(info)))) => (header, info.remaining_ms.unwrap_or(0)),
+            Ok((_, LeaseReply::Info(None)))
+            | Err(ReadError::Rejected(RequestError::App(KvError::NoSuchLease))) => return,
+            Ok(_) | Err(_) => {
+                sleep(RETRY_PAUSE).await;
+                continue;
             }
-            Err(ReadError::Rejected(RequestError::App(KvError::NoSuchLease))) => return,
-            Ok(_) | Err(_) => sleep(RETRY_PAUSE).await,
-        }
+        };
+
+        let remaining = Duration::from_millis(remaining_ms);
+        validities.send_replace(LeaseValidity {
+            valid_until: Some(requested_at + ttl_minus_drift_margin(remaining)),
+            revision: header.revision,
+        });
+        // Ask again in time, so that a handoff of the lock need not wait for the answer.
+        sleep_until(requested_at + LEASE_CHECK_PAUSE_MIN.max(remaining / 2)).await;
     }
 }
 
@@ -275,6 +300,7 @@ async fn acquire(
 ) -> Result<(Header, QueuedKey), Status> {
     // Spawn a task, because the client may disconnect before the reply arrives. Then the task drops
     // the `QueuedKey`, which deletes the key.
+    let started_at = Instant::now();
     let entered = tokio::spawn(enter_queue(
         call.clone(),
         name.clone(),
@@ -282,15 +308,19 @@ async fn acquire(
         value.clone(),
     ));
     let mut queued = entered.await.map_err(|_| UNEXPECTED_REPLY)??;
-    // As in etcd, a free lock is acquired without a renewal: the client knows how long its lease
-    // lasts.
-    if queued.contender.position().holds_lock() {
+    // A free lock needs no check, because the lease existed a moment ago, when the key was written.
+    if queued.contender.position().holds_lock() && started_at.elapsed() < SLOW_ENTRY {
         return Ok((queued.entry_header, queued));
     }
 
-    let (renewal_sender, renewals) = watch::channel(LeaseRenewal::default());
+    let (validity_sender, validities) = watch::channel(LeaseValidity::default());
     let client = queued.client.clone();
-    let lease = queued.own_key_value().lease;
+    let lease_ended = follow_lease(
+        &client,
+        queued.own_key_value().lease,
+        lease == 0,
+        validity_sender,
+    );
 
     let mut draining = queued.draining.clone();
     let mut shutdown = call.connection.shutdown.clone();
@@ -302,8 +332,8 @@ async fn acquire(
     };
     tokio::select! {
         biased;
-        () = keep_alive(&client, lease, renewal_sender) => return Err(NO_SUCH_LEASE),
-        turn = queued.wait_until_acquired(renewals) => turn?,
+        () = lease_ended => return Err(NO_SUCH_LEASE),
+        turn = queued.wait_until_acquired(validities) => turn?,
         () = deadline_passed => return Err(TIMED_OUT),
         _ = draining.changed() => return Err(STOPPING),
         // Also watch for the shutdown itself, because a failing node stops without draining.
@@ -577,12 +607,12 @@ mod tests {
         }
     }
 
-    async fn acquires_at_once(remaining_seconds: u64, renewed_at: Revision) -> bool {
-        let (_sender, renewals) = watch::channel(LeaseRenewal {
+    async fn acquires_at_once(remaining_seconds: u64, checked_at: Revision) -> bool {
+        let (_sender, validities) = watch::channel(LeaseValidity {
             valid_until: Some(Instant::now() + Duration::from_secs(remaining_seconds)),
-            revision: renewed_at,
+            revision: checked_at,
         });
-        let reached = poll_immediate(first_key().wait_until_first_in_queue(renewals)).await;
+        let reached = poll_immediate(first_key().wait_until_first_in_queue(validities)).await;
         matches!(reached, Some(Ok(())))
     }
 
@@ -594,7 +624,7 @@ mod tests {
 
     /// The lease may have expired with its key, and the client may have granted it again.
     #[tokio::test(start_paused = true)]
-    async fn lock_is_not_acquired_if_the_key_was_last_seen_before_the_lease_renewal() {
+    async fn lock_is_not_acquired_if_the_key_was_last_seen_before_the_lease_check() {
         assert!(!acquires_at_once(10, SEEN + 1).await);
     }
 }

@@ -290,3 +290,53 @@ async fn a_graceful_stop_ends_although_cleanup_is_impossible() {
     with_timeout(cluster.nodes.stop(cluster.follower())).await;
     waiter.assert_fails("server stopped").await;
 }
+
+/// The client is frozen: its connection stays open, but it renews nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_waiting_call_does_not_renew_the_lease_of_its_client() {
+    for path in [LOCK, CAMPAIGN] {
+        let mut cluster = Cluster::start(1).await;
+        let _holder = cluster.other_holder().await;
+        let lease = cluster.client.grant(Duration::from_secs(3)).await.unwrap();
+        cluster.lease = lease.id();
+        let call = cluster.enqueue(1, path).await;
+
+        let _ = lease.into_id();
+        call.assert_fails("requested lease not found").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_call_waits_for_as_long_as_its_client_renews_the_lease() {
+    let mut cluster = Cluster::start(1).await;
+    let holder = cluster.other_holder().await;
+    let lease = cluster.client.grant(Duration::from_secs(3)).await.unwrap();
+    cluster.lease = lease.id();
+    let call = cluster.enqueue(1, LOCK).await;
+
+    for _ in 0..4 {
+        lease.renewed().await;
+    }
+    holder.release().await.unwrap();
+    call.assert_acquires().await;
+}
+
+/// The follower writes the key of a free lock, but hears of it only after the lease has ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_reply_does_not_return_a_lock_whose_lease_has_ended() {
+    let cluster = Cluster::start(3).await;
+    let follower = cluster.follower() as u8;
+    cluster.flush(cluster.follower());
+
+    cluster.network.throttle(follower, Some(10));
+    let call = cluster.call(cluster.follower(), LOCK).await;
+    wait_until(async || cluster.key().await.is_some()).await;
+    cluster.client.revoke(cluster.lease).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(300)).await;
+
+    cluster.network.throttle(follower, None);
+    cluster.network.break_connections(follower);
+    call.assert_fails("requested lease not found").await;
+}
