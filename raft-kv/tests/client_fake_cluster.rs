@@ -94,26 +94,67 @@ async fn one_follower_is_enough_to_find_the_leader() {
     assert_eq!(client.leader().await.unwrap().node, 3);
 }
 
-/// With TLS and a round trip of 250 ms, one attempt takes longer than the usual time limit.
-#[tokio::test]
-async fn the_client_connects_although_the_handshake_exceeds_the_connect_timeout() {
-    let cluster = FakeCluster::start(1).await;
+/// Starts a proxy for the first node. It holds each connection back for the time that `delay` gives
+/// for its number. Returns the proxy's address.
+async fn delaying_proxy(cluster: &FakeCluster, delay: fn(usize) -> Duration) -> String {
     let node = cluster.endpoints()[0].clone();
-    let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = far.local_addr().unwrap().to_string();
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = proxy.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        while let Ok((mut near, _)) = far.accept().await {
-            let mut node = TcpStream::connect(&node).await.unwrap();
+        for number in 0.. {
+            let (mut near, _) = proxy.accept().await.unwrap();
+            let node = node.clone();
             tokio::spawn(async move {
-                sleep(Duration::from_millis(300)).await;
+                sleep(delay(number)).await;
+                let mut node = TcpStream::connect(&node).await.unwrap();
                 let _ = copy_bidirectional(&mut near, &mut node).await;
             });
         }
     });
+    address
+}
+
+async fn assert_connects_through_proxy(delay: fn(usize) -> Duration) {
+    let cluster = FakeCluster::start(1).await;
     let mut options = options();
     options.connect_timeout = Duration::from_millis(200);
-    let client = Client::connect([address], options).unwrap();
+    let client = Client::connect([delaying_proxy(&cluster, delay).await], options).unwrap();
     client.put("a", "1").await.unwrap();
+}
+
+/// In the queue of a busy node, each further attempt waits longer than the first.
+#[tokio::test]
+async fn the_client_keeps_a_handshake_that_exceeds_the_connect_timeout() {
+    assert_connects_through_proxy(|number| match number {
+        0 => Duration::from_secs(1),
+        _ => 2 * WAIT_TIMEOUT,
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_client_tries_again_while_a_load_balancer_leads_to_a_frozen_node() {
+    assert_connects_through_proxy(|number| match number {
+        0 | 1 => 2 * WAIT_TIMEOUT,
+        _ => Duration::ZERO,
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn values_can_be_borrowed() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let (text, bytes) = (String::from("1"), vec![b'2']);
+
+    client.put("a", &text).await.unwrap();
+    let swap = client.compare_and_swap("a", text.as_str(), &bytes[..]);
+    swap.await.unwrap();
+    let transaction = client
+        .transaction()
+        .if_value("a", &bytes)
+        .then_put("b", &text);
+    assert!(transaction.await.unwrap().succeeded);
 }
 
 #[tokio::test]

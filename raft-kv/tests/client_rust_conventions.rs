@@ -60,8 +60,7 @@ async fn maximum_durations_and_limits_work_or_are_rejected_without_a_panic() {
     options.machine.suspect_after = Duration::MAX;
     options.machine.stale_retry_after = Duration::MAX;
     options.machine.pass_on_after = Duration::MAX;
-    options.machine.idle_close = Duration::MAX;
-    options.machine.refresh_every = Duration::MAX;
+    options.machine.reconnect_wait = (Duration::MAX, Duration::MAX);
     options.machine.stream_check = Duration::MAX;
     options.machine.stream_silence = Duration::MAX;
     options.machine.requests_max = usize::MAX;

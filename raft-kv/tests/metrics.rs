@@ -167,3 +167,31 @@ fn the_recommended_alerts_are_valid_and_fire() {
         );
     }
 }
+
+#[cfg(feature = "etcd")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_connections_of_etcd_clients_are_counted() {
+    let mut nodes = Nodes::new(1);
+    nodes.start_all(with_stable_leader).await;
+    let address = nodes.cluster[&1].clone();
+    let wait_for_clients = async |count: usize| {
+        let line = format!("\nraft_kv_connections{{role=\"client\"}} {count}\n");
+        wait_for_some(async || {
+            let address = address.clone();
+            let metrics = spawn_blocking(move || get(&address, "/metrics")).await;
+            metrics.unwrap().body.contains(&line).then_some(())
+        })
+        .await;
+    };
+
+    let connect = |_| {
+        let mut socket = std::net::TcpStream::connect(&address).unwrap();
+        let request = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        socket.write_all(request).unwrap();
+        socket
+    };
+    let mut sockets: Vec<_> = (0..5).map(connect).collect();
+    wait_for_clients(5).await;
+    sockets.truncate(2);
+    wait_for_clients(2).await;
+}

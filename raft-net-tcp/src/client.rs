@@ -80,14 +80,13 @@ impl Client {
     /// See [`ConnectError`].
     pub async fn connect(address: &str, dial: &Dial) -> Result<Client, ConnectError> {
         dial.config.validate()?;
+        let limit = dial.config.connect_timeout;
         let EstablishedConnection {
             mut task,
             hello,
             remote,
             ..
-        } = dial
-            .connect_within(address, dial.config.connect_timeout)
-            .await?;
+        } = dial.connect_within(address, limit, limit).await?;
 
         // A caller waits for each response, so a full queue must not drop a request.
         let send_queue = Arc::new(SendQueue::new(

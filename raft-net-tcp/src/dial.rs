@@ -10,7 +10,7 @@ use std::{fmt, io};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
 use crate::config::NetworkConfig;
@@ -97,21 +97,41 @@ impl Dial {
     /// # Errors
     /// See [`ConnectError`].
     pub async fn connect(&self, address: &str) -> Result<Link, ConnectError> {
+        self.connect_link(address, Duration::ZERO).await
+    }
+
+    /// Like [`connect`](Self::connect), but once the socket is open, waits until the
+    /// `handshake_timeout`. A busy listener queues its handshakes, and a new attempt would only go
+    /// to the end of that queue.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    pub async fn connect_and_wait(&self, address: &str) -> Result<Link, ConnectError> {
+        self.connect_link(address, self.config.handshake_timeout)
+            .await
+    }
+
+    async fn connect_link(&self, address: &str, extended: Duration) -> Result<Link, ConnectError> {
         self.config.validate()?;
+        let limit = self.config.connect_timeout;
         let opened = self
-            .connect_within(address, self.config.connect_timeout)
+            .connect_within(address, limit, limit.max(extended))
             .await?;
         Ok(link::spawn(opened, self.config.role(self.role), pending()))
     }
 
-    /// Resolves the name, connects and completes the handshake, all within `limit`.
+    /// Resolves the name and opens the socket within `socket_limit`, and completes the handshake
+    /// within `limit`. Both times count from now.
     pub(crate) async fn connect_within(
         &self,
         address: &str,
+        socket_limit: Duration,
         limit: Duration,
     ) -> Result<EstablishedConnection, ConnectError> {
         let Some(runtime) = &self.handshake_runtime else {
-            return self.connect_in_current_runtime(address, limit).await;
+            return self
+                .connect_in_current_runtime(address, socket_limit, limit)
+                .await;
         };
 
         let dial = self.clone();
@@ -119,7 +139,10 @@ impl Dial {
         // The `JoinSet` aborts the task when this future is dropped.
         let mut attempts = JoinSet::new();
         attempts.spawn_on(
-            async move { dial.connect_in_current_runtime(&owned_address, limit).await },
+            async move {
+                dial.connect_in_current_runtime(&owned_address, socket_limit, limit)
+                    .await
+            },
             runtime,
         );
 
@@ -142,29 +165,25 @@ impl Dial {
     async fn connect_in_current_runtime(
         &self,
         address: &str,
-        after: Duration,
+        socket_limit: Duration,
+        limit: Duration,
     ) -> Result<EstablishedConnection, ConnectError> {
-        // Tell an unreachable machine from a process that accepts the socket but does not respond.
-        let mut is_socket_open = false;
-        let result = timeout(after, async {
-            let socket = self.open_socket(address).await?;
-            is_socket_open = true;
-            self.handshake(address, socket).await
-        })
-        .await;
+        let deadline = Instant::now() + limit;
 
-        let address = || address.to_owned();
-        match result {
-            Ok(result) => result,
-            Err(_) if is_socket_open => Err(ConnectError::Silent {
-                address: address(),
-                after,
-            }),
-            Err(_) => Err(ConnectError::Timeout {
-                address: address(),
-                after,
-            }),
-        }
+        // Tell an unreachable machine from a process that accepts the socket but does not respond.
+        let Ok(socket) = timeout(socket_limit, self.open_socket(address)).await else {
+            return Err(ConnectError::Timeout {
+                address: address.to_owned(),
+                after: socket_limit,
+            });
+        };
+        let Ok(result) = timeout_at(deadline, self.handshake(address, socket?)).await else {
+            return Err(ConnectError::Silent {
+                address: address.to_owned(),
+                after: limit,
+            });
+        };
+        result
     }
 
     /// Opens a socket, with parallel retries. The first attempt is never cancelled, in case the

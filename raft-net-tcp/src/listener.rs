@@ -45,6 +45,10 @@ const ACCEPT_BACKLOG: usize = 128;
 /// responds within a round trip, even from the other end of the world.
 const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_millis(500);
 
+/// How long an accepted socket may stay silent, even if a handshake may take longer. A dialer sends
+/// its first bytes at once, however busy the listener is.
+const FIRST_BYTE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
 /// The delay after `accept` fails, usually because the process has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -177,10 +181,17 @@ impl Acceptor {
         }
         window.refusals = window.refusals.saturating_add(1);
 
-        if window.refusals <= LOGGED_REFUSALS_MAX {
-            info!(%remote, %reason, "connection refused");
-        } else {
+        let is_at_limit = matches!(
+            reason,
+            CloseReason::Refused(Refusal::TooManyConnections { .. })
+                | CloseReason::Io(io::ErrorKind::QuotaExceeded)
+        );
+        if window.refusals > LOGGED_REFUSALS_MAX {
             debug!(%remote, %reason, "connection refused (repeated often)");
+        } else if is_at_limit {
+            warn!(%remote, %reason, "connection refused, because the limit on connections is reached");
+        } else {
+            info!(%remote, %reason, "connection refused");
         }
     }
 }
@@ -477,9 +488,13 @@ async fn run_handshake(
     accepted_connections: mpsc::Sender<AcceptedConnection>,
 ) {
     let limit = acceptor.config.handshake_timeout;
-    // The timeout for TLS and the hello together starts at the first byte. If no byte arrives, or
-    // the socket fails, the transport reports it below.
-    let _ = timeout(limit, socket.first_byte()).await;
+    // The timeout for TLS and the hello together starts at the first byte. If the socket fails, the
+    // transport reports it below.
+    let after = limit.min(FIRST_BYTE_TIMEOUT_MAX);
+    if timeout(after, socket.first_byte()).await.is_err() {
+        acceptor.record_refusal(remote, &CloseReason::HandshakeTimeout { after });
+        return acceptor.remove_pending_handshake(id);
+    }
 
     let start = Instant::now();
     let securing = acceptor.transport.accept(socket);

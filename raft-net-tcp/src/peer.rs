@@ -517,7 +517,7 @@ async fn connect(
         hello,
         remote,
         security,
-    } = dial.connect_within(address, limit).await?;
+    } = dial.connect_within(address, limit, limit).await?;
 
     let info = PeerInfo {
         address: address.to_owned(),

@@ -679,14 +679,6 @@ fn reply_of_the_wrong_type_closes_the_connection() {
 }
 
 #[test]
-fn idle_connections_to_followers_are_closed() {
-    let (mut script, _) = Script::with_leader_and_session(&["a:1", "b:1"]);
-    let b = script.accept_connection("b:1");
-    script.advance(20_000);
-    assert_eq!(script.disconnects, [b]);
-}
-
-#[test]
 fn closing_the_client_ends_all_requests_with_their_outcomes() {
     let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
     let sent = script.put(5000);

@@ -1,10 +1,10 @@
 //! Authenticates the sender of a request, against the users and tokens of the store.
 //!
-//! The front end has a library client for each user, and another for that user's streams. The nodes
-//! treat their requests like those of the user's own client, so the nodes enforce the permissions.
+//! The front end has a library client for each identity. The nodes treat its requests like those of
+//! the user's own client, so the nodes enforce the permissions.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use raft_kv_api::Header;
 use raft_kv_api::access::{ADMIN, Caller, Token, encode_hello};
 use raft_kv_client::Client;
 use raft_net_tcp::Security;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{
@@ -28,13 +28,17 @@ use crate::proto::etcdserverpb::{
 };
 use crate::{Call, ClientConnection, DEFAULT_TIMEOUT, grpc_metadata, lock, password};
 
-/// The capacity of the cache of per-user clients. The least recently used one is evicted first.
-const CACHED_USERS_MAX: usize = 256;
+/// How many of the newest identities keep their library clients without a connection, for senders
+/// that open a connection for each request.
+const IDLE_IDENTITIES_MAX: usize = 256;
+/// How many identities may have a second library client for their streams. Each needs another
+/// connection to the leader.
+const STREAM_CLIENTS_MAX: usize = 256;
 /// How often a stream checks whether its token is still valid.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The identity on whose behalf a library client acts.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Identity {
     /// This node, which has no permissions of its own. That is enough while authentication is
     /// disabled.
@@ -155,8 +159,8 @@ pub(crate) struct UserContext {
     pub(crate) name: Bytes,
     pub(crate) client: Client,
     /// A separate client for watches and lease renewals, so that they and other requests do not
-    /// delay each other. It is created for the first stream.
-    stream_client: OnceLock<Option<Client>>,
+    /// delay each other. It is created for the first stream, unless too many identities have one.
+    stream_client: OnceLock<Option<(Client, OwnedSemaphorePermit)>>,
     /// Held while a large request of the user is decoded, so each user occupies at most one thread.
     pub(crate) decoding_permit: Arc<Semaphore>,
 }
@@ -174,13 +178,21 @@ impl UserContext {
     }
 }
 
-/// An LRU cache of library clients, for the users who sent requests recently.
+/// The library clients of the identities that have connections, or have had one recently.
 pub(crate) struct ClientCache {
     /// The context that acts for the node itself.
     pub(crate) node: Arc<UserContext>,
     auth_callbacks: AuthCallbacks,
-    /// The cached users, from the least to the most recently used.
-    users: Mutex<VecDeque<Arc<UserContext>>>,
+    users: Mutex<Users>,
+    stream_client_slots: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+struct Users {
+    /// A context lives for as long as a connection, a call or `newest` holds it.
+    by_identity: HashMap<Identity, Weak<UserContext>>,
+    /// The contexts that were created last, the oldest first.
+    newest: VecDeque<Arc<UserContext>>,
 }
 
 impl ClientCache {
@@ -190,6 +202,7 @@ impl ClientCache {
             node: UserContext::connect(&auth_callbacks, &Identity::Node)?,
             auth_callbacks,
             users: Mutex::default(),
+            stream_client_slots: Arc::new(Semaphore::new(STREAM_CLIENTS_MAX)),
         })
     }
 
@@ -206,17 +219,37 @@ impl ClientCache {
         }
 
         let mut users = lock(&self.users);
-        // Move the user to the back, because the cache evicts from the front.
-        let position = users.iter().position(|cached| cached.identity == *sender);
-        let context = match position.and_then(|position| users.remove(position)) {
-            Some(context) => context,
-            None => UserContext::connect(&self.auth_callbacks, sender).ok_or(NO_LEADER)?,
-        };
-
-        if users.len() >= CACHED_USERS_MAX {
-            users.pop_front();
+        if let Some(context) = users.by_identity.get(sender).and_then(Weak::upgrade) {
+            return Ok(context);
         }
-        users.push_back(context.clone());
+
+        // Remove the ended contexts before the map grows.
+        if users.by_identity.len() == users.by_identity.capacity() {
+            users.by_identity.retain(|_, user| user.strong_count() > 0);
+        }
+        let context = UserContext::connect(&self.auth_callbacks, sender).ok_or(NO_LEADER)?;
+        let weak = Arc::downgrade(&context);
+        users.by_identity.insert(sender.clone(), weak);
+
+        if users.newest.len() == IDLE_IDENTITIES_MAX {
+            users.newest.pop_front();
+        }
+        users.newest.push_back(context.clone());
+        Ok(context)
+    }
+
+    /// Like [`for_identity`](Self::for_identity), but the context stays until `connection` ends or
+    /// changes its identity.
+    pub(crate) fn for_connection(
+        &self,
+        sender: &Identity,
+        connection: &ClientConnection,
+    ) -> Result<Arc<UserContext>, Status> {
+        let context = self.for_identity(sender)?;
+        // A login, which acts as the node, does not change the identity of the other requests.
+        if *sender != Identity::Node {
+            *lock(&connection.user) = Some(context.clone());
+        }
         Ok(context)
     }
 }
@@ -233,15 +266,21 @@ impl Call {
     }
 
     /// Switches this call to the client that the sender uses for streams.
-    pub(crate) fn with_stream_client(self) -> Result<Self, Status> {
-        let connect = || (self.front_end.clients.auth_callbacks.connect)(&self.user.identity);
-        let client = self
-            .user
-            .stream_client
-            .get_or_init(connect)
-            .clone()
-            .ok_or(NO_LEADER)?;
-        Ok(Self { client, ..self })
+    pub(crate) fn with_stream_client(self) -> Self {
+        let clients = &self.front_end.clients;
+        let connect = || {
+            let slot = clients
+                .stream_client_slots
+                .clone()
+                .try_acquire_owned()
+                .ok()?;
+            Some(((clients.auth_callbacks.connect)(&self.user.identity)?, slot))
+        };
+        let client = match self.user.stream_client.get_or_init(connect) {
+            Some((client, _)) => client.clone(),
+            None => self.user.client.clone(),
+        };
+        Self { client, ..self }
     }
 
     /// Waits until this node has applied all changes of users from before the call. Unauthenticated
@@ -471,13 +510,24 @@ mod tests {
             assert!(clients.for_identity(&web).is_ok());
             assert_eq!(clients_created.load(Ordering::Relaxed), 2);
         }
-        for user in 0..2 * CACHED_USERS_MAX {
-            assert!(
-                clients
-                    .for_identity(&Identity::User(user.to_string()))
-                    .is_ok()
-            );
+
+        // An identity keeps its client while it has a connection, however many others come and go.
+        let user = |number: usize| Identity::User(number.to_string());
+        let connections: Vec<_> = (0..1000).map(|_| connection(true)).collect();
+        for _ in 0..2 {
+            for (number, connection) in connections.iter().enumerate() {
+                clients.for_connection(&user(number), connection).unwrap();
+            }
+            assert_eq!(clients_created.load(Ordering::Relaxed), 1002);
         }
-        assert_eq!(clients.users.lock().unwrap().len(), CACHED_USERS_MAX);
+
+        drop(connections);
+        for number in 1000..10_000 {
+            clients.for_identity(&user(number)).unwrap();
+        }
+        let users = &clients.users.lock().unwrap().by_identity;
+        let alive = users.values().filter(|user| user.strong_count() > 0);
+        assert_eq!(alive.count(), IDLE_IDENTITIES_MAX);
+        assert!(users.len() < 4000, "{} entries", users.len());
     }
 }

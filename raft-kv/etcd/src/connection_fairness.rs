@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::thread::{self, ThreadId};
 
-use raft_kv_api::access::{has_limited_share, is_within_fair_share};
+use raft_kv_api::access::has_limited_share;
 use raft_net_tcp::Security;
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::authentication::user_of_certificate;
@@ -76,8 +77,7 @@ impl ReadQueue {
 /// The open connections, in groups: one for each user, and one for all unauthenticated clients.
 #[derive(Debug)]
 pub struct ConnectionGroups {
-    /// The slots for further connections.
-    free_slots: Arc<Semaphore>,
+    limit: ConnectionLimit,
     by_user: Mutex<BTreeMap<Option<String>, Weak<ConnectionGroup>>>,
 }
 
@@ -85,7 +85,7 @@ impl ConnectionGroups {
     /// Creates an empty set of groups, with a limit on their total number of connections.
     pub fn new(connections_max: usize) -> Self {
         Self {
-            free_slots: Arc::new(Semaphore::new(connections_max)),
+            limit: ConnectionLimit::new("etcd", connections_max),
             by_user: Mutex::default(),
         }
     }
@@ -96,7 +96,7 @@ impl ConnectionGroups {
         security: &Security,
         is_authenticated: bool,
     ) -> Option<ConnectionSlot> {
-        let slot = self.free_slots.clone().try_acquire_owned().ok()?;
+        let slot = self.limit.try_take_slot()?;
 
         // Name the user by the certificate. Without TLS, the name is empty, and has no per-user
         // limit.
@@ -126,9 +126,7 @@ impl ConnectionGroups {
         if let Some(group) = existing_group.and_then(Weak::upgrade) {
             // Each connection holds its group once, and `group` is one more.
             let connections = Arc::strong_count(&group) - 1;
-            let free_slots = self.free_slots.available_permits();
-            let is_fair =
-                |user: String| is_within_fair_share(user.as_bytes(), connections, free_slots);
+            let is_fair = |user: String| self.limit.admits_user(user.as_bytes(), connections);
             // Reject a user who exceeds a fair share. Unauthenticated connections are limited
             // elsewhere.
             if !user.is_none_or(is_fair) {

@@ -208,6 +208,8 @@ pub struct ClientConnection {
     pipeline_slots: Arc<Semaphore>,
     /// The user of the client certificate, computed on first use.
     cached_certificate_user: OnceLock<Option<(String, Caller)>>,
+    /// Keeps the library client of the last sender, so that the next request finds it.
+    user: Mutex<Option<Arc<UserContext>>>,
     /// Whether the client was authenticated in the last request that required authentication.
     is_authenticated: Arc<AtomicBool>,
     group: ConnectionSlot,
@@ -233,6 +235,7 @@ impl ClientConnection {
             large_read_queue_lock: tokio::sync::Mutex::new(()),
             pipeline_slots: Arc::new(Semaphore::new(stream_pipeline::PIPELINED_REQUESTS_MAX)),
             cached_certificate_user: OnceLock::new(),
+            user: Mutex::default(),
             is_authenticated,
             group,
             unauthenticated_requests: tokio::sync::watch::Sender::new(0),
@@ -543,7 +546,7 @@ impl FrontEnd {
         let timeout = headers.get("grpc-timeout").and_then(parse_grpc_timeout);
         let now = Instant::now();
         let effective_deadline = now + timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let user = self.clients.for_identity(sender)?;
+        let user = self.clients.for_connection(sender, connection)?;
 
         Ok(Call {
             client: user.client.until(effective_deadline),

@@ -77,11 +77,10 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let method = |call, replies| method(call, requests, replies);
-    let messages = call.with_stream_client().map(|call| {
-        let memory = call.stream_memory();
-        ResponseMessages::Stream(spawn_stream(call, memory, QUEUED_MESSAGES_MAX, method))
-    });
-    Box::pin(std::future::ready(messages))
+    let call = call.with_stream_client();
+    let memory = call.stream_memory();
+    let messages = spawn_stream(call, memory, QUEUED_MESSAGES_MAX, method);
+    Box::pin(std::future::ready(Ok(ResponseMessages::Stream(messages))))
 }
 
 /// Spawns the task of a response stream, which ends when `method` returns or the client

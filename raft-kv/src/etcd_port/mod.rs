@@ -169,6 +169,7 @@ impl EtcdHandler {
             accepts_plaintext: Box::new(move || security_for_plaintext.accepts_plaintext()),
             connect: Box::new(move |identity| {
                 let mut options = client_options();
+                options.machine.connects_on_demand = *identity != Identity::Node;
                 match identity {
                     Identity::Node => {}
                     Identity::User(user) => options.machine.user = user.clone().into(),
@@ -339,7 +340,8 @@ async fn serve(
         .connection_groups
         .try_add_connection(&connection.security, was_authenticated)
     else {
-        return debug!("an etcd client was refused, because too many connections are open");
+        // The limit has logged why.
+        return;
     };
     if let Err(error) = connection
         .stream

@@ -110,6 +110,10 @@ impl FakeCluster {
                         NodeRole::Follower
                     };
                     status.term = self.term;
+                    status.leader = Some(LeaderHint {
+                        node: self.leader as u64,
+                        address: self.addresses[self.leader].clone(),
+                    });
                     Ok(Reply::Status(Box::new(status)))
                 }
                 Request::Write(_) if !leads => not_leader(None),
@@ -128,13 +132,10 @@ impl FakeCluster {
         }
     }
 
-    /// Moves a node as described in `docs/operations/members.md`: stop it, change the membership,
-    /// start it again.
-    fn relocate(&mut self, script: &mut Script, node: usize) {
+    fn stop(&mut self, script: &mut Script, node: usize) -> String {
         let left = std::mem::take(&mut self.addresses[node]);
         if self.leader == node {
-            self.leader = (node + 1) % self.addresses.len();
-            self.term += 1;
+            self.elect((node + 1) % self.addresses.len());
         }
         let (lost, kept) = std::mem::take(&mut self.open_connections)
             .into_iter()
@@ -143,6 +144,18 @@ impl FakeCluster {
         for (connection, _) in lost {
             script.break_connection(connection);
         }
+        left
+    }
+
+    fn elect(&mut self, node: usize) {
+        self.leader = node;
+        self.term += 1;
+    }
+
+    /// Moves a node as described in `docs/operations/members.md`: stop it, change the membership,
+    /// start it again.
+    fn relocate(&mut self, script: &mut Script, node: usize) {
+        self.stop(script, node);
         self.advance(script, STEP_MS);
         self.moves += 1;
         self.membership_index += 2;
@@ -213,6 +226,108 @@ fn a_busy_client_follows_members_and_forgets_old_addresses() {
 }
 
 #[test]
+fn a_change_of_leader_opens_no_connection() {
+    for endpoints in [&["a:1"][..], &["b:1"], &["a:1", "b:1", "c:1"]] {
+        let mut nodes = FakeCluster::new();
+        let mut script = Script::new(endpoints);
+        nodes.assert_served(&mut script);
+
+        for node in [1, 2, 0, 2] {
+            // The client also returns to a member that was down for long, without any request.
+            let address = nodes.stop(&mut script, node);
+            nodes.advance(&mut script, 30_000);
+            nodes.addresses[node] = address;
+            nodes.advance(&mut script, 11_000);
+
+            nodes.connect_attempts = 0;
+            nodes.elect(node);
+            nodes.assert_served(&mut script);
+            assert_eq!(nodes.connect_attempts, 0, "{endpoints:?}, node {node}");
+        }
+    }
+}
+
+#[test]
+fn no_connection_is_forwarded_to_a_leader_that_has_just_died() {
+    let (mut script, a) = Script::with_leader_and_session(&["a:1", "b:1"]);
+    let b = script.accept_connection("b:1");
+    script.break_connection(a);
+    script.put(10_000);
+
+    script.respond_to_status(b, NodeRole::Follower, 1, Some("a:1"));
+    assert_eq!(script.forwards, []);
+
+    // The node still leads, so only the direct route has failed.
+    script.advance(1000);
+    script.respond_to_status(b, NodeRole::Follower, 1, Some("a:1"));
+    assert_eq!(script.forwards.len(), 1);
+}
+
+#[test]
+fn the_connection_to_a_removed_member_is_closed() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["a:1"]);
+    nodes.assert_served(&mut script);
+
+    let (a, _) = nodes.open_connections[0];
+    script.announce_addresses(a, CLUSTER, 9, &nodes.addresses[..2]);
+    assert_eq!(script.known_addresses(), ["a:1", "b:1"]);
+    assert_eq!(script.disconnects.len(), 1);
+}
+
+#[test]
+fn stale_reads_prefer_the_given_endpoint_until_it_is_slow() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["b:1"]);
+    nodes.assert_served(&mut script);
+    let (b, _) = nodes.open_connections[0];
+
+    for _ in 0..3 {
+        let read = Read::Query(query());
+        script.submit(Submission::Read { read, stale: true }, 5000);
+    }
+    assert!(script.sent.drain(..).all(|(to, ..)| to == b));
+    script.advance(500);
+    assert!(script.sent.iter().any(|(to, ..)| *to != b));
+}
+
+#[test]
+fn a_single_request_to_the_leader_opens_one_connection() {
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::new(&["a:1"]);
+    let key = script.put(2000);
+    nodes.advance(&mut script, 200);
+    assert!(matches!(
+        script.outcome(key),
+        RequestOutcome::Replied { .. }
+    ));
+    assert_eq!(nodes.connect_attempts, 1);
+}
+
+/// A node has such a client for each user of its etcd API.
+#[test]
+fn a_client_on_demand_connects_only_to_its_own_node_and_the_leader() {
+    let mut config = Config::default();
+    config.connects_on_demand = true;
+    let mut nodes = FakeCluster::new();
+    let mut script = Script::with_config(config, &["a:1", "b:1", "c:1"]);
+
+    for (leader, connected) in [
+        (1, &["a:1", "b:1"][..]),
+        (2, &["a:1", "c:1"]),
+        (0, &["a:1"]),
+    ] {
+        nodes.elect(leader);
+        nodes.assert_served(&mut script);
+        nodes.advance(&mut script, 20_000);
+        nodes.connect(&mut script);
+        let open: Vec<_> = nodes.open_connections.iter().map(|(_, at)| at).collect();
+        assert_eq!(open, connected);
+    }
+    assert_eq!(nodes.connect_attempts, 3);
+}
+
+#[test]
 fn addresses_of_another_cluster_are_ignored() {
     let (mut script, a) = Script::with_leader_and_session(&["a:1"]);
     script.announce_addresses(a, [8; 16], 9, &["x:1".to_owned()]);
@@ -228,16 +343,8 @@ fn an_idle_client_connects_rarely() {
     nodes.assert_served(&mut script);
     nodes.connect_attempts = 0;
     nodes.advance(&mut script, 3_600_000);
-    assert!(
-        (60..=120).contains(&nodes.connect_attempts),
-        "{} attempts in an hour",
-        nodes.connect_attempts
-    );
-    assert!(
-        nodes.open_connections.len() <= 2,
-        "{:?}",
-        nodes.open_connections
-    );
+    assert_eq!(nodes.connect_attempts, 0, "attempts in an hour");
+    assert_eq!(nodes.open_connections.len(), 3);
 
     // The whole cluster is down for an hour.
     nodes.addresses.clear();

@@ -326,7 +326,7 @@ fn a_watch_does_not_pause_within_a_revision() {
 
 /// A node rejects every request of a revoked token, also the request to end a watch.
 #[test]
-fn rejected_unwatch_does_not_keep_an_idle_connection_open() {
+fn a_permanently_rejected_unwatch_is_not_repeated() {
     let (mut script, _) = Script::with_leader_and_session(&["a:1", "b:1"]);
     let b = script.accept_connection("b:1");
     let key = script.watch(1);
@@ -335,9 +335,9 @@ fn rejected_unwatch_does_not_keep_an_idle_connection_open() {
     script.machine.close_stream(script.now, key);
     script.respond(b, id, Err(RequestError::Unauthenticated));
 
-    let idle_close = Config::default().idle_close;
-    script.advance(idle_close.as_millis().try_into().unwrap());
-    assert!(script.disconnects.contains(&b));
+    script.sent.clear();
+    script.advance(10_000);
+    assert_eq!(script.sent, []);
 }
 
 #[test]
@@ -531,12 +531,10 @@ fn closed_watch_sends_unwatch_and_delivers_no_more_events() {
     );
     script.respond(a, id, changes(vec![change(1, 0..1)], false));
     assert!(script.messages.is_empty());
-    script.advance(15_000);
-    assert!(script.disconnects.is_empty(), "its end is awaited");
     script.respond(a, id, Ok(Reply::App(KvReply::Watch(WatchReply::Ended))));
-    script.accept_connection("b:1");
     script.advance(15_000);
-    assert_eq!(script.disconnects, [a], "and then it is idle");
+    assert!(script.messages.is_empty());
+    assert_eq!(script.sent, []);
 }
 
 #[test]

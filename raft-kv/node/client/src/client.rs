@@ -42,9 +42,12 @@ pub struct Options {
     /// The timeout of a request, including all retries. The methods `timeout` and `until` of a
     /// client override it. Default 5 s.
     pub timeout: Duration,
-    /// The timeout for opening a connection, including the handshake. It should be much shorter
-    /// than the request timeout, so that the client can try other nodes. Default 1 s. The client
-    /// extends it up to fourfold if it is too short for the network latency.
+    /// The timeout for resolving a name and opening a socket. It should be much shorter than the
+    /// request timeout. Default 1 s. The client extends it up to eightfold if it is too short for
+    /// the network latency.
+    ///
+    /// The handshake may then take a minute, because it may wait in the queue of a busy node.
+    /// Behind a load balancer, another attempt begins beside it after this time.
     pub connect_timeout: Duration,
     /// The limits, timeouts and backoff with which the client sends and retries requests.
     pub machine: machine::Config,
@@ -304,13 +307,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             None => transport,
         };
 
-        let machine = machine::Machine::new(options.machine, endpoints.iter().cloned(), seed);
         let connector = Connector {
             timeout: options.connect_timeout,
+            pings_rarely: options.machine.connects_on_demand,
             transport,
             hello,
             local_node,
         };
+        let machine = machine::Machine::new(options.machine, endpoints.iter().cloned(), seed);
         let inner = ClientInner {
             io: ClientIo::start(machine, connector),
             permits: Semaphore::new(permits),

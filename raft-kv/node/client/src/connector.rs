@@ -1,5 +1,6 @@
 //! Opens the connections of a client, directly or through another node.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use raft_net_tcp::{
 use raft_node_protocol::forwarding::{ForwardRequest, decode_confirmation};
 use raft_node_protocol::wire::{self, ProtocolVersion};
 use raft_node_protocol::{AppError, Protocol};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::failure::EndpointState;
 use crate::in_process::LocalNode;
@@ -21,10 +23,19 @@ use crate::machine::DURATION_MAX;
 /// node that is down or partitioned.
 pub(super) const LOAD_BALANCER_ATTEMPTS: usize = 3;
 
+/// How long a handshake with a node may take, on both sides. When thousands of clients start at
+/// once, their handshakes wait in the node's queue for many seconds.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest time between two attempts to connect, while the first still awaits its handshake.
+const EXTRA_ATTEMPT_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
 /// Opens the client's connections, with its transport, credentials and timeout.
 pub(super) struct Connector<P: Protocol> {
-    /// The timeout of one attempt to connect.
+    /// The timeout for opening a socket.
     pub(super) timeout: Duration,
+    /// Whether the client sends as few pings as the nodes allow.
+    pub(super) pings_rarely: bool,
     pub(super) transport: Arc<dyn Transport>,
     /// The application data of the handshake, with the client's user and token.
     pub(super) hello: Bytes,
@@ -40,6 +51,8 @@ pub(super) struct ConnectTarget {
     pub(super) cluster: [u8; 16],
     /// The multiplier for the connect timeout, which grows after attempts that time out.
     pub(super) timeout_factor: u32,
+    /// If the address may be a load balancer: how many such addresses the client has.
+    pub(super) load_balancers: Option<usize>,
 }
 
 /// A connection that has completed its handshake.
@@ -63,8 +76,9 @@ impl<P: Protocol> Connector<P> {
         target: ConnectTarget,
     ) -> impl Future<Output = Result<OpenedConnection, ConnectError>> + use<P> {
         let dial = self.build_dial(&target, self.hello.clone());
+        let interval = self.extra_attempt_interval(&target);
         async move {
-            let link = dial.connect(&target.address).await?;
+            let link = connect_with_extra_attempts(&dial, &target.address, interval).await?;
             Ok(OpenedConnection {
                 protocol: ProtocolVersion::negotiated(link.version),
                 link,
@@ -80,33 +94,49 @@ impl<P: Protocol> Connector<P> {
         target: ConnectTarget,
         via: ConnectTarget,
     ) -> impl Future<Output = Option<OpenedConnection>> + use<P> {
-        let limit = self.connect_timeout(&target);
+        let interval = self.extra_attempt_interval(&via);
         let request = ForwardRequest {
             address: target.address,
             hello: self.hello.clone(),
         };
         let dial = self.build_dial(&via, request.encode());
 
-        async move {
+        let attempts = async move {
             for _ in 0..LOAD_BALANCER_ATTEMPTS {
-                if let Some(opened) = try_forwarding(&dial, &via.address, limit).await {
+                if let Some(opened) = try_forwarding(&dial, &via.address, interval).await {
                     return Some(opened);
                 }
             }
             None
-        }
+        };
+        async { timeout(HANDSHAKE_TIMEOUT, attempts).await.ok()? }
     }
 
-    fn connect_timeout(&self, target: &ConnectTarget) -> Duration {
+    pub(super) fn connect_timeout(&self, target: &ConnectTarget) -> Duration {
         let limit = self.timeout.saturating_mul(target.timeout_factor);
         limit.min(DURATION_MAX)
+    }
+
+    /// How long a handshake may take before another attempt begins beside it. That adds to the
+    /// queue of a busy node. So it happens early only where it may reach another node, and the later
+    /// the more addresses the client tries anyway.
+    fn extra_attempt_interval(&self, target: &ConnectTarget) -> Duration {
+        let timeout = self.connect_timeout(target);
+        let interval = match target.load_balancers {
+            Some(count) => timeout.saturating_mul(count.try_into().unwrap_or(u32::MAX)),
+            None => Duration::MAX,
+        };
+        interval.min(EXTRA_ATTEMPT_INTERVAL_MAX).max(timeout)
     }
 
     fn build_dial(&self, target: &ConnectTarget, hello: Bytes) -> Dial {
         let mut config = NetworkConfig::default();
         config.connect_timeout = self.connect_timeout(target);
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
-        set_silence_timeouts(&mut config);
+        config.handshake_timeout = HANDSHAKE_TIMEOUT;
+        if !self.pings_rarely {
+            set_silence_timeouts(&mut config);
+        }
 
         // With the cluster id in the handshake, a node of another cluster refuses the connection.
         let identity = ProcessIdentity {
@@ -121,11 +151,43 @@ impl<P: Protocol> Connector<P> {
     }
 }
 
-/// Makes one attempt to open a forwarded connection. `limit` is the time that the node at `via` has
-/// to reach the member.
-async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<OpenedConnection> {
-    let mut link = dial.connect(via).await.ok()?;
-    let confirmation = timeout(limit, link.receiver.recv()).await.ok()?.ok()?;
+/// Connects to an address. A node that does not answer the handshake may be busy, so the attempt
+/// continues. But it may also be frozen, and a load balancer may choose another node the next time.
+/// So further attempts begin after `interval`, and then less and less often.
+async fn connect_with_extra_attempts(
+    dial: &Dial,
+    address: &str,
+    mut interval: Duration,
+) -> Result<Link, ConnectError> {
+    let mut first = pin!(dial.connect_and_wait(address));
+    let mut extra_attempts = JoinSet::new();
+    let mut next_at = Instant::now() + interval;
+    loop {
+        tokio::select! {
+            biased;
+            result = &mut first => return result,
+            Some(Ok(result)) = extra_attempts.join_next() => {
+                // A node whose queue is full ignores further sockets.
+                if !matches!(result, Err(ConnectError::Timeout { .. })) {
+                    return result;
+                }
+            }
+            () = sleep_until(next_at) => {
+                let (dial, address) = (dial.clone(), address.to_owned());
+                extra_attempts.spawn(async move { dial.connect_and_wait(&address).await });
+                interval = EXTRA_ATTEMPT_INTERVAL_MAX.min(2 * interval);
+                next_at = Instant::now() + interval;
+            }
+        }
+    }
+}
+
+/// Makes one attempt to open a forwarded connection through the node at `via`.
+async fn try_forwarding(dial: &Dial, via: &str, interval: Duration) -> Option<OpenedConnection> {
+    let mut link = connect_with_extra_attempts(dial, via, interval)
+        .await
+        .ok()?;
+    let confirmation = link.receiver.recv().await.ok()?;
     Some(OpenedConnection {
         protocol: decode_confirmation(&confirmation)?,
         link,

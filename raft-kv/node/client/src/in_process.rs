@@ -8,12 +8,19 @@ use tokio::sync::mpsc;
 /// The callback that delivers responses to the client, each with the id of its request.
 pub type ResponseCallback<P> = dyn Fn(Vec<(u64, Response<P>)>) + Send + Sync;
 
+/// Counts a socket towards a node's limit, until it is dropped.
+pub type SocketReservation = Box<dyn Send>;
+
 /// A node that runs in this process. The node already knows the user of the client.
 #[async_trait]
 pub trait LocalNode<P: Protocol>: Send + Sync {
     /// The id of the node's cluster, if this is an address of the node. It is zeros if the node
     /// belongs to none yet.
     fn cluster_id_at(&self, address: &str) -> Option<[u8; 16]>;
+
+    /// Asks the node for permission to open a socket to another node, which takes one of its file
+    /// descriptors until the result is dropped. None if the node has too many connections.
+    fn try_reserve_socket(&self) -> Option<SocketReservation>;
 
     /// Serves a connection until either side ends it. Each request has an id. The client limits how
     /// many are open.

@@ -7,6 +7,7 @@
 //! because they usually send the next request at once.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::OpenedStream;
 use super::connector::{ConnectTarget, Connector, OpenedConnection, endpoint_state};
-use super::failure::{Cause, Failure};
+use super::failure::{Cause, EndpointState, Failure};
 use super::in_process::LocalNode;
 use super::machine::{
     ConnectionId, Extension, Machine, Message, Output, RequestKey, RequestOutcome, SendFailure,
@@ -34,7 +35,7 @@ use super::machine::{
 const RESPONSE_BATCH_MAX: usize = 32;
 /// The maximum multiplier for the connect timeout.
 const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
-/// How long a direct attempt to connect runs alone, before one through another node begins.
+/// How long a direct attempt to connect runs alone at least, before one through another node begins.
 const DIRECT_CONNECT_HEAD_START: Duration = Duration::from_millis(100);
 
 /// The I/O layer: a request machine with its connections, which close when the layer is dropped.
@@ -60,6 +61,9 @@ struct IoState<P: Protocol, X: Extension<P>> {
     timer_at: Option<Time>,
     /// The multipliers for the connect timeout, for addresses at which an attempt has timed out.
     timeout_factors: HashMap<String, u32>,
+    /// Until when the nodes count as slow to connect: for twice as long as the last direct attempt
+    /// took, from its end.
+    slow_until: Time,
     /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
     is_closed: bool,
 }
@@ -67,6 +71,7 @@ struct IoState<P: Protocol, X: Extension<P>> {
 /// A connection that is open or being opened. Dropping it closes the connection.
 struct Connection<P: Protocol> {
     target: ConnectTarget,
+    started_at: Instant,
     /// The sender for requests. None until the connection is open.
     request_sender: Option<RequestSender<P>>,
     /// The task of the direct attempt to connect, unless it has failed or lost the race. The first
@@ -74,6 +79,8 @@ struct Connection<P: Protocol> {
     direct_task: Option<AbortOnDrop>,
     /// Like `direct_task`, for the attempt through another node.
     forwarded_task: Option<AbortOnDrop>,
+    /// The address of that other node.
+    via: Option<String>,
     /// Why the direct attempt has failed.
     direct_error: Option<ConnectError>,
     /// Ends the head start of the direct attempt.
@@ -156,6 +163,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 completed: Vec::new(),
                 timer_at: None,
                 timeout_factors: HashMap::new(),
+                slow_until: Time::ZERO,
                 is_closed: false,
             }),
             start: Instant::now(),
@@ -307,10 +315,16 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     let Some(connecting) = state.connections.get(&connection) else {
                         continue;
                     };
-                    let via = state.connect_target(via, connecting.target.cluster);
-                    let task = self.connect_forwarded(connection, connecting, via);
+                    let forwarder = state.connect_target(via.clone(), connecting.target.cluster);
+                    // If the other node was slow to answer, this one is probably just as busy or
+                    // far away, and a forwarded connection would cost it a second handshake.
+                    let head_start =
+                        DIRECT_CONNECT_HEAD_START + state.slow_until.saturating_sub(now);
+                    let task =
+                        self.connect_forwarded(connection, connecting, forwarder, head_start);
                     if let Some(connecting) = state.connections.get_mut(&connection) {
                         connecting.forwarded_task = Some(task);
+                        connecting.via = Some(via);
                     }
                 }
                 Output::Disconnect { connection } => {
@@ -349,24 +363,58 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         {
             self.spawn(connect_in_process(connection, node.clone(), cluster, io))
         } else {
-            let attempt = self.connector.connect_directly(target.clone());
-            self.spawn(async move {
-                match attempt.await {
-                    Ok(opened) => run_connection(connection, opened, &io).await,
-                    Err(error) => update(&io, |state, now| {
-                        state.on_direct_failure(now, connection, error);
-                    }),
-                }
-            })
+            self.spawn(self.connect_socket(connection, target.clone()))
         };
 
         Connection {
             target,
+            started_at: Instant::now(),
             request_sender: None,
             direct_task: Some(task),
             forwarded_task: None,
+            via: None,
             direct_error: None,
             direct_failed: Arc::default(),
+        }
+    }
+
+    /// Connects directly over the network, and passes on the responses until the connection ends.
+    fn connect_socket(
+        &self,
+        connection: ConnectionId,
+        target: ConnectTarget,
+    ) -> impl Future<Output = ()> + use<P, X> {
+        let io = self.weak_self.clone();
+        let local_node = self.connector.local_node.clone();
+        // An attempt that clearly outlasts the connect timeout has opened its socket.
+        let overdue_after = self.connector.connect_timeout(&target) * 11 / 10;
+        let attempt = self.connector.connect_directly(target);
+
+        async move {
+            let reservation = local_node.map(|node| node.try_reserve_socket());
+            if matches!(reservation, Some(None)) {
+                let reason =
+                    EndpointState::Unreachable("this node has too many connections".into());
+                return update(&io, |state, now| {
+                    state.connections.remove(&connection);
+                    state.machine.not_connected(now, connection, reason);
+                });
+            }
+
+            let mut attempt = pin!(attempt);
+            let result = if let Ok(result) = timeout(overdue_after, &mut attempt).await {
+                result
+            } else {
+                update(&io, |state, _| state.machine.handshake_overdue(connection));
+                attempt.await
+            };
+
+            match result {
+                Ok(opened) => run_connection(connection, opened, &io).await,
+                Err(error) => update(&io, |state, now| {
+                    state.on_direct_failure(now, connection, error);
+                }),
+            }
         }
     }
 
@@ -376,6 +424,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         connection: ConnectionId,
         connecting: &Connection<P>,
         via: ConnectTarget,
+        head_start: Duration,
     ) -> AbortOnDrop {
         let io = self.weak_self.clone();
         let attempt = self
@@ -384,7 +433,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         let direct_failed = connecting.direct_failed.clone();
 
         self.spawn(async move {
-            let _ = timeout(DIRECT_CONNECT_HEAD_START, direct_failed.notified()).await;
+            let _ = timeout(head_start, direct_failed.notified()).await;
             match attempt.await {
                 Some(opened) => run_connection(connection, opened, &io).await,
                 None => update(&io, |state, now| {
@@ -439,8 +488,14 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 
 impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     fn connect_target(&self, address: String, cluster: [u8; 16]) -> ConnectTarget {
+        // Keep attempts in the background short, because some members may never be reachable.
+        let timeout_factor = match self.timeout_factors.get(&address) {
+            Some(&factor) if self.machine.is_waiting_for_connection() => factor,
+            _ => 1,
+        };
         ConnectTarget {
-            timeout_factor: self.timeout_factors.get(&address).copied().unwrap_or(1),
+            timeout_factor,
+            load_balancers: self.machine.load_balancers_like(&address),
             address,
             cluster,
         }
@@ -466,6 +521,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
             self.machine.set_forwarded(connection);
         } else {
             open.forwarded_task = None;
+            self.slow_until = now + 2 * open.started_at.elapsed();
         }
 
         open.request_sender = Some(requests);
@@ -539,6 +595,21 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
                     .not_sent(now, request_id, SendFailure::Retryable);
             }
             self.machine.disconnected(now, connection, reason);
+            self.stop_forwarding_through(now, &open.target.address);
+        }
+    }
+
+    /// Gives up the attempts to connect through a node that may be frozen, because they would wait
+    /// long for its handshake.
+    fn stop_forwarding_through(&mut self, now: Time, address: &str) {
+        let mut attempts = Vec::new();
+        for (&id, connection) in &self.connections {
+            if connection.request_sender.is_none() && connection.via.as_deref() == Some(address) {
+                attempts.push(id);
+            }
+        }
+        for id in attempts {
+            self.on_forwarding_failure(now, id);
         }
     }
 
@@ -784,6 +855,7 @@ mod tests {
     fn plain_connector() -> Connector<Opaque> {
         Connector {
             timeout: Duration::from_secs(5),
+            pings_rarely: false,
             transport: Arc::new(Plain),
             hello: Bytes::new(),
             local_node: None,

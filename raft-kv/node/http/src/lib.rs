@@ -251,7 +251,12 @@ async fn serve_connections(
                 closing.clone(),
                 is_authenticated.clone(),
             );
-            let task = tasks.spawn_on(task, &runtime);
+            let count_guard = site.handler_connections.clone();
+            let counted_task = async move {
+                task.await;
+                drop(count_guard);
+            };
+            let task = tasks.spawn_on(counted_task, &runtime);
             if is_unauthenticated {
                 evictable.add(task, is_authenticated);
                 yield_now().await;

@@ -80,6 +80,8 @@ pub struct Site {
     /// unauthenticated ones. Beyond it, the oldest is closed. At least
     /// [`EVICTABLE_CONNECTIONS_MIN`].
     pub(crate) evictable_connections_max: usize,
+    /// Each connection of the handler holds a clone, so the reference count counts them.
+    pub(crate) handler_connections: Arc<()>,
     node_id: u64,
     pub(super) send_request: SendMonitorRequest,
     pub(super) liveness: Arc<Liveness>,
@@ -165,6 +167,7 @@ impl Site {
     ) -> Self {
         Self {
             evictable_connections_max: EVICTABLE_CONNECTIONS_MIN,
+            handler_connections: Arc::default(),
             node_id: config.id,
             hosts: AllowedHosts {
                 handshake: handshake.clone(),
@@ -585,6 +588,8 @@ impl Site {
 
         let mut node = self.ask_node_loop(MonitorRequest::Metrics).await?;
         discount_awaited_voters(&mut node.node, awaited_index);
+        let [(_, clients), ..] = &mut node.connections;
+        *clients += Arc::strong_count(&self.handler_connections) as u64 - 1;
 
         // Render on a blocking thread, because reading `/proc` would stall other connections.
         let text = spawn_blocking(move || {

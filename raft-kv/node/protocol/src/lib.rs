@@ -19,6 +19,7 @@ mod admin;
 mod alarm;
 pub mod budget;
 mod command;
+pub mod connection_limit;
 mod error;
 pub mod etcdctl_padding;
 pub mod forwarding;

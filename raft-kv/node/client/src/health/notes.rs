@@ -77,6 +77,21 @@ impl<E: AppError> Overview<E> {
     /// Lists all problems and notes for operators, one per line. Each problem appears once, with
     /// the nodes that have it.
     pub fn notes(&self, advisor: Advisor) -> Vec<String> {
+        let mut notes = self.warnings(advisor);
+        if self.access_mode() == Some(AccessMode::AuthEnabled) {
+            notes.push(
+                "authentication is enabled (access is closed): permissions are enforced".into(),
+            );
+        }
+        notes
+    }
+
+    fn access_mode(&self) -> Option<AccessMode> {
+        self.leader()?.access
+    }
+
+    /// Like [`notes`](Self::notes), but only those that need an operator's attention.
+    pub fn warnings(&self, advisor: Advisor) -> Vec<String> {
         // A list and not a map, to keep the order of the members.
         let mut problems: Vec<(Vec<&Member<E>>, String)> = Vec::new();
         for member in &self.members {
@@ -102,15 +117,9 @@ impl<E: AppError> Overview<E> {
             }
         });
 
-        let access = match self.leader().and_then(|leader| leader.access) {
-            Some(AccessMode::AuthDisabled) => Some(
-                "authentication is disabled (access is open): any certificate or token has full access",
-            ),
-            Some(AccessMode::AuthEnabled) => {
-                Some("authentication is enabled (access is closed): permissions are enforced")
-            }
-            _ => None,
-        };
+        let open_access = (self.access_mode() == Some(AccessMode::AuthDisabled)).then_some(
+            "authentication is disabled (access is open): any certificate or token has full access",
+        );
 
         let replacement_problems = self.standby_replacement_problems();
         lines
@@ -118,7 +127,7 @@ impl<E: AppError> Overview<E> {
             .chain(replacement_problems.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(self.mixed_releases_note())
-            .chain(access.map(str::to_owned))
+            .chain(open_access.map(str::to_owned))
             .collect()
     }
 

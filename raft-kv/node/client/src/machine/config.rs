@@ -15,7 +15,7 @@ pub(crate) const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadFrom {
-    /// Read from the leader. The client needs only one connection.
+    /// Read from the leader.
     Leader,
     /// Read from all nodes in round-robin order, so that more nodes serve more reads.
     AllNodes,
@@ -68,16 +68,13 @@ pub struct Config {
     pub seek_wait: (Duration, Duration),
     /// The initial and maximum backoff after a node was busy. Default 5 ms and 500 ms.
     pub busy_wait: (Duration, Duration),
-    /// A connection to a node that is not the leader is closed when it is unused for this time,
-    /// unless it is the only one. Default 10 s.
-    pub idle_close: Duration,
-    /// The initial and maximum backoff before a client without pending requests reconnects.
-    /// Default 500 ms and 10 s.
+    /// The initial and maximum backoff before the client connects to an endpoint that no request
+    /// needs yet. Default 500 ms and 10 s.
     pub reconnect_wait: (Duration, Duration),
-    /// How often the client connects to another node to refresh the addresses of the members. This
-    /// is needed because a removed or partitioned node does not learn new addresses. Each interval
-    /// is random, between half of this time and all of it. Default 60 s.
-    pub refresh_every: Duration,
+    /// For the many clients inside a node, one for each user of its etcd API: whether the client
+    /// connects only to its first endpoint, and to the leader that this node names. Default false.
+    #[doc(hidden)]
+    pub connects_on_demand: bool,
     /// The maximum number of bytes that a stream, such as a watch, buffers for the caller, plus one
     /// message. Beyond that, the stream pauses until the caller has consumed half of the buffer.
     /// Default 1 MiB.
@@ -104,10 +101,8 @@ impl Config {
             &mut self.seek_wait.1,
             &mut self.busy_wait.0,
             &mut self.busy_wait.1,
-            &mut self.idle_close,
             &mut self.reconnect_wait.0,
             &mut self.reconnect_wait.1,
-            &mut self.refresh_every,
             &mut self.stream_check,
             &mut self.stream_silence,
         ] {
@@ -131,9 +126,8 @@ impl Default for Config {
             forwarding: true,
             seek_wait: (Duration::from_millis(10), Duration::from_millis(250)),
             busy_wait: (Duration::from_millis(5), Duration::from_millis(500)),
-            idle_close: Duration::from_secs(10),
             reconnect_wait: (Duration::from_millis(500), Duration::from_secs(10)),
-            refresh_every: Duration::from_secs(60),
+            connects_on_demand: false,
             stream_bytes_max: 1 << 20,
             stream_check: Duration::from_secs(2),
             stream_silence: Duration::from_secs(30),

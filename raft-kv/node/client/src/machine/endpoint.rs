@@ -46,6 +46,8 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) is_member: bool,
     pub(super) link: LinkState,
     pub(super) route: Route,
+    /// When the last direct connection ended.
+    pub(super) direct_route_lost_at: Option<Time>,
     /// Since when the connected node has failed to show that it is in contact with the rest of the
     /// cluster. Only set for an address that is no member's, such as a load balancer's.
     pub(super) cut_off_since: Option<Time>,
@@ -58,8 +60,11 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) probe_id: Option<u64>,
     /// The number of requests in flight, without status requests.
     pub(super) in_flight: usize,
-    /// The time of the last request or response.
-    pub(super) last_used_at: Time,
+    /// When to connect, if no request needs the connection before. None if nothing is scheduled.
+    pub(super) reconnect_at: Option<Time>,
+    /// The number of scheduled attempts to connect since the node last sent a message. An open
+    /// connection does not reset it, because the node may close each one at once.
+    pub(super) reconnects: u8,
     /// The id of the newest request that the node has responded to. Ids rise, so it shows how far
     /// the node has worked through its queue.
     pub(super) newest_served_id: u64,
@@ -95,13 +100,15 @@ impl<E: AppError> Endpoint<E> {
             is_member: false,
             link: LinkState::Down,
             route: Route::Unknown,
+            direct_route_lost_at: None,
             cut_off_since: None,
             cut_off_node: None,
             cut_off_disconnects: 0,
             state: EndpointState::NotAsked,
             probe_id: None,
             in_flight: 0,
-            last_used_at: Time::ZERO,
+            reconnect_at: None,
+            reconnects: 0,
             newest_served_id: 0,
             last_served_at: Time::ZERO,
             stream_count: 0,
@@ -128,8 +135,17 @@ impl<E: AppError> Endpoint<E> {
         request_id > self.newest_served_id
     }
 
+    /// Whether the client should stay connected to this endpoint.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.is_configured || self.is_member
+    }
+
+    pub(super) fn lacks_connection(&self) -> bool {
+        self.is_wanted() && self.link == LinkState::Down
+    }
+
     fn is_unused(&self) -> bool {
-        !self.is_configured && !self.is_member && self.link == LinkState::Down
+        !self.is_wanted() && self.link == LinkState::Down
     }
 }
 
@@ -180,10 +196,10 @@ impl<E: AppError> Endpoints<E> {
     }
 
     /// Replaces the addresses of the members. Ignores a list that is not newer than the current
-    /// one, because a node may lag behind.
-    pub(super) fn set_members(&mut self, members: &MemberAddresses) {
+    /// one, because a node may lag behind. Returns whether the list is newer.
+    pub(super) fn set_members(&mut self, members: &MemberAddresses) -> bool {
         if members.at <= self.membership_index {
-            return;
+            return false;
         }
 
         self.membership_index = members.at;
@@ -207,6 +223,7 @@ impl<E: AppError> Endpoints<E> {
         for index in 0..self.slots.len() {
             self.remove_unused(index);
         }
+        true
     }
 
     /// Treats an address that was reached as a member's, until a node sends the addresses of the
@@ -269,6 +286,13 @@ impl<E: AppError> Endpoints<E> {
         })
     }
 
+    /// The number of given endpoints that are not known to be the addresses of members.
+    pub(super) fn possible_load_balancer_count(&self) -> usize {
+        self.iter()
+            .filter(|endpoint| endpoint.is_configured && !endpoint.is_member)
+            .count()
+    }
+
     pub(super) fn is_any_connected(&self) -> bool {
         self.iter().any(|endpoint| endpoint.connection().is_some())
     }
@@ -276,6 +300,13 @@ impl<E: AppError> Endpoints<E> {
     /// The next connected endpoint, in round-robin order.
     pub(super) fn next_connected(&mut self) -> Option<EndpointIndex> {
         self.next_connected_except(None)
+    }
+
+    /// Like [`next_connected`](Self::next_connected), but prefers the given endpoints, because the
+    /// other members may be far away.
+    pub(super) fn next_preferred(&mut self) -> Option<EndpointIndex> {
+        self.next_matching(|_, endpoint| endpoint.is_configured && endpoint.connection().is_some())
+            .or_else(|| self.next_connected())
     }
 
     /// The next connected endpoint other than `avoid`, in round-robin order.
@@ -288,14 +319,9 @@ impl<E: AppError> Endpoints<E> {
         })
     }
 
-    /// The next endpoint that is not connected, in round-robin order.
-    pub(super) fn next_disconnected(&mut self) -> Option<EndpointIndex> {
-        self.next_matching(|_, endpoint| endpoint.link == LinkState::Down)
-    }
-
     /// The next member or given endpoint, in round-robin order, whether it is connected or not.
     pub(super) fn next_member_or_configured(&mut self) -> Option<EndpointIndex> {
-        self.next_matching(|_, endpoint| endpoint.is_member || endpoint.is_configured)
+        self.next_matching(|_, endpoint| endpoint.is_wanted())
     }
 
     fn next_matching(

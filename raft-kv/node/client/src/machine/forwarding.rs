@@ -62,6 +62,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
+    /// Whether the direct connection to a node has ended a moment ago. The followers name a dead
+    /// leader until they have elected another, and forwarding to it would only cost handshakes.
+    pub(super) fn has_probably_just_died(&self, index: EndpointIndex) -> bool {
+        let endpoint = self.endpoints.get(index);
+        let lost_at = endpoint.and_then(|endpoint| endpoint.direct_route_lost_at);
+        lost_at.is_some_and(|at| self.now < at + self.config.suspect_after * CUT_OFF_TIMEOUT_FACTOR)
+    }
+
     /// Tries forwarding to each endpoint that has requests waiting for a connection, because the
     /// client has just reached a node that may forward.
     pub(super) fn forward_pending_connections(&mut self) {
@@ -74,7 +82,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// An endpoint that the client has reached directly, and so can ask to forward. Its connection
-    /// may have been closed as idle since.
+    /// may have ended since.
     fn choose_forwarder(&self, preferred: Option<EndpointIndex>) -> Option<&Endpoint<P::Error>> {
         if !self.config.forwarding {
             return None;

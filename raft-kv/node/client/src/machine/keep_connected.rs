@@ -1,104 +1,79 @@
-//! Keeps a connection to the cluster open, even while the client has no requests.
+//! Keeps a connection open to every member and every given endpoint, even while the client has no
+//! requests.
+//!
+//! A change of leader then needs no new connection. Otherwise, all clients would begin a TLS
+//! handshake with the new leader at the same moment, and their leases could expire in its queue.
 //!
 //! A node sends the addresses of all members when a connection opens, and again when the membership
-//! changes. A client that is always connected can therefore follow a cluster whose members move to
-//! new addresses, one after the other.
-//!
-//! As a safeguard, the client uses the newest membership only, and stays with the first cluster it
-//! reached.
+//! changes. So the client also follows a cluster whose members move to new addresses, one after the
+//! other. It uses the newest membership only, and stays with the first cluster that it reached.
 
 use raft_node_protocol::{Protocol, Reply, Response};
 
 use super::backoff::Backoff;
-use super::endpoint::Endpoint;
-use super::{Config, ConnectionId, Extension, Machine, Time};
+use super::endpoint::{Endpoint, EndpointIndex};
+use super::{ConnectionId, Extension, Machine, Time};
 use crate::failure::EndpointState;
 
-/// The schedule for opening connections while no request needs one.
-#[derive(Debug)]
-pub(super) struct ReconnectSchedule {
-    /// The backoff between attempts to connect while no connection is open.
-    reconnect_backoff: Backoff,
-    /// The interval after which the client connects to another node, to refresh the addresses.
-    refresh_interval: Backoff,
-    /// The time of the next attempt to connect. None before the first connection: an unused client
-    /// does not connect.
-    next_connect_at: Option<Time>,
-}
-
-impl ReconnectSchedule {
-    pub(super) fn new(config: &Config) -> ReconnectSchedule {
-        ReconnectSchedule {
-            reconnect_backoff: Backoff::new(config.reconnect_wait.0, config.reconnect_wait.1),
-            refresh_interval: Backoff::new(config.refresh_every, config.refresh_every),
-            next_connect_at: None,
-        }
-    }
-
-    /// Resets the reconnect backoff, because a node has sent a message. An open connection is not
-    /// enough for that: the node may close each one at once.
-    pub(super) fn reset_backoff(&mut self) {
-        self.reconnect_backoff.reset();
-    }
-}
-
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Schedules the next refresh, after a connection has opened.
-    pub(super) fn schedule_refresh(&mut self, now: Time) {
-        self.reconnect_schedule.next_connect_at = Some(
-            now + self
-                .reconnect_schedule
-                .refresh_interval
-                .next_delay(&mut self.rng),
-        );
-    }
+    /// Connects to the endpoints that lack a connection, each after its backoff. So a client that
+    /// ends after one request opens no connections that it does not need.
+    pub(super) fn keep_connected(&mut self, now: Time) {
+        if !self.was_connected || self.config.connects_on_demand {
+            return;
+        }
 
-    /// Schedules a reconnect if the connection that has just ended was the last one.
-    pub(super) fn schedule_reconnect(&mut self, now: Time) {
-        if !self.endpoints.is_any_connected() {
-            self.reconnect_schedule.next_connect_at = Some(
-                now + self
-                    .reconnect_schedule
-                    .reconnect_backoff
-                    .next_delay(&mut self.rng),
-            );
+        let (min, max) = self.config.reconnect_wait;
+        for index in 0..self.endpoints.slot_count() {
+            let endpoint = self.endpoints.get_mut(index);
+            let Some(endpoint) = endpoint.filter(|endpoint| endpoint.lacks_connection()) else {
+                continue;
+            };
+
+            let due_at = *endpoint.reconnect_at.get_or_insert_with(|| {
+                now + Backoff::new(min, max).delay_after_retries(endpoint.reconnects, &mut self.rng)
+            });
+            if now >= due_at {
+                endpoint.reconnect_at = None;
+                endpoint.reconnects = endpoint.reconnects.saturating_add(1);
+                self.connect(index);
+            }
         }
     }
 
     pub(super) fn next_reconnect_at(&self) -> Option<Time> {
-        self.reconnect_schedule.next_connect_at
+        self.endpoints
+            .iter()
+            .filter(|endpoint| endpoint.lacks_connection())
+            .filter_map(|endpoint| endpoint.reconnect_at)
+            .min()
     }
 
-    /// Connects again when the last connection is lost, and from time to time to another endpoint.
-    pub(super) fn keep_connected(&mut self, now: Time) {
-        if self
-            .reconnect_schedule
-            .next_connect_at
-            .is_none_or(|at| now < at)
-        {
-            return;
+    /// Whether a request waits for a connection that is not open yet.
+    pub(crate) fn is_waiting_for_connection(&self) -> bool {
+        let mut endpoints = self.endpoints.iter();
+        self.needs_leader_discovery(self.now)
+            || !self.endpoints.is_any_connected()
+            || endpoints.any(|endpoint| !endpoint.requests_awaiting_connection.is_empty())
+    }
+
+    /// Closes the connections that `is_unwanted` selects, unless they are in use or the leader's.
+    pub(super) fn close_unused_connections(
+        &mut self,
+        now: Time,
+        is_unwanted: impl Fn(EndpointIndex, &Endpoint<P::Error>) -> bool,
+    ) {
+        for index in 0..self.endpoints.slot_count() {
+            if let Some(endpoint) = self.endpoints.get(index)
+                && let Some(connection) = endpoint.connection()
+                && is_unwanted(index, endpoint)
+                && endpoint.in_flight == 0
+                && self.leader.is_some_and(|leader| leader.endpoint != index)
+            {
+                let state = endpoint.state.clone();
+                self.disconnect(now, index, connection, state);
+            }
         }
-
-        let wait = if self.endpoints.is_any_connected() {
-            // The connected node may be partitioned or removed, and then learns of no membership
-            // change. One more connection is enough; `close_idle_connections` closes the older one.
-            if let Some(index) = self.endpoints.next_disconnected() {
-                self.connect(index);
-            }
-            self.reconnect_schedule
-                .refresh_interval
-                .next_delay(&mut self.rng)
-        } else {
-            // There is no connection left, so try all endpoints at once.
-            for index in 0..self.endpoints.slot_count() {
-                self.connect(index);
-            }
-            self.reconnect_schedule
-                .reconnect_backoff
-                .next_delay(&mut self.rng)
-        };
-
-        self.reconnect_schedule.next_connect_at = Some(now + wait);
     }
 
     /// Whether this connection is the only one that is open.
@@ -121,7 +96,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if self.is_other_cluster(response.header.cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {
-            self.endpoints.set_members(members);
+            if self.endpoints.set_members(members) {
+                // A removed node may keep running.
+                self.close_unused_connections(now, |_, endpoint| !endpoint.is_wanted());
+            }
             // A node also sends the addresses when it learns of a leader. If a status request is
             // open, its response follows this message, and so is new enough.
             if self.needs_leader_discovery(now) {

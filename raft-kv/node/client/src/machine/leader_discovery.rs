@@ -2,7 +2,7 @@
 
 use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
-use super::endpoint::{Endpoint, EndpointIndex, LinkState, Route};
+use super::endpoint::{EndpointIndex, LinkState, Route};
 use super::session::Session;
 use super::{
     Attempt, AttemptPurpose, ConnectionId, Extension, KnownLeader, Machine, Output, RequestKey,
@@ -41,14 +41,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     pub(super) fn run_discovery_round(&mut self, now: Time) {
         self.next_discovery_at = now + self.discovery_backoff.next_delay(&mut self.rng);
         for index in 0..self.endpoints.slot_count() {
-            match self.endpoints.get(index).map(|endpoint| endpoint.link) {
-                Some(LinkState::Down) => self.connect(index),
-                Some(LinkState::Up(_)) => self.probe_status(now, index),
-                Some(LinkState::Connecting(_)) | None => {}
+            // A client that connects on demand waits until its own node names the leader.
+            if index == 0 || !self.config.connects_on_demand {
+                self.connect(index);
             }
+            self.probe_status(now, index);
         }
     }
 
+    /// Begins to connect to an endpoint, unless it is connected or connecting.
     pub(super) fn connect(&mut self, index: EndpointIndex) {
         let connection = ConnectionId(self.next_id());
         let cluster = self.cluster_id;
@@ -175,11 +176,17 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 connection,
                 term: status.term,
             });
+            if self.config.connects_on_demand {
+                self.close_unused_connections(now, |index, _| index != 0);
+            }
         } else if !is_leader {
             self.unset_leader(index);
         }
 
-        if self.needs_leader_discovery(now) {
+        // A client that connects on demand also needs the leader for streams that its own node fails.
+        let needs_other_node =
+            self.config.connects_on_demand && self.streams.has_streams_to_start();
+        if self.needs_leader_discovery(now) || needs_other_node {
             self.follow_leader_hint(index, status.leader.as_ref());
             // Connect to the members of the newest membership in the node's log. A restarted node
             // that cannot reach the others does not know which membership is committed.
@@ -198,7 +205,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         // address.
         let is_leader = self.leader.is_some_and(|leader| leader.endpoint == from);
         if !is_leader && let Some(index) = self.endpoints.find(&leader.address) {
-            self.connect_with_forwarding(index, Some(from));
+            self.connect(index);
+            if !self.has_probably_just_died(index) {
+                self.connect_with_forwarding(index, Some(from));
+            }
         }
     }
 
@@ -267,9 +277,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let mut was_up = false;
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             was_up = endpoint.connection().is_some();
+            if was_up && endpoint.route == Route::Direct {
+                endpoint.direct_route_lost_at = Some(now);
+            }
             endpoint.link = LinkState::Down;
             endpoint.state = state.clone();
-            endpoint.last_used_at = now;
             endpoint.silent_since = None;
             endpoint.cut_off_since = None;
             waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
@@ -306,10 +318,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.endpoints.presume_member(index);
         }
         self.endpoints.remove_unused(index);
-        // If the connection was never open, `keep_connected` has scheduled the next attempt.
-        if was_up {
-            self.schedule_reconnect(now);
-        }
     }
 
     /// Handles an attempt that will get no response. Returns its request if that is for one
@@ -336,40 +344,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 }
                 self.requeue_request(key, true);
                 None
-            }
-        }
-    }
-
-    pub(super) fn may_close_when_idle(&self, now: Time, endpoint: &Endpoint<P::Error>) -> bool {
-        let Some(connection) = endpoint.connection() else {
-            return false;
-        };
-
-        let is_leader = self
-            .leader
-            .is_some_and(|leader| leader.connection == connection);
-        let is_busy = endpoint.in_flight > 0 || !endpoint.requests_awaiting_connection.is_empty();
-        // Keep all connections during leader discovery, because each of them can help.
-        !is_leader
-            && !is_busy
-            && !self.needs_leader_discovery(now)
-            && !self.is_only_connection(connection)
-    }
-
-    pub(super) fn close_idle_connections(&mut self, now: Time) {
-        for index in 0..self.endpoints.slot_count() {
-            let Some(endpoint) = self.endpoints.get(index) else {
-                continue;
-            };
-            let Some(connection) = endpoint.connection() else {
-                continue;
-            };
-
-            if self.may_close_when_idle(now, endpoint)
-                && now >= endpoint.last_used_at + self.config.idle_close
-            {
-                let state = endpoint.state.clone();
-                self.disconnect(now, index, connection, state);
             }
         }
     }

@@ -23,8 +23,8 @@
 //!   The number of bytes that the caller has not [consumed](Machine::report_consumed) is limited.
 //! - If the leader does not respond for some time, the machine also asks the other endpoints. A
 //!   leader of a later term receives all requests that have no response yet.
-//! - After the first request, one connection stays open. The nodes send the addresses of the
-//!   members on it, so the client can follow members that move to new addresses.
+//! - After the first request, the client stays connected to all members, so a change of leader
+//!   needs no new connection. The nodes send the addresses of the members when they change.
 
 mod backoff;
 mod config;
@@ -54,7 +54,6 @@ use self::endpoint::{Endpoint, EndpointIndex, Endpoints, LinkState, Route};
 pub use self::inputs_outputs::{
     ConnectionId, Output, RequestKey, RequestOutcome, SendFailure, Submission,
 };
-use self::keep_connected::ReconnectSchedule;
 pub use self::read_and_stream_traits::{Extension, Message, Read, Stream, StreamReplyKind};
 use self::session::{Session, WriteNumber};
 pub use self::streams::StreamKey;
@@ -118,7 +117,6 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     stale_backoff_until: Time,
     /// The highest applied index in any reply so far. Stale reads must not return an older state.
     highest_applied_seen: u64,
-    reconnect_schedule: ReconnectSchedule,
     streams: Streams<X::Stream>,
     outputs: VecDeque<Output<P, X>>,
 }
@@ -142,6 +140,8 @@ struct OpenRequest<P: Protocol, R> {
     number: Option<WriteNumber>,
     /// The request id of the attempt in flight, if there is one.
     attempt: Option<u64>,
+    /// Whether an earlier attempt has failed.
+    is_retry: bool,
     /// How long the next attempt of a stale read may take before another node is asked.
     stale_retry_after: Duration,
     /// How often a read has been retried because a node was busy.
@@ -219,7 +219,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             stale_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
             stale_backoff_until: Time::ZERO,
             highest_applied_seen: 0,
-            reconnect_schedule: ReconnectSchedule::new(&config),
             streams: Streams::new(&config),
             outputs: VecDeque::new(),
             config,
@@ -278,6 +277,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             maybe_applied: false,
             number: None,
             attempt: None,
+            is_retry: false,
             stale_retry_after: self.config.stale_retry_after,
             busy_retries: 0,
         };
@@ -353,14 +353,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if !endpoint.state.lacks_leader() {
                 endpoint.state = EndpointState::Silent;
             }
-            endpoint.last_used_at = now;
+            endpoint.reconnect_at = None;
             waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
         }
         for key in waiting {
             self.send_to_endpoint(now, index, key);
         }
 
-        self.schedule_refresh(now);
         self.forward_pending_connections();
         // Ask the newly connected node who leads, if the client is looking for the leader.
         if self.needs_leader_discovery(now) {
@@ -368,6 +367,24 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.run_timers_and_send(now);
+    }
+
+    /// Reports that the socket of a connection is open, but that its handshake is overdue. The
+    /// attempt continues, because the node may only be busy.
+    pub fn handshake_overdue(&mut self, connection: ConnectionId) {
+        let index = self.endpoints.by_connection(connection);
+        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+            endpoint.state = EndpointState::Silent;
+        }
+    }
+
+    /// The number of endpoints that may be load balancers, if `address` is one of them.
+    pub(crate) fn load_balancers_like(&self, address: &str) -> Option<usize> {
+        let endpoint = self.endpoints.get(self.endpoints.find(address)?)?;
+        if endpoint.is_member {
+            return None;
+        }
+        Some(self.endpoints.possible_load_balancer_count().max(1))
     }
 
     /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has
@@ -497,12 +514,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .flatten()
             .for_each(&mut consider);
 
-        for endpoint in self.endpoints.iter() {
-            if self.may_close_when_idle(now, endpoint) {
-                consider(endpoint.last_used_at + self.config.idle_close);
-            }
-        }
-
         next
     }
 
@@ -548,9 +559,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.check_streams(now);
         self.send_queued_requests(now);
         self.send_stream_requests(now);
-
-        // Close idle connections only after sending, because a request keeps its connection in use.
-        self.close_idle_connections(now);
         self.keep_connected(now);
     }
 
@@ -595,8 +603,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     .endpoints
                     .iter()
                     .find(|endpoint| endpoint.address == address);
-                let state = match endpoint.map(|endpoint| endpoint.link) {
-                    Some(LinkState::Up(_)) => EndpointState::Silent,
+                let state = match endpoint.map(|endpoint| (endpoint.link, &endpoint.state)) {
+                    Some((LinkState::Up(_), _) | (_, EndpointState::Silent)) => {
+                        EndpointState::Silent
+                    }
                     _ => EndpointState::Connecting,
                 };
                 Cause::Endpoint(state)
@@ -630,6 +640,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.mark_maybe_applied(key, may_be_applied);
         if let Some(open) = self.requests.get_mut(&key) {
             open.attempt = None;
+            open.is_retry = true;
         }
         self.enqueue_request(key);
     }

@@ -24,14 +24,17 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         request_id: u64,
         response: Response<P>,
     ) {
-        self.reconnect_schedule.reset_backoff();
+        let index = self.endpoints.by_connection(connection);
+        let mut endpoint = index.and_then(|index| self.endpoints.get_mut(index));
+        if let Some(endpoint) = &mut endpoint {
+            endpoint.reconnects = 0;
+        }
         if request_id == UNSOLICITED_REQUEST_ID {
             return self.on_address_announcement(now, connection, &response);
         }
 
         // Record that the node is responsive, even if the attempt has already ended.
-        let index = self.endpoints.by_connection(connection);
-        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+        if let Some(endpoint) = endpoint {
             endpoint.silent_since = None;
             if request_id > endpoint.newest_served_id {
                 endpoint.newest_served_id = request_id;
@@ -47,9 +50,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         }
 
-        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            endpoint.last_used_at = now;
-        }
         // Check the cluster id of each response, because the node may have joined its cluster only
         // now.
         if self.is_other_cluster(response.header.cluster) {
@@ -424,6 +424,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .delay_after_retries(open.busy_retries, &mut self.rng);
         open.busy_retries = open.busy_retries.saturating_add(1);
         open.attempt = None;
+        open.is_retry = true;
         self.set_timer(key, now + wait);
     }
 

@@ -178,10 +178,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         while now >= self.stale_backoff_until
             && let Some(&key) = self.stale_reads.first()
         {
-            // Use round-robin, so that all connected nodes share the load.
-            let Some(index) = self.endpoints.next_connected() else {
-                return;
+            // Use round-robin, so that the nodes share the load. A retry may go to any member.
+            let chosen = if self.requests.get(&key).is_some_and(|open| open.is_retry) {
+                self.endpoints.next_connected()
+            } else {
+                self.endpoints.next_preferred()
             };
+            let Some(index) = chosen else { return };
             let Some(connection) = self
                 .endpoints
                 .get(index)
@@ -271,12 +274,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.in_flight_bytes += attempt.bytes;
         }
 
-        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            endpoint.last_used_at = now;
-            // A pending probe must not keep a connection open.
-            if attempt.purpose != AttemptPurpose::Probe {
-                endpoint.in_flight += 1;
-            }
+        // A pending probe must not keep a connection open.
+        if attempt.purpose != AttemptPurpose::Probe
+            && let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
+        {
+            endpoint.in_flight += 1;
         }
 
         self.outputs.push_back(Output::Send {

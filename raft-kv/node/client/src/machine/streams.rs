@@ -253,10 +253,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return Some((0, connection));
         }
 
-        let index = self
-            .endpoints
-            .next_connected_except(avoid)
-            .or_else(|| self.endpoints.next_connected_except(None))?;
+        let other = match avoid {
+            Some(_) => self.endpoints.next_connected_except(avoid),
+            None => None,
+        };
+        let index = other.or_else(|| self.endpoints.next_preferred())?;
         let connection = self.endpoints.get(index).and_then(Endpoint::connection)?;
         Some((index, connection))
     }

@@ -312,7 +312,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_connections"],
-        "Inbound connections, by role (client, peer, and bulk for log entries and files)",
+        "Inbound connections, by role (client, including etcd clients; peer; and bulk for log entries and files)",
         |inputs| {
             let count =
                 |&(role, count): &(&str, u64)| Sample::number(format!("role=\"{role}\""), count);

@@ -137,8 +137,7 @@ struct ConnectionClosed;
 
 impl<S: Service> Connection<S> {
     /// Opens a connection that sends its responses to `outgoing`, and allows `requests_max`
-    /// requests in progress. Returns `None` if the node stops, or if the user has too many
-    /// connections.
+    /// requests in progress. Returns `None` if the node stops.
     pub(super) async fn open(
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
@@ -158,7 +157,7 @@ impl<S: Service> Connection<S> {
         let user = caller
             .as_ref()
             .map_or(UNAUTHENTICATED_USER, |caller| caller.user.clone());
-        let quota = ConnectionQuota::open(clients.quota.clone(), user, requests_max)?;
+        let quota = ConnectionQuota::open(clients.quota.clone(), user, requests_max);
 
         Some(Self {
             quota,

@@ -5,6 +5,7 @@
 //! limits, writes audit records and recognizes retries exactly as for a direct connection.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::NodeId;
@@ -18,6 +19,7 @@ use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::wire::{self, UNSOLICITED_REQUEST_ID};
 use tokio::sync::watch;
 use tokio::task::yield_now;
+use tokio::time::sleep;
 use tracing::debug;
 
 use super::Clients;
@@ -26,6 +28,9 @@ use super::socket::{hold_until_sent, identify_caller};
 use crate::peers::Dialer;
 use crate::peers::forwarding_routes::Route;
 use crate::service::Service;
+
+/// How often a node checks its Raft connection to a member whose handshake it awaits.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The outcome of a client's request to forward its connection.
 pub(super) enum ForwardingOutcome {
@@ -67,6 +72,11 @@ async fn forward<S: Service>(
 
     let dialer = clients.dialer.get().ok_or("this node is starting")?;
     let route = dialer.routes.find(address);
+    let route_lost = async {
+        while dialer.routes.find(address).is_some() {
+            sleep(ROUTE_CHECK_INTERVAL).await;
+        }
+    };
     let Route::Peer { node, address } = route.ok_or("no member is connected at this address")?
     else {
         send_confirmation(client, client.version)?;
@@ -75,13 +85,12 @@ async fn forward<S: Service>(
 
     // A forwarded connection takes two sockets, so it counts as two connections of its user.
     let open_quota = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
-    let (quota, _second_quota) = open_quota()
-        .zip(open_quota())
-        .ok_or("too many connections")?;
-    let _slot = clients
-        .quota
-        .try_take_socket_slot()
-        .ok_or("too many sockets")?;
+    let _first_quota = open_quota();
+    let slot = clients.quota.sockets.try_take_slot();
+    if slot.is_none() || !clients.quota.admits_user(&caller.user) {
+        return Err("too many connections".into());
+    }
+    let quota = open_quota();
 
     let hello = if caller.by_common_name {
         encode_common_name_hello(&String::from_utf8_lossy(&caller.user))
@@ -90,10 +99,13 @@ async fn forward<S: Service>(
     };
     let dial = dial_as_client(dialer, node, hello, client.version)
         .transport(transport_matching_client(dialer, client));
-    let mut member = dial
-        .connect(&address)
-        .await
-        .map_err(|error| error.to_string())?;
+    let mut member = tokio::select! {
+        member = dial.connect_and_wait(&address) => member.map_err(|error| error.to_string())?,
+        // A member that is only busy keeps its Raft connection.
+        () = route_lost => return Err("the member has stopped answering".into()),
+        // The client sends nothing before the confirmation, so it has given up.
+        _ = client.receiver.recv() => return Ok(ForwardingOutcome::Ended),
+    };
     send_confirmation(client, member.version)?;
 
     tokio::select! {
@@ -127,6 +139,7 @@ fn dial_as_client(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16)
 
     let mut config = dialer.config.clone();
     raft_node_client::set_silence_timeouts(&mut config);
+    config.handshake_timeout = raft_node_client::HANDSHAKE_TIMEOUT;
     let local = move || Local {
         application: hello.clone(),
         ..Local::new(versions, identity)

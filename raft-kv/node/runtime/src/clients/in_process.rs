@@ -8,7 +8,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::NodeId;
 use raft_net_tcp::Transport;
-use raft_node_client::{Client, ConnectError, LocalNode, Options, ResponseCallback};
+use raft_node_client::{
+    Client, ConnectError, LocalNode, Options, ResponseCallback, SocketReservation,
+};
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::budget::Budgets;
 use raft_node_protocol::{Protocol, ReadAvailability, Request, wire};
@@ -160,6 +162,15 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
         }
         let clients = self.local.clients.upgrade()?;
         Some(clients.observed().header.cluster)
+    }
+
+    fn try_reserve_socket(&self) -> Option<SocketReservation> {
+        // The node's own clients are few, and its health checks must work at the limit too.
+        if self.caller.is_node || self.caller.user.is_empty() {
+            return Some(Box::new(()));
+        }
+        let clients = self.local.clients.upgrade()?;
+        Some(Box::new(clients.quota.sockets.try_take_slot()?))
     }
 
     async fn serve(

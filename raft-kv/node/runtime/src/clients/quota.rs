@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use raft_node_protocol::access::{has_limited_share, is_within_fair_share};
+use raft_node_protocol::access::has_limited_share;
 use raft_node_protocol::budget::{self, Account, Budget, Budgets};
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The size of the memory budget `requests`, which covers all requests in progress.
@@ -36,17 +37,12 @@ const SMALL_REPLY_BYTES: usize = REQUEST_OVERHEAD_BYTES / 2;
 pub(super) struct NodeQuota {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
-    connections_max: usize,
-    /// The free slots for sockets: those of clients, and those to members for forwarded clients.
-    sockets: Arc<Semaphore>,
-    users: Mutex<Users>,
-}
-
-/// The users with open connections.
-#[derive(Debug, Default)]
-struct Users {
-    connections: usize,
-    by_name: BTreeMap<Bytes, UserQuota>,
+    /// The limit on sockets: those of clients, and those that this node opens to members on behalf
+    /// of clients. The listener counts only the first kind, so the others could use up the file
+    /// descriptors that the log needs.
+    pub(super) sockets: ConnectionLimit,
+    /// The users with open connections.
+    users: Mutex<BTreeMap<Bytes, UserQuota>>,
 }
 
 #[derive(Debug)]
@@ -62,20 +58,19 @@ impl NodeQuota {
         Self {
             requests: budgets.add("requests", REQUEST_BUDGET_BYTES),
             replies: budgets.add("replies", REPLY_BUDGET_BYTES),
-            connections_max,
-            sockets: Arc::new(Semaphore::new(connections_max)),
+            sockets: ConnectionLimit::new("native", connections_max),
             users: Mutex::default(),
         }
     }
 
-    /// Takes the slot for a socket, if one is left. The listener counts only the sockets that it
-    /// accepts, so forwarding could otherwise use up the file descriptors that the log needs.
-    pub(super) fn try_take_socket_slot(&self) -> Option<OwnedSemaphorePermit> {
-        self.sockets.clone().try_acquire_owned().ok()
+    /// Whether a user may keep one more socket, whose slot is taken.
+    pub(super) fn admits_user(&self, user: &[u8]) -> bool {
+        let held = self.users().get(user).map_or(0, |own| own.connections);
+        self.sockets.admits_user(user, held)
     }
 
     /// Locks the table of users. The lock is never poisoned, because no holder panics.
-    fn users(&self) -> MutexGuard<'_, Users> {
+    fn users(&self) -> MutexGuard<'_, BTreeMap<Bytes, UserQuota>> {
         self.users.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -94,40 +89,24 @@ pub(super) struct ConnectionQuota {
 
 impl ConnectionQuota {
     /// Creates the limits of a new connection, which may have `requests_max` requests in progress.
-    /// None if its user has too many connections.
-    pub(super) fn open(
-        node_quota: Arc<NodeQuota>,
-        user: Bytes,
-        requests_max: usize,
-    ) -> Option<Self> {
+    pub(super) fn open(node_quota: Arc<NodeQuota>, user: Bytes, requests_max: usize) -> Self {
         let mut users = node_quota.users();
-        let free_connections = node_quota.connections_max.saturating_sub(users.connections);
-        let own = users.by_name.get(&user).map_or(0, |own| own.connections);
-        if !is_within_fair_share(&user, own, free_connections) {
-            return None;
-        }
-
-        users.connections += 1;
-        let user_quota = users
-            .by_name
-            .entry(user.clone())
-            .or_insert_with(|| UserQuota {
-                connections: 0,
-                slots: has_limited_share(&user)
-                    .then(|| Arc::new(Semaphore::new(USER_REQUESTS_MAX))),
-            });
+        let user_quota = users.entry(user.clone()).or_insert_with(|| UserQuota {
+            connections: 0,
+            slots: has_limited_share(&user).then(|| Arc::new(Semaphore::new(USER_REQUESTS_MAX))),
+        });
         user_quota.connections += 1;
         let user_slots = user_quota.slots.clone();
         drop(users);
 
-        Some(Self {
+        Self {
             requests: Account::new(&node_quota.requests).for_user(user.clone()),
             replies: Account::new(&node_quota.replies).for_user(user.clone()),
             slots: Arc::new(Semaphore::new(requests_max)),
             user_slots,
             node_quota,
             user,
-        })
+        }
     }
 
     /// Takes the permit for a request of `request_bytes`. Returns `None` if the connection or its
@@ -197,12 +176,11 @@ impl ConnectionQuota {
 impl Drop for ConnectionQuota {
     fn drop(&mut self) {
         let mut users = self.node_quota.users();
-        users.connections -= 1;
-        if let Some(user_quota) = users.by_name.get_mut(&self.user) {
+        if let Some(user_quota) = users.get_mut(&self.user) {
             user_quota.connections -= 1;
             // Remove the entry, or the map would grow with every user that ever connected.
             if user_quota.connections == 0 {
-                users.by_name.remove(&self.user);
+                users.remove(&self.user);
             }
         }
     }
@@ -248,12 +226,17 @@ mod tests {
         Arc::new(NodeQuota::new(&Budgets::default(), connections_max))
     }
 
-    fn try_connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> Option<ConnectionQuota> {
+    fn connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> ConnectionQuota {
         ConnectionQuota::open(node_quota.clone(), user.into(), SOCKET_REQUESTS_MAX)
     }
 
-    fn connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> ConnectionQuota {
-        try_connect(node_quota, user).unwrap()
+    fn try_connect(
+        node_quota: &Arc<NodeQuota>,
+        user: &'static str,
+    ) -> Option<(OwnedSemaphorePermit, ConnectionQuota)> {
+        let slot = node_quota.sockets.try_take_slot()?;
+        let is_admitted = node_quota.admits_user(user.as_bytes());
+        is_admitted.then(|| (slot, connect(node_quota, user)))
     }
 
     fn take_all(connection: &ConnectionQuota, bytes: usize) -> Vec<Permit> {
@@ -269,7 +252,7 @@ mod tests {
         assert_eq!(eve.len(), 5);
         assert!(try_connect(&node_quota, "web").is_some());
         drop(eve);
-        assert!(node_quota.users().by_name.is_empty());
+        assert!(node_quota.users().is_empty());
     }
 
     /// Without this limit, one user could keep the thread of all connections busy for seconds.

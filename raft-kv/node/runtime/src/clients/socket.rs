@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{Frame, HEADER_BYTES, Link, SendError, Sender};
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::budget::UNAUTHENTICATED_USER;
 use raft_node_protocol::forwarding::ForwardRequest;
 use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::{Protocol, wire};
@@ -39,7 +40,7 @@ pub(crate) async fn serve<S: Service>(
     mut link: Link,
     inbox: RequestQueue<S>,
 ) {
-    let Some(_slot) = clients.quota.try_take_socket_slot() else {
+    let Some(_slot) = clients.quota.sockets.try_take_slot() else {
         return link.sender.close();
     };
 
@@ -60,6 +61,14 @@ pub(crate) async fn serve<S: Service>(
     tokio::spawn(sending);
 
     let caller = identify_caller(&link);
+    let user = caller.as_ref().map(|caller| caller.user.clone());
+    if !clients
+        .quota
+        .admits_user(&user.unwrap_or(UNAUTHENTICATED_USER))
+    {
+        return link.sender.close();
+    }
+
     let opened = Connection::open(clients, inbox, caller, outgoing, SOCKET_REQUESTS_MAX);
     let Some(connection) = opened.await else {
         return link.sender.close();
@@ -277,7 +286,7 @@ mod tests {
             &raft_node_protocol::budget::Budgets::default(),
             1,
         ));
-        let quota = ConnectionQuota::open(node_quota, Bytes::new(), 1).unwrap();
+        let quota = ConnectionQuota::open(node_quota, Bytes::new(), 1);
         let is_idle = || quota.is_idle(1);
         let held = || HeldResources::Request(quota.try_take(0).unwrap(), None);
         let large = Bytes::from(vec![7; LARGE_CHUNK_BYTES]);

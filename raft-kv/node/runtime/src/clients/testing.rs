@@ -24,7 +24,6 @@ impl<P: Protocol> TestConnection<P> {
         Self::for_user(Bytes::new())
     }
 
-    #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
     pub fn for_user(user: Bytes) -> Self {
         let node_quota = Arc::new(NodeQuota::new(&Budgets::default(), 1));
         let quota = ConnectionQuota::open(node_quota, user, SOCKET_REQUESTS_MAX);
@@ -32,7 +31,7 @@ impl<P: Protocol> TestConnection<P> {
         Self {
             response_sender,
             responses,
-            quota: quota.expect("the first connection is allowed"),
+            quota,
         }
     }
 

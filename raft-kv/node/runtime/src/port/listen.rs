@@ -154,9 +154,11 @@ fn listen(
     let _entered = dialer.runtime.enter();
     let socket = socket.and_then(|socket| socket.listen(BACKLOG));
     let policy = dialer.handshake.clone();
+    let mut network = dialer.config.clone();
+    network.handshake_timeout = raft_node_client::HANDSHAKE_TIMEOUT;
     let listener = Listener::from_tcp(
         socket.map_err(bind_error)?,
-        dialer.config.clone(),
+        network,
         dialer.transport.clone(),
         move || policy.local_hello(),
         SharedHandshakePolicy(dialer.handshake.clone()),
