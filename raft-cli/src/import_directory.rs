@@ -1,8 +1,12 @@
 //! Reads a directory with one file for each key, such as a checkout from Git.
 //!
-//! A key is the prefix and the path of its file within the directory. The value is the file's exact
-//! content. Names that begin with `.git` are skipped, such as `.git` and `.gitignore`. A symbolic
-//! link is an error, because a commit could point it at any secret of the machine.
+//! A key is the prefix and the path of its file within the directory. The value is the file's
+//! content. A text of one line loses its line ending, which editors add, and which most programs
+//! would take for a part of a setting.
+//!
+//! Names that begin with `.git` are skipped, such as `.git` and `.gitignore`. A symbolic link is an
+//! error, because a commit could point it at any secret of the machine. So is an empty directory:
+//! Git has none, so the checkout is incomplete.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,17 +15,20 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft_kv_api::{VALUE_BYTES_MAX, validate_key};
+use raft_kv_command_line::quoting::quote_path;
 
 use crate::arg_parsers::check_prefix_ends_with_separator;
 use crate::export_format::Record;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::import_source::Source;
 
 /// Passes a record for each file to `accept`, in the order of the keys.
 pub(crate) fn read(
-    directory: &Path,
+    source: Source<'_>,
     prefix: &[u8],
     mut accept: impl FnMut(Record) -> Outcome,
 ) -> Outcome {
+    let directory = source.path;
     if prefix.is_empty() {
         let message = format!(
             "{} is a directory, whose keys need a prefix",
@@ -31,6 +38,7 @@ pub(crate) fn read(
     }
     check_prefix_ends_with_separator(prefix)?;
     check_safe_location(directory)?;
+    check_not_kubernetes_volume(directory)?;
 
     let mut files = BTreeMap::new();
     find_files(directory, prefix, &mut files)?;
@@ -41,7 +49,7 @@ pub(crate) fn read(
         })?;
         accept(Record {
             key,
-            value: read_value(&path)?.into(),
+            value: read_value(&path, source.is_exact)?.into(),
             lease: 0,
         })?;
     }
@@ -81,8 +89,39 @@ fn check_safe_location(directory: &Path) -> Outcome {
     Ok(())
 }
 
+/// Fails for a mounted `ConfigMap` or `Secret`, whose files are links into its current version.
+fn check_not_kubernetes_volume(directory: &Path) -> Outcome {
+    let current = directory.join("..data");
+    if current.is_symlink() {
+        let message = format!(
+            "{} has the symbolic links of a Kubernetes volume",
+            directory.display()
+        );
+        let hint = format!(
+            "if it is one, import \"$(realpath {})\"",
+            quote_path(&current)
+        );
+        return Err(Failure::usage(message).hint(hint));
+    }
+    Ok(())
+}
+
+/// Fails for a directory without any content. A file such as `.gitkeep` counts as content.
+fn check_not_empty(directory: &Path) -> Outcome {
+    let mut entries = fs::read_dir(directory).map_err(read_failure(directory))?;
+    if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == ".git")) {
+        let message = format!("{} is empty, so nothing was changed", directory.display());
+        return Err(Failure::usage(message).hint(
+            "if it is a submodule, run `git submodule update --init --recursive`; if it should \
+             have no keys, remove it, or add a file .gitkeep",
+        ));
+    }
+    Ok(())
+}
+
 /// Adds the path of each file in and below `directory` to `files`, under the file's key.
 fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, PathBuf>) -> Outcome {
+    check_not_empty(directory)?;
     for entry in fs::read_dir(directory).map_err(read_failure(directory))? {
         let entry = entry.map_err(read_failure(directory))?;
         let name = entry.file_name().into_encoded_bytes();
@@ -104,13 +143,16 @@ fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, Pat
     Ok(())
 }
 
-fn read_value(path: &Path) -> Result<Vec<u8>, Failure> {
+fn read_value(path: &Path, is_exact: bool) -> Result<Vec<u8>, Failure> {
     let file = File::open(path).map_err(read_failure(path))?;
     let mut value = Vec::new();
-    // Read one extra byte, to detect a file that exceeds the limit.
-    file.take(VALUE_BYTES_MAX as u64 + 1)
+    // Read a line ending and one byte more, to detect a file that exceeds the limit.
+    file.take(VALUE_BYTES_MAX as u64 + 3)
         .read_to_end(&mut value)
         .map_err(read_failure(path))?;
+    if !is_exact && let Some(line) = single_line(&value) {
+        value.truncate(line.len());
+    }
 
     if value.len() > VALUE_BYTES_MAX {
         let path = path.display();
@@ -118,6 +160,14 @@ fn read_value(path: &Path) -> Result<Vec<u8>, Failure> {
         return Err(Failure::new(Exit::Rejected, message));
     }
     Ok(value)
+}
+
+/// Returns the content without its line ending, if it is one line of text.
+fn single_line(content: &[u8]) -> Option<&str> {
+    let line = str::from_utf8(content).ok()?.strip_suffix('\n')?;
+    let line = line.strip_suffix('\r').unwrap_or(line);
+    let is_text = line.chars().all(|c| c == '\t' || !c.is_control());
+    is_text.then_some(line)
 }
 
 fn read_failure(path: &Path) -> impl FnOnce(io::Error) -> Failure {

@@ -9,16 +9,25 @@ use crate::export_format::{Coverage, Record, parse};
 use crate::failure::{Failure, Outcome};
 use crate::{import_directory, progress};
 
+/// What to import.
+#[derive(Clone, Copy)]
+pub(crate) struct Source<'a> {
+    pub(crate) path: &'a Path,
+    /// Whether the files of a directory keep their line endings, even if they have only one line.
+    pub(crate) is_exact: bool,
+}
+
 /// Reads a file to its end, or standard input for `-`, and passes each record to `accept`. The
 /// keys of a directory begin with `prefix`.
 ///
 /// Only success shows that the input is complete. So `accept` must not do anything final.
 pub(crate) fn read(
     context: &Context,
-    path: &Path,
+    source: Source<'_>,
     prefix: &[u8],
     accept: impl FnMut(Record) -> Outcome,
 ) -> Result<Coverage, Failure> {
+    let path = source.path;
     context.check_not_shell_stdin(path)?;
     if path == Path::new("-") {
         if io::stdin().is_terminal() {
@@ -30,7 +39,7 @@ pub(crate) fn read(
     }
 
     if path.is_dir() {
-        import_directory::read(path, prefix, accept)?;
+        import_directory::read(source, prefix, accept)?;
         return Ok(Coverage::default());
     }
 

@@ -15,6 +15,13 @@ const TRUNCATED_DIFF_LINES_MAX: usize = 40;
 /// The number of bytes that an excerpt shows before the first difference.
 const EXCERPT_CONTEXT_BYTES: usize = 20;
 
+/// Returns a value as text, unless it is binary data.
+pub(crate) fn as_text(value: &[u8]) -> Option<&str> {
+    str::from_utf8(value)
+        .ok()
+        .filter(|text| !text.contains('\0'))
+}
+
 /// The old and the new version of a multi-line text value.
 pub(crate) struct TextChange<'a> {
     /// The old value. `None` if the key is created.
@@ -27,16 +34,16 @@ impl<'a> TextChange<'a> {
     /// Creates the change from `old` to `new`. Returns `None` if a value is binary, or if neither
     /// value has several lines.
     pub(crate) fn between(old: Option<&'a [u8]>, new: Option<&'a [u8]>) -> Option<TextChange<'a>> {
-        let as_text = |value: Option<&'a [u8]>| value.map(str::from_utf8).transpose().ok();
+        let text =
+            |value: Option<&'a [u8]>| value.map_or(Some(None), |value| as_text(value).map(Some));
         let change = TextChange {
-            old: as_text(old)?,
-            new: as_text(new)?,
+            old: text(old)?,
+            new: text(new)?,
         };
 
-        let texts = || change.old.iter().chain(&change.new);
-        let is_binary = texts().any(|text| text.contains('\0'));
-        let has_lines = texts().any(|text| text.lines().nth(1).is_some());
-        (has_lines && !is_binary).then_some(change)
+        let mut texts = change.old.iter().chain(&change.new);
+        let has_lines = texts.any(|text| text.lines().nth(1).is_some());
+        has_lines.then_some(change)
     }
 
     /// Prints the change as a unified diff. Prints nothing if the texts are equal.

@@ -67,8 +67,8 @@ fn current_revision(env: &TestEnv) -> u64 {
 fn history_lists_past_changes_and_exits() {
     let env = env_with_mistaken_writes();
 
-    cli(&env, "history app/b").assert_prints("3\tput\tapp/b\t2\n7\tdelete\tapp/b\n");
-    cli(&env, "history --prefix app/ --from 5 --to 6")
+    cli(&env, "history app/b --values").assert_prints("3\tput\tapp/b\t2\n7\tdelete\tapp/b\n");
+    cli(&env, "history --prefix app/ --from 5 --to 6 --values")
         .assert_prints("5\tput\tapp/new\t4\n6\tput\tapp/a\t5\n");
     cli(&env, "history --all --from 7 --summary")
         .assert_prints("7\t0 put\t1 deleted\tapp/b\n8\t1 put\t0 deleted\tother\n");
@@ -92,13 +92,14 @@ fn history_limit_counts_whole_revisions_and_names_the_next_revision() {
     put_numbered_keys(&env, 2, 1);
     run_shell_lines(&env, &["put other 1", "put app/later 2"]);
 
-    let first = cli(&env, "history --prefix app/ --limit 1");
+    let first = cli(&env, "history --prefix app/ --limit 1 --values");
     first
         .assert_exit_code(0)
         .assert_stderr_has("continue with --from 4");
     assert_eq!(first.stdout, "2\tput\tapp/00000\tv\n2\tput\tapp/00001\tv\n");
 
-    cli(&env, "history --prefix app/ --limit 1 --from 4").assert_prints("4\tput\tapp/later\t2\n");
+    cli(&env, "history --prefix app/ --limit 1 --from 4 --values")
+        .assert_prints("4\tput\tapp/later\t2\n");
 }
 
 #[test]
@@ -106,7 +107,7 @@ fn history_starts_at_the_oldest_uncompacted_revision() {
     let env = env_with_mistaken_writes();
     cli(&env, "compact 6").assert_exit_code(0);
 
-    let listed = cli(&env, "history --prefix app/");
+    let listed = cli(&env, "history --prefix app/ --values");
     listed
         .assert_exit_code(0)
         .assert_stderr_has("before revision 6 is compacted");
@@ -122,11 +123,11 @@ fn history_starts_at_the_oldest_uncompacted_revision() {
 fn diff_compares_two_revisions() {
     let env = env_with_mistaken_writes();
 
-    cli(&env, "diff --prefix app/ --from 4")
+    cli(&env, "diff --prefix app/ --from 4 --values")
         .assert_prints("change\tapp/a\t1\t5\ndelete\tapp/b\t2\ncreate\tapp/new\t4\n");
     cli(&env, "diff --all --from 7 --to 6 --keys-only").assert_prints("create\tapp/b\n");
     assert_eq!(
-        cli(&env, "-o json diff app/b --from 4").json_lines(),
+        cli(&env, "-o json diff app/b --from 4 --values").json_lines(),
         [json!({"type": "delete", "key": "app/b", "old": "2", "new": null})]
     );
 
@@ -151,7 +152,7 @@ fn diff_with_a_file_suggests_a_dry_run_of_a_sync() {
     cli(&env, "put app/a 7").assert_exit_code(0);
     assert_eq!(
         compare().assert_exit_code(4).stdout,
-        "change\tapp/a\t7\t5\nwould change 1 key\n"
+        "change\tapp/a\nwould change 1 key\n"
     );
 }
 
@@ -174,7 +175,7 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
     let env = env_with_mistaken_writes();
     let preview = "change\tapp/a\t5\t1\ncreate\tapp/b\t2\ndelete\tapp/new\t4\n";
 
-    let reverted = cli(&env, "revert --prefix app/ --to 4 --yes");
+    let reverted = cli(&env, "revert --prefix app/ --to 4 --yes --values");
     reverted
         .assert_exit_code(0)
         .assert_stderr_has("this also undoes later writes");
@@ -186,13 +187,13 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
     cli(&env, "range --prefix app/").assert_prints("app/a\t1\napp/b\t2\napp/same\t3\n");
     cli(&env, "get other").assert_prints("6\n");
     // Watchers of a key that already had the old value see no change.
-    cli(&env, "history app/same").assert_prints("4\tput\tapp/same\t3\n");
+    cli(&env, "history app/same --values").assert_prints("4\tput\tapp/same\t3\n");
 
     let again = cli(&env, "revert --prefix app/ --to 4");
     assert_eq!(again.assert_exit_code(0).stdout, "nothing to revert\n");
 
     cli(&env, "revert --prefix app/ --to 8 --yes").assert_exit_code(0);
-    cli(&env, "diff --all --from 8").assert_prints("");
+    cli(&env, "diff --all --from 8 --values").assert_prints("");
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn importing_an_old_export_with_skip_existing_restores_only_deleted_keys() {
 
     let mut import = env.cli_command(&split_words("import --skip-existing"));
     env.run_with_input(&mut import, &old).assert_exit_code(0);
-    cli(&env, "diff --all --from 8").assert_prints("create\tapp/b\t2\n");
+    cli(&env, "diff --all --from 8 --values").assert_prints("create\tapp/b\t2\n");
 }
 
 #[test]
@@ -294,7 +295,7 @@ fn revert_skips_keys_that_could_be_locks() {
     let skipped = reverted.iter().filter(|line| line["type"] == "skip");
     let skipped: Vec<_> = skipped.map(|line| &line["key"]).collect();
     assert_eq!(skipped, ["app/held", "app/plain-now", "app/released"]);
-    cli(&env, "diff --all --from 10")
+    cli(&env, "diff --all --from 10 --values")
         .assert_prints("change\tapp/leased-now\t2\t1\ncreate\tapp/plain\t1\n");
 
     cli(&env, "revert --prefix app/ --to 5 --yes").assert_exit_code(0);
@@ -375,7 +376,7 @@ impl BlockedRevert {
         let deletion = env.client().delete(KeyRange::Prefix("app/0".into()));
         env.runtime.block_on(deletion.send()).unwrap();
 
-        let line = format!("--timeout=30s revert --prefix app/ --to {good} --yes");
+        let line = format!("--timeout=30s revert --prefix app/ --to {good} --yes --values");
         let mut child = env
             .cli_command(&split_words(&line))
             .stdout(Stdio::piped())

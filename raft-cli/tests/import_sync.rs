@@ -63,7 +63,7 @@ fn sync_applies_a_directory_in_one_revision_and_is_idempotent() {
     let preview = "change\tapp/conf\n--- app/conf\n+++ app/conf\n@@ -1,2 +1,2 @@\n a\n-b\n+c\n\
                    create\tapp/db/url\tx\ndelete\tapp/old\t1\n";
     assert!(
-        sync_directory(&env, &config, "--dry-run")
+        sync_directory(&env, &config, "--dry-run --values")
             .assert_exit_code(4)
             .stdout
             .starts_with(preview)
@@ -73,7 +73,7 @@ fn sync_applies_a_directory_in_one_revision_and_is_idempotent() {
         .assert_stderr_has("--yes");
     assert_eq!(current_revision(&env), 5);
 
-    let synced = sync_directory(&env, &config, "--yes");
+    let synced = sync_directory(&env, &config, "--yes --values");
     assert!(
         synced
             .assert_exit_code(0)
@@ -89,13 +89,115 @@ fn sync_applies_a_directory_in_one_revision_and_is_idempotent() {
 }
 
 #[test]
-fn sync_preview_escapes_control_characters_and_can_omit_values() {
+fn sync_preview_escapes_control_characters_and_shortens_binary_values() {
     let env = TestEnv::new(1);
-    let config = directory_with([("a", "\x1b[2K\n")]);
-    let preview = |options| sync_directory(&env, &config, options).stdout;
+    let config = directory_with([("a", &b"\x1b[2K\n"[..]), ("b", &[0xff; 100_000])]);
 
-    assert!(preview("--dry-run").starts_with("create\tapp/a\t\\x1b[2K\\x0a\n"));
-    assert!(preview("--dry-run --keys-only").starts_with("create\tapp/a\n"));
+    let preview = sync_directory(&env, &config, "--dry-run --values").stdout;
+    assert!(preview.starts_with("create\tapp/a\t\\x1b[2K\\x0a\n"));
+    assert!(preview.len() < 1000, "{} bytes", preview.len());
+}
+
+#[test]
+fn without_a_terminal_changes_are_listed_without_values_unless_requested() {
+    let env = TestEnv::new(1);
+    env.run_shell(&[], "put app/changed secret1\nput app/deleted secret2")
+        .assert_exit_code(0);
+    let config = directory_with([("changed", "secret3"), ("created", "secret4")]);
+    let assert_keys_only = |output: CliOutput| {
+        let text = output.stdout + &output.stderr;
+        assert!(text.contains("app/changed"), "{text}");
+        assert!(!text.contains("secret"), "{text}");
+    };
+
+    for options in ["--dry-run", "--dry-run -o json", "", "--yes"] {
+        assert_keys_only(sync_directory(&env, &config, options));
+    }
+    for command in ["diff --from 3", "history", "revert --to 3 --dry-run"] {
+        for format in ["text", "json"] {
+            let line = format!("{command} --prefix app/ -o {format}");
+            assert_keys_only(env.run_cli(&split_words(&line)));
+            let requested = env.run_cli(&split_words(&format!("{line} --values")));
+            assert!(requested.stdout.contains("secret3"), "{line}");
+        }
+    }
+    assert_keys_only(env.run_cli(&split_words("revert --prefix app/ --to 3 --yes")));
+}
+
+#[test]
+fn the_hints_of_a_sync_keep_its_options() {
+    let env = TestEnv::new(1);
+    let config = directory_with([("a", "1\n")]);
+
+    sync_directory(&env, &config, "--dry-run --keys-only --exact")
+        .assert_stderr_has("--keys-only --exact");
+    let synced = sync_directory(&env, &config, "--yes --keys-only").stdout;
+    assert!(synced.contains("--to 1 --keys-only"), "{synced}");
+}
+
+#[test]
+fn only_a_text_file_of_one_line_loses_its_line_ending() {
+    let env = TestEnv::new(1);
+    let cases: [(&str, &[u8], &str); 7] = [
+        ("unix", b"true\n", "true"),
+        ("windows", b"a\tb \r\n", "a\tb "),
+        ("blank", b"\n", ""),
+        ("bare", b"true", "true"),
+        ("lines", b"a\nb\n", "a\nb\n"),
+        ("blank-line", b"a\n\n", "a\n\n"),
+        ("binary", b"\x01\x02\n", "\x01\x02\n"),
+    ];
+    let config = directory_with(cases.map(|(name, content, _)| (name, content)));
+    let stored = |name| env.run_cli(&["get", "-n", &format!("app/{name}")]).stdout;
+
+    sync_directory(&env, &config, "--yes").assert_exit_code(0);
+    for (name, _, value) in cases {
+        assert_eq!(stored(name), value, "{name}");
+    }
+    sync_directory(&env, &config, "--yes").assert_prints("nothing to change\n");
+
+    sync_directory(&env, &config, "--yes --exact").assert_exit_code(0);
+    for (name, content, _) in cases {
+        assert_eq!(stored(name).as_bytes(), content, "{name}");
+    }
+}
+
+#[test]
+fn an_empty_subdirectory_stops_the_sync_unless_git_keeps_it() {
+    let env = TestEnv::new(1);
+    env.run_shell(&[], "put app/shared/a 1").assert_exit_code(0);
+    let config = directory_with([("url", "x")]);
+    let submodule = config.path().join("shared");
+    let assert_rejected = || {
+        sync_directory(&env, &config, "--yes")
+            .assert_fails_with(2)
+            .assert_stderr_has("git submodule update");
+        assert_eq!(current_revision(&env), 2);
+    };
+
+    fs::create_dir(&submodule).unwrap();
+    assert_rejected();
+    fs::write(submodule.join(".git"), "gitdir: elsewhere").unwrap();
+    assert_rejected();
+
+    fs::write(submodule.join(".gitkeep"), "").unwrap();
+    sync_directory(&env, &config, "--yes").assert_exit_code(0);
+    env.run_cli(&["ls"]).assert_prints("app/url\n");
+}
+
+#[test]
+#[cfg(unix)]
+fn the_hint_for_a_kubernetes_volume_names_its_current_version() {
+    let env = TestEnv::new(1);
+    let volume = directory_with([("..2027_01_04/a", "1")]);
+    std::os::unix::fs::symlink("..2027_01_04", volume.path().join("..data")).unwrap();
+    std::os::unix::fs::symlink("..data/a", volume.path().join("a")).unwrap();
+
+    sync_directory(&env, &volume, "--yes").assert_stderr_has("$(realpath ./..data)");
+    let current = volume.path().join("..data").canonicalize().unwrap();
+    env.run_cli(&["import", current.to_str().unwrap(), "--prefix", "app/"])
+        .assert_exit_code(0);
+    env.run_cli(&["ls"]).assert_prints("app/a\n");
 }
 
 #[test]
@@ -129,7 +231,7 @@ fn sync_takes_keys_in_any_order_but_each_only_once() {
 
     let synced = sync_piped(&env, "app/", unsorted);
     let printed = &synced.assert_exit_code(0).stdout;
-    assert!(printed.starts_with("delete\tapp/b\t2\nOK 5;"), "{printed}");
+    assert!(printed.starts_with("delete\tapp/b\nOK 5;"), "{printed}");
 }
 
 #[test]

@@ -47,10 +47,10 @@ fn prefix_option_selects_the_same_keys_in_every_command() {
         ("ls", "app/a\napp/b\n"),
         ("delete --dry-run", "app/a\napp/b\n"),
         ("watch --rev 3 --count 1", "3\tput\tapp/b\t2\n"),
-        ("history --from 3", "3\tput\tapp/b\t2\n"),
-        ("diff --from 2", "create\tapp/b\t2\n"),
+        ("history --from 3 --values", "3\tput\tapp/b\t2\n"),
+        ("diff --from 2 --values", "create\tapp/b\t2\n"),
         (
-            "revert --to 2 --dry-run",
+            "revert --to 2 --dry-run --values",
             "delete\tapp/b\t2\nwould delete 1 key\n",
         ),
         ("locks", ""),

@@ -251,21 +251,19 @@ fn a_held_lock_makes_try_name_the_holder_and_wait_time_out() {
         "{holder}"
     );
     let taken = format!("error: the lock is held by {holder}, with token {token}\n");
-    let late = "error: timed out waiting for the lock\n".to_owned();
+    let late = "error: timed out waiting for the lock\nhint: `raft-cli locks job";
     for (arguments, without_command, with_command, message) in [
-        (&["--try"][..], 4, 124, &taken),
-        (&["--wait", SHORT_TIMEOUT], 5, 124, &late),
+        (&["--try"][..], 4, 124, taken.as_str()),
+        (&["--wait", SHORT_TIMEOUT], 5, 124, late),
     ] {
-        let result = env.run_cli(&[&["lock", "job"], arguments].concat());
-        assert_eq!(
-            (result.status, result.stdout.as_str(), &result.stderr),
-            (without_command, "", message)
-        );
-        let result = env.run_cli(&[&["lock", "job"], arguments, &["--", "echo", "never"]].concat());
-        assert_eq!(
-            (result.status, result.stdout.as_str(), &result.stderr),
-            (with_command, "", message)
-        );
+        for (command, status) in [
+            (&[][..], without_command),
+            (&["--", "echo", "never"], with_command),
+        ] {
+            let result = env.run_cli(&[&["lock", "job"], arguments, command].concat());
+            assert_eq!((result.status, result.stdout.as_str()), (status, ""));
+            result.assert_stderr_has(message);
+        }
         assert_eq!(queued_keys(&env, "job").len(), 1);
     }
     let result = env.run_cli(&["-o", "json", "lock", "job", "--try"]);

@@ -133,3 +133,18 @@ fn permission_error_of_a_lock_hints_at_a_sufficient_grant() {
     cli(&env, "lock job -- true").assert_prints("");
     cli(&env, "lock job --limit 2 --try -- true").assert_prints("");
 }
+
+#[test]
+fn the_log_of_a_waiting_job_names_the_holder() {
+    let env = TestEnv::new(1);
+    let lock = |options| format!("lock job --lease {} {options}", grant_lease(&env, "1h"));
+    cli(&env, &lock("--try")).assert_exit_code(0);
+
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut waiter = env.cli_command(&split_words(&lock("--wait 1h")));
+    let _waiter = Process::start(waiter.stderr(log.reopen().unwrap())).unwrap();
+    wait_until("it names the holder", || {
+        let log = std::fs::read_to_string(&log).unwrap();
+        log.contains("waiting for job: the lock is held by")
+    });
+}

@@ -256,7 +256,9 @@ fn a_changed_line_appears_in_a_unified_diff() {
         .wait_for_text("-port 9090\r\n+port 8080")
         .wait_for_text("[y/N]");
 
-    let piped = env.run_cli(&["diff", "conf", "--from", "2"]).stdout;
+    let piped = env
+        .run_cli(&["diff", "conf", "--from", "2", "--values"])
+        .stdout;
     assert!(piped.starts_with("change\tconf\t# a comment\n"), "{piped}");
 }
 

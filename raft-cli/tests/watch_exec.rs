@@ -171,3 +171,19 @@ fn a_watch_can_start_with_the_current_value() {
     ]);
     run_with_input(&mut watch, "").assert_prints("23");
 }
+
+/// Resuming at the failed change would replay it, even after it was corrected.
+#[test]
+fn a_failed_watch_with_initial_values_suggests_starting_again() {
+    let env = TestEnv::new(1);
+    env.run_shell(&[], "put a good").assert_exit_code(0);
+
+    let mut watch = env.cli_command(&split_words("watch a --initial -- sh -c"));
+    watch.args([
+        r#"grep -q good && "$0" put a bad >/dev/null"#,
+        env!("CARGO_BIN_EXE_raft-cli"),
+    ]);
+    run_with_input(&mut watch, "")
+        .assert_fails_with(1)
+        .assert_stderr_has("run the same command again");
+}

@@ -32,7 +32,7 @@ const OUTAGE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The hint for a forgotten `--`: `watch config ./reload` names a range of keys.
 const MISSING_SEPARATOR_HINT: &str = "to run a command, put -- before it";
-const RESTART_INITIAL_HINT: &str = "run the same command again; it starts with the first key";
+const RESTART_INITIAL_HINT: &str = "run the same command again; it starts with the current values";
 
 /// Print changes as they happen
 ///
@@ -117,6 +117,10 @@ impl WatchArgs {
     ) -> Failure {
         if self.command.is_empty() {
             return failure;
+        }
+        // The failed change may have been corrected since, and would only fail again.
+        if self.initial {
+            return failure.hint(RESTART_INITIAL_HINT);
         }
 
         if self.count.is_some() {
@@ -404,7 +408,7 @@ pub(super) fn text_change(event: &Event) -> Option<TextChange<'_>> {
     TextChange::between(previous.as_ref().map(|kv| &kv.value[..]), Some(&kv.value))
 }
 
-fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
+pub(super) fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
     let (kind, mut object, previous) = match event {
         Event::Put { kv, previous } => ("put", kv_json(kv), previous.as_ref()),
         // Print only the key of a deletion. The deleted value and revisions go into `previous`.

@@ -43,7 +43,8 @@ fn needs_no_quoting(byte: u8) -> bool {
 }
 
 fn escape_byte(byte: u8) -> String {
-    if needs_no_quoting(byte) {
+    // Within the quotes, only these printable characters mean something to a shell, or in advice.
+    if (b' '..=b'~').contains(&byte) && !br"'\`!".contains(&byte) {
         char::from(byte).into()
     } else {
         format!("\\x{byte:02x}")
@@ -57,6 +58,7 @@ mod tests {
     #[test]
     fn quoted_word_round_trips_through_bash() {
         assert_eq!(quote("r:/app-1/"), "r:/app-1/");
+        assert_eq!(quote("cat > a\n  b"), r"$'cat > a\x0a  b'");
         for word in [
             "",
             "a b",

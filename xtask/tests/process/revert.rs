@@ -22,7 +22,9 @@ fn revert_after_a_long_preview(changed: &str) -> Output {
 
     // The preview does not fit into a pipe, so the revert waits until the test reads it.
     let mut revert = cluster.client().with_timeout(WAIT_TIMEOUT).command();
-    revert.args(["revert", "--prefix", "app/", "--to", "2", "--yes"]);
+    revert.args([
+        "revert", "--prefix", "app/", "--to", "2", "--yes", "--values",
+    ]);
     revert.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut revert = revert.spawn().unwrap();
     let preview = revert.stdout.as_mut().unwrap();

@@ -5,6 +5,7 @@ use raft_kv_client::api::Revision;
 
 use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
+use super::value_options::ValueOptions;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::parse_revision;
 use crate::context::Context;
@@ -19,7 +20,8 @@ use crate::failure::{Exit, Failure, Outcome};
 ///   change  KEY  OLD-VALUE  NEW-VALUE
 ///   delete  KEY  OLD-VALUE
 ///
-/// At a terminal, a text with several lines follows its key as a unified diff.
+/// At a terminal, a text with several lines follows its key as a unified diff. Without a
+/// terminal, the values are left out unless you add --values.
 ///
 /// Leases are not compared. To compare keys with a file, use
 /// `import FILE --prefix PREFIX --sync --dry-run`.
@@ -40,10 +42,9 @@ pub(crate) struct DiffArgs {
     /// Take the new state from this revision [default: the newest]
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     to: Option<Revision>,
-    /// Print no values
-    #[arg(long)]
-    keys_only: bool,
-    /// Print unified diffs even if the output is not a terminal
+    #[command(flatten)]
+    values: ValueOptions,
+    /// Print values, and texts as unified diffs, even if the output is not a terminal
     #[arg(short, long, conflicts_with = "keys_only")]
     unified: bool,
     /// Exit with status 4 if there are differences
@@ -52,7 +53,7 @@ pub(crate) struct DiffArgs {
 }
 
 pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
-    let values = if args.keys_only {
+    let values = if !args.unified && !args.values.prints_values(&context.output) {
         ValueFormat::Omitted
     } else if args.unified || context.output.is_terminal() {
         ValueFormat::Reviewable

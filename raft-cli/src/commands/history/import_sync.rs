@@ -2,26 +2,26 @@
 //!
 //! It works like `revert`, but takes its target from the input, and writes only one transaction.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use raft_kv_api::bytes_text;
 use raft_kv_client::api::{KeyRange, Revision, Step};
 use raft_kv_command_line::quoting::quote;
 
 use super::guarded_writer::GuardedWriter;
-use super::history_capacity::{HistoryCapacity, revert_command};
+use super::history_capacity::HistoryCapacity;
 use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::planned_transactions::{
     PlanCounts, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, WritePlan,
 };
 use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
 use super::sorted_file_keys::SortedInput;
+use super::value_options::ValueOptions;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::{check_prefix_ends_with_separator, prefix_option};
 use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::import_source::Source;
 use crate::output::{DisplayKey, print_note};
 use crate::paging_and_batching::nest_in_transactions;
 
@@ -30,11 +30,11 @@ const NO_RENAMING_HINT: &str =
 
 /// The arguments of `import` that matter for a sync.
 pub(crate) struct SyncRequest<'a> {
-    pub(crate) input: &'a Path,
+    pub(crate) input: Source<'a>,
     pub(crate) prefix: Bytes,
     pub(crate) is_confirmed: bool,
     pub(crate) is_dry_run: bool,
-    pub(crate) hides_values: bool,
+    pub(crate) values: ValueOptions,
     pub(crate) if_unchanged_since: Option<Revision>,
 }
 
@@ -94,7 +94,9 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
     }
 
     write_plan_atomically(context, &mut writer, plan).await?;
-    let undo = revert_command(context, &keys, preview_revision);
+    let undo = request
+        .values
+        .revert_command(context, &keys, preview_revision);
     summary.print_written(&mut context.output, writer.last_write_revision(), &undo)
 }
 
@@ -152,13 +154,14 @@ async fn preview_sync(
     request: &SyncRequest<'_>,
     mut comparison: KeyStreamComparison,
 ) -> Result<WritePlan, Failure> {
-    // Print diffs even without a terminal, because people read the logs of a CI pipeline.
-    let values = if request.hides_values {
-        ValueFormat::Omitted
-    } else {
-        ValueFormat::Reviewable
-    };
-    let mut preview = Preview::new(&mut context.output, request.is_dry_run, values);
+    // Print requested values as diffs even without a terminal, because people read such logs.
+    let piped = ValueFormat::Reviewable;
+    let mut preview = Preview::new(
+        &mut context.output,
+        request.values,
+        request.is_dry_run,
+        piped,
+    );
     while let Some(difference) = comparison.next_difference().await? {
         // Fail if an input key exists with a lease. Skipping the key would report success without
         // writing its value.
@@ -201,11 +204,12 @@ fn report_drift(
     summary: &ChangeSummary,
 ) -> Outcome {
     let mut options = format!(
-        "--sync --yes --if-unchanged-since {}",
-        summary.preview_revision
+        "--sync --yes --if-unchanged-since {}{}",
+        summary.preview_revision,
+        request.values.for_hint()
     );
-    if request.hides_values {
-        options += " --keys-only";
+    if request.input.is_exact {
+        options += " --exact";
     }
     let command = context.suggested_command(
         "import",
@@ -214,7 +218,7 @@ fn report_drift(
     );
     let hint = format!(
         "to apply the same input, unless the keys change first: {command} -- {}",
-        quote(request.input)
+        quote(request.input.path)
     );
 
     // Ignore a write error, so that the exit status still reports the differences.

@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::output::{Output, add_json_field, bytes_json};
 use crate::paging_and_batching::RangePages;
 use crate::spool::SpoolReader;
-use crate::value_diff::{TextChange, excerpt_at_first_difference};
+use crate::value_diff::{TextChange, as_text, excerpt_at_first_difference};
 
 /// One side of a comparison: a stream of key-values in key order, from the cluster or from a file.
 pub(super) enum KeyStream {
@@ -141,7 +141,7 @@ pub(super) struct Difference {
 pub(super) enum ValueFormat {
     /// Prints the exact bytes of each value, for scripts.
     Whole,
-    /// Like `Whole`, but a text with several lines is a unified diff.
+    /// Like `Whole`, but a text with several lines is a unified diff, and binary data is shortened.
     Reviewable,
     /// Like `Reviewable`, but other long values are shortened.
     Shortened,
@@ -192,11 +192,14 @@ impl Difference {
         }
 
         let excerpts;
+        let is_text = old
+            .into_iter()
+            .chain(new)
+            .all(|value| as_text(value).is_some());
         match values {
-            ValueFormat::Whole | ValueFormat::Reviewable => {
-                fields.extend(old.into_iter().chain(new));
-            }
-            ValueFormat::Shortened => {
+            ValueFormat::Whole => fields.extend(old.into_iter().chain(new)),
+            ValueFormat::Reviewable if is_text => fields.extend(old.into_iter().chain(new)),
+            ValueFormat::Reviewable | ValueFormat::Shortened => {
                 excerpts = [
                     old.map(|old| excerpt_at_first_difference(old, new)),
                     new.map(|new| excerpt_at_first_difference(new, old)),

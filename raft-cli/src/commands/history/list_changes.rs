@@ -11,9 +11,10 @@ use serde_json::json;
 use super::key_selection::KeySelection;
 use super::replay::Replay;
 use super::revert_hints::RevertCandidates;
+use super::value_options::ValueOptions;
 use super::{check_revision_exists, check_revision_order, newest_revision};
 use crate::arg_parsers::parse_revision;
-use crate::commands::watch::{check_prev_option, print_event, text_change};
+use crate::commands::watch::{check_prev_option, event_json, print_event, text_change};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, bytes_json, print_note};
@@ -28,7 +29,7 @@ const REPLAY_START_ATTEMPTS_MAX: u32 = 10;
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
 /// The history has no timestamps; use the audit log for those. At a terminal, a text with several
 /// lines is shown as a unified diff, and other long values are shortened. `get KEY --rev REVISION`
-/// prints a whole value.
+/// prints a whole value. Without a terminal, the values are left out unless you add --values.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
 /// `revert --to 16`.
@@ -53,9 +54,11 @@ pub(crate) struct HistoryArgs {
     /// Print one line per revision: how many keys it put and deleted, and the first of them
     #[arg(long)]
     summary: bool,
-    /// Include the previous value; needs -o json
-    #[arg(long, alias = "prev-kv", conflicts_with = "summary")]
+    /// Print the values, and the previous values too; needs -o json
+    #[arg(long, alias = "prev-kv", conflicts_with_all = ["summary", "keys_only"])]
     prev: bool,
+    #[command(flatten)]
+    values: ValueOptions,
 }
 
 pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome {
@@ -86,8 +89,10 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
 
         if args.summary {
             summary.add(&mut context.output, &update)?;
-        } else {
+        } else if args.prev || args.values.prints_values(&context.output) {
             print_changes(context, &update, args.prev)?;
+        } else {
+            print_changed_keys(&mut context.output, &update)?;
         }
 
         listed += u64::from(update.complete);
@@ -102,7 +107,7 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
         print_note(format!("no changes in revisions {first} to {last}"));
         args.selection.print_hint_for_no_match();
     } else if context.output.is_terminal() {
-        revert_candidates.print_revert_hints(context, &args.selection, first);
+        revert_candidates.print_revert_hints(context, &args.selection, args.values, first);
     }
     Ok(())
 }
@@ -123,6 +128,26 @@ fn print_changes(context: &mut Context, update: &Update, with_previous: bool) ->
                     .write_fields(&[revision.as_bytes(), b"put", &kv.key, &value])?;
             }
             _ => print_event(context, update.revision, event, with_previous)?,
+        }
+    }
+    Ok(())
+}
+
+fn print_changed_keys(output: &mut Output, update: &Update) -> Outcome {
+    let revision = update.revision;
+    for event in &update.events {
+        let (kind, key) = match event {
+            Event::Put { kv, .. } => ("put", &kv.key),
+            Event::Deleted { previous } => ("delete", &previous.key),
+        };
+        if output.is_json() {
+            let mut json = event_json(revision, event, false);
+            if let Some(fields) = json.as_object_mut() {
+                fields.remove("value");
+            }
+            output.write_json(&json)?;
+        } else {
+            output.write_fields(&[revision.to_string().as_bytes(), kind.as_bytes(), key])?;
         }
     }
     Ok(())

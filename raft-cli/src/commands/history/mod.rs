@@ -3,6 +3,7 @@
 //! They share these modules:
 //!
 //! - `key_selection` has the arguments that select keys.
+//! - `value_options` has the arguments that decide whether values are printed.
 //! - `replay` reads the changes between two revisions.
 //! - `key_comparison` finds the differences between two states.
 //! - `sorted_file_keys` reads a state from a file or a directory.
@@ -24,6 +25,7 @@ mod replay;
 pub(super) mod revert;
 mod revert_hints;
 mod sorted_file_keys;
+pub(super) mod value_options;
 
 use raft_kv_client::api::{KeyRange, Revision, RevisionError};
 use raft_kv_client::{Client, ReadError};

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::key_comparison::{Difference, ValueFormat};
 use super::planned_transactions::{PlanCounts, WritePlan, is_skipped_as_possible_lock};
+use super::value_options::ValueOptions;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 
@@ -20,10 +21,17 @@ pub(super) struct Preview<'a> {
 }
 
 impl Preview<'_> {
-    /// Creates an empty preview. `piped` is the format of values if the output is not a terminal.
-    /// Omitted values are also omitted at a terminal.
-    pub(super) fn new(output: &mut Output, is_dry_run: bool, piped: ValueFormat) -> Preview<'_> {
-        let values = if !output.is_terminal() || output.is_json() || piped == ValueFormat::Omitted {
+    /// Creates an empty preview. `piped` is the format of values that were requested although the
+    /// output is not a terminal.
+    pub(super) fn new(
+        output: &mut Output,
+        options: ValueOptions,
+        is_dry_run: bool,
+        piped: ValueFormat,
+    ) -> Preview<'_> {
+        let values = if !options.prints_values(output) {
+            ValueFormat::Omitted
+        } else if !output.is_terminal() || output.is_json() {
             piped
         } else if is_dry_run {
             ValueFormat::Reviewable

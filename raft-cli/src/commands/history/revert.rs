@@ -9,11 +9,12 @@ use indicatif::ProgressBar;
 use raft_kv_client::api::{Revision, Step};
 
 use super::guarded_writer::GuardedWriter;
-use super::history_capacity::{HistoryCapacity, is_compacted, revert_command};
+use super::history_capacity::{HistoryCapacity, is_compacted};
 use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
 use super::planned_transactions::{PlanCounts, TransactionReader, WritePlan};
 use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
+use super::value_options::ValueOptions;
 use super::{check_revision_exists, newest_revision};
 use crate::arg_parsers::parse_revision;
 use crate::confirm::require_yes;
@@ -60,6 +61,8 @@ pub(crate) struct RevertArgs {
     /// Fail if the keys have changed after this revision, such as the revision of a dry run
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     if_unchanged_since: Option<Revision>,
+    #[command(flatten)]
+    values: ValueOptions,
 }
 
 pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
@@ -148,7 +151,9 @@ async fn apply_plan(
     progress.finish_and_clear();
 
     summary.is_undoable &= !is_compacted(context, summary.preview_revision).await;
-    let undo = revert_command(context, &args.selection.keys(), summary.preview_revision);
+    let undo =
+        args.values
+            .revert_command(context, &args.selection.keys(), summary.preview_revision);
     match outcome {
         Ok(()) => summary.print_written(&mut context.output, writer.last_write_revision(), &undo),
         Err(failure) if written == 0 && failure.exit != Exit::Unknown => {
@@ -204,7 +209,12 @@ async fn preview_revert(
         KeyStream::at_revision(&client, &keys, args.to),
     );
 
-    let mut preview = Preview::new(&mut context.output, args.dry_run, ValueFormat::Whole);
+    let mut preview = Preview::new(
+        &mut context.output,
+        args.values,
+        args.dry_run,
+        ValueFormat::Whole,
+    );
     while let Some(difference) = comparison.next_difference().await? {
         preview.add(&difference)?;
     }
@@ -252,8 +262,9 @@ fn print_side_effect_notes(
     }
     if counts.keys_to_write() > 0 && args.dry_run {
         let options = format!(
-            "--to {} --yes --if-unchanged-since {preview_revision}",
-            args.to
+            "--to {} --yes --if-unchanged-since {preview_revision}{}",
+            args.to,
+            args.values.for_hint()
         );
         let revert = context.suggested_command("revert", &args.selection.keys(), &options);
         print_note(format!("to make exactly these changes: {revert}"));
@@ -343,6 +354,8 @@ async fn resume_hint(context: &Context, args: &RevertArgs) -> String {
         );
     }
 
-    let revert = revert_command(context, &args.selection.keys(), to);
+    let revert = args
+        .values
+        .revert_command(context, &args.selection.keys(), to);
     format!("to continue, and also undo what others have written since: {revert}")
 }

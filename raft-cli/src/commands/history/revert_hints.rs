@@ -5,8 +5,8 @@
 
 use raft_kv_client::api::{Event, Revision};
 
-use super::history_capacity::revert_command;
 use super::key_selection::KeySelection;
+use super::value_options::ValueOptions;
 use crate::context::Context;
 use crate::output::print_note;
 
@@ -56,11 +56,12 @@ impl RevertCandidates {
         &self,
         context: &Context,
         selection: &KeySelection,
+        values: ValueOptions,
         first: Revision,
     ) {
         for (revision, description) in self.candidates() {
             if revision > first {
-                let revert = revert_command(context, &selection.keys(), revision - 1);
+                let revert = values.revert_command(context, &selection.keys(), revision - 1);
                 print_note(format!(
                     "to undo {description} {revision} and all after it: {revert}"
                 ));

@@ -1,7 +1,6 @@
 //! Reads the keys of a file or directory in byte order, to compare them with the cluster.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use bytes::Bytes;
 use raft_kv_client::api::Put;
@@ -9,6 +8,7 @@ use raft_kv_client::api::Put;
 use crate::context::Context;
 use crate::export_format::Coverage;
 use crate::failure::{Exit, Failure};
+use crate::import_source::Source;
 use crate::spool::{Spool, SpoolReader};
 use crate::{export_format, import_source};
 
@@ -31,7 +31,11 @@ pub(super) struct SortedInput {
 impl SortedInput {
     /// Reads and checks the whole input, and selects the keys that start with `prefix`. An export
     /// is sorted already, so it can have any size.
-    pub(super) fn read(context: &Context, path: &Path, prefix: &[u8]) -> Result<Self, Failure> {
+    pub(super) fn read(
+        context: &Context,
+        source: Source<'_>,
+        prefix: &[u8],
+    ) -> Result<Self, Failure> {
         let mut spool = Spool::new();
         let mut previous_key = Bytes::new();
         let mut is_sorted = true;
@@ -39,7 +43,7 @@ impl SortedInput {
         let mut unleased_count = 0;
         let mut unselected_count = 0;
 
-        let coverage = import_source::read(context, path, prefix, |record| {
+        let coverage = import_source::read(context, source, prefix, |record| {
             if !record.key.starts_with(prefix) {
                 unselected_count += 1;
                 return Ok(());

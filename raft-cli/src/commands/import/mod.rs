@@ -14,7 +14,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use clap::Args;
+use clap::{Arg, Args};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, FuturesUnordered};
@@ -26,11 +26,12 @@ use self::batch::{KeyState, KeyValuePair};
 use self::input::{Input, InputBuilder};
 use super::history::history_capacity::{HistoryCapacity, history_bytes, is_compacted};
 use super::history::import_sync::{SyncRequest, sync};
+use super::history::value_options::ValueOptions;
 use crate::arg_parsers::{optional_prefix_parser, parse_revision, print_no_match_hint};
 use crate::context::Context;
 use crate::export_format;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::import_source;
+use crate::import_source::{self, Source};
 use crate::output::{DisplayKey, print_note};
 use crate::progress;
 
@@ -42,8 +43,8 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 ///
 /// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and
 /// so do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its
-/// key is PREFIX and its path. Names that begin with .git are skipped, but files that .gitignore
-/// lists are not.
+/// key is PREFIX and its path. A text file of one line is stored without its line ending. Names
+/// that begin with .git are skipped, but files that .gitignore lists are not.
 ///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
 /// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so
@@ -56,6 +57,7 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 /// in one revision. Up to 10,000 keys with 1.5 MiB may differ. Keys with a lease stay as they are.
 /// Exit with status 4 if a dry run finds differences, or if the prefix changes after the preview.
 #[derive(Args, Debug)]
+#[command(mut_args = only_with_sync)]
 #[command(after_help = "\
 Example:
   raft-cli import app.jsonl
@@ -84,9 +86,11 @@ pub(crate) struct ImportArgs {
     /// With --sync: do not ask for confirmation
     #[arg(short, long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
     yes: bool,
-    /// With --sync: print no values, for example to keep secrets out of a log
-    #[arg(long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
-    keys_only: bool,
+    /// Store all bytes of a directory's files, even the line ending of a single line
+    #[arg(long)]
+    exact: bool,
+    #[command(flatten)]
+    values: ValueOptions,
     /// With --sync: fail if the prefix has changed after this revision, such as that of a dry run
     #[arg(
         long,
@@ -98,6 +102,22 @@ pub(crate) struct ImportArgs {
     if_unchanged_since: Option<Revision>,
 }
 
+/// Restricts the [`ValueOptions`] to `--sync`, the only kind of import that lists its changes.
+fn only_with_sync(option: Arg) -> Arg {
+    if !["values", "keys_only"].contains(&option.get_id().as_str()) {
+        return option;
+    }
+
+    let help = option
+        .get_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    option
+        .help(format!("With --sync: {}", help.to_lowercase()))
+        .requires("sync")
+        .conflicts_with_all(["overwrite", "skip_existing"])
+}
+
 /// What to do with a key that exists with another value, or with a lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnConflict {
@@ -107,6 +127,13 @@ enum OnConflict {
 }
 
 impl ImportArgs {
+    fn source(&self) -> Source<'_> {
+        Source {
+            path: &self.file,
+            is_exact: self.exact,
+        }
+    }
+
     fn prefix(&self) -> Bytes {
         self.prefix
             .clone()
@@ -129,11 +156,11 @@ impl ImportArgs {
 pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
     if args.sync {
         let request = SyncRequest {
-            input: &args.file,
+            input: args.source(),
             prefix: args.prefix(),
             is_confirmed: args.yes,
             is_dry_run: args.dry_run,
-            hides_values: args.keys_only,
+            values: args.values,
             if_unchanged_since: args.if_unchanged_since,
         };
         return sync(context, request).await;
@@ -183,7 +210,7 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
     let mut leased = 0;
     let mut first_leased = None;
 
-    import_source::read(context, &args.file, &prefix, |record| {
+    import_source::read(context, args.source(), &prefix, |record| {
         if !record.key.starts_with(&prefix) {
             return Ok(());
         }

@@ -2,8 +2,7 @@
 //! it too.
 //!
 //! `command` runs a command under the lock, and catches signals. Windows has `no_command.rs` in its
-//! place. `detached` implements `--lease`, and `wait_notices` tells a user at a terminal who holds
-//! the lock.
+//! place. `detached` implements `--lease`, and `wait_notices` says who holds the lock.
 
 #[cfg_attr(windows, path = "no_command.rs")]
 mod command;
@@ -268,7 +267,10 @@ impl LockRequest {
                 Failure::new(Exit::ConditionFailed, self.held_by_message(&holder))
             }
             LockError::OtherLimit { limit } => self.limit_mismatch_failure(limit),
-            LockError::TimedOut => Failure::new(Exit::TimedOut, message),
+            LockError::TimedOut => Failure::new(Exit::TimedOut, message).hint(format!(
+                "`raft-cli locks {}` shows who holds it",
+                quote(&self.name)
+            )),
             LockError::Blocked { .. } => Failure::new(Exit::Other, message)
                 .hint("choose a name that no other keys begin with, such as locks/NAME; or delete the key if nobody needs it"),
             // Suggest a grant for the lock's whole queue, because the denied key differs in each

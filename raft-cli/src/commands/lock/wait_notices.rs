@@ -1,7 +1,5 @@
-//! Tells a person at a terminal what `lock` is waiting for. Scripts and cron jobs get no such
-//! notes.
+//! Tells a person, or the log of a job, what `lock` is waiting for.
 
-use std::io::{self, IsTerminal};
 use std::pin::pin;
 
 use raft_kv_client::raw::{self, lock_queue};
@@ -21,10 +19,6 @@ impl LockRequest {
         acquire: impl Future<Output = T>,
     ) -> T {
         let mut acquire = pin!(acquire);
-        if !io::stderr().is_terminal() {
-            return acquire.await;
-        }
-
         let name_holder = async {
             sleep(SILENT_WAIT_MAX).await;
             self.print_current_holder(context).await;
@@ -51,7 +45,8 @@ impl LockRequest {
                     self.held_by_message(holder)
                 ));
             }
-            _ => print_note(format_args!(
+            // A short delay is not worth a mail from cron.
+            _ => print_note_at_terminal(format_args!(
                 "waiting for {name}: the cluster has not answered yet"
             )),
         }

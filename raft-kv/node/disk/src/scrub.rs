@@ -115,12 +115,13 @@ pub(crate) fn log_corruption(error: &OpenError) -> Option<Corruption> {
 }
 
 /// Verifies the file `members`. Returns `None` if the result is inconclusive: the file need not
-/// exist yet, or the process lacks resources.
+/// exist yet, or the process lacks resources or permissions.
 pub(crate) fn verify_members_file<F: Files>(
     files: &F,
     dir: &Path,
     must_exist: bool,
 ) -> Option<Result<(), Corruption>> {
+    let file = dir.join(members_file::NAME);
     let reason = match members_file::describe_corruption(files, dir) {
         Ok(None) => return Some(Ok(())),
         Ok(Some(reason)) => reason.to_owned(),
@@ -131,10 +132,14 @@ pub(crate) fn verify_members_file<F: Files>(
             "it was deleted or moved".to_owned()
         }
         Err(error) if is_resource_exhaustion(&error) => return None,
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let file = file.display();
+            tracing::warn!("cannot read {file}: {error}; let the user that runs this node own it");
+            return None;
+        }
         Err(error) => error.to_string(),
     };
 
-    let file = dir.join(members_file::NAME);
     let what = format!("{}: {reason}", file.display());
     Some(Err(Corruption::in_members(&file, what)))
 }

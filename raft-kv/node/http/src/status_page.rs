@@ -86,7 +86,7 @@ impl Headline {
             let has_nothing_to_report = report.problems.is_empty()
                 && report
                     .overview
-                    .notes(report.app_settings.advisor)
+                    .warnings(report.app_settings.advisor)
                     .is_empty();
             let (css_class, symbol) = if has_nothing_to_report {
                 ("good", "●")
@@ -387,6 +387,7 @@ fn format_duration(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_node_protocol::AccessMode;
     use std::collections::BTreeMap;
 
     use raft_node_client::EndpointState;
@@ -532,6 +533,22 @@ mod tests {
             ],
         );
         assert_eq!(page.matches("<tr class=").count(), 3);
+    }
+
+    #[test]
+    fn enabled_authentication_is_no_warning() {
+        for (access, symbol) in [
+            (AccessMode::AuthEnabled, "●"),
+            (AccessMode::AuthDisabled, "▲"),
+        ] {
+            let mut report = degraded_report();
+            report.problems.clear();
+            report.overview.members.retain_mut(|member| {
+                let status = member.status.as_mut();
+                status.map(|status| status.access = Some(access)).is_ok()
+            });
+            assert_eq!(Headline::from_report(&report).symbol, symbol);
+        }
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl fmt::Display for DeniedAction {
             Self::Anything => f.write_str("do anything"),
             Self::Read(keys) => write!(f, "read \"{keys}\""),
             Self::Write(keys) => write!(f, "write \"{keys}\""),
-            Self::UseLease(lease) => write!(f, "use lease {lease}"),
+            Self::UseLease(lease) => write!(f, "use lease {lease:x}"),
             Self::RevokeLease(lease) => {
                 write!(
                     f,
