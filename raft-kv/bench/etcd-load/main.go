@@ -26,13 +26,14 @@ import (
 var (
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "addresses of the nodes, separated by commas")
 	pids      = flag.String("pids", "", "process ids of the nodes, separated by commas")
-	op        = flag.String("op", "put", "put, get, txn, range, watch, renew, lock or zookeeper-lock; fill writes all keys, and measures nothing")
+	op        = flag.String("op", "put", "put, get, txn, range, watch, renew, lock or zookeeper-lock; fill writes all keys and crowd holds locks, and both measure nothing")
 	clients   = flag.Int("clients", 64, "number of requests at the same time; for watch, the number of watches")
 	rate      = flag.Float64("rate", 0, "requests per second of all clients; 0 for as many as possible")
 	keys      = flag.Int("keys", 20000, "number of keys")
 	valueSize = flag.Int("value-size", 256, "bytes of a value")
 	rangeKeys = flag.Int("range-keys", 500, "number of keys in a range")
 	hold      = flag.Duration("hold", 0, "time for which a contender holds the lock")
+	tlsDir    = flag.String("tls-dir", "", "for crowd, the directory with ca.crt, tls.crt and tls.key")
 	warmUp    = flag.Duration("warm-up", time.Second, "time of load before the measurement")
 	duration  = flag.Duration("duration", 0, "time of the measurement; with 0, print \"measuring\" and go on until standard input ends")
 )
@@ -72,6 +73,8 @@ func main() {
 	switch *op {
 	case "fill":
 		newKeySpace(nodes).fill(ctx)
+	case "crowd":
+		crowd(nodes)
 	case "put":
 		measure(newKeySpace(nodes).puts(), results)
 	case "get":

@@ -14,8 +14,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_cluster::cargo::Binaries;
 use xtask_cluster::local::{Echo, LocalCluster, Settings};
-use xtask_testing::http::Http;
 use xtask_process::{free_ports, usage};
+use xtask_testing::http::Http;
 
 use crate::backend::{Backend, Etcd};
 use crate::load::Connection;
@@ -84,6 +84,10 @@ pub(crate) struct Cluster<'a> {
     peer_ports: Vec<PeerPort>,
     /// ZooKeeper has a third port for its elections.
     election_ports: Vec<u16>,
+    has_tls: bool,
+    /// With TLS, each node of etcd has two more ports: for gRPC with TLS, and for HTTP. Without the
+    /// second, gRPC would go through Go's slower HTTP server.
+    etcd_tls_ports: Vec<u16>,
     /// More options for our nodes.
     options: Vec<String>,
     large_values: bool,
@@ -98,6 +102,21 @@ impl Cluster<'_> {
         side: Side,
         nodes: usize,
         value_size: usize,
+    ) -> Result<Cluster<'_>> {
+        Cluster::launch(run, side, nodes, value_size, side == Side::Tls).await
+    }
+
+    /// Like [`start`](Self::start), with three nodes that any side's clients reach by TLS.
+    pub(crate) async fn start_with_tls(run: &Run, side: Side) -> Result<Cluster<'_>> {
+        Cluster::launch(run, side, 3, run.value_size, true).await
+    }
+
+    async fn launch(
+        run: &Run,
+        side: Side,
+        nodes: usize,
+        value_size: usize,
+        has_tls: bool,
     ) -> Result<Cluster<'_>> {
         let dir = run.data_dir().join(format!("{side:?}"));
         run::empty(&dir)?;
@@ -123,6 +142,12 @@ impl Cluster<'_> {
             local,
             peer_ports: Vec::new(),
             election_ports: free_ports(if side == Side::ZooKeeper { nodes } else { 0 })?,
+            has_tls,
+            etcd_tls_ports: free_ports(if has_tls && side == Side::Etcd {
+                2 * nodes
+            } else {
+                0
+            })?,
             options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
             status_client: None,
@@ -254,7 +279,11 @@ impl Cluster<'_> {
                 return Ok(());
             }
             ensure!(begun.elapsed() < READY_TIMEOUT, "leadership does not move");
-            // Both sides have etcd's API. The transfer fails while the target is far behind.
+            // The transfer fails while the target is far behind.
+            if let Some(client) = &self.status_client {
+                let _ = client.transfer_leadership(Some(id(to).into())).await;
+                continue;
+            }
             let connect = |node| Etcd::connect(self.endpoint(node), REQUEST_TIMEOUT);
             let status = connect(to).await?.status().await?;
             let id = status.header.context("the status has no header")?.member_id;
@@ -280,7 +309,7 @@ impl Cluster<'_> {
     fn raft_kv_arguments(&self, node: usize) -> Vec<String> {
         let mut arguments = self.local.serve_arguments(id(node));
         arguments.extend(self.options.iter().cloned());
-        if self.side == Side::Tls {
+        if self.has_tls {
             let dir = self.run.certificate(&format!("node-{}", node + 1));
             arguments.push(format!("--tls-dir={}", dir.display()));
         }
@@ -297,12 +326,26 @@ impl Cluster<'_> {
         let mut arguments = vec![
             format!("--name=n{}", node + 1),
             format!("--data-dir={}", self.local.data_dir(id(node)).display()),
-            format!("--listen-client-urls={client_url}"),
             format!("--advertise-client-urls={client_url}"),
             format!("--listen-peer-urls=http://{listen}"),
             format!("--initial-advertise-peer-urls=http://{advertised}"),
             format!("--initial-cluster={}", peers.join(",")),
         ];
+
+        let mut listen_urls = client_url;
+        if let Some(tls_endpoint) = self.etcd_tls_endpoints().get(node) {
+            listen_urls += &format!(",https://{tls_endpoint}");
+            let http_port = self.etcd_tls_ports[self.len() + node];
+            let dir = self.run.certificate(&format!("node-{}", node + 1));
+            arguments.extend([
+                format!("--listen-client-http-urls=http://127.0.0.1:{http_port}"),
+                format!("--cert-file={}/tls.crt", dir.display()),
+                format!("--key-file={}/tls.key", dir.display()),
+                format!("--trusted-ca-file={}/ca.crt", dir.display()),
+            ]);
+        }
+        arguments.push(format!("--listen-client-urls={listen_urls}"));
+
         // The benchmark overwrites keys, so large values would soon exceed the default quota.
         if self.large_values {
             arguments.push(format!("--quota-backend-bytes={}", 8_u64 << 30));
@@ -363,6 +406,12 @@ impl Cluster<'_> {
         self.local.endpoints()
     }
 
+    /// The endpoints at which etcd serves TLS. Empty if it does not.
+    pub(crate) fn etcd_tls_endpoints(&self) -> Vec<String> {
+        let ports = self.etcd_tls_ports.iter().take(self.len());
+        ports.map(|port| format!("127.0.0.1:{port}")).collect()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.local.ids().len()
     }
@@ -371,7 +420,7 @@ impl Cluster<'_> {
     fn options(&self, timeout: Duration) -> Options {
         let mut options = Options::default();
         options.timeout = timeout;
-        options.tls_dir = (self.side == Side::Tls).then(|| self.run.certificate("bench"));
+        options.tls_dir = self.has_tls.then(|| self.run.certificate("bench"));
         options
     }
 

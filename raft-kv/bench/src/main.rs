@@ -7,6 +7,7 @@ mod backend;
 mod clients;
 mod cluster;
 mod coordination;
+mod crowd;
 mod deletion;
 mod disk_writes;
 mod failover;
@@ -58,6 +59,7 @@ async fn measure(run: &Run, part: BenchmarkPart, table: &mut Table) -> Result<()
                 load_matrix::measure(run, part, turn, table).await?;
             }
             BenchmarkPart::Failover => failover::measure(run, turn, table).await?,
+            BenchmarkPart::Crowd => crowd::measure(run, turn, table).await?,
             BenchmarkPart::Restart => restart::measure(run, turn, table).await?,
             BenchmarkPart::Transfer => snapshot_transfer::measure(run, table).await?,
             BenchmarkPart::SlowNode => slow_node::measure(run, turn, table).await?,

@@ -72,6 +72,9 @@ pub(crate) struct Run {
     /// Number of times that the leader is killed or frozen in each turn
     #[arg(long, help_heading = OTHERS, default_value_t = 4)]
     pub(crate) kills: u32,
+    /// Number of clients in the part "crowd"
+    #[arg(long, help_heading = OTHERS, default_value_t = 2000)]
+    pub(crate) holders: u32,
 
     #[command(flatten)]
     pub(crate) programs: Programs,
@@ -100,6 +103,8 @@ pub(crate) enum BenchmarkPart {
     Load,
     /// The longest time without an acknowledged write during each fault
     Failover,
+    /// A change of leader beside many clients with TLS, each of which holds a lock
+    Crowd,
     /// A restart of all nodes after SIGKILL, until the first linearizable read
     Restart,
     /// A follower that has missed 1 % of the keys, and a new node while 4 clients write
@@ -243,7 +248,7 @@ impl Run {
             self.version(Side::ZooKeeper)?;
         }
         self.build_tools()?;
-        if self.against == Against::Tls {
+        if self.against == Against::Tls || self.only.contains(&BenchmarkPart::Crowd) {
             for owners in ["ca", "node 1 2 3 4 5 6 7", "client bench"] {
                 let mut command = Command::new(&self.programs.raft_cli);
                 command.arg("certs").args(owners.split(' '));
@@ -260,6 +265,9 @@ impl Run {
         }
         // Build etcd last, because that takes minutes, and other errors should appear first.
         if self.against == Against::Etcd {
+            if self.only.contains(&BenchmarkPart::Crowd) && !self.uses_go_client() {
+                tools.push(Tool::EtcdLoad);
+            }
             tools.push(Tool::Etcd);
         }
         tools

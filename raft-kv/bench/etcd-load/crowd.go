@@ -1,0 +1,81 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.uber.org/zap"
+)
+
+const (
+	crowdTTLSeconds = 10
+	// How many clients of a crowd connect at the same time.
+	crowdConnectsMax = 24
+)
+
+// crowd lets each client hold a lock of its own. It then obeys the lines of its input, and answers
+// each with the number of lost locks. After the line "read", each client first reads once.
+func crowd(nodes []string) {
+	config := clientv3.Config{Endpoints: nodes, TLS: tlsConfig(*tlsDir), Logger: zap.NewNop()}
+	all := make([]*clientv3.Client, *clients)
+	var lost atomic.Int64
+
+	inParallel(len(all), crowdConnectsMax, func(number int) {
+		all[number] = must(clientv3.New(config))
+		session := must(concurrency.NewSession(all[number], concurrency.WithTTL(crowdTTLSeconds)))
+		check(concurrency.NewMutex(session, fmt.Sprint("lock", number)).Lock(context.Background()))
+		go func() {
+			<-session.Done()
+			lost.Add(1)
+		}()
+	})
+
+	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
+		if input.Text() == "read" {
+			inParallel(len(all), len(all), func(number int) { readUntilServed(all[number]) })
+		}
+		fmt.Println(lost.Load())
+	}
+}
+
+func readUntilServed(client *clientv3.Client) {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
+	defer cancel()
+	for {
+		if _, err := client.Get(ctx, "none"); err == nil {
+			return
+		}
+		check(ctx.Err())
+		time.Sleep(failurePause)
+	}
+}
+
+// inParallel calls work for each number below count, with at most limit calls at the same time.
+func inParallel(count, limit int, work func(number int)) {
+	slots := make(chan struct{}, limit)
+	var running sync.WaitGroup
+	for number := range count {
+		slots <- struct{}{}
+		running.Go(func() {
+			work(number)
+			<-slots
+		})
+	}
+	running.Wait()
+}
+
+func tlsConfig(dir string) *tls.Config {
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(must(os.ReadFile(dir + "/ca.crt")))
+	own := must(tls.LoadX509KeyPair(dir+"/tls.crt", dir+"/tls.key"))
+	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{own}}
+}
