@@ -52,8 +52,8 @@ const FIRST_BYTE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The delay after `accept` fails, usually because the process has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The number of refused connections per [`LOG_WINDOW`] that are logged at level info. Further ones
-/// are logged at level debug.
+/// The number of refused connections per [`LOG_WINDOW`] that are logged at level info or above.
+/// Further ones are logged at level debug.
 const LOGGED_REFUSALS_MAX: u32 = 20;
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 

@@ -7,7 +7,7 @@
 //! The client counts the time to live from its *request*, and subtracts 2 % for the difference
 //! between the clocks. So the lease ends here before it ends in the cluster.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -61,17 +61,30 @@ pub struct Revoked {
     pub revision: Revision,
 }
 
-/// The ids of the leases that end when their [`Lease`] is dropped. Clones share the set.
+/// The leases that end when their [`Lease`] is dropped or lost. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ScopedLeases(Arc<Mutex<HashSet<LeaseId>>>);
+pub(crate) struct ScopedLeases(Arc<Mutex<HashMap<LeaseId, Owner>>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Caller,
+    Lock,
+}
 
 impl ScopedLeases {
-    /// Lets a lease outlive its [`Lease`]. Returns whether it would have ended with it.
-    pub(crate) fn remove(&self, lease: LeaseId) -> bool {
-        self.ids().remove(&lease)
+    pub(crate) fn insert(&self, lease: LeaseId, owner: Owner) {
+        self.owners().insert(lease, owner);
     }
 
-    fn ids(&self) -> MutexGuard<'_, HashSet<LeaseId>> {
+    /// Lets a lease outlive its [`Lease`], unless a lock has granted it for itself.
+    pub(crate) fn detach(&self, lease: LeaseId) {
+        let mut owners = self.owners();
+        if owners.get(&lease) == Some(&Owner::Caller) {
+            owners.remove(&lease);
+        }
+    }
+
+    fn owners(&self) -> MutexGuard<'_, HashMap<LeaseId, Owner>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -101,15 +114,17 @@ pub struct Lease {
     /// Tells the renewal task to revoke the lease. Dropping the sender only stops the renewals.
     /// `None` in a [non-owning handle](Lease::non_owning_handle).
     revoke: Option<oneshot::Sender<ReleaseGuard>>,
-    /// Whether a [`Lock`](crate::Lock) owns the lease. It then ends with the lock, even if the caller
-    /// has passed on its id.
-    pub(super) belongs_to_lock: bool,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         if let Some(revoke) = self.revoke.take()
-            && (self.client.scoped_leases.remove(self.id) || self.belongs_to_lock)
+            && self
+                .client
+                .scoped_leases
+                .owners()
+                .remove(&self.id)
+                .is_some()
         {
             // Ignore a send error: the renewal task has already ended if the lease was lost.
             let _ = revoke.send(self.client.pending_releases.begin());
@@ -200,7 +215,7 @@ impl Lease {
 
     fn stop_renewing(&mut self) {
         self.revoke = None;
-        self.client.scoped_leases.remove(self.id);
+        self.client.scoped_leases.owners().remove(&self.id);
     }
 
     /// Returns a handle that observes the lease, but neither keeps it alive nor revokes it when
@@ -212,7 +227,6 @@ impl Lease {
             client: self.client.clone(),
             clock: self.clock.clone(),
             revoke: None,
-            belongs_to_lock: false,
         }
     }
 
@@ -368,6 +382,10 @@ async fn renew_until_dropped(
             }
         };
         if is_lost {
+            // Another process may renew a lease whose id was passed on.
+            if !client.scoped_leases.owners().contains_key(&id) {
+                return clock.mark_lost();
+            }
             break client.pending_releases.begin();
         }
     };
@@ -428,7 +446,7 @@ impl Client {
 
         let clock = Arc::new(LeaseClock::new(requested_at + ttl_minus_drift_margin(ttl)));
         let (revoke, revoke_receiver) = oneshot::channel();
-        self.scoped_leases.ids().insert(id);
+        self.scoped_leases.insert(id, Owner::Caller);
         // Remove the caller's deadline, because the renewal task outlives it.
         let client = self.without_deadline();
         tokio::spawn(renew_until_dropped(
@@ -446,7 +464,6 @@ impl Client {
             client,
             clock,
             revoke: Some(revoke),
-            belongs_to_lock: false,
         })
     }
 

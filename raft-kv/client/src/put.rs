@@ -78,7 +78,7 @@ impl Put {
     /// simply expire. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id)
     /// it.
     pub fn lease_id(mut self, lease: LeaseId) -> Put {
-        self.client.scoped_leases.remove(lease);
+        self.client.scoped_leases.detach(lease);
         self.put.lease = lease;
         self
     }

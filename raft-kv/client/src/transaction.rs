@@ -132,7 +132,7 @@ impl Transaction {
         value: impl IntoValue,
         lease: LeaseId,
     ) -> Transaction {
-        self.client.scoped_leases.remove(lease);
+        self.client.scoped_leases.detach(lease);
         self.then(put_step(key.as_ref(), value.into_value(), lease))
     }
 

@@ -188,7 +188,7 @@ fn deployments_under_the_lock_do_not_overlap_and_stop_when_it_is_lost() {
 }
 
 #[test]
-fn a_job_with_several_steps_fails_if_it_outlasts_its_lease_or_loses_its_lock() {
+fn a_job_with_several_steps_fails_if_it_loses_its_lease_or_its_lock() {
     test_recipe(
         DEPLOY,
         r#"block2; block3
@@ -207,23 +207,29 @@ fn a_job_with_several_steps_fails_if_it_outlasts_its_lease_or_loses_its_lock() {
         # The job loses its lock between two steps.
         eval "$(declare -f block2 | sed '/TOKEN=/a raft-cli delete $(holder deploy);')"
         : > calls
-        block2 && exit 1
+        (block2) && exit 1
         test $(calls deploy.sh) = 0
-        block3
+        key=$(holder deploy)
+        raft-cli lease revoke ${key#*/}
         raft-cli lock deploy --try -- true"#,
     );
 }
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn a_step_is_stopped_before_its_lease_expires() {
+fn the_next_job_waits_for_a_step_that_outlasts_its_lease() {
     test_recipe(
         DEPLOY,
-        r#"eval "$(declare -f block2 | sed 's/grant 1h/grant 30s/; s/55m/1s/')"
-        touch slow
-        block2 && exit 1
-        test $(calls deploy.sh) = 1 -a $(calls deployed) = 0
-        block3"#,
+        r#"touch slow
+        (eval "$(declare -f block2 | sed 's/grant 1h/grant 5s/')"; block2; block3) & first=$!
+        await 'test $(calls deploy.sh) = 1'
+        (block2; block3) & second=$!
+        await 'raft-cli locks deploy-step | grep waits'
+        test $(calls deploy.sh) = 1
+
+        rm slow
+        wait $first && exit 1
+        wait $second"#,
     );
 }
 

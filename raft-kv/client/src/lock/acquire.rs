@@ -142,7 +142,7 @@ impl Acquire {
     /// Like [`detached`](Self::detached), but takes the id, as when an earlier process has granted
     /// the lease. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id) it.
     pub fn detached_id(self, lease: LeaseId) -> AcquireDetached {
-        self.client.scoped_leases.remove(lease);
+        self.client.scoped_leases.detach(lease);
         AcquireDetached::new(self, lease)
     }
 

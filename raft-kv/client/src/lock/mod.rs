@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::lease::Owner;
 use crate::watch::WatchError;
 use crate::write::{WriteError, WriteRejection};
 use crate::{Cause, Client, Lease};
@@ -135,10 +136,13 @@ impl Lock {
         client: Client,
         name: Bytes,
         holder: Contender,
-        mut lease: Lease,
+        lease: Lease,
         shared_key: Option<SharedLeaseKey>,
     ) -> Lock {
-        lease.belongs_to_lock = true;
+        if shared_key.is_none() {
+            client.scoped_leases.insert(lease.id(), Owner::Lock);
+        }
+
         let own = holder.position().own_kv();
         let key = own.key.clone();
         let token = own.create_revision;

@@ -292,6 +292,29 @@ fn stale_reads_prefer_the_given_endpoint_until_it_is_slow() {
 }
 
 #[test]
+fn stale_reads_avoid_the_given_endpoint_while_it_knows_no_leader() {
+    let mut script = Script::new(&["a:1"]);
+    let members = ["a:1", "b:1"].map(str::to_owned);
+    script.get(100);
+    let a = script.accept_connection("a:1");
+    script.announce_addresses(a, CLUSTER, 1, &members);
+    script.respond_to_status(a, NodeRole::Candidate, 1, None);
+    script.advance(1000);
+    let b = script.accept_connection("b:1");
+    let reader = |script: &mut Script| {
+        let read = Read::Query(query());
+        script.submit(Submission::Read { read, stale: true }, 5000);
+        script.sent.pop().unwrap().0
+    };
+    assert_eq!([reader(&mut script), reader(&mut script)], [b, b]);
+
+    script.respond_to_status(a, NodeRole::Candidate, 1, None);
+    script.announce_addresses(a, CLUSTER, 1, &members);
+    script.respond_to_status(a, NodeRole::Follower, 1, Some("b:1"));
+    assert_eq!([reader(&mut script), reader(&mut script)], [a, a]);
+}
+
+#[test]
 fn a_single_request_to_the_leader_opens_one_connection() {
     let mut nodes = FakeCluster::new();
     let mut script = Script::new(&["a:1"]);

@@ -60,6 +60,8 @@ pub(super) struct OpenedConnection {
     pub(super) link: Link,
     pub(super) protocol: ProtocolVersion,
     pub(super) is_forwarded: bool,
+    /// How long the successful attempt took to reach the first node.
+    pub(super) connect_time: Duration,
 }
 
 /// Sets how soon a client notices that its connection is dead. A firewall may forget a connection
@@ -78,11 +80,13 @@ impl<P: Protocol> Connector<P> {
         let dial = self.build_dial(&target, self.hello.clone());
         let interval = self.extra_attempt_interval(&target);
         async move {
-            let link = connect_with_extra_attempts(&dial, &target.address, interval).await?;
+            let (link, connect_time) =
+                connect_with_extra_attempts(&dial, &target.address, interval).await?;
             Ok(OpenedConnection {
                 protocol: ProtocolVersion::negotiated(link.version),
                 link,
                 is_forwarded: false,
+                connect_time,
             })
         }
     }
@@ -153,28 +157,33 @@ impl<P: Protocol> Connector<P> {
 
 /// Connects to an address. A node that does not answer the handshake may be busy, so the attempt
 /// continues. But it may also be frozen, and a load balancer may choose another node the next time.
-/// So further attempts begin after `interval`, and then less and less often.
+/// So further attempts begin after `interval`, and then less and less often. Also returns how long
+/// the successful attempt took.
 async fn connect_with_extra_attempts(
     dial: &Dial,
     address: &str,
     mut interval: Duration,
-) -> Result<Link, ConnectError> {
-    let mut first = pin!(dial.connect_and_wait(address));
+) -> Result<(Link, Duration), ConnectError> {
+    let attempt = || {
+        let (dial, address, started_at) = (dial.clone(), address.to_owned(), Instant::now());
+        async move { Ok((dial.connect_and_wait(&address).await?, started_at.elapsed())) }
+    };
+
+    let mut first = pin!(attempt());
     let mut extra_attempts = JoinSet::new();
     let mut next_at = Instant::now() + interval;
     loop {
         tokio::select! {
             biased;
             result = &mut first => return result,
-            Some(Ok(result)) = extra_attempts.join_next() => {
-                // A node whose queue is full ignores further sockets.
-                if !matches!(result, Err(ConnectError::Timeout { .. })) {
-                    return result;
+            // Ignore an error, because the first attempt may still succeed.
+            Some(joined) = extra_attempts.join_next() => {
+                if let Ok(Ok(connected)) = joined {
+                    return Ok(connected);
                 }
             }
             () = sleep_until(next_at) => {
-                let (dial, address) = (dial.clone(), address.to_owned());
-                extra_attempts.spawn(async move { dial.connect_and_wait(&address).await });
+                extra_attempts.spawn(attempt());
                 interval = EXTRA_ATTEMPT_INTERVAL_MAX.min(2 * interval);
                 next_at = Instant::now() + interval;
             }
@@ -184,7 +193,7 @@ async fn connect_with_extra_attempts(
 
 /// Makes one attempt to open a forwarded connection through the node at `via`.
 async fn try_forwarding(dial: &Dial, via: &str, interval: Duration) -> Option<OpenedConnection> {
-    let mut link = connect_with_extra_attempts(dial, via, interval)
+    let (mut link, connect_time) = connect_with_extra_attempts(dial, via, interval)
         .await
         .ok()?;
     let confirmation = link.receiver.recv().await.ok()?;
@@ -192,6 +201,7 @@ async fn try_forwarding(dial: &Dial, via: &str, interval: Duration) -> Option<Op
         protocol: decode_confirmation(&confirmation)?,
         link,
         is_forwarded: true,
+        connect_time,
     })
 }
 

@@ -37,6 +37,8 @@ const RESPONSE_BATCH_MAX: usize = 32;
 const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
 /// How long a direct attempt to connect runs alone at least, before one through another node begins.
 const DIRECT_CONNECT_HEAD_START: Duration = Duration::from_millis(100);
+/// The most that a slow handshake with another node adds to that time.
+const HEAD_START_EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// The I/O layer: a request machine with its connections, which close when the layer is dropped.
 pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
@@ -61,8 +63,8 @@ struct IoState<P: Protocol, X: Extension<P>> {
     timer_at: Option<Time>,
     /// The multipliers for the connect timeout, for addresses at which an attempt has timed out.
     timeout_factors: HashMap<String, u32>,
-    /// Until when the nodes count as slow to connect: for twice as long as the last direct attempt
-    /// took, from its end.
+    /// Until when the nodes count as slow to connect: for twice as long as the last successful
+    /// attempt took, from its end.
     slow_until: Time,
     /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
     is_closed: bool,
@@ -71,7 +73,6 @@ struct IoState<P: Protocol, X: Extension<P>> {
 /// A connection that is open or being opened. Dropping it closes the connection.
 struct Connection<P: Protocol> {
     target: ConnectTarget,
-    started_at: Instant,
     /// The sender for requests. None until the connection is open.
     request_sender: Option<RequestSender<P>>,
     /// The task of the direct attempt to connect, unless it has failed or lost the race. The first
@@ -368,7 +369,6 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 
         Connection {
             target,
-            started_at: Instant::now(),
             request_sender: None,
             direct_task: Some(task),
             forwarded_task: None,
@@ -517,11 +517,14 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
         };
 
         if is_forwarded {
+            // The task was aborted a moment ago, and would not receive the responses.
+            if open.forwarded_task.is_none() {
+                return false;
+            }
             open.direct_task = None;
             self.machine.set_forwarded(connection);
         } else {
             open.forwarded_task = None;
-            self.slow_until = now + 2 * open.started_at.elapsed();
         }
 
         open.request_sender = Some(requests);
@@ -545,7 +548,8 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
             self.timeout_factors
                 .retain(|address, _| known_addresses.contains(address));
             let doubled_factor = (2 * timeout_factor).min(CONNECT_TIMEOUT_FACTOR_MAX);
-            self.timeout_factors.insert(address, doubled_factor);
+            let factor = self.timeout_factors.entry(address).or_insert(1);
+            *factor = doubled_factor.max(*factor);
         }
 
         connecting.direct_task = None;
@@ -644,6 +648,8 @@ async fn run_connection<P: Protocol, X: Extension<P>>(
     let requests = RequestSender::Socket(opened.link.sender.clone(), opened.protocol);
     let cluster = opened.link.hello.identity.cluster;
     let is_used = update(io, |state, now| {
+        let head_start = HEAD_START_EXTENSION_MAX.min(2 * opened.connect_time);
+        state.slow_until = state.slow_until.max(now + head_start);
         state.on_connected(now, connection, requests, cluster, opened.is_forwarded)
     });
 

@@ -72,7 +72,8 @@ pub struct Config {
     /// needs yet. Default 500 ms and 10 s.
     pub reconnect_wait: (Duration, Duration),
     /// For the many clients inside a node, one for each user of its etcd API: whether the client
-    /// connects only to its first endpoint, and to the leader that this node names. Default false.
+    /// connects only to its first endpoint, and to the leader that this node names. It tries the
+    /// others only if a stream or a stale read fails there. Default false.
     #[doc(hidden)]
     pub connects_on_demand: bool,
     /// The maximum number of bytes that a stream, such as a watch, buffers for the caller, plus one

@@ -302,10 +302,14 @@ impl<E: AppError> Endpoints<E> {
         self.next_connected_except(None)
     }
 
-    /// Like [`next_connected`](Self::next_connected), but prefers the given endpoints, because the
-    /// other members may be far away.
+    /// Like [`next_connected`](Self::next_connected), but avoids nodes that know no leader. It
+    /// prefers the given endpoints, because the other members may be far away.
     pub(super) fn next_preferred(&mut self) -> Option<EndpointIndex> {
-        self.next_matching(|_, endpoint| endpoint.is_configured && endpoint.connection().is_some())
+        let works = |endpoint: &Endpoint<E>| {
+            endpoint.connection().is_some() && !endpoint.state.lacks_leader()
+        };
+        self.next_matching(|_, endpoint| works(endpoint) && endpoint.is_configured)
+            .or_else(|| self.next_matching(|_, endpoint| works(endpoint)))
             .or_else(|| self.next_connected())
     }
 

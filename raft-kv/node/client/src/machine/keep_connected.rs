@@ -68,7 +68,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 && let Some(connection) = endpoint.connection()
                 && is_unwanted(index, endpoint)
                 && endpoint.in_flight == 0
-                && self.leader.is_some_and(|leader| leader.endpoint != index)
+                && self.leader.is_none_or(|leader| leader.endpoint != index)
             {
                 let state = endpoint.state.clone();
                 self.disconnect(now, index, connection, state);
@@ -96,13 +96,17 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if self.is_other_cluster(response.header.cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {
+            // Leave a removed node, which may keep running. The sender may be known by another name.
             if self.endpoints.set_members(members) {
-                // A removed node may keep running.
-                self.close_unused_connections(now, |_, endpoint| !endpoint.is_wanted());
+                let is_removed =
+                    |other, endpoint: &Endpoint<_>| other != index && !endpoint.is_wanted();
+                self.close_unused_connections(now, is_removed);
             }
             // A node also sends the addresses when it learns of a leader. If a status request is
             // open, its response follows this message, and so is new enough.
-            if self.needs_leader_discovery(now) {
+            let endpoint = self.endpoints.get(index);
+            let lacked_leader = endpoint.is_some_and(|endpoint| endpoint.state.lacks_leader());
+            if lacked_leader || self.needs_leader_discovery(now) {
                 self.probe_status(now, index);
             }
         }

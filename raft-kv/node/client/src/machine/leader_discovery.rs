@@ -31,20 +31,31 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     pub(super) fn discover_leader_if_due(&mut self, now: Time) {
-        if self.needs_leader_discovery(now) && now >= self.next_discovery_at {
+        if !self.needs_leader_discovery(now) || now < self.next_discovery_at {
+            return;
+        }
+
+        if self.config.connects_on_demand {
+            // The client's own node names the leader, and `follow_leader_hint` connects to it.
+            self.connect(0);
+            self.probe_connected_endpoints(now);
+        } else {
             self.run_discovery_round(now);
         }
     }
 
-    /// Asks all connected endpoints who leads, and connects to the others. The interval between
-    /// rounds increases.
+    /// Asks all connected endpoints who leads, and connects to the others.
     pub(super) fn run_discovery_round(&mut self, now: Time) {
+        for index in 0..self.endpoints.slot_count() {
+            self.connect(index);
+        }
+        self.probe_connected_endpoints(now);
+    }
+
+    /// Asks all connected endpoints who leads. The interval between such rounds increases.
+    fn probe_connected_endpoints(&mut self, now: Time) {
         self.next_discovery_at = now + self.discovery_backoff.next_delay(&mut self.rng);
         for index in 0..self.endpoints.slot_count() {
-            // A client that connects on demand waits until its own node names the leader.
-            if index == 0 || !self.config.connects_on_demand {
-                self.connect(index);
-            }
             self.probe_status(now, index);
         }
     }
@@ -183,10 +194,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.unset_leader(index);
         }
 
-        // A client that connects on demand also needs the leader for streams that its own node fails.
-        let needs_other_node =
-            self.config.connects_on_demand && self.streams.has_streams_to_start();
-        if self.needs_leader_discovery(now) || needs_other_node {
+        if self.needs_leader_discovery(now) {
             self.follow_leader_hint(index, status.leader.as_ref());
             // Connect to the members of the newest membership in the node's log. A restarted node
             // that cannot reach the others does not know which membership is committed.

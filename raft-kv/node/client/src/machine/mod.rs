@@ -372,9 +372,18 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports that the socket of a connection is open, but that its handshake is overdue. The
     /// attempt continues, because the node may only be busy.
     pub fn handshake_overdue(&mut self, connection: ConnectionId) {
+        let has_other_node = self.endpoints.is_any_connected();
         let index = self.endpoints.by_connection(connection);
-        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
-            endpoint.state = EndpointState::Silent;
+        let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) else {
+            return;
+        };
+        endpoint.state = EndpointState::Silent;
+
+        // A frozen node must not delay a command that asks all members.
+        if has_other_node && endpoint.route != Route::Racing {
+            for key in std::mem::take(&mut endpoint.requests_awaiting_connection) {
+                self.fail(key, Cause::Endpoint(EndpointState::Silent));
+            }
         }
     }
 

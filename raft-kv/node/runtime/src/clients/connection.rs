@@ -145,14 +145,7 @@ impl<S: Service> Connection<S> {
         outgoing: ResponseSender<ProtocolOf<S>>,
         requests_max: usize,
     ) -> Option<Self> {
-        let mut closing = clients.closing.clone();
-        let mut rules = clients.rules.subscribe();
-
-        // Wait until the first round of the node loop has published the access rules.
-        tokio::select! {
-            _ = rules.wait_for(Option::is_some) => {}
-            _ = closing.wait_for(|closing| *closing) => return None,
-        }
+        clients.wait_for_rules().await?;
 
         let user = caller
             .as_ref()

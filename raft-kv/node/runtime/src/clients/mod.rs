@@ -189,6 +189,17 @@ impl<S: Service> Clients<S> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Waits until the first round of the node loop has published the access rules. Returns `None`
+    /// if the node stops first.
+    async fn wait_for_rules(&self) -> Option<()> {
+        let mut closing = self.closing.clone();
+        let mut rules = self.rules.subscribe();
+        tokio::select! {
+            _ = rules.wait_for(Option::is_some) => Some(()),
+            _ = closing.wait_for(|closing| *closing) => None,
+        }
+    }
+
     /// Returns the newest access rules. `None` before the first round of the node loop.
     fn rules(&self) -> Option<S::Rules> {
         self.rules.borrow().clone()

@@ -62,10 +62,9 @@ pub(crate) async fn serve<S: Service>(
 
     let caller = identify_caller(&link);
     let user = caller.as_ref().map(|caller| caller.user.clone());
-    if !clients
-        .quota
-        .admits_user(&user.unwrap_or(UNAUTHENTICATED_USER))
-    {
+    let user = user.unwrap_or(UNAUTHENTICATED_USER);
+    // Wait first, so that the connection is counted as soon as it is admitted.
+    if clients.wait_for_rules().await.is_none() || !clients.quota.admits_user(&user) {
         return link.sender.close();
     }
 
