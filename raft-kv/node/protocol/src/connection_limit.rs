@@ -39,8 +39,8 @@ impl ConnectionLimit {
             warn!(
                 protocol = self.protocol,
                 limit = self.max,
-                "this node has reached its limit on connections, and refuses further clients; the \
-                 limit is 10000, or lower if the process may open fewer than 30000 files"
+                "this node has reached its limit on connections, and refuses further clients; \
+                 check its limit on open files, which may lower it"
             );
         }
         slot
