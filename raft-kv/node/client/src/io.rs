@@ -312,22 +312,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                         self.connect(connection, state.connect_target(address, cluster));
                     state.connections.insert(connection, connecting);
                 }
-                Output::Forward { connection, via } => {
-                    let Some(connecting) = state.connections.get(&connection) else {
-                        continue;
-                    };
-                    let forwarder = state.connect_target(via.clone(), connecting.target.cluster);
-                    // If the other node was slow to answer, this one is probably just as busy or
-                    // far away, and a forwarded connection would cost it a second handshake.
-                    let head_start =
-                        DIRECT_CONNECT_HEAD_START + state.slow_until.saturating_sub(now);
-                    let task =
-                        self.connect_forwarded(connection, connecting, forwarder, head_start);
-                    if let Some(connecting) = state.connections.get_mut(&connection) {
-                        connecting.forwarded_task = Some(task);
-                        connecting.via = Some(via);
-                    }
-                }
+                Output::Forward { connection, via } => self.forward(state, now, connection, via),
                 Output::Disconnect { connection } => {
                     // Dropping the connection closes it.
                     state.connections.remove(&connection);
@@ -353,6 +338,24 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     }
                 }
             }
+        }
+    }
+
+    /// Adds an attempt through the node at `via` to a connection that is being opened.
+    fn forward(&self, state: &mut IoState<P, X>, now: Time, connection: ConnectionId, via: String) {
+        let Some(connecting) = state.connections.get(&connection) else {
+            return;
+        };
+
+        // If the other node was slow to answer, this one is probably just as busy or far away, and a
+        // forwarded connection would cost it a second handshake.
+        let head_start = DIRECT_CONNECT_HEAD_START + state.slow_until.saturating_sub(now);
+        let forwarder = state.connect_target(via.clone(), connecting.target.cluster);
+        let task = self.connect_forwarded(connection, connecting, forwarder, head_start);
+
+        if let Some(connecting) = state.connections.get_mut(&connection) {
+            connecting.forwarded_task = Some(task);
+            connecting.via = Some(via);
         }
     }
 
